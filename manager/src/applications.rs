@@ -9,7 +9,6 @@
 //! All of them are pure functions of the cluster state.
 
 pub(crate) mod deployment;
-mod draft;
 mod preview;
 pub(crate) mod removal;
 pub(crate) mod rollout;

@@ -26,6 +26,7 @@ use skep_model::{
 use skep_raft_store::{ProposeError, Store, Tables, Transaction, TransactionError, UpdateError};
 
 use crate::applications::{Deployment, RolloutOptions, deployment, secrets};
+use crate::named_volumes::{self, VolumeCommand};
 use crate::quorum::{self, Quorum};
 use crate::{certificates, routes};
 
@@ -126,6 +127,9 @@ pub enum Command {
         force: bool,
         timeout: Nanos,
         requested_on: NodeId,
+        /// Whether to move the node's volumes first. The outcome is then the batch of the moves.
+        #[added]
+        move_volumes: bool,
     },
     /// Promotes or demotes nodes, so that the cluster has one, three or five managers.
     BalanceManagers {
@@ -184,6 +188,9 @@ pub enum Command {
     RetryCertificate {
         host: String,
     },
+    Volumes {
+        command: VolumeCommand,
+    },
 }
 
 impl Command {
@@ -205,6 +212,7 @@ impl Command {
             Self::UpdateCluster { .. }
             | Self::UpdateRouteSettings { .. }
             | Self::RetryCertificate { .. }
+            | Self::Volumes { .. }
             | Self::UpdateNode { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
@@ -281,8 +289,9 @@ pub(crate) fn change(
         Command::RenewOneOff { id, is_attached } => one_off::renew(tables, tx, id, is_attached),
         Command::UpdateNode { id, version, spec } => node::update(tables, quorum, tx, id, version, spec),
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
-        Command::StartNodeRemoval { id, force, timeout, requested_on } => {
-            node::start_removal(tables, tx, id, RemovalRequest { force, started: now, timeout, requested_on })
+        Command::StartNodeRemoval { id, force, timeout, requested_on, move_volumes } => {
+            let request = RemovalRequest { force, started: now, timeout, requested_on };
+            node::start_removal(tables, tx, id, request, move_volumes.then_some(new))
         }
         Command::BalanceManagers { requested_on } => {
             managers::balance(tables, quorum, tx, requested_on, true);
@@ -314,6 +323,7 @@ pub(crate) fn change(
         }
         Command::UpdateRouteSettings { version, spec } => routes::update_settings(tables, tx, version, *spec),
         Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
+        Command::Volumes { command } => return named_volumes::commands::execute(tables, new, command, now),
     }?;
     routes::check(tables, &transaction).map(|()| (transaction, outcome))
 }

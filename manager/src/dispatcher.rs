@@ -21,11 +21,12 @@ use std::time::{Duration, SystemTime};
 
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
+use skep_model::work::WorkResult;
 use skep_model::{Node, NodeId, NodeState, Task, Timestamp, VolumeId, encoding, with_causes};
 use skep_pki::IssuerInfo;
 use skep_raft_store::{Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{
-    Heartbeat, HeartbeatPeriod, Hello, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, WorkerMessage,
+    Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, WorkerMessage,
     manager_message, worker_message,
 };
 use skep_rpc::session;
@@ -41,7 +42,7 @@ use node_description::{check_keys, read_description};
 pub(crate) use statuses::StatusWriter;
 
 use crate::authorization::is_manager;
-use crate::volumes;
+use crate::{leases, named_volumes, volumes};
 
 /// Number of heartbeat periods without a message after which a node counts as down.
 const GRACE_PERIODS: u32 = 3;
@@ -55,6 +56,9 @@ const TAKEOVER_GRACE: Duration = Duration::from_secs(4);
 /// How long the leader waits for nodes to reconnect after a restart of the whole cluster. Until
 /// then, it does not replace their tasks.
 const RESTART_GRACE: Duration = Duration::from_secs(60);
+/// How long the leader waits for a quorum before it ignores a request for leases. The session reads no
+/// other message in the meantime.
+const LEASE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader closes a session after this time without a message from the worker, or after
 /// [`GRACE_PERIODS`] heartbeat periods if that is longer.
@@ -458,10 +462,36 @@ impl Dispatcher {
                 self.send_objects(id, session, sent, &NetworkObjectChanges::everything(), to_worker).await
             }
             Some(worker_message::Kind::VolumesReleased(released)) => self.release_volumes(id, &released.ids).await,
+            Some(worker_message::Kind::WorkResult(bytes)) => self.record_result(id, &bytes).await,
+            Some(worker_message::Kind::LeaseRequest(request)) => match self.grant_leases(id, request.number).await {
+                Some(grant) => send(to_worker, manager_message::Kind::LeaseGrant(grant)).await,
+                None => Ok(()),
+            },
             Some(worker_message::Kind::Hello(_)) => Err(Status::invalid_argument("unexpected message")),
             // Ignore message types that were added in a later version of Skep.
             None => Ok(()),
         }
+    }
+
+    async fn record_result(&self, node: NodeId, bytes: &[u8]) -> Result<(), Status> {
+        let result: WorkResult =
+            encoding::decode(bytes).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let written = self.store.update(|tables| {
+            let now = Timestamp::from_system(SystemTime::now());
+            Ok::<_, std::convert::Infallible>((
+                named_volumes::orders::record_result(tables, node, result.clone(), now),
+                (),
+            ))
+        });
+        written.await.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    /// Returns the leases of a node, or `None` if this manager cannot confirm that it still leads.
+    async fn grant_leases(&self, node: NodeId, number: u64) -> Option<LeaseGrant> {
+        let index = tokio::time::timeout(LEASE_READ_TIMEOUT, self.store.read_index()).await.ok()?.ok()?;
+        self.store.wait_applied(index, LEASE_READ_TIMEOUT).await.then_some(())?;
+        let tasks = leases::grants(&self.store.view(), node);
+        Some(LeaseGrant { number, tasks: tasks.iter().map(|task| task.to_bytes().to_vec()).collect() })
     }
 
     async fn release_volumes(&self, node: NodeId, ids: &[Vec<u8>]) -> Result<(), Status> {

@@ -14,7 +14,7 @@ use crate::certificates::{self, Acme};
 use crate::control::ControlError;
 use crate::dispatcher::Dispatcher;
 use crate::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
-use crate::{cluster_version, node_removal, orchestrator, quorum, roles, trust, volumes};
+use crate::{cluster_version, leases, node_removal, orchestrator, quorum, roles, trust, volumes};
 
 /// Delay before the orchestrator runs again after the store rejected its plan.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -38,6 +38,7 @@ pub(crate) async fn lead(
         () = stop.cancelled() => {}
         () = orchestrate(&store) => {}
         () = dispatcher.watch_deadlines() => {}
+        () = leases::watch(&store) => {}
         () = reconcile_nodes(&store) => {}
         () = watch_rollouts(&store, &dispatcher) => {}
         () = volumes::reconcile(&store, &drivers) => {}
@@ -134,7 +135,7 @@ async fn orchestrate(store: &Store) {
 
 /// Writes a plan, in several log entries if it is large. If an entry is rejected, the orchestrator
 /// makes a new plan for the rest.
-async fn write(store: &Store, transaction: Transaction) -> Result<(), skep_raft_store::ProposeError> {
+pub(crate) async fn write(store: &Store, transaction: Transaction) -> Result<(), skep_raft_store::ProposeError> {
     let mut part = Transaction::new(transaction.at);
     let mut len = 0;
     for action in transaction.actions {

@@ -10,6 +10,8 @@ pub mod applications;
 pub mod authorization;
 pub mod certificates;
 pub mod control;
+pub mod named_volumes;
+pub mod recovery;
 
 mod allocator;
 mod ca_server;
@@ -17,11 +19,13 @@ mod cluster_version;
 mod context;
 mod disk_space;
 mod dispatcher;
+mod draft;
 mod entry_limits;
 #[cfg(test)]
 mod fixtures;
 mod forwarding;
 mod leader;
+mod leases;
 mod no_leader;
 mod node_removal;
 mod orchestrator;
@@ -35,6 +39,7 @@ mod snapshots;
 pub mod transport;
 mod trust;
 mod volumes;
+mod wakeup;
 
 mod manager;
 
@@ -42,5 +47,4 @@ pub use allocator::address_usage;
 pub use context::ReadError;
 pub use dispatcher::image_sources::{ImageSource, choose_sources, image_sources, service_images, sources_of_services};
 pub use manager::{Manager, ManagerConfig, ManagerError};
-pub use orchestrator::volume_copies::services_of_volume;
 pub use raft_transport::{BulkReply, BulkTransport, Envelope};

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use skep_csi::Drivers;
 use skep_model::node::RaftMember;
 use skep_model::version::NodeTooOld;
-use skep_model::{Cluster, ClusterVersion, Node, NodeId, NodeRole, Timestamp, with_causes};
+use skep_model::{Cluster, ClusterVersion, Node, NodeId, NodeRole, Object, Timestamp, with_causes};
 use skep_pki::{KeyLock, Subject, TlsIdentity};
 use skep_raft_store::{DataKey, Disk, OpenError, ProposeError, Store, StoreConfig, Tables, Transaction};
 use skep_rpc::grpc::control_client::ControlClient;
@@ -308,6 +308,19 @@ impl Manager {
 
     /// Creates a new swarm with this node as its only manager.
     pub async fn bootstrap(&self, addr: &str, cluster: Cluster, node: Node) -> Result<(), ManagerError> {
+        let ingress = control::network::build_network(&[], &cluster, skep_model::NetworkSpec::ingress());
+        self.bootstrap_with(addr, cluster, node, vec![ingress.map_err(ManagerError::Bootstrap)?.into()]).await
+    }
+
+    /// Creates a new swarm that has these objects, and no ingress network unless it is one of them.
+    /// Many objects are written in several log entries, in their order.
+    pub async fn bootstrap_with(
+        &self,
+        addr: &str,
+        cluster: Cluster,
+        node: Node,
+        objects: Vec<Object>,
+    ) -> Result<(), ManagerError> {
         let failed = |error: ProposeError| ManagerError::Bootstrap(error.into());
         self.context.store.initialize(addr).await.map_err(failed)?;
         let mut leadership = self.context.store.leadership();
@@ -316,13 +329,11 @@ impl Manager {
             return Err(ManagerError::Bootstrap(ControlError::no_leader()));
         }
         let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
-        let ingress = control::network::build_network(&[], &cluster, skep_model::NetworkSpec::ingress());
-        transaction.create(ingress.map_err(ManagerError::Bootstrap)?);
         transaction.create(cluster);
         let member = RaftMember { raft_id: self.raft_id, addr: addr.to_owned() };
         transaction.create(Node { raft: Some(member), ..node });
-        self.context.store.propose(&transaction).await.map_err(failed)?;
-        Ok(())
+        objects.into_iter().for_each(|object| transaction.create(object));
+        crate::leader::write(&self.context.store, transaction).await.map_err(failed)
     }
 
     /// Adds this manager to the Raft group of a swarm. `via` lists the addresses of existing

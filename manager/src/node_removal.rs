@@ -8,8 +8,8 @@ use skep_model::{Node, NodeRole, NodeState, TaskState, Timestamp};
 use skep_raft_store::{Tables, Transaction};
 
 use crate::control::{ControlError, managers, node};
-use crate::orchestrator::NextWakeup;
 use crate::quorum::Quorum;
+use crate::wakeup::NextWakeup;
 
 /// Returns the next step of one removal, and when to look again even if the store does not change.
 /// The transaction is empty if all removals have to wait.
@@ -149,7 +149,13 @@ mod tests {
 
         fn remove(&mut self, number: u128, force: bool) -> Result<(), ControlError> {
             let (id, requested_on) = (NodeId::from_u128(number), NodeId::from_u128(1));
-            self.execute(Command::StartNodeRemoval { id, force, timeout: Nanos::from_secs(60), requested_on })
+            self.execute(Command::StartNodeRemoval {
+                id,
+                force,
+                timeout: Nanos::from_secs(60),
+                requested_on,
+                move_volumes: false,
+            })
         }
 
         /// Takes all steps that are due, and removes demoted managers from the Raft group.

@@ -9,7 +9,7 @@ mod addressing;
 mod colocation;
 mod dependencies;
 pub(crate) mod forecast;
-pub(crate) mod local_volumes;
+mod local_volumes;
 mod one_off;
 mod placement;
 pub(crate) mod readiness;
@@ -20,7 +20,6 @@ mod room;
 mod schedule;
 mod service_plan;
 mod updater;
-pub(crate) mod volume_copies;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +30,9 @@ use skep_model::{Node, NodeId, ObjectKey, Service, Task, TaskId, TaskState, Time
 use skep_raft_store::{Tables, Transaction};
 
 use crate::allocator;
+use crate::named_volumes::holds::Holds;
+use crate::named_volumes::{self, Catalog};
+use crate::wakeup::NextWakeup;
 use service_plan::ServicePlan;
 pub(crate) use updater::{roll_back, start_rollback, start_update};
 
@@ -84,26 +86,13 @@ impl TaskChange {
     }
 }
 
-/// The time at which the orchestrator must run again: the earliest time that was requested.
-#[derive(Debug, Default)]
-pub(crate) struct NextWakeup(Option<Timestamp>);
-
-impl NextWakeup {
-    pub(crate) fn time(&self) -> Option<Timestamp> {
-        self.0
-    }
-
-    pub(crate) fn request(&mut self, time: Timestamp) {
-        self.0 = Some(self.0.map_or(time, |earliest| earliest.min(time)));
-    }
-}
-
 /// The cluster state that one run of [`plan`] works with.
 pub(crate) struct ClusterSnapshot<'a> {
     pub(crate) tables: &'a Tables,
     pub(crate) nodes: BTreeMap<NodeId, &'a Arc<Node>>,
     /// Nodes that have been down for long enough that their tasks are replaced.
     lost: BTreeSet<NodeId>,
+    holds: Holds<'a>,
     pub(crate) history_limit: i64,
     pub(crate) now: Timestamp,
 }
@@ -122,7 +111,7 @@ impl<'a> ClusterSnapshot<'a> {
         });
         let lost = lost.map(|node| node.id).collect();
         let nodes = tables.nodes.iter().map(|node| (node.id, node)).collect();
-        Self { tables, nodes, lost, history_limit, now }
+        Self { tables, nodes, lost, holds: Holds::new(tables), history_limit, now }
     }
 
     /// Returns whether the node's tasks must be replaced: the node is lost, drained or removed.
@@ -147,8 +136,12 @@ impl<'a> ClusterSnapshot<'a> {
 /// Compares all services with their tasks and returns the necessary changes.
 pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
     let mut wakeup = NextWakeup::default();
+    // A step of an operation on volumes changes where tasks may run, so it is written first.
+    let mut transaction = named_volumes::plan(tables, now, &mut wakeup);
+    if !transaction.is_empty() {
+        return Plan { transaction, next_run: Some(now) };
+    }
     let cluster = ClusterSnapshot::new(tables, now, &mut wakeup);
-    let mut transaction = Transaction::new(now);
     let mut changes = Vec::new();
     let mut room = room::Room::new(&cluster);
     for service in tables.services.iter() {
@@ -163,8 +156,9 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
         changes.extend(plan.changes);
     }
     addressing::assign_addresses(&cluster, &mut changes, &mut transaction);
-    placement::place(&cluster, &mut changes, &mut wakeup);
-    volume_copies::record_uses(&cluster, &changes, &mut transaction);
+    let mut catalog = Catalog::new(tables);
+    placement::place(&cluster, &mut catalog, &mut changes, &mut wakeup);
+    catalog.write(&mut transaction);
     volumes::update_publish_status(&cluster, &changes, &mut transaction);
     addressing::delete_orphaned_attachments(&cluster, &mut transaction);
     for TaskChange { task, operation } in changes {
@@ -175,7 +169,7 @@ pub(crate) fn plan(tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) ->
             StoreOperation::Delete => transaction.delete(ObjectKey::Task(task.id), task.meta.version),
         }
     }
-    Plan { transaction, next_run: wakeup.0 }
+    Plan { transaction, next_run: wakeup.time() }
 }
 
 /// Returns a plan that only stores the rollback of one service. Allocates the ports and addresses

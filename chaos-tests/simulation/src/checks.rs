@@ -5,17 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use skep_model::service::UpdateOrder;
-use skep_model::{NodeState, ServiceId, ServiceMode, TaskId, TaskState};
+use skep_model::{NodeState, ServiceId, ServiceMode, Task, TaskId, TaskState};
 use skep_raft_store::{Store, Tables};
 
 use crate::allocations::{self, require_unique};
 use crate::availability::AvailabilityChecker;
 use crate::containers::Containers;
 use crate::schedule::ScheduleChecker;
+use crate::storage::Storage;
 
 /// Collects the states of managers and workers, and keeps the first violation of an invariant.
 #[derive(Clone, Default)]
-pub(crate) struct InvariantChecker(Arc<Mutex<Observations>>);
+pub(crate) struct InvariantChecker {
+    observed: Arc<Mutex<Observations>>,
+    pub(crate) storage: Storage,
+}
 
 #[derive(Default)]
 struct Observations {
@@ -26,17 +30,26 @@ struct Observations {
     /// `None` while faults may make services unavailable.
     availability: Option<AvailabilityChecker>,
     schedule: ScheduleChecker,
+    /// The last container of each exclusive replica.
+    exclusive: BTreeMap<String, (Containers, TaskId)>,
 }
 
 impl InvariantChecker {
     fn observed(&self) -> MutexGuard<'_, Observations> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.observed.lock().expect("no thread panics while holding the lock")
     }
 
     pub(crate) fn require(&self, holds: bool, violation: impl FnOnce() -> String) {
         if !holds {
             self.observed().violation.get_or_insert_with(violation);
         }
+    }
+
+    /// Checks that the previous container of an exclusive replica has ended before this one starts.
+    pub(crate) fn require_exclusive(&self, task: &Task, containers: &Containers) {
+        let previous = self.observed().exclusive.insert(task.slot_name(), (containers.clone(), task.id));
+        let other = previous.filter(|(containers, id)| *id != task.id && containers.running().contains(id));
+        self.require(other.is_none(), || format!("the exclusive replica {} runs twice", task.slot_name()));
     }
 
     pub(crate) fn violation(&self) -> Option<String> {
@@ -85,6 +98,7 @@ impl InvariantChecker {
             availability.check(tables)?;
         }
         observed.schedule.check(tables)?;
+        self.storage.observe(tables);
         allocations::check_unique(tables)?;
         crate::applications::check_at_one_release(tables)?;
         let is_reachable = |node| tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Ready);

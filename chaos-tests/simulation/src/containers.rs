@@ -7,6 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use skep_model::TaskId;
 use tokio::sync::watch;
 
+use crate::leases::Leases;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Container {
     Running,
@@ -16,12 +18,19 @@ pub(crate) enum Container {
 /// Exit code of a container whose host lost power.
 const POWER_LOSS_EXIT_CODE: i32 = 255;
 
-#[derive(Clone, Default)]
-pub(crate) struct Containers(Arc<Mutex<BTreeMap<TaskId, watch::Sender<Container>>>>);
+#[derive(Clone)]
+pub(crate) struct Containers {
+    all: Arc<Mutex<BTreeMap<TaskId, watch::Sender<Container>>>>,
+    pub(crate) leases: Leases,
+}
 
 impl Containers {
+    pub(crate) fn new() -> Self {
+        Self { all: Arc::default(), leases: Leases::new() }
+    }
+
     fn all(&self) -> MutexGuard<'_, BTreeMap<TaskId, watch::Sender<Container>>> {
-        self.0.lock().expect("no thread panics while holding the lock")
+        self.all.lock().expect("no thread panics while holding the lock")
     }
 
     pub(crate) fn start(&self, task: TaskId) {

@@ -61,7 +61,7 @@ impl Host {
             key,
             ca,
             disk: Disk::default(),
-            containers: Containers::default(),
+            containers: Containers::new(),
             clock: WallClock(usize::try_from(raft_id).expect("a cluster has few hosts")),
             daemon: Mutex::default(),
         }

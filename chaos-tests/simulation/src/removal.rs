@@ -49,8 +49,13 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
 async fn request(cluster: &Cluster, id: NodeId) -> Result<(), String> {
     let manager = cluster.first_manager().await?;
     let timeout = Nanos::from_secs(24 * 3600);
-    let requested =
-        manager.execute(Command::StartNodeRemoval { id, force: false, timeout, requested_on: manager.node() });
+    let requested = manager.execute(Command::StartNodeRemoval {
+        id,
+        force: false,
+        timeout,
+        requested_on: manager.node(),
+        move_volumes: false,
+    });
     requested.await.map(drop).map_err(|error| format!("cannot start the removal of node {id}: {error}"))
 }
 

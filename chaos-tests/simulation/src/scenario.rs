@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::clients::Clients;
 use crate::cluster::Cluster;
-use crate::{Summary, allocations, applications, certificates, distance, faults, removal, schedule, services};
+use crate::{Summary, allocations, applications, certificates, data, distance, faults, removal, schedule, services};
 
 const CLIENTS: usize = 4;
 /// Duration of the phase with faults.
@@ -20,6 +20,8 @@ const RESTARTS_DURATION: Duration = Duration::from_secs(6);
 const RUNS_PER_RESTART_PHASE: u32 = 4;
 /// One in this many runs deploys releases of an application.
 const RUNS_PER_APPLICATION: u32 = 10;
+/// One in this many runs has a database and exclusive services.
+const RUNS_PER_DATABASE: u32 = 10;
 /// One in this many runs removes a node.
 const RUNS_PER_REMOVAL: u32 = 6;
 /// One in this many runs has hosts that are far apart.
@@ -56,6 +58,9 @@ pub(crate) async fn run() -> Result<Summary, String> {
     cluster.recover().await?;
     if rand::random_ratio(1, RUNS_PER_APPLICATION) {
         faults += applications::run(&cluster).await?;
+    }
+    if rand::random_ratio(1, RUNS_PER_DATABASE) {
+        faults += data::run(&cluster).await?;
     }
     if cluster.hosts.len() > 1 && rand::random_ratio(1, RUNS_PER_REMOVAL) {
         faults += removal::run(&cluster).await?;

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use skep_model::node::testing;
 use skep_model::task::ContainerStatus;
+use skep_model::work::{VolumeOrders, WorkId, WorkResult};
 use skep_model::{
     Config, ConfigId, NodeDescription, ObjectKey, Secret, SecretId, Task, TaskId, TaskState, TaskStatus, Timestamp,
     encoding,
 };
 use skep_rpc::grpc::{
-    Assignments, Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, VolumesReleased, WorkerMessage,
-    manager_message, worker_message,
+    Assignments, Heartbeat, Hello, LeaseRequest, ManagerMessage, NetworkObjectsApplied, Ping, VolumesReleased,
+    WorkerMessage, manager_message, worker_message,
 };
 use skep_rpc::session;
 use skep_worker::TaskStatusReporter;
@@ -25,6 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::checks::InvariantChecker;
 use crate::containers::{Container, Containers};
 use crate::fake_ca::FakeCa;
+use crate::leases::LEASE_ENDED;
 use crate::network::Endpoint;
 use crate::thread::WallClock;
 
@@ -46,6 +48,11 @@ pub(crate) struct Worker {
     received: BTreeSet<ObjectKey>,
     /// The secrets and configs that each task of this node references.
     used: BTreeMap<TaskId, Vec<ObjectKey>>,
+    work: BTreeMap<WorkId, AbortOnDropHandle<()>>,
+    /// The encoded results of the listed work.
+    results: watch::Sender<BTreeMap<WorkId, Vec<u8>>>,
+    exclusive: BTreeSet<TaskId>,
+    started: Instant,
 }
 
 struct TaskRunnerHandle {
@@ -73,6 +80,10 @@ impl Worker {
             runners: BTreeMap::new(),
             received: BTreeSet::new(),
             used: BTreeMap::new(),
+            work: BTreeMap::new(),
+            results: watch::Sender::default(),
+            exclusive: BTreeSet::new(),
+            started: Instant::now(),
         }
     }
 
@@ -87,7 +98,65 @@ impl Worker {
     }
 
     fn description(&self) -> NodeDescription {
-        testing::node(u128::from_be_bytes(self.endpoint.identity.node().to_bytes())).description
+        let node = self.endpoint.identity.node();
+        let mut description = testing::node(u128::from_be_bytes(node.to_bytes())).description;
+        self.checks.storage.describe(node, &mut description);
+        description
+    }
+
+    /// Returns the description and the results that this session has not sent yet.
+    fn news(&self, described: &mut NodeDescription, sent: &mut BTreeSet<WorkId>) -> Vec<worker_message::Kind> {
+        let has_changed = std::mem::replace(described, self.description()) != *described;
+        let description = has_changed.then(|| worker_message::Kind::Description(encoding::encode(described)));
+        let results = self.results.borrow();
+        sent.retain(|id| results.contains_key(id));
+        let new = results.iter().filter(|(id, _)| sent.insert(**id));
+        description.into_iter().chain(new.map(|(_, bytes)| worker_message::Kind::WorkResult(bytes.clone()))).collect()
+    }
+
+    fn lease_request(&self) -> Option<worker_message::Kind> {
+        let number = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        let is_needed = self.exclusive.iter().any(|task| self.runners.contains_key(task));
+        is_needed.then_some(worker_message::Kind::LeaseRequest(LeaseRequest { number }))
+    }
+
+    /// Handles a message other than those that begin and end a session. Returns the response.
+    fn handle(&mut self, kind: manager_message::Kind) -> io::Result<Option<worker_message::Kind>> {
+        match kind {
+            manager_message::Kind::Managers(managers) => self.managers = managers.addrs,
+            manager_message::Kind::NetworkObjects(objects) => {
+                self.ca.record_challenges(self.endpoint.identity.node(), &objects.objects);
+                let applied = NetworkObjectsApplied { revision: objects.revision, digests: Vec::new() };
+                return Ok(objects.last.then_some(worker_message::Kind::NetworkObjectsApplied(applied)));
+            }
+            manager_message::Kind::Assignments(part) => {
+                let released = VolumesReleased { ids: part.removed_volumes.clone() };
+                self.apply(part)?;
+                return Ok((!released.ids.is_empty()).then_some(worker_message::Kind::VolumesReleased(released)));
+            }
+            manager_message::Kind::LeaseGrant(grant) => {
+                for task in grant.tasks.iter().filter_map(|bytes| TaskId::from_bytes(bytes)) {
+                    self.containers.leases.renew(task, self.started + Duration::from_nanos(grant.number));
+                }
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    fn follow(&mut self, orders: VolumeOrders) {
+        let (node, storage) = (self.endpoint.identity.node(), &self.checks.storage);
+        storage.apply(node, &orders.copies);
+        self.work.retain(|id, _| orders.work.iter().any(|work| work.id == *id));
+        self.results.send_modify(|results| results.retain(|id, _| self.work.contains_key(id)));
+        for work in orders.work {
+            let (id, storage, results) = (work.id, storage.clone(), self.results.clone());
+            let run = async move {
+                let result = WorkResult { id, outcome: storage.work(node, work).await };
+                results.send_modify(|results| drop(results.insert(id, encoding::encode(&result))));
+            };
+            self.work.entry(id).or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(run)));
+        }
     }
 
     /// Runs a session with the manager at `addr`. Returns the leader's address if the manager
@@ -95,7 +164,9 @@ impl Worker {
     async fn session(&mut self, addr: &str) -> io::Result<Option<String>> {
         let connection = self.endpoint.open_session(addr).await?;
         let (mut from_manager, mut to_manager) = session::split::<_, ManagerMessage>(connection);
-        let hello = Hello { description: encoding::encode(&self.description()), bulk_port: 7946 };
+        let (mut described, mut sent_results, mut results) =
+            (self.description(), BTreeSet::new(), self.results.subscribe());
+        let hello = Hello { description: encoding::encode(&described), bulk_port: 7946 };
         to_manager.send(&message(worker_message::Kind::Hello(hello))).await?;
         let reporter = self.reporter.clone();
         let (mut is_established, mut last_received, mut next_heartbeat) =
@@ -113,28 +184,19 @@ impl Worker {
                         }
                         Some(manager_message::Kind::Redirect(redirect)) => return Ok(Some(redirect.leader_addr)),
                         Some(manager_message::Kind::End(_)) => return Ok(None),
-                        Some(manager_message::Kind::Managers(managers)) => {
-                            self.managers = managers.addrs;
-                            None
-                        }
-                        Some(manager_message::Kind::NetworkObjects(objects)) => {
-                            self.ca.record_challenges(self.endpoint.identity.node(), &objects.objects);
-                            let applied = NetworkObjectsApplied { revision: objects.revision, digests: Vec::new() };
-                            objects.last.then_some(worker_message::Kind::NetworkObjectsApplied(applied))
-                        }
-                        Some(manager_message::Kind::Assignments(part)) => {
-                            let released = VolumesReleased { ids: part.removed_volumes.clone() };
-                            self.apply(part)?;
-                            (!released.ids.is_empty()).then_some(worker_message::Kind::VolumesReleased(released))
-                        }
-                        _ => None,
+                        Some(kind) => self.handle(kind)?,
+                        None => None,
                     }
                 }
+                Ok(()) = results.changed() => None,
                 batch = reporter.next_batch(), if is_established => Some(worker_message::Kind::Statuses(batch)),
                 () = tokio::time::sleep_until(next_heartbeat), if is_established => {
                     next_heartbeat += HEARTBEAT_INTERVAL;
                     if last_received.elapsed() > session::PING_AFTER + session::REPLY_TIMEOUT {
                         return Err(io::ErrorKind::TimedOut.into());
+                    }
+                    if let Some(request) = self.lease_request() {
+                        to_manager.send(&message(request)).await?;
                     }
                     let is_silent = last_received.elapsed() > session::PING_AFTER;
                     Some(if is_silent {
@@ -147,7 +209,8 @@ impl Worker {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
             };
-            if let Some(kind) = response {
+            let news = if is_established { self.news(&mut described, &mut sent_results) } else { Vec::new() };
+            for kind in news.into_iter().chain(response) {
                 to_manager.send(&message(kind)).await?;
             }
         }
@@ -169,6 +232,9 @@ impl Worker {
             }
         }
         self.apply_secrets_and_configs(&part)?;
+        if !part.volume_orders.is_empty() {
+            self.follow(encoding::decode(&part.volume_orders).map_err(io::Error::other)?);
+        }
         for id in part.removed_tasks.iter().filter_map(|bytes| TaskId::from_bytes(bytes)) {
             self.runners.remove(&id);
             self.used.remove(&id);
@@ -222,7 +288,9 @@ impl Worker {
         }
         let (desired, desired_receiver) = watch::channel(task.desired_state);
         let id = task.id;
-        let running = run_task(task, self.containers.clone(), self.clock, self.reporter.clone(), desired_receiver);
+        self.exclusive.extend(task.spec.exclusive.then_some(id));
+        let (containers, checks) = (self.containers.clone(), self.checks.clone());
+        let running = run_task(task, containers, self.clock, self.reporter.clone(), checks, desired_receiver);
         self.runners.insert(id, TaskRunnerHandle { desired, _running: AbortOnDropHandle::new(tokio::spawn(running)) });
     }
 }
@@ -233,6 +301,7 @@ async fn run_task(
     containers: Containers,
     clock: WallClock,
     reporter: TaskStatusReporter,
+    checks: InvariantChecker,
     mut desired: watch::Receiver<TaskState>,
 ) {
     let id = task.id;
@@ -265,7 +334,9 @@ async fn run_task(
             TaskStep::Start => {
                 report(TaskState::Starting);
                 simulate_work().await;
-                containers.start(id);
+                if !try_start(&task, &containers, &checks) {
+                    continue;
+                }
                 if task.spec.container.image == crate::applications::BAD_IMAGE {
                     containers.exit(id, 1);
                     observed = report(TaskState::Failed);
@@ -277,8 +348,11 @@ async fn run_task(
                 let Some(mut container) = containers.watch(id) else { return };
                 tokio::select! {
                     exited = container.wait_for(|state| *state != Container::Running) => {
-                        let succeeded = exited.is_ok_and(|state| *state == Container::Exited(0));
-                        observed = report(if succeeded { TaskState::Complete } else { TaskState::Failed });
+                        observed = report(match exited.map(|state| *state) {
+                            Ok(Container::Exited(0)) => TaskState::Complete,
+                            Ok(Container::Exited(LEASE_ENDED)) => TaskState::Shutdown,
+                            _ => TaskState::Failed,
+                        });
                     }
                     changed = desired.changed() => if changed.is_err() { return },
                 }
@@ -290,6 +364,32 @@ async fn run_task(
             }
         }
     }
+}
+
+/// Starts a task's container, unless it lacks its lease or the current copy of its volume. A task
+/// with a volume is a database that keeps writing.
+fn try_start(task: &Task, containers: &Containers, checks: &InvariantChecker) -> bool {
+    let (id, node) = (task.id, task.node_id.expect("the task is assigned to this node"));
+    let (has_volume, copy) = (!task.spec.container.mounts.is_empty(), checks.storage.current(node));
+    if task.spec.exclusive && containers.leases.end(id).is_none() || has_volume && copy.is_none() {
+        return false;
+    }
+    containers.start(id);
+    if task.spec.exclusive {
+        checks.require_exclusive(task, containers);
+        tokio::spawn(containers.leases.clone().enforce(containers.clone(), id));
+    }
+    if let Some(copy) = copy.filter(|_| has_volume) {
+        let (containers, checks) = (containers.clone(), checks.clone());
+        tokio::spawn(async move {
+            while containers.exit_code(id).is_none() {
+                let written = checks.storage.write(node, copy);
+                checks.require(written.is_ok(), || written.err().unwrap_or_default());
+                simulate_work().await;
+            }
+        });
+    }
+    true
 }
 
 async fn simulate_work() {

@@ -232,14 +232,18 @@ pub struct LostVolume {
 /// Explains why a node is only removed by force. `volumes` are the names of its volumes, each with
 /// the services whose data it has.
 pub fn removal_refusal<'a>(node: &str, volumes: impl Iterator<Item = (&'a str, &'a BTreeSet<String>)>) -> String {
-    let describe = |(name, services): (&str, &BTreeSet<String>)| {
-        format!("{name} (of {})", services.iter().map(String::as_str).collect::<Vec<_>>().join(", "))
-    };
     format!(
-        "node {node} has volumes with the data of services: {}. Without the node, these services start with empty \
-         volumes, or wait for a node that no other replica uses. Copy the data first if you need it, then use --force",
-        volumes.map(describe).collect::<Vec<_>>().join(", ")
+        "node {node} has volumes with the data of services: {}. Move them with 'skep node remove --move-volumes'. With \
+         --force, the data is lost: services wait if it has a backup or another copy, and otherwise start empty",
+        volumes.map(|(name, services)| describe_volume(name, services)).collect::<Vec<_>>().join(", ")
     )
+}
+
+/// Formats a volume with the services whose data it has: `data (of db)`.
+#[must_use]
+pub fn describe_volume(name: &str, services: &BTreeSet<String>) -> String {
+    let services: Vec<&str> = services.iter().map(String::as_str).collect();
+    if services.is_empty() { name.to_owned() } else { format!("{name} (of {})", services.join(", ")) }
 }
 
 impl Cluster {

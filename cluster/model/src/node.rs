@@ -9,6 +9,7 @@ use skep_model_derive::Extensible;
 
 use crate::id::NodeId;
 use crate::meta::Meta;
+use crate::named_volume::{CopyId, CopyReport};
 use crate::resources::{Platform, Resources};
 use crate::task::Slot;
 use crate::timestamp::Timestamp;
@@ -147,6 +148,10 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub proxy_problem: String,
+    /// The node's copies of named volumes, in any state.
+    #[serde(skip)]
+    #[added]
+    pub copies: Vec<CopyReport>,
 }
 
 /// A local volume of a node.
@@ -157,9 +162,12 @@ pub struct NodeVolume {
     /// Whether the volume mounts a device, such as an NFS export, instead of storing files on the
     /// node.
     pub has_device: bool,
+    /// The ID that the volume has as a copy, or `None` if no cluster has recorded it.
+    #[added]
+    pub copy: Option<CopyId>,
 }
 
-/// A record that a slot of a service uses a local volume of a node, or has used it.
+/// A record from before cluster version 4 that a slot uses a local volume of a node, or has used it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]
 pub struct VolumeUse {
     pub volume: String,
@@ -298,6 +306,19 @@ pub struct RemovalRequest {
     pub requested_on: NodeId,
 }
 
+/// The state of a drain or a removal that moves the node's volumes first.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum Evacuation {
+    InProgress {
+        /// The batch of the moves. The node is drained once they have all succeeded.
+        batch: crate::OperationId,
+        /// The removal that follows, if any.
+        removal: Option<RemovalRequest>,
+    },
+    /// The node keeps its tasks and its remaining volumes, for this reason.
+    Failed(String),
+}
+
 /// A stored node.
 #[derive(Clone, Debug, PartialEq, Extensible, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -315,11 +336,14 @@ pub struct Node {
     /// Port of the node's QUIC endpoint at [`NodeStatus::addr`].
     #[serde(skip)]
     pub bulk_port: u16,
-    /// The uses of the node's local volumes. Written by the orchestrator, not by the node.
+    /// The records of older versions. The orchestrator turns them into named volumes.
     #[serde(skip)]
     pub volume_uses: BTreeSet<VolumeUse>,
     #[serde(skip)]
     pub removal: Option<NodeRemoval>,
+    #[serde(skip)]
+    #[added]
+    pub evacuation: Option<Evacuation>,
 }
 
 impl Node {
@@ -336,6 +360,7 @@ impl Node {
             bulk_port: 0,
             volume_uses: BTreeSet::new(),
             removal: None,
+            evacuation: None,
         }
     }
 

@@ -72,6 +72,15 @@ macro_rules! with_object_kinds {
                 name: |certificate| Some(&certificate.host),
                 spec: |certificate| &certificate.challenge,
             }
+            NamedVolume($crate::NamedVolume, $crate::NamedVolumeId) {
+                table: named_volumes, since: 4, name: |_volume| None, spec: |volume| &volume.name,
+            }
+            BackupTarget($crate::BackupTarget, $crate::BackupTargetId) {
+                table: backup_targets, since: 4, name: |_target| None, spec: |target| &target.location,
+            }
+            Operation($crate::Operation, $crate::OperationId) {
+                table: operations, since: 4, name: |_operation| None, spec: |operation| &operation.batch,
+            }
         }
     };
 }

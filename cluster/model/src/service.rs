@@ -22,6 +22,7 @@ use crate::spec_limits::check_size;
 use crate::task::{ADDRESS_OPTION, TaskSpec};
 use crate::timestamp::Timestamp;
 use crate::units::Nanos;
+use crate::volume_policy::VolumePolicy;
 
 const NANO_CPUS_MIN: i64 = 1_000_000;
 const MEMORY_BYTES_MIN: i64 = 4 << 20;
@@ -53,6 +54,10 @@ pub struct ServiceSpec {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[added]
     pub routes: Vec<Route>,
+    /// The backups and standby copies of the service's volumes. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[added]
+    pub volume_policies: Vec<VolumePolicy>,
 }
 
 /// A service that another one waits for when it is created or updated.
@@ -330,6 +335,7 @@ impl ServiceSpec {
         self.validate_resources()?;
         self.validate_restart()?;
         self.validate_schedule()?;
+        self.validate_volume_policies()?;
         for config in [&self.update_config, &self.rollback_config].into_iter().flatten() {
             check_update_config(config)?;
         }

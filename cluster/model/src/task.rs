@@ -142,6 +142,11 @@ pub struct TaskSpec {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[added]
     pub colocated_with: Vec<String>,
+    /// Whether the task only runs while it holds a lease, so that its replica never runs twice. Not
+    /// part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[added]
+    pub exclusive: bool,
 }
 
 impl TaskSpec {

@@ -62,7 +62,8 @@ impl ClusterVersion {
     /// 1. The first release.
     /// 2. Applications and their releases.
     /// 3. Routes and their certificates.
-    pub const LATEST: Self = Self(3);
+    /// 4. Named volumes, backups and exclusive services.
+    pub const LATEST: Self = Self(4);
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

@@ -92,6 +92,7 @@ fn node() -> Node {
             unreachable: BTreeSet::new(),
             firewall_problems: Vec::new(),
             proxy_problem: String::new(),
+            copies: Vec::new(),
             addresses: Vec::new(),
             data_path: Some(DataPath { keys: vec![[7; 32]], addr: "10.99.0.1".into(), port: 4789 }),
         },
@@ -100,6 +101,7 @@ fn node() -> Node {
         bulk_port: 7946,
         volume_uses: BTreeSet::new(),
         removal: None,
+        evacuation: None,
     }
 }
 

@@ -34,7 +34,7 @@ pub struct IssuedCertificate {
 /// `skep_rpc::session`, because a leader can have thousands of them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkerMessage {
-    #[prost(oneof = "worker_message::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "worker_message::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub kind: ::core::option::Option<worker_message::Kind>,
 }
 /// Nested message and enum types in `WorkerMessage`.
@@ -59,10 +59,29 @@ pub mod worker_message {
         Ping(super::Ping),
         #[prost(message, tag = "8")]
         VolumesReleased(super::VolumesReleased),
+        /// Encoded WorkResult of `skep_model::work`.
+        #[prost(bytes, tag = "9")]
+        WorkResult(::prost::alloc::vec::Vec<u8>),
+        #[prost(message, tag = "10")]
+        LeaseRequest(super::LeaseRequest),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ping {}
+/// Asks for the leases of the node's exclusive tasks. The leader only answers if it has a quorum.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseRequest {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+}
+/// The tasks that may run for one lease period, counted from the moment at which the node sent the request.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseGrant {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub tasks: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
 /// Ids of volumes that the manager asked the node to release, and that it has released.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumesReleased {
@@ -119,7 +138,10 @@ pub struct TaskStatusUpdate {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ManagerMessage {
-    #[prost(oneof = "manager_message::Kind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(
+        oneof = "manager_message::Kind",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+    )]
     pub kind: ::core::option::Option<manager_message::Kind>,
 }
 /// Nested message and enum types in `ManagerMessage`.
@@ -150,6 +172,8 @@ pub mod manager_message {
         End(super::End),
         #[prost(message, tag = "11")]
         Trust(super::Trust),
+        #[prost(message, tag = "12")]
+        LeaseGrant(super::LeaseGrant),
     }
 }
 /// The root certificates to trust, and the CA that should sign the node's certificate.
@@ -234,6 +258,10 @@ pub struct Assignments {
     /// Volumes to release. The worker confirms each in VolumesReleased.
     #[prost(bytes = "vec", repeated, tag = "10")]
     pub removed_volumes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// Encoded VolumeOrders of `skep_model::work`, which replace the earlier ones. Empty if they have
+    /// not changed. A complete set only lacks them in a cluster before version 4.
+    #[prost(bytes = "vec", tag = "11")]
+    pub volume_orders: ::prost::alloc::vec::Vec<u8>,
 }
 /// One part of a set of objects that describe the node's networks. They are sent before the tasks
 /// that need them. After its last part, a complete set replaces the node's objects.

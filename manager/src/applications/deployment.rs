@@ -15,10 +15,10 @@ use skep_model::{
 };
 use skep_raft_store::{Tables, Transaction};
 
-use super::draft::Draft;
 use super::services::{self, Direction};
 use super::{release, releases, secrets, services_of};
 use crate::control::{ControlError, ControlErrorKind};
+use crate::draft::Draft;
 use crate::orchestrator::readiness::{self, Readiness};
 
 /// A request to deploy an application.
@@ -69,6 +69,7 @@ pub(crate) fn deploy(
     let mut draft = Draft::new(tables, now);
     secrets::resolve_all(&mut draft, &mut spec, &secrets, &configs)?;
     let mut watched = services::apply(&mut draft, &name, &spec, &removed, Direction::Forward)?;
+    services::check_orphans(tables, draft.tables(), &name, &spec)?;
     let known: Vec<&ApplicationSpec> = std::iter::once(&spec).chain(current.map(|found| &*found.spec)).collect();
     let snapshot = services::snapshot(draft.tables(), &name, &known);
     let is_same = watched.is_empty() && current.is_some_and(|current| current.spec.services == snapshot.services);

@@ -6,9 +6,9 @@ use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::{Application, ObjectKey};
 use skep_raft_store::{Tables, Transaction};
 
-use super::draft::Draft;
 use super::{application_name, releases, services_of};
 use crate::control::{ControlError, Outcome, network, payload, service};
+use crate::draft::Draft;
 
 /// Removes the services and releases of an application, and marks it for [`finish`].
 pub(crate) fn start(tables: &Tables, transaction: &mut Transaction, name: &str) -> Result<Outcome, ControlError> {

@@ -10,12 +10,12 @@ use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
 use skep_raft_store::{Tables, Transaction};
 
 use super::deployment::return_to;
-use super::draft::Draft;
 use super::{release, removal, services_of};
 use crate::control::ControlError;
-use crate::orchestrator::NextWakeup;
+use crate::draft::Draft;
 use crate::orchestrator::readiness::{self, Readiness, ServiceProgress};
 use crate::routes;
+use crate::wakeup::NextWakeup;
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);

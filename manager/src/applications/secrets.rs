@@ -17,9 +17,9 @@ use skep_model::{
 use skep_raft_store::{Table, Tables, Transaction};
 
 use super::deployment::{NewRelease, RolloutOptions, check_no_rollout, start_release};
-use super::draft::Draft;
 use super::{application_name, release, services};
 use crate::control::{ControlError, payload};
+use crate::draft::Draft;
 
 /// A secret or config.
 trait Versioned: Record + Into<Object> {

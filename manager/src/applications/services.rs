@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::application::{ApplicationService, ApplicationSpec};
+use skep_model::container::MountKind;
 use skep_model::port::PortConfig;
 use skep_model::{NetworkId, SecretBytes, Service, ServiceId, ServiceSpec, TaskState, VolumeId};
 use skep_raft_store::Tables;
 
-use super::draft::Draft;
 use super::{application_name, services_of};
 use crate::control::{ControlError, ControlErrorKind, ServiceChange, network, service, volume};
+use crate::draft::Draft;
 
 /// Whether services move to a new version or to an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +63,40 @@ pub(super) fn apply(
         changed.extend(is_changed.then(|| name.clone()));
     }
     Ok(changed)
+}
+
+/// Fails if a new service would write to the same files as a service that the spec no longer has,
+/// but that stays. That happens after a rename, and two databases would then destroy their data.
+pub(super) fn check_orphans(
+    before: &Tables,
+    after: &Tables,
+    application: &str,
+    spec: &ApplicationSpec,
+) -> Result<(), ControlError> {
+    let written = |spec: &ServiceSpec| -> BTreeSet<String> {
+        let mounts = spec.task_template.container.mounts.iter().filter(|mount| !mount.read_only);
+        let shared = mounts.filter(|mount| matches!(mount.kind, MountKind::Volume | MountKind::Bind));
+        let files =
+            shared.filter(|it| !it.source.is_empty() && !it.source.contains("{{") && !it.source.ends_with(".sock"));
+        files.map(|mount| mount.source.clone()).collect()
+    };
+    let orphans = services_of(after, application).filter(|it| spec.service(&it.spec.name).is_none());
+    for orphan in orphans.filter(|orphan| !orphan.stopped && !runs_once(&orphan.spec)) {
+        let added = spec.services.iter().map(|it| &it.spec).filter(|it| before.services.by_name(&it.name).is_none());
+        for new in added {
+            if let Some(source) = written(new).intersection(&written(&orphan.spec)).next() {
+                return Err(ControlError::new(
+                    ControlErrorKind::Conflict,
+                    format!(
+                        "the new service {} would write to {source} while {} still does, which is no longer in the \
+                         files: add --remove-orphans if you have renamed it",
+                        new.name, orphan.spec.name
+                    ),
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Frees the published ports of `existing` that another service of `spec` takes over. Two services

@@ -119,6 +119,22 @@ fn state(world: &World) -> String {
 }
 
 #[test]
+fn renamed_service_does_not_write_to_the_volume_of_its_orphan() {
+    let with_volume = |name| {
+        let mut spec = service(name, "pg");
+        let mount =
+            skep_model::container::Mount { source: "data".into(), target: "/data".into(), ..Default::default() };
+        Arc::make_mut(&mut spec.task_template).container.mounts.push(mount);
+        vec![spec]
+    };
+    let mut world = cluster();
+    up(&mut world, with_volume("db"));
+    let renamed = deployment(&world, with_volume("postgres"));
+    assert!(submit(&mut world, renamed.clone()).unwrap_err().message.contains("add --remove-orphans"));
+    submit(&mut world, Deployment { removed: vec!["db".into()], ..renamed }).unwrap();
+}
+
+#[test]
 fn unchanged_application_gets_no_release_and_rollback_repeats_no_job() {
     let mut world = cluster();
     let version = |image: &str| vec![job("migrate", image), service("api", image), service("db", "pg")];

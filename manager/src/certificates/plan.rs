@@ -14,8 +14,8 @@ use skep_raft_store::{Tables, Transaction};
 
 use super::acme::{AcmeError, Login, Request};
 use super::schedule::{self, HOUR};
-use crate::orchestrator::NextWakeup;
 use crate::routes;
+use crate::wakeup::NextWakeup;
 
 /// Maximum number of changes in one plan. The next plan makes the others.
 const CHANGES_MAX: usize = 100;

@@ -6,7 +6,7 @@ use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec,
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
-use crate::orchestrator::volume_copies::{rejoined_host, services_of_volume};
+use crate::named_volumes::{Catalog, evacuation};
 use crate::quorum::Quorum;
 
 /// Maximum number of nodes that have joined but never connected. At this limit, the leader rejects
@@ -55,7 +55,7 @@ pub(super) fn update(
         demote(tables, quorum, &mut node)?;
     }
     if (before.spec.role, before.spec.availability) != (node.spec.role, node.spec.availability) {
-        node.removal = None;
+        (node.removal, node.evacuation) = (None, None);
     }
     tx.update(node);
     Ok(Outcome::Done)
@@ -69,12 +69,14 @@ pub(crate) fn demote(tables: &Tables, quorum: &Quorum, node: &mut Node) -> Resul
     Ok(())
 }
 
-/// Drains a node, and stores the request for [`crate::node_removal`].
+/// Drains a node, and stores the request for [`crate::node_removal`]. If `moves` is the ID for a batch
+/// of operations, the leader moves the volumes of the node first.
 pub(super) fn start_removal(
     tables: &Tables,
     tx: &mut Transaction,
     id: NodeId,
     request: RemovalRequest,
+    moves: Option<u128>,
 ) -> Result<Outcome, ControlError> {
     let mut node = Node::clone(tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?);
     if id == request.requested_on {
@@ -83,7 +85,14 @@ pub(super) fn start_removal(
             "cannot remove the local node {name}: run the command on another manager"
         )));
     }
+    if let Some(batch) = moves {
+        let node = evacuation::begin(tables, &node, batch, Some(request))?;
+        let outcome = evacuation::outcome(&node, batch);
+        tx.update(node);
+        return Ok(outcome);
+    }
     check_volumes(tables, &node, request.force)?;
+    node.evacuation = None;
     node.spec.availability = Availability::Drain;
     node.removal = Some(NodeRemoval::InProgress(request));
     tx.update(node);
@@ -120,7 +129,10 @@ pub(crate) fn check_volumes(tables: &Tables, node: &Node, force: bool) -> Result
 pub(crate) fn delete(tables: &Tables, tx: &mut Transaction, node: &Node) -> Result<(), ControlError> {
     let id = node.id;
     let mut cluster = tables.cluster().ok_or_else(ControlError::no_leader)?.as_ref().clone();
-    cluster.lost_volumes.extend(volumes_of_services(tables, node, tx.at));
+    // The services of a volume that can be recovered wait, and their tasks show the reason.
+    let catalog = Catalog::new(tables);
+    let lost = volumes_of_services(tables, node, tx.at).into_iter();
+    cluster.lost_volumes.extend(lost.filter(|lost| !catalog.is_recoverable(&lost.volume, id)));
     cluster.lost_volumes.drain(..cluster.lost_volumes.len().saturating_sub(LOST_VOLUMES_MAX));
     cluster.removed_nodes.insert(id);
     tx.update(cluster);
@@ -133,18 +145,10 @@ pub(crate) fn delete(tables: &Tables, tx: &mut Transaction, node: &Node) -> Resu
 
 /// Returns the volumes that services would lose with the node.
 fn volumes_of_services(tables: &Tables, node: &Node, now: Timestamp) -> Vec<LostVolume> {
-    let volumes = node
-        .description
-        .volumes
-        .iter()
-        .filter(|volume| !volume.has_device && rejoined_host(tables, node, &volume.name).is_none())
-        .map(|volume| LostVolume {
-            volume: volume.name.clone(),
-            services: services_of_volume(tables, node, &volume.name),
-            node: node.display_name(),
-            removed_at: now,
-        });
-    volumes.filter(|volume| !volume.services.is_empty()).collect()
+    let volumes = Catalog::new(tables).data_on(node).into_iter();
+    volumes
+        .map(|(volume, services)| LostVolume { volume, services, node: node.display_name(), removed_at: now })
+        .collect()
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ pub(super) fn create(
     let endpoint_spec = EndpointSpec { mode: EndpointMode::Dnsrr, ports: Vec::new() };
     let spec = ServiceSpec {
         name: format!("{name:.0$}-run-{suffix:.1$}", NAME_PART_LENS.0, NAME_PART_LENS.1),
-        task_template: Arc::new(task_spec(&origin.spec.task_template, request)),
+        task_template: Arc::new(TaskSpec { exclusive: false, ..task_spec(&origin.spec.task_template, request) }),
         mode: ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
         endpoint_spec: Some(endpoint_spec.clone()),
         ..ServiceSpec::default()

@@ -1,10 +1,9 @@
 //! Creates, updates and removes services.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_model::constraint::Constraint;
 use skep_model::container::{MountKind, Privileges};
+use skep_model::named_volume::{self, VolumeUser};
 use skep_model::service::{Endpoint, UpdateState};
 use skep_model::spec_error::ServiceSpecError;
 use skep_model::task::Slot;
@@ -16,8 +15,9 @@ use skep_raft_store::{Tables, Transaction};
 use super::payload::{check_references, check_rollback};
 use super::{ControlError, ControlErrorKind, Outcome, ServiceChange, network, service_state};
 use crate::allocator::endpoint;
-use crate::orchestrator::volume_copies::{self, CopyChoice};
-use crate::orchestrator::{local_volumes, roll_back, start_rollback, start_update};
+use crate::named_volumes::choice::{self, CopyChoice, violated_constraint};
+use crate::named_volumes::{Catalog, mounts};
+use crate::orchestrator::{roll_back, start_rollback, start_update};
 use crate::routes;
 
 /// Length of a generated service name: the first characters of the service's id.
@@ -84,6 +84,10 @@ pub(crate) fn create(
 
 /// Fails if the spec has a setting that some nodes are too old to understand.
 fn check_cluster_version(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
+    if spec.protects_data() {
+        let required = tables.require_version(named_volume::SINCE, "a backup, a standby copy or an exclusive service");
+        return required.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error));
+    }
     let feature = if spec.task_template.owners().next().is_some() {
         "sharing the network or the volumes of another service"
     } else if spec.task_template.images().count() > 1 {
@@ -99,40 +103,35 @@ fn check_cluster_version(tables: &Tables, spec: &ServiceSpec) -> Result<(), Cont
 /// volumes, or if it is unclear which nodes have the data of a new service.
 fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &ServiceSpec) -> Result<(), ControlError> {
     let placement = &spec.task_template.placement;
-    let mounts = &spec.task_template.container.mounts;
     let is_unchanged = service.is_some_and(|service| {
         let before = &service.spec.task_template;
-        before.placement.constraints == placement.constraints && before.container.mounts == *mounts
+        before.placement.constraints == placement.constraints
+            && before.container.mounts == spec.task_template.container.mounts
     });
-    if is_unchanged || local_volumes::allows_fresh_volumes(spec) || !matches!(spec.mode, ServiceMode::Replicated { .. })
-    {
+    if is_unchanged || mounts::allows_fresh_volumes(spec) || !matches!(spec.mode, ServiceMode::Replicated { .. }) {
         return Ok(());
     }
     let tasks = service.map(|service| tables.tasks_of_service(service.id).filter(|task| task.is_runnable()));
     let tasks: Vec<_> = tasks.into_iter().flatten().collect();
     let (mut unclear, mut has_known_copy) = (None, false);
-    for volume in &local_volumes::names_in_spec(spec) {
-        let users = tasks.iter().filter(|task| local_volumes::names(task).contains(volume));
+    let (catalog, first) = (std::cell::LazyCell::new(|| Catalog::new(tables)), Slot::Replica(1));
+    for volume in &mounts::names_in_spec(spec) {
+        let users = tasks.iter().filter(|task| mounts::names(task).contains(volume));
         let mut nodes: Vec<_> = users.filter_map(|task| tables.nodes.get(task.node_id?)).collect();
         let is_used = !nodes.is_empty();
         if !is_used {
-            let has_volume = |node: &&Arc<Node>| node.description.volume(volume).is_some_and(|found| !found.has_device);
-            let copies: Vec<&Node> = tables.nodes.iter().filter(has_volume).map(AsRef::as_ref).collect();
-            match volume_copies::choose(volume, &copies, (spec, Slot::Replica(1)), &BTreeSet::new()) {
-                CopyChoice::Any => {}
+            match choice::choose(&catalog, volume, spec, &VolumeUser { service: spec.name.clone(), slot: first }) {
                 CopyChoice::OneOf(ids) => nodes.extend(ids.into_iter().filter_map(|id| tables.nodes.get(id))),
-                CopyChoice::Unclear { reason, .. } => unclear = Some(reason),
+                CopyChoice::Unclear { nodes, reason } if !nodes.is_empty() => unclear = Some(reason),
+                // The task waits for a restore or a promotion, which may be on its way.
+                CopyChoice::Any { .. } | CopyChoice::Unclear { .. } => {}
             }
         }
         has_known_copy |= !nodes.is_empty();
-        let excluded = |node: &Arc<Node>| {
-            let mut constraints = placement.constraints.iter();
-            constraints
-                .find(|text| text.parse::<Constraint>().is_ok_and(|constraint| !constraint.is_satisfied_by(node)))
-        };
         // If replicas use the volume, the constraints must allow every node on which such a replica
         // runs. If no replica uses it, they must allow at least one node that has the volume.
-        let mut refusals = nodes.iter().map(|node| excluded(node).map(|constraint| (node, constraint)));
+        let mut refusals =
+            nodes.iter().map(|node| violated_constraint(spec, node).map(|constraint| (node, constraint)));
         let refusal = if is_used {
             refusals.flatten().next()
         } else {
@@ -157,13 +156,15 @@ fn excluded_volume(
     // `skep up` adds such a constraint for bind mounts, so the user's files do not have it.
     let pinned = constraint.strip_prefix("node.id==").and_then(|id| tables.nodes.get(id.parse().ok()?));
     let bind = spec.task_template.container.mounts.iter().find(|mount| mount.kind == MountKind::Bind);
-    let (host, label) = (node.display_name(), local_volumes::FRESH_VOLUMES_LABEL);
+    let (host, label) = (node.display_name(), mounts::FRESH_VOLUMES_LABEL);
     let conflict = match pinned.zip(bind) {
         Some((pinned, bind)) => {
             let (source, other) = (&bind.source, pinned.display_name());
             format!("but the bind mount {source} is on node {other}: deploy on {host}, make the bind mount read-only")
         }
-        None => format!("which the constraint {constraint:?} excludes: remove the constraint"),
+        None => format!(
+            "which the constraint {constraint:?} excludes: remove the constraint (you can then use 'skep volume move')"
+        ),
     };
     ControlError::invalid(format!(
         "volume {volume:?} is on node {host}, {conflict}, or set the service's label {label}=true to start with an empty volume"

@@ -1,16 +1,20 @@
 //! Computes the objects that one worker needs to run its tasks, and the messages that update them.
 //!
 //! Invariant: a worker receives only its own tasks, the secrets and configs that its unfinished
-//! tasks use, and the volumes that are published to its node.
+//! tasks use, the volumes that are published to its node, and the orders for its own copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_model::named_volume;
 use skep_model::volume::{PublishState, PublishStatus, VolumeAssignment, VolumeInfo};
+use skep_model::work::VolumeOrders;
 use skep_model::{
     ConfigId, NodeId, Object, ObjectKey, SecretId, Task, TaskId, TaskState, Timestamp, Volume, VolumeId, encoding,
 };
 use skep_raft_store::{Commit, Tables};
 use skep_rpc::grpc::Assignments;
+
+use crate::named_volumes;
 
 /// Approximate maximum size of one message in bytes.
 const PART_LEN: usize = 512 << 10;
@@ -32,7 +36,14 @@ pub(super) fn affects_node(commit: &Commit, node: NodeId) -> bool {
             };
             is_on_node(&change.before) || is_on_node(&change.after)
         }
-        ObjectKey::Node(_) | ObjectKey::Cluster(_) => true,
+        ObjectKey::NamedVolume(_) => {
+            let is_on_node = |object: &Option<Object>| match object {
+                Some(Object::NamedVolume(volume)) => volume.copies.iter().any(|copy| copy.node == node),
+                _ => false,
+            };
+            is_on_node(&change.before) || is_on_node(&change.after)
+        }
+        ObjectKey::Node(_) | ObjectKey::Cluster(_) | ObjectKey::Operation(_) => true,
         _ => false,
     })
 }
@@ -46,6 +57,7 @@ pub(super) struct SentAssignments {
     configs: BTreeSet<ConfigId>,
     /// The last instruction sent for each volume: true to publish it, false to unpublish it.
     volumes: BTreeMap<VolumeId, bool>,
+    orders: Option<VolumeOrders>,
     waits_until: Option<Timestamp>,
 }
 
@@ -81,6 +93,13 @@ impl SentAssignments {
             parts.push(|part| &mut part.configs, encoding::encode(&**config));
         }
         self.update_volumes(tables, node, &mut parts);
+        let has_orders = tables.cluster().is_some_and(|cluster| cluster.version >= named_volume::SINCE);
+        let orders = has_orders.then(|| named_volumes::orders::of_node(tables, node));
+        if let Some(orders) = orders.filter(|orders| self.orders.as_ref() != Some(orders)) {
+            parts.open.volume_orders = encoding::encode(&orders);
+            parts.len += parts.open.volume_orders.len();
+            self.orders = Some(orders);
+        }
         let mut tasks = BTreeMap::new();
         self.waits_until = None;
         for task in node_tasks {

@@ -46,7 +46,9 @@ fn fuzz_worker_messages() {
                     SentObjects::default().differences(applied.revision, &digests);
                 }
             }
+            worker_message::Kind::WorkResult(bytes) => drop(encoding::decode::<WorkResult>(&bytes)),
             worker_message::Kind::VolumesReleased(_)
+            | worker_message::Kind::LeaseRequest(_)
             | worker_message::Kind::Heartbeat(_)
             | worker_message::Kind::Ping(_) => {}
         }

@@ -22,11 +22,13 @@ pub struct ImageSource {
 }
 
 /// Returns the nodes from which `node` may be able to fetch `image`. The list is empty if no task
-/// of `node` uses this image.
+/// of `node` uses this image, and no service whose volumes the node receives.
 #[must_use]
 pub fn image_sources(tables: &Tables, node: NodeId, image: &str) -> Vec<ImageSource> {
     let tasks = tables.tasks_of_node(node).filter(|task| task.spec.images().any(|used| used == image));
-    let services: BTreeSet<ServiceId> = tasks.map(|task| task.service_id).collect();
+    let mut services: BTreeSet<ServiceId> = tasks.map(|task| task.service_id).collect();
+    let expected = crate::named_volumes::orders::expected_services(tables, node);
+    services.extend(expected.filter(|it| it.spec.task_template.images().any(|used| used == image)).map(|it| it.id));
     if services.is_empty() { Vec::new() } else { sources_of_services(tables, node, image, services) }
 }
 

@@ -100,6 +100,7 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
 /// empty list item needs up to 24 times as much memory as its encoding.
 fn truncate_lists(description: &mut NodeDescription) {
     description.volumes.truncate(VOLUMES_MAX);
+    description.copies.truncate(VOLUMES_MAX);
     description.csi.truncate(CSI_DRIVERS_MAX);
     description.addresses.truncate(ADDRESSES_MAX);
     description.firewall_problems.truncate(PROBLEMS_MAX);

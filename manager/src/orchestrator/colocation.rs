@@ -9,12 +9,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_model::named_volume::CopyState;
 use skep_model::task::Slot;
 use skep_model::{NodeId, Service, Task, TaskState};
 
 use super::ClusterSnapshot;
-use super::local_volumes::{allows_fresh_volumes, names_in_spec};
 use super::service_plan::ServicePlan;
+use crate::named_volumes::Catalog;
+use crate::named_volumes::mounts::{allows_fresh_volumes, names_in_spec};
 
 /// The nodes on which a task may run, the best one first. If there is none, the task has to wait.
 pub(super) struct RequiredNodes {
@@ -43,19 +45,21 @@ impl<'a> Colocation<'a> {
 
     /// Returns the nodes to which other services tie a task, or `None` if they do not restrict it.
     /// `has_data` says that the task's own volumes already decide its node.
-    pub(super) fn required_nodes(&self, task: &Task, has_data: bool) -> Option<RequiredNodes> {
+    pub(super) fn required_nodes(&self, catalog: &Catalog<'_>, task: &Task, has_data: bool) -> Option<RequiredNodes> {
         let is_free = !has_data && task.node_id.is_none();
-        nodes_of_owners(self.cluster, task).or_else(|| is_free.then(|| self.nodes_with_data_of_guests(task))?)
+        nodes_of_owners(self.cluster, task)
+            .or_else(|| is_free.then(|| self.nodes_with_data_of_guests(catalog, task))?)
     }
 
     /// Returns the nodes that have the local volumes of all guests of a task's service.
-    fn nodes_with_data_of_guests(&self, task: &Task) -> Option<RequiredNodes> {
+    fn nodes_with_data_of_guests(&self, catalog: &Catalog<'_>, task: &Task) -> Option<RequiredNodes> {
         let guests = self.guests.get(task.service_name.as_str())?;
         let guests = guests.iter().filter(|guest| !allows_fresh_volumes(&guest.spec));
         let volumes = guests.flat_map(|guest| names_in_spec(&guest.spec));
         let holders = volumes.map(|volume| {
-            let nodes = self.cluster.nodes.values().filter(|node| node.description.volume(&volume).is_some());
-            nodes.map(|node| node.id).collect::<BTreeSet<_>>()
+            let current = catalog.get(&volume).into_iter().flat_map(|found| found.copies_in(CopyState::Current));
+            let nodes = current.map(|copy| copy.node).filter(|node| self.cluster.nodes.contains_key(node));
+            nodes.chain(catalog.unrecorded(&volume).into_iter().map(|node| node.id)).collect::<BTreeSet<_>>()
         });
         let common = holders.filter(|nodes| !nodes.is_empty()).reduce(|all, nodes| &all & &nodes)?;
         // Further replicas serve further replicas of the guests, which have their own volumes.

@@ -1,15 +1,7 @@
 //! Keeps tasks on the nodes that have their volumes.
 //!
-//! A local volume exists only on the node where it was created. If a slot has used a volume, its
-//! next task runs on the same node, or waits until that node is available. This also holds after
-//! the service was removed and created again: see [`volume_copies`]. A slot that has no data yet
-//! prefers a node that has the volume and where no other slot of the service uses it. Its second
-//! choice is a node without the volume. If there is no such node either, the task shares the volume
-//! of another slot, as in Docker.
-//!
-//! If a replica was the only user of a volume and that volume's node was removed, the replica does
-//! not fall back to sharing. It waits for a node on which no other replica uses a volume of that
-//! name.
+//! [`choice`] selects the copy of each volume. This module combines the choices for all volumes of a
+//! task, and explains why a task waits.
 //!
 //! Tasks of services with [`FRESH_VOLUMES_LABEL`] never wait. They start on another node, and use
 //! that node's volume of the same name or a new, empty one.
@@ -17,35 +9,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_model::container::Mount;
-use skep_model::expansion::{TemplateContext, TemplateNode};
-use skep_model::task::Slot;
-use skep_model::{Availability, Node, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, Timestamp};
+use skep_model::named_volume::VolumeUser;
+use skep_model::{Availability, Node, NodeId, NodeState, ServiceMode, ServiceSpec, Task, Timestamp};
 
-use super::volume_copies::{self, CopyChoice};
-use super::{ClusterSnapshot, NextWakeup, TaskChange};
-
-/// A service with this label set to `true` may start with an empty volume if the node with its
-/// volume is not available.
-pub(crate) const FRESH_VOLUMES_LABEL: &str = "skep.fresh-volumes";
+use super::{ClusterSnapshot, NextWakeup};
+use crate::named_volumes::Catalog;
+use crate::named_volumes::choice::{self, CopyChoice, outage_hint};
+use crate::named_volumes::mounts::{FRESH_VOLUMES_LABEL, allows_fresh_volumes, named_mounts, names};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// The local volumes of all nodes, and the slots that use them.
-#[derive(Default)]
-pub(super) struct VolumeMap {
-    /// The location of local volumes. Maps a volume name to the nodes that have a volume of that
-    /// name, starting with the node whose volume is oldest.
-    nodes: BTreeMap<String, Vec<NodeId>>,
-    /// A record of where slots last used their volumes. Maps a service and volume name to a second
-    /// map, from each slot to the node on which it used the volume.
-    used: BTreeMap<(ServiceId, String), BTreeMap<Slot, NodeId>>,
-    /// A record of the volumes that were lost because their node was removed. Maps a service and
-    /// volume name to a second map, from each affected slot to the removed node.
-    lost: BTreeMap<(ServiceId, String), BTreeMap<Slot, NodeId>>,
-}
 
 /// A volume that was lost when its node was removed, and that only one replica used.
 #[derive(Debug, PartialEq, Eq)]
@@ -86,114 +60,25 @@ pub(super) struct VolumeAffinity {
     pub(super) lost_volume: Option<LostVolume>,
 }
 
-impl VolumeMap {
-    /// Collects the local volumes of all nodes. To save work, returns an empty map if none of the
-    /// tasks that wait for a node (`waiting`) uses a local volume.
-    pub(super) fn new<'a>(
-        cluster: &ClusterSnapshot<'_>,
-        changes: &[TaskChange],
-        mut waiting: impl Iterator<Item = &'a Task>,
-    ) -> Self {
-        let mut map = Self::default();
-        if !waiting.any(uses_local_volumes) {
-            return map;
-        }
-        let mut nodes: BTreeMap<&str, Vec<(Timestamp, NodeId)>> = BTreeMap::new();
-        for node in cluster.nodes.values() {
-            for volume in node.description.volumes.iter().filter(|volume| !volume.has_device) {
-                nodes.entry(&volume.name).or_default().push((volume.created, node.id));
-            }
-        }
-        for (name, mut found) in nodes {
-            found.sort_unstable();
-            map.nodes.insert(name.to_owned(), found.into_iter().map(|(_, node)| node).collect());
-        }
-        // Record the node on which each slot last used its volumes. `changes` lists older tasks
-        // first, so a slot's newest task overwrites the entries of older ones.
-        for change in changes.iter().filter(|change| change.operation != super::StoreOperation::Delete) {
-            let Some(id) = change.task.node_id else { continue };
-            let Some(node) = cluster.nodes.get(&id) else {
-                map.record_loss(&change.task, id);
-                continue;
-            };
-            for name in names(&change.task) {
-                let ended = change.task.status.state.is_terminal();
-                if !ended || node.description.volume(&name).is_some() && !volume_copies::is_outdated(node, &name) {
-                    map.record(&change.task, name, node.id);
-                }
-            }
-        }
-        map
-    }
-
-    /// Records that a task uses its volumes on a node.
-    pub(super) fn record_placement(&mut self, task: &Task, node: NodeId) {
-        for name in names(task) {
-            self.record(task, name, node);
-        }
-    }
-
-    fn record(&mut self, task: &Task, name: String, node: NodeId) {
-        let nodes = self.nodes.entry(name.clone()).or_default();
-        if !nodes.contains(&node) {
-            nodes.push(node);
-        }
-        self.used.entry((task.service_id, name)).or_default().insert(task.slot, node);
-    }
-
-    /// Records that the volumes of a task were on a node that was removed.
-    fn record_loss(&mut self, task: &Task, node: NodeId) {
-        for name in names(task) {
-            let key = (task.service_id, name);
-            if let Some(slots) = self.used.get_mut(&key) {
-                slots.remove(&task.slot);
-            }
-            self.lost.entry(key).or_default().insert(task.slot, node);
-        }
-    }
-
-    /// Returns a writable volume that the task's slot lost because its node was removed. A volume
-    /// does not count if the slot shared it with another slot, or if the slot already has a new
-    /// volume of that name on another node.
-    fn lost_volume(&self, task: &Task) -> Option<LostVolume> {
-        let lost = writable_names(task).into_iter().filter_map(|name| {
-            let key = (task.service_id, name);
-            let (lost, used) = (self.lost.get(&key)?, self.used.get(&key));
-            let node = lost.get(&task.slot)?;
-            let was_shared = lost.iter().any(|(slot, other)| *slot != task.slot && other == node);
-            let is_replaced = used.is_some_and(|slots| slots.contains_key(&task.slot));
-            let excluded = used.into_iter().flat_map(BTreeMap::values).copied().collect();
-            (!was_shared && !is_replaced).then_some(LostVolume { name: key.1, excluded })
-        });
-        // If several volumes were lost, return the one that excludes the most nodes.
-        lost.max_by_key(|volume| volume.excluded.len())
-    }
-
-    /// Returns the nodes that a new task requires, prefers or should avoid because of its local
-    /// volumes.
-    pub(super) fn locate(&self, cluster: &ClusterSnapshot<'_>, service: &ServiceSpec, task: &Task) -> VolumeAffinity {
-        let mut affinity = VolumeAffinity::default();
-        let mut unused = Vec::new();
-        for name in names(task) {
-            let Some(nodes) = self.nodes.get(&name) else { continue };
-            let by_slots = self.used.get(&(task.service_id, name.clone()));
-            if let Some(&node) = by_slots.and_then(|slots| slots.get(&task.slot)) {
-                affinity.required_volumes.push((name, vec![node]));
-                continue;
-            }
-            let used: BTreeSet<NodeId> = by_slots.into_iter().flat_map(BTreeMap::values).copied().collect();
-            let copies: Vec<&Node> = nodes.iter().filter_map(|id| Some(cluster.nodes.get(id)?.as_ref())).collect();
-            match volume_copies::choose(&name, &copies, (service, task.slot), &used) {
+impl VolumeAffinity {
+    /// Returns the nodes that a new task of `service` requires, prefers or should avoid.
+    pub(super) fn new(catalog: &Catalog<'_>, service: &ServiceSpec, task: &Task) -> Self {
+        let (mut affinity, mut unused) = (Self::default(), Vec::new());
+        for (name, mount) in named_mounts(task) {
+            match choice::choose(catalog, &name, service, &VolumeUser::of(task)) {
                 CopyChoice::OneOf(nodes) => affinity.required_volumes.push((name, nodes)),
-                CopyChoice::Unclear { .. } if allows_fresh_volumes(service) => unused.extend(nodes),
+                CopyChoice::Unclear { nodes, .. } if allows_fresh_volumes(service) => unused.extend(nodes),
                 CopyChoice::Unclear { nodes, reason } => {
                     affinity.required_volumes.push((name, nodes));
                     affinity.unclear = Some(reason);
                 }
-                CopyChoice::Any => {
-                    let is_free = |node: &&&Node| !used.contains(&node.id) && !volume_copies::is_outdated(node, &name);
-                    unused.extend(copies.iter().filter(is_free).map(|node| node.id));
-                    affinity.avoided.extend(nodes);
+                CopyChoice::Any { preferred, taken, had_own_copy } => {
+                    affinity.avoided.extend(taken.iter().chain(&preferred));
+                    unused.extend(preferred);
+                    if had_own_copy && !mount.read_only {
+                        let lost = LostVolume { name, excluded: BTreeSet::new() };
+                        affinity.lost_volume.get_or_insert(lost).excluded.extend(taken);
+                    }
                 }
             }
         }
@@ -205,22 +90,21 @@ impl VolumeMap {
             }
         };
         // Another volume of the task may have decided among the copies.
-        if affinity.unclear.is_some() && affinity.nodes.len() > volume_copies::replicas(service) {
+        if affinity.unclear.is_some() && affinity.nodes.len() > choice::replicas(service) {
             affinity.nodes.clear();
         }
         if allows_fresh_volumes(service) {
             affinity.required_volumes.clear();
-        } else if matches!(service.mode, ServiceMode::Replicated { .. }) {
-            affinity.lost_volume = self.lost_volume(task);
+        }
+        if allows_fresh_volumes(service) || !matches!(service.mode, ServiceMode::Replicated { .. }) {
+            affinity.lost_volume = None;
         }
         if let Some(lost) = &affinity.lost_volume {
             affinity.nodes.retain(|node| !lost.excluded.contains(node));
         }
         affinity
     }
-}
 
-impl VolumeAffinity {
     /// Returns whether the task must run on one of `self.nodes`, and has to wait if none of them
     /// can take it.
     pub(super) const fn is_required(&self) -> bool {
@@ -241,7 +125,7 @@ impl VolumeAffinity {
                 let host = node.display_name();
                 match (unavailability_reason(node, cluster.now, wakeup), refusals.get(&node.id)) {
                     (Some(reason), _) => {
-                        format!("on node {host}, which {reason}{}", rejoin_hint(cluster, node, volume))
+                        format!("on node {host}, which {reason}{}", outage_hint(cluster.tables, volume, node.id))
                     }
                     (None, Some(refusal)) => format!("on node {host}: {refusal}"),
                     (None, None) => format!("on node {host}"),
@@ -264,15 +148,11 @@ impl VolumeAffinity {
 /// task need not wait: it uses no local volume, or the node is drained or was removed.
 pub(super) fn outage(cluster: &ClusterSnapshot<'_>, task: &Task, wakeup: &mut NextWakeup) -> Option<String> {
     let node = cluster.nodes.get(&task.node_id?).filter(|node| node.spec.availability != Availability::Drain)?;
-    let volume = names(task).into_iter().next()?;
+    let has_device = |name: &String| node.description.volume(name).is_some_and(|found| found.has_device);
+    let volume = names(task).into_iter().find(|name| !has_device(name))?;
     let outage = describe_outage(node.status.since, cluster.now, wakeup);
-    let hint = rejoin_hint(cluster, node, &volume);
+    let hint = outage_hint(cluster.tables, &volume, node.id);
     Some(format!("volume {volume:?} is on node {}, which {outage}{hint}", node.display_name()))
-}
-
-fn rejoin_hint(cluster: &ClusterSnapshot<'_>, node: &Node, volume: &str) -> String {
-    let hint = |_| format!(". The host has joined again: remove its old entry with 'skep node remove {}'", node.id);
-    volume_copies::rejoined_host(cluster.tables, node, volume).map(hint).unwrap_or_default()
 }
 
 /// Returns why a node takes no new tasks, or `None` if it does take them.
@@ -300,52 +180,6 @@ fn describe_outage(since: Timestamp, now: Timestamp, wakeup: &mut NextWakeup) ->
     if count == 0 { "is down".to_owned() } else { format!("has been down for {count} {name}") }
 }
 
-pub(crate) fn allows_fresh_volumes(spec: &ServiceSpec) -> bool {
-    spec.labels.get(FRESH_VOLUMES_LABEL).is_some_and(|value| value == "true")
-}
-
-pub(super) fn uses_local_volumes(task: &Task) -> bool {
-    task.spec.container.mounts.iter().any(|mount| mount.local_volume().is_some())
-}
-
-/// Returns the names of the local volumes that a task uses. Omits names whose template refers to
-/// `.Node`, because they name a different volume on each node.
-pub(crate) fn names(task: &Task) -> BTreeSet<String> {
-    volume_names(task.spec.container.mounts.iter(), || template_context(task))
-}
-
-pub(super) fn writable_names(task: &Task) -> BTreeSet<String> {
-    volume_names(task.spec.container.mounts.iter().filter(|mount| !mount.read_only), || template_context(task))
-}
-
-/// Returns the names of the local volumes that the first replica of a service uses.
-pub(crate) fn names_in_spec(spec: &ServiceSpec) -> BTreeSet<String> {
-    volume_names(spec.task_template.container.mounts.iter(), || TemplateContext::sample(&spec.name, &spec.labels))
-}
-
-fn template_context(task: &Task) -> TemplateContext {
-    let node = TemplateNode {
-        id: NodeId::from_u128(0),
-        hostname: String::new(),
-        os: String::new(),
-        architecture: String::new(),
-    };
-    TemplateContext::new(task, &node)
-}
-
-fn volume_names<'a>(
-    mounts: impl Iterator<Item = &'a Mount>,
-    context: impl Fn() -> TemplateContext,
-) -> BTreeSet<String> {
-    let named = mounts.filter_map(Mount::local_volume).filter_map(|source| {
-        if !source.contains("{{") {
-            return Some(source.to_owned());
-        }
-        if source.contains(".Node") { None } else { context().expand_payload(source, &|_, _| None).ok() }
-    });
-    named.collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -353,6 +187,7 @@ mod tests {
     use super::super::tests::{World, replicated};
     use super::super::{Plan, plan};
     use super::*;
+    use skep_model::container::Mount;
     use skep_model::node::{NodeVolume, testing};
     use skep_model::service::{UpdateConfig, UpdateOrder, UpdateState};
     use skep_model::{ObjectKey, TaskId, TaskState};
@@ -376,7 +211,7 @@ mod tests {
             let running = self.tables.tasks.iter().filter(|task| task.status.state == TaskState::Running);
             let mut nodes: Vec<_> = running.map(|task| u128::from_be_bytes(task.node_id.unwrap().to_bytes())).collect();
             nodes.sort_unstable();
-            let volume = NodeVolume { name: "data".into(), created: self.now, has_device: false };
+            let volume = NodeVolume { name: "data".into(), created: self.now, ..NodeVolume::default() };
             for &number in &nodes {
                 self.node(number, |node| node.description.volumes = vec![volume.clone()]);
             }
@@ -496,7 +331,7 @@ mod tests {
     fn new_service_uses_an_existing_volume() {
         for number in 1..=3 {
             let mut world = world(0);
-            let volume = NodeVolume { name: "data".into(), created: world.now, has_device: false };
+            let volume = NodeVolume { name: "data".into(), created: world.now, ..NodeVolume::default() };
             world.node(number, |node| node.description.volumes = vec![volume]);
             world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 1 });
             world.settle();

@@ -3,16 +3,11 @@
 use std::sync::Arc;
 
 use skep_model::one_off::OneOff;
-use skep_model::{Service, Task, TaskState};
+use skep_model::{Service, TaskState};
 use skep_raft_store::Tables;
 
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskIdGenerator};
-
-/// Returns whether the task runs a one-off container.
-pub(super) fn is_one_off(tables: &Tables, task: &Task) -> bool {
-    tables.services.get(task.service_id).is_some_and(|service| service.one_off.is_some())
-}
 
 /// Returns the service from which the job of a one-off container has copied its settings.
 pub(super) fn origin<'a>(tables: &'a Tables, job: &Service) -> Option<&'a Arc<Service>> {

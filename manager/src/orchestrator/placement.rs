@@ -9,8 +9,9 @@ use skep_model::{NodeId, Service, ServiceId, Task, TaskId, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
 use super::colocation::{Colocation, RequiredNodes};
-use super::local_volumes::{LostVolume, VolumeAffinity, VolumeMap};
+use super::local_volumes::{LostVolume, VolumeAffinity};
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies, one_off};
+use crate::named_volumes::Catalog;
 
 /// Number of task failures after which the scheduler avoids a node for a service. Only failures of
 /// that service on that node within [`FAILING_WINDOW`] count.
@@ -40,13 +41,17 @@ enum Priority {
 
 /// Assigns a node to every task that waits for one. If that is not possible, stores the reason in
 /// the task's status.
-pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], wakeup: &mut NextWakeup) {
+pub(super) fn place(
+    cluster: &ClusterSnapshot<'_>,
+    volumes: &mut Catalog<'_>,
+    changes: &mut [TaskChange],
+    wakeup: &mut NextWakeup,
+) {
     let waits = |change: &TaskChange| change.is_live() && change.task.status.state == TaskState::Pending;
     if !changes.iter().any(waits) {
         return;
     }
     let waiting = || changes.iter().filter(|change| waits(change)).map(|change| &*change.task);
-    let mut volumes = VolumeMap::new(cluster, changes, waiting());
     let mut view = cluster_view(cluster, changes);
     let mut groups: BTreeMap<(Priority, ServiceId, usize), Group> = BTreeMap::new();
     let mut decisions: BTreeMap<TaskId, Result<NodeAssignment, String>> = BTreeMap::new();
@@ -63,13 +68,13 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
             let new = service.filter(|service| !dependencies::has_run(cluster.tables, service))?;
             dependencies::waiting_reason(cluster.tables, new)
         });
-        if let Some(reason) = unmet_dependency {
-            decisions.insert(task.id, Err(reason.clone()));
+        if let Some(reason) = unmet_dependency.clone().or_else(|| cluster.holds.waiting_reason(task)) {
+            decisions.insert(task.id, Err(reason));
             continue;
         }
         let unplaced = service.filter(|_| task.node_id.is_none());
-        let affinity = unplaced.map(|service| locate_volumes(cluster, &volumes, service, task)).unwrap_or_default();
-        if let Some(required) = colocation.required_nodes(task, affinity.is_required()) {
+        let affinity = unplaced.map(|service| locate_volumes(cluster, volumes, service, task)).unwrap_or_default();
+        if let Some(required) = colocation.required_nodes(volumes, task, affinity.is_required()) {
             let decision = place_on_one_of(&mut view, task, required, &affinity);
             decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
             continue;
@@ -101,6 +106,7 @@ pub(super) fn place(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], w
     decisions.extend(place_groups(&mut view, &Vec::from_iter(groups.into_values())));
     for change in changes.iter_mut() {
         if let Some(decision) = decisions.remove(&change.task.id) {
+            decision.iter().for_each(|place| volumes.record_placement(&change.task, place.node));
             write_decision(cluster, change, decision);
         }
     }
@@ -144,14 +150,12 @@ fn place_on_one_of(
 /// Returns the nodes with a task's local volumes. A one-off container uses those of its service.
 fn locate_volumes(
     cluster: &ClusterSnapshot<'_>,
-    volumes: &VolumeMap,
+    volumes: &Catalog<'_>,
     service: &Service,
     task: &Task,
 ) -> VolumeAffinity {
-    match one_off::origin(cluster.tables, service) {
-        Some(origin) => volumes.locate(cluster, &origin.spec, &Task { service_id: origin.id, ..task.clone() }),
-        None => volumes.locate(cluster, &service.spec, task),
-    }
+    let origin = one_off::origin(cluster.tables, service);
+    VolumeAffinity::new(volumes, origin.map_or(&service.spec, |origin| &origin.spec), task)
 }
 
 /// Returns the priority of each slot that has or had a task on an available node.

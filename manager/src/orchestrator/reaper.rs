@@ -1,20 +1,21 @@
 //! Deletes tasks that are marked for removal and have ended, and the oldest tasks of slots that
 //! exceed the history limit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use skep_model::TaskState;
 use skep_model::task::Slot;
 
-use super::local_volumes::uses_local_volumes;
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, StoreOperation};
+use crate::leases::may_hold_lease;
+use crate::named_volumes::mounts::uses_local_volumes;
 
 pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
     for change in &mut plan.changes {
         let state = change.task.status.state;
         let lost = change.task.node_id.is_none_or(|node| cluster.is_lost(node));
-        let has_ended = state.is_terminal() || state < TaskState::Assigned || lost;
+        let has_ended = state.is_terminal() || state < TaskState::Assigned || lost && !may_hold_lease(&change.task);
         if change.task.desired_state == TaskState::Remove && has_ended {
             change.operation = StoreOperation::Delete;
         }
@@ -28,22 +29,16 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
     let counted = attempts.map_or(0, |attempts| usize::try_from(attempts).unwrap_or(usize::MAX).saturating_add(1));
     let limit = usize::try_from(cluster.history_limit).unwrap_or(0).max(counted).max(1);
     let mut per_slot: BTreeMap<Slot, usize> = BTreeMap::new();
-    let mut slots_with_known_volume = BTreeSet::new();
     for change in plan.changes.iter_mut().rev().filter(|change| change.operation != StoreOperation::Delete) {
         let seen = per_slot.entry(change.task.slot).or_default();
         *seen += 1;
         let lost = change.task.node_id.is_none_or(|node| cluster.is_lost(node));
         // A task on a lost node may still be running. If it uses a local volume, do not treat it as
         // ended: deleting it would let its replacement start, and both could write to the volume.
-        let lost = lost && !uses_local_volumes(&change.task);
+        let lost = lost && !uses_local_volumes(&change.task) && !may_hold_lease(&change.task);
         let has_ended =
             change.task.status.state.is_terminal() || (lost && change.task.desired_state > TaskState::Running);
-        // Keep a task whose local volume was on a removed node until a newer task of its slot has
-        // run. Without the old task, the orchestrator would not know that the slot lost its volume.
-        let is_node_removed = change.task.node_id.is_some_and(|node| !cluster.nodes.contains_key(&node));
-        let had_volume = uses_local_volumes(&change.task) && (is_node_removed || change.task.running_since.is_some());
-        let shows_lost_volume = had_volume && slots_with_known_volume.insert(change.task.slot) && is_node_removed;
-        if *seen > limit && has_ended && !shows_lost_volume {
+        if *seen > limit && has_ended {
             change.operation = StoreOperation::Delete;
         }
     }

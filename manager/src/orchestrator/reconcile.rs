@@ -22,6 +22,7 @@ pub(super) fn reconcile_service(
     wakeup: &mut NextWakeup,
 ) {
     plan.mark_orphans(cluster);
+    plan.stop_held_tasks(cluster);
     if plan.service.removed {
         plan.changes.iter_mut().for_each(|change| change.advance_desired_state(TaskState::Remove));
     } else if let Some(schedule) = plan.service.spec.schedule.clone() {

@@ -15,9 +15,9 @@ use std::time::Duration;
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Task, TaskState, Timestamp};
 
-use super::local_volumes::uses_local_volumes;
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
+use crate::named_volumes::mounts::uses_local_volumes;
 
 const DELAY: Duration = Duration::from_secs(5);
 /// Number of consecutive failures that get the initial restart delay. Each further failure doubles
@@ -87,7 +87,7 @@ pub(super) fn assign_global_task(task: &mut std::sync::Arc<Task>, slot: Slot) {
 pub(super) fn blocks_slot(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
     !task.status.state.is_terminal()
         && task.status.state >= TaskState::Assigned
-        && task.node_id.is_some_and(|node| !cluster.is_lost(node))
+        && task.node_id.is_some_and(|node| task.spec.exclusive || !cluster.is_lost(node))
 }
 
 /// Returns whether the service's restart policy allows a replacement for a task that has ended.

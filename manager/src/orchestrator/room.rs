@@ -9,8 +9,8 @@ use skep_model::{NodeId, Service, Task, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node};
 
 use super::ClusterSnapshot;
-use super::local_volumes::uses_local_volumes;
 use super::placement::requirements;
+use crate::named_volumes::mounts::uses_local_volumes;
 
 /// A forecast of the free CPU, memory and host ports of each node after its stopping tasks have
 /// ended. Every planned task is subtracted, so two tasks are never promised the same resources.

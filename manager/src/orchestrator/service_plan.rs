@@ -9,6 +9,8 @@ use skep_model::task::{Slot, TaskStatus};
 use skep_model::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGenerator, local_volumes};
+use crate::leases::may_hold_lease;
+use crate::named_volumes::mounts;
 
 /// A service and its tasks, with the changes planned so far.
 pub(crate) struct ServicePlan {
@@ -49,11 +51,11 @@ impl ServicePlan {
     }
 
     /// Marks tasks as ORPHANED if their node was removed from the swarm, as nothing will report
-    /// their state any more.
+    /// their state any more. An exclusive task may run until its lease has ended.
     pub(super) fn mark_orphans(&mut self, cluster: &ClusterSnapshot<'_>) {
         for change in &mut self.changes {
             let gone = change.task.node_id.is_some_and(|node| !cluster.nodes.contains_key(&node));
-            if gone && !change.task.status.state.is_terminal() {
+            if gone && !change.task.status.state.is_terminal() && !may_hold_lease(&change.task) {
                 change.modify(|task| {
                     task.status = TaskStatus {
                         timestamp: cluster.now,
@@ -63,6 +65,13 @@ impl ServicePlan {
                     };
                 });
             }
+        }
+    }
+
+    /// Stops the tasks whose volumes an operation is about to replace. Their slots get new tasks.
+    pub(super) fn stop_held_tasks(&mut self, cluster: &ClusterSnapshot<'_>) {
+        for change in self.changes.iter_mut().filter(|change| change.is_live() && cluster.holds.stops(&change.task)) {
+            change.advance_desired_state(TaskState::Shutdown);
         }
     }
 
@@ -105,7 +114,7 @@ impl ServicePlan {
     /// rolling update. A task on a lost node is kept if it has local volumes there or belongs to a
     /// global service: no other node can run it, and it may still be running when the node returns.
     pub(super) fn stop_misplaced_tasks(&mut self, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
-        let allows_fresh_volumes = local_volumes::allows_fresh_volumes(&self.service.spec);
+        let allows_fresh_volumes = mounts::allows_fresh_volumes(&self.service.spec);
         let constraints = self.constraints();
         let newly_excluded = std::mem::take(&mut self.newly_excluded);
         let service = self.service.clone();
@@ -235,14 +244,14 @@ impl ServicePlan {
         let tasks =
             self.changes.iter().map(|change| &change.task).filter(|task| task.desired_state < TaskState::Remove);
         let slots: BTreeSet<Slot> = tasks.map(|task| task.slot).collect();
-        if slots.len() <= replicas || local_volumes::allows_fresh_volumes(spec) {
+        if slots.len() <= replicas || mounts::allows_fresh_volumes(spec) {
             return None;
         }
-        let uses = cluster.nodes.values().flat_map(|node| &node.volume_uses);
-        let with_data: BTreeSet<Slot> =
-            uses.filter(|used| used.service == spec.name && !used.is_outdated).map(|used| used.slot).collect();
-        let has_volumes = !local_volumes::names_in_spec(spec).is_empty() && !with_data.is_empty();
-        has_volumes.then(|| {
+        mounts::names_in_spec(spec).first()?;
+        let catalog = crate::named_volumes::Catalog::new(cluster.tables);
+        let users = catalog.iter().flat_map(|volume| &volume.copies).flat_map(|copy| &copy.users);
+        let with_data: BTreeSet<Slot> = users.filter(|user| user.service == spec.name).map(|user| user.slot).collect();
+        (!with_data.is_empty()).then(|| {
             slots.intersection(&with_data).chain(slots.difference(&with_data)).take(replicas).copied().collect()
         })
     }

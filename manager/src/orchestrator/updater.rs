@@ -14,13 +14,13 @@ use skep_model::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState,
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Service, Task, TaskState, Timestamp};
 
-use super::local_volumes::{allows_fresh_volumes, uses_local_volumes};
 use super::readiness::has_health_check;
 use super::restart::{assign_global_task, may_restart};
 use super::room::Room;
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, colocation};
 use crate::control::check_rollback;
+use crate::named_volumes::mounts::{allows_fresh_volumes, uses_local_volumes};
 
 /// The progress of an update.
 #[derive(Default)]
@@ -143,7 +143,7 @@ fn config(cluster: &ClusterSnapshot<'_>, service: &Service, rolling_back: bool) 
     {
         config.order = UpdateOrder::StopFirst;
     }
-    if colocation::shares_network(cluster, service) {
+    if service.spec.task_template.exclusive || colocation::shares_network(cluster, service) {
         config.order = UpdateOrder::StopFirst;
     }
     config

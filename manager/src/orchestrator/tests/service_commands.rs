@@ -54,7 +54,7 @@ fn with_volume() -> World {
     let mount = Mount { source: "{{.Service.Name}}-data".into(), target: "/data".into(), ..Mount::default() };
     Arc::make_mut(&mut spec.task_template).container.mounts.push(mount);
     let mut world = World::new(3, spec);
-    let volume = NodeVolume { name: "app-data".into(), created: world.now, has_device: false };
+    let volume = NodeVolume { name: "app-data".into(), created: world.now, ..NodeVolume::default() };
     world.node(2, |node| node.description.volumes = vec![volume]);
     world.settle();
     world
@@ -136,7 +136,8 @@ fn runs_only_overlap_if_the_schedule_allows_it() {
 #[test]
 fn one_off_container_runs_next_to_the_volume_until_its_lease_ends() {
     let mut world = with_volume();
-    let uses = |world: &World| world.tables.nodes.iter().map(|node| node.volume_uses.clone()).collect::<Vec<_>>();
+    let uses =
+        |world: &World| world.tables.named_volumes.iter().map(|volume| volume.copies.clone()).collect::<Vec<_>>();
     stop(&mut world);
     let (before, service) = (uses(&world), world.service().id);
     let created = execute(&mut world, Command::CreateOneOff { service, spec: OneOffSpec::default() });

@@ -10,7 +10,7 @@ use crate::control::ControlError;
 /// A private copy of the cluster state. Each change sees the earlier ones, so the functions for
 /// single objects also check and allocate for a whole application.
 #[derive(Clone)]
-pub(super) struct Draft<'a> {
+pub(crate) struct Draft<'a> {
     base: &'a Tables,
     tables: Tables,
     now: Timestamp,
@@ -20,20 +20,20 @@ pub(super) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(super) fn new(base: &'a Tables, now: Timestamp) -> Self {
+    pub(crate) fn new(base: &'a Tables, now: Timestamp) -> Self {
         Self { base, tables: base.clone(), now, changed: Vec::new() }
     }
 
-    pub(super) const fn tables(&self) -> &Tables {
+    pub(crate) const fn tables(&self) -> &Tables {
         &self.tables
     }
 
-    pub(super) const fn now(&self) -> Timestamp {
+    pub(crate) const fn now(&self) -> Timestamp {
         self.now
     }
 
     /// Applies the transaction that `make` fills. If either fails, the draft does not change.
-    pub(super) fn change<T>(
+    pub(crate) fn change<T>(
         &mut self,
         make: impl FnOnce(&Tables, &mut Transaction) -> Result<T, ControlError>,
     ) -> Result<T, ControlError> {
@@ -50,7 +50,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Creates an object, or replaces the one with its id.
-    pub(super) fn put(&mut self, object: impl Into<Object>) -> Result<(), ControlError> {
+    pub(crate) fn put(&mut self, object: impl Into<Object>) -> Result<(), ControlError> {
         let mut object = object.into();
         self.change(|tables, transaction| {
             match tables.get(object.key()) {
@@ -64,7 +64,7 @@ impl<'a> Draft<'a> {
         })
     }
 
-    pub(super) fn delete(&mut self, key: ObjectKey) -> Result<(), ControlError> {
+    pub(crate) fn delete(&mut self, key: ObjectKey) -> Result<(), ControlError> {
         self.change(|tables, transaction| {
             tables.get(key).inspect(|stored| transaction.delete(key, stored.meta().version));
             Ok(())
@@ -72,7 +72,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the transaction that makes all changes, with one action for each object.
-    pub(super) fn finish(self) -> Transaction {
+    pub(crate) fn finish(self) -> Transaction {
         let (mut transaction, mut seen) = (Transaction::new(self.now), BTreeSet::new());
         for key in self.changed.into_iter().filter(|&key| seen.insert(key)) {
             match (self.base.get(key), self.tables.get(key)) {

@@ -1,0 +1,179 @@
+//! The volumes of all hosts, and the history of the one database that writes to them.
+//!
+//! The content of a copy is the number of the last write in it. That is enough to tell whether a
+//! task starts on complete data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use skep_model::backup::Backup;
+use skep_model::named_volume::{CopyReport, CopyState};
+use skep_model::node::NodeVolume;
+use skep_model::operation::Request;
+use skep_model::work::{Action, Consistency, CopyOrder, Work, WorkError, WorkId, WorkOutput};
+use skep_model::{CopyId, NodeDescription, NodeId};
+use skep_raft_store::Tables;
+
+/// The content of a copy that was changed while it was read, or is being filled.
+const TORN: u64 = u64::MAX;
+const WORK_MILLIS_MAX: u64 = 1500;
+/// One in this many transfers fails for no reason.
+const TRANSFERS_PER_FAILURE: u32 = 10;
+
+#[derive(Clone, Default)]
+pub(crate) struct Storage(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    copies: BTreeMap<(NodeId, CopyId), Files>,
+    /// The running work that lets another node read copies.
+    senders: BTreeMap<WorkId, (NodeId, Vec<CopyId>, Consistency)>,
+    snapshots: BTreeMap<String, u64>,
+    /// The number of the last acknowledged write that the user has not given up.
+    latest: u64,
+    writes: u64,
+    /// The copies of restores and promotions that have not become current yet.
+    chosen_copies: BTreeSet<CopyId>,
+    /// Older contents that the user has accepted.
+    chosen_contents: BTreeSet<u64>,
+    seen_choices: BTreeSet<(skep_model::OperationId, CopyId)>,
+}
+
+#[derive(Clone)]
+struct Files {
+    volume: String,
+    state: CopyState,
+    content: u64,
+}
+
+impl Storage {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("no thread panics while holding the lock")
+    }
+
+    /// Notes the copies that the user, or the user's failover policy, has chosen.
+    pub(crate) fn observe(&self, tables: &Tables) {
+        let mut state = self.state();
+        let is_choice = |request: &Request| matches!(request, Request::Restore { .. } | Request::Promote { .. });
+        for operation in tables.operations.iter().filter(|operation| is_choice(&operation.request)) {
+            for copy in operation.parts.iter().filter_map(|part| part.new) {
+                if state.seen_choices.insert((operation.id, copy)) {
+                    state.chosen_copies.insert(copy);
+                }
+            }
+        }
+    }
+
+    pub(crate) fn apply(&self, node: NodeId, orders: &[CopyOrder]) {
+        let state = &mut *self.state();
+        let is_listed = |id: &CopyId| orders.iter().any(|order| order.id == *id);
+        state.copies.retain(|(owner, id), files| *owner != node || files.state != CopyState::Deleted || is_listed(id));
+        for order in orders {
+            let content = if order.is_unconfirmed { 0 } else { TORN };
+            let new = || Files { volume: order.volume.clone(), state: order.state, content };
+            let files = state.copies.entry((node, order.id)).or_insert_with(new);
+            files.state = order.state;
+            if order.state == CopyState::Deleted {
+                files.content = TORN;
+            } else if order.state == CopyState::Current && state.chosen_copies.remove(&order.id) {
+                state.chosen_contents.insert(files.content);
+            }
+        }
+    }
+
+    pub(crate) fn describe(&self, node: NodeId, description: &mut NodeDescription) {
+        for (&(_, id), files) in self.state().copies.iter().filter(|((owner, _), _)| *owner == node) {
+            description.copies.push(CopyReport { id, size: None, is_deleted: files.state == CopyState::Deleted });
+            let volume = NodeVolume { name: files.volume.clone(), copy: Some(id), ..NodeVolume::default() };
+            description.volumes.extend((files.state == CopyState::Current).then_some(volume));
+        }
+    }
+
+    pub(crate) fn current(&self, node: NodeId) -> Option<CopyId> {
+        let state = self.state();
+        let mut copies = state.copies.iter();
+        copies.find(|((owner, _), files)| *owner == node && files.state == CopyState::Current).map(|(key, _)| key.1)
+    }
+
+    /// Acknowledges a write of the database. Fails if its copy lacks an earlier one.
+    pub(crate) fn write(&self, node: NodeId, copy: CopyId) -> Result<(), String> {
+        let state = &mut *self.state();
+        let content = state.copies.get(&(node, copy)).map_or(TORN, |files| files.content);
+        if content == TORN || content != state.latest && !state.chosen_contents.remove(&content) {
+            return Err(format!("the database runs on copy {copy} with write {content}, not {}", state.latest));
+        }
+        state.writes += 1;
+        state.latest = state.writes;
+        state.copies.entry((node, copy)).and_modify(|files| files.content = state.latest);
+        Ok(())
+    }
+
+    pub(crate) fn has_files(&self) -> bool {
+        self.state().copies.values().any(|files| files.state != CopyState::Deleted)
+    }
+
+    fn read(&self, node: NodeId, copy: CopyId) -> u64 {
+        self.state().copies.get(&(node, copy)).map_or(TORN, |files| files.content)
+    }
+
+    fn fill(&self, node: NodeId, copy: CopyId, content: u64) {
+        self.state().copies.entry((node, copy)).and_modify(|files| files.content = content);
+    }
+
+    /// Does a node's work. Work without a result never returns.
+    pub(crate) async fn work(self, node: NodeId, Work { id, action }: Work) -> Result<WorkOutput, WorkError> {
+        let take_time = || tokio::time::sleep(Duration::from_millis(rand::random_range(1..WORK_MILLIS_MAX)));
+        let mut output = WorkOutput::default();
+        match action {
+            Action::Send { copies, consistency, .. } => {
+                self.state().senders.insert(id, (node, copies, consistency));
+                let _sending = Sending(self.clone(), id);
+                return std::future::pending().await;
+            }
+            Action::ServeRepository { .. } => return std::future::pending().await,
+            Action::Receive { copies, .. } => {
+                take_time().await;
+                let lost = || WorkError { message: "the connection was lost".into(), is_temporary: true };
+                let (from, sources, consistency) = self.state().senders.get(&id).cloned().ok_or_else(lost)?;
+                let content = self.read(from, sources[0]);
+                self.fill(node, copies[0], TORN);
+                take_time().await;
+                if !self.state().senders.contains_key(&id) || rand::random_ratio(1, TRANSFERS_PER_FAILURE) {
+                    return Err(lost());
+                }
+                // Unlike the real sender, this one does not notice a task that still runs.
+                let is_whole = matches!(consistency, Consistency::Frozen(_)) || content == self.read(from, sources[0]);
+                self.fill(node, copies[0], if is_whole { content } else { TORN });
+            }
+            Action::BackUp { copies, .. } => output.backups.push(self.store(self.read(node, copies[0].0))),
+            Action::BackUpCluster { .. } => output.backups.push(self.store(0)),
+            Action::Restore { copies, .. } => {
+                take_time().await;
+                let content = self.state().snapshots[&copies[0].1];
+                self.fill(node, copies[0].0, content);
+            }
+            Action::OpenRepository { .. } | Action::Prune { .. } | Action::Verify { .. } => {
+                let snapshots = self.state().snapshots.keys().cloned().collect::<Vec<_>>();
+                output.backups.extend(snapshots.into_iter().map(|snapshot| Backup { snapshot, ..Backup::default() }));
+            }
+        }
+        take_time().await;
+        Ok(output)
+    }
+
+    fn store(&self, content: u64) -> Backup {
+        let snapshot = format!("{:064x}", rand::random::<u128>());
+        self.state().snapshots.insert(snapshot.clone(), content);
+        Backup { snapshot, ..Backup::default() }
+    }
+}
+
+/// Ends a transfer when its sender's work is cancelled, or its daemon is killed.
+struct Sending(Storage, WorkId);
+
+impl Drop for Sending {
+    fn drop(&mut self) {
+        self.0.state().senders.remove(&self.1);
+    }
+}

@@ -1,0 +1,100 @@
+//! The leases of exclusive tasks (ADR 53).
+//!
+//! Invariant: two tasks of an exclusive replica never run at the same time.
+//!
+//! A task only runs while it holds a lease, which lasts for `LEASE_PERIOD` from the node's request.
+//! The leader grants leases from a linearizable view, and never to a node that is marked as down.
+//! Once a node has stayed down for [`LEASE_WAIT`], all its leases have therefore ended. The leader
+//! then marks its tasks as stopped, which lets their replacements get a lease. Both sides only
+//! measure durations, so their clocks need not agree.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use skep_model::volume_policy::LEASE_WAIT;
+use skep_model::{Node, NodeId, NodeState, Task, TaskId, TaskState, TaskStatus, Timestamp};
+use skep_raft_store::{Store, Tables, Transaction};
+use tokio::time::Instant;
+
+/// Delay between two checks, which cover all changes of the store in between.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns whether a task may hold a lease.
+pub(crate) fn may_hold_lease(task: &Task) -> bool {
+    task.spec.exclusive && (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)
+}
+
+fn is_down(tables: &Tables, node: NodeId) -> bool {
+    tables.nodes.get(node).is_none_or(|node| node.status.state == NodeState::Down)
+}
+
+/// Returns the tasks of a node that get a lease: those without an older task of the same replica
+/// that may still run. Replicas are compared by name, so this also holds for a service that was
+/// removed and created again.
+pub(crate) fn grants(tables: &Tables, node: NodeId) -> Vec<TaskId> {
+    let may_run = |task: &Task| match task.node_id {
+        _ if task.status.state < TaskState::Assigned => task.is_runnable(),
+        Some(node) if !task.spec.exclusive => !task.status.state.is_terminal() && !is_down(tables, node),
+        _ => may_hold_lease(task),
+    };
+    let is_first = |task: &Task| {
+        let services = tables.services.iter().filter(|service| service.spec.name == task.service_name);
+        let mut others = services.flat_map(|service| tables.tasks_of_service(service.id));
+        let age = |task: &Task| (task.meta.spec_version, task.id);
+        !others.any(|other| other.slot == task.slot && age(other) < age(task) && may_run(other))
+    };
+    let tasks = tables.tasks_of_node(node).filter(|_| !is_down(tables, node));
+    tasks.filter(|task| may_hold_lease(task) && is_first(task)).map(|task| task.id).collect()
+}
+
+/// The times since which this leader has seen nodes with exclusive tasks as down.
+#[derive(Debug, Default)]
+pub(crate) struct LeaseTimers {
+    /// The version of each node's object, or `None` for a removed node. If it changes, the node may
+    /// have been up in between, so the wait begins again.
+    down: BTreeMap<NodeId, (Option<u64>, Instant)>,
+}
+
+impl LeaseTimers {
+    /// Returns the transaction that stops the tasks whose leases have ended.
+    pub(crate) fn plan(&mut self, tables: &Tables, instant: Instant, now: Timestamp) -> Transaction {
+        let holders = tables.tasks.iter().filter(|task| may_hold_lease(task)).filter_map(|task| task.node_id);
+        let down = holders.filter(|&node| is_down(tables, node)).map(|node| {
+            let version = tables.nodes.get(node).map(|node| node.meta.version);
+            (node, self.down.get(&node).copied().filter(|&(seen, _)| seen == version).unwrap_or((version, instant)))
+        });
+        self.down = down.collect();
+        let mut transaction = Transaction::new(now);
+        let Some((&node, _)) = self.down.iter().find(|(_, (_, since))| *since + LEASE_WAIT <= instant) else {
+            return transaction;
+        };
+        // This update makes the transaction fail if the node has returned in the meantime.
+        tables.nodes.get(node).into_iter().for_each(|node| transaction.update(Node::clone(node)));
+        for task in tables.tasks_of_node(node).filter(|task| may_hold_lease(task)) {
+            let message = "shutdown, because its node is down and its lease has ended".to_owned();
+            let status = TaskStatus { timestamp: now, state: TaskState::Shutdown, message, ..TaskStatus::default() };
+            let status = TaskStatus { container_status: task.status.container_status.clone(), ..status };
+            transaction.update(Task { status, ..Task::clone(task) });
+        }
+        transaction
+    }
+}
+
+/// Stops the tasks whose leases have ended. Runs while this manager is the leader.
+pub(crate) async fn watch(store: &Store) {
+    let (mut applied, mut timers) = (store.applied(), LeaseTimers::default());
+    loop {
+        applied.mark_unchanged();
+        let tables = store.view();
+        let transaction = timers.plan(&tables, Instant::now(), Timestamp::from_system(SystemTime::now()));
+        // If the store rejects the transaction, the next check makes a new one.
+        if !transaction.is_empty() && store.propose(&transaction).await.is_ok() {
+            tracing::info!("marked the exclusive tasks of a node as stopped: their leases have ended");
+        }
+        drop(tables);
+        if timers.down.is_empty() && applied.changed().await.is_err() {
+            return;
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}

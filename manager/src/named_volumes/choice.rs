@@ -1,0 +1,152 @@
+//! Chooses the copy of a volume for a replica.
+//!
+//! Invariant: a task never starts on an empty or outdated copy of a volume that has data, unless
+//! the user has said so. A user says so by adding replicas, by removing the volume, by forcing the
+//! removal of the only node with the data, or with [`FRESH_VOLUMES_LABEL`].
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use skep_model::constraint::Constraint;
+use skep_model::named_volume::{CopyState, VolumeCopy, VolumeUser};
+use skep_model::task::Slot;
+use skep_model::{NamedVolume, Node, NodeId, ServiceMode, ServiceSpec};
+use skep_raft_store::Tables;
+
+use super::catalog::{Catalog, is_recoverable, older_copies, rejoined_host};
+#[cfg(doc)]
+use super::mounts::FRESH_VOLUMES_LABEL;
+
+/// The nodes on which a replica may use a volume.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum CopyChoice {
+    /// The replica has no data, so it can run anywhere.
+    Any {
+        /// Nodes with a copy that no other replica uses.
+        preferred: Vec<NodeId>,
+        /// Nodes on which the replica would share the copy of another one.
+        taken: BTreeSet<NodeId>,
+        /// Whether the replica had a copy to itself, which is lost. It must not share one now.
+        had_own_copy: bool,
+    },
+    /// The data is on one of these nodes.
+    OneOf(Vec<NodeId>),
+    /// The user has to act, as `reason` explains. The data may be on any of `nodes`.
+    Unclear { nodes: Vec<NodeId>, reason: String },
+}
+
+/// Returns the first of a service's constraints that excludes a node.
+pub(crate) fn violated_constraint<'a>(spec: &'a ServiceSpec, node: &Node) -> Option<&'a String> {
+    let mut constraints = spec.task_template.placement.constraints.iter();
+    constraints.find(|text| text.parse::<Constraint>().is_ok_and(|constraint| !constraint.is_satisfied_by(node)))
+}
+
+/// Chooses the copy of the volume `name` for a replica of the service `spec`.
+pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user: &VolumeUser) -> CopyChoice {
+    let (tables, empty) = (catalog.tables, NamedVolume::new(name));
+    let volume = catalog.get(name).unwrap_or(&empty);
+    let exists = |copy: &VolumeCopy| tables.nodes.get(copy.node).is_some();
+    let counts = |copy: &&VolumeCopy| exists(copy) || is_recoverable(volume, copy);
+    let require = |copy: &VolumeCopy| match exists(copy) {
+        true => CopyChoice::OneOf(vec![copy.node]),
+        false => CopyChoice::Unclear { nodes: Vec::new(), reason: explain_loss(volume, copy) },
+    };
+    let own = volume.copy_of(user);
+    if let Some(copy) = own.filter(counts) {
+        return require(copy);
+    }
+    let is_sibling = |other: &VolumeUser| other.service == user.service && other.slot != user.slot;
+    let current = volume.copies_in(CopyState::Current).filter(counts);
+    let (taken, free): (Vec<_>, Vec<_>) = current.partition(|copy| copy.users.iter().any(is_sibling));
+    let is_allowed =
+        |copy: &VolumeCopy| tables.nodes.get(copy.node).is_none_or(|node| violated_constraint(spec, node).is_none());
+    let has_slot = |copy: &VolumeCopy| copy.users.iter().any(|other| other.slot == user.slot);
+    // A global service creates a copy on every node, so its copies say the least about the data.
+    let first_replica = |copy: &VolumeCopy| copy.users.iter().map(|it| it.slot).min().filter(is_replica).map(Reverse);
+    let best = free.iter().rev().max_by_key(|copy| (is_allowed(copy), has_slot(copy), first_replica(copy)));
+    let unrecorded = catalog.unrecorded(name);
+    let allowed: Vec<&Node> = unrecorded.iter().copied().filter(|it| violated_constraint(spec, it).is_none()).collect();
+    let any = || CopyChoice::Any {
+        preferred: free.iter().filter(|copy| exists(copy)).map(|copy| copy.node).chain(ids(&unrecorded)).collect(),
+        taken: taken.iter().map(|copy| copy.node).collect(),
+        had_own_copy: own.is_some_and(|copy| !copy.users.iter().any(is_sibling)),
+    };
+    match best {
+        Some(copy) if !taken.is_empty() && is_allowed(copy) && has_slot(copy) => require(copy),
+        _ if !taken.is_empty() => any(),
+        // Constraints can select a volume that the user has created on another node.
+        Some(copy) if is_allowed(copy) || allowed.is_empty() => require(copy),
+        _ if allowed.len() > replicas(spec) => {
+            let names: Vec<_> = allowed.iter().map(|node| node.display_name()).collect();
+            let reason = format!(
+                "volume {name:?} is on nodes {}, and it is unknown which copy has the current data: remove the \
+                 others, or choose one with a constraint such as node.hostname=={}",
+                names.join(", "),
+                names[0]
+            );
+            CopyChoice::Unclear { nodes: ids(&allowed).collect(), reason }
+        }
+        _ if !allowed.is_empty() => CopyChoice::OneOf(ids(&allowed).collect()),
+        _ if !unrecorded.is_empty() => CopyChoice::OneOf(ids(&unrecorded).collect()),
+        _ => without_current_copy(tables, volume).unwrap_or_else(any),
+    }
+}
+
+/// Returns the choice for a volume that is on a network file system, or only has older copies.
+fn without_current_copy(tables: &Tables, volume: &NamedVolume) -> Option<CopyChoice> {
+    let name = &volume.name;
+    if let Some(older) = older_copies(volume).next() {
+        let reason = format!(
+            "the current copy of volume {name:?} is gone, and only an older one remains, on node {}: use it with \
+             'skep volume promote {name}', or start empty after 'skep volume rm {name}'",
+            older.node_name
+        );
+        return Some(CopyChoice::Unclear { nodes: Vec::new(), reason });
+    }
+    let mounting = tables.nodes.iter().filter(|node| node.description.volume(name).is_some_and(|it| it.has_device));
+    Some(mounting.map(|node| node.id).collect::<Vec<_>>()).filter(|nodes| !nodes.is_empty()).map(CopyChoice::OneOf)
+}
+
+/// Explains how to recover the data of a lost copy.
+pub(super) fn explain_loss(volume: &NamedVolume, lost: &VolumeCopy) -> String {
+    let (name, node) = (&volume.name, &lost.node_name);
+    let remedy = match older_copies(volume).next() {
+        Some(_) => format!("use an older copy with 'skep volume promote {name}'"),
+        None => format!("restore it with 'skep restore {name}'"),
+    };
+    format!(
+        "volume {name:?} was on node {node}, which is no longer in the cluster: {remedy}, or start empty after 'skep \
+         volume rm --on {node} {name}'"
+    )
+}
+
+/// Returns a sentence to append to the message that a volume's node is down. May be empty.
+pub(crate) fn outage_hint(tables: &Tables, name: &str, node: NodeId) -> String {
+    let Some(volume) = super::catalog::stored(tables, name) else { return String::new() };
+    if volume.current_on(node).is_some_and(|copy| rejoined_host(tables, copy).is_some()) {
+        return format!(". The host has joined again: remove its old entry with 'skep node remove {node}'");
+    }
+    let is_down = tables.nodes.get(node).is_some_and(|node| node.status.state == skep_model::NodeState::Down);
+    match volume.copies_in(CopyState::Standby).next() {
+        Some(_) if is_down => format!(". To continue with the standby copy, run 'skep volume promote {name}'"),
+        Some(_) | None => String::new(),
+    }
+}
+
+/// Returns the number of copies that a service can use, at least one.
+pub(crate) fn replicas(spec: &ServiceSpec) -> usize {
+    match spec.mode {
+        ServiceMode::Replicated { replicas } | ServiceMode::ReplicatedJob { total_completions: replicas, .. } => {
+            usize::try_from(replicas).unwrap_or(usize::MAX).max(1)
+        }
+        ServiceMode::Global | ServiceMode::GlobalJob => usize::MAX,
+    }
+}
+
+pub(super) const fn is_replica(slot: &Slot) -> bool {
+    matches!(slot, Slot::Replica(_))
+}
+
+fn ids<'a>(nodes: &'a [&Node]) -> impl Iterator<Item = NodeId> + 'a {
+    nodes.iter().map(|node| node.id)
+}

@@ -1,0 +1,54 @@
+//! The names of the local volumes that tasks and services mount.
+
+use std::collections::BTreeSet;
+
+use skep_model::container::Mount;
+use skep_model::expansion::{TemplateContext, TemplateNode};
+use skep_model::{NodeId, ServiceSpec, Task};
+
+/// A service with this label set to `true` may start with an empty volume if the node with its
+/// volume is not available.
+pub(crate) const FRESH_VOLUMES_LABEL: &str = "skep.fresh-volumes";
+
+pub(crate) fn allows_fresh_volumes(spec: &ServiceSpec) -> bool {
+    spec.labels.get(FRESH_VOLUMES_LABEL).is_some_and(|value| value == "true")
+}
+
+pub(crate) fn uses_local_volumes(task: &Task) -> bool {
+    task.spec.container.mounts.iter().any(|mount| mount.local_volume().is_some())
+}
+
+/// Returns the mounts of a task's local volumes, each with the volume's name.
+pub(crate) fn named_mounts(task: &Task) -> impl Iterator<Item = (String, &Mount)> {
+    task.spec.container.mounts.iter().filter_map(|mount| Some((expand_for(mount.local_volume()?, task)?, mount)))
+}
+
+/// Returns the names of the local volumes that a task uses.
+pub(crate) fn names(task: &Task) -> BTreeSet<String> {
+    named_mounts(task).map(|(name, _)| name).collect()
+}
+
+/// Returns the names of the local volumes that the first replica of a service uses.
+pub(crate) fn names_in_spec(spec: &ServiceSpec) -> BTreeSet<String> {
+    let sources = spec.task_template.container.mounts.iter().filter_map(Mount::local_volume);
+    sources.filter_map(|source| expand(source, || TemplateContext::sample(&spec.name, &spec.labels))).collect()
+}
+
+/// Returns the name that the source of a mount has in a task.
+pub(super) fn expand_for(source: &str, task: &Task) -> Option<String> {
+    let node = || TemplateNode {
+        id: NodeId::from_u128(0),
+        hostname: String::new(),
+        os: String::new(),
+        architecture: String::new(),
+    };
+    expand(source, || TemplateContext::new(task, &node()))
+}
+
+/// Returns `None` for a template that refers to `.Node`: it names a different volume on each node.
+fn expand(source: &str, context: impl Fn() -> TemplateContext) -> Option<String> {
+    if !source.contains("{{") {
+        return Some(source.to_owned());
+    }
+    if source.contains(".Node") { None } else { context().expand_payload(source, &|_, _| None).ok() }
+}

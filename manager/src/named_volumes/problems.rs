@@ -1,0 +1,142 @@
+//! Explains what is wrong with volumes and backups.
+
+use std::time::Duration;
+
+use skep_model::named_volume::CopyState;
+use skep_model::node::Evacuation;
+use skep_model::operation::{Phase, Request};
+use skep_model::{NamedVolume, NodeState, Timestamp};
+use skep_raft_store::Tables;
+
+use super::catalog::{is_recoverable, stored, target};
+use super::choice::explain_loss;
+use super::group::{only_copy, standby_policy};
+use super::schedule::{BACKUP_RETRY_DELAY, backup_policy, failover, scheduled_after, standby_owner};
+use super::steps::unfinished;
+
+/// A standby copy is too old once this time and three intervals have passed.
+const STANDBY_GRACE: Duration = Duration::from_secs(60);
+/// How long a running backup may take before it counts as overdue.
+const BACKUP_DURATION_MAX: Duration = Duration::from_secs(6 * 3600);
+
+/// Returns one message for each problem. Messages may contain text from nodes.
+#[must_use]
+pub fn problems(tables: &Tables, now: Timestamp) -> Vec<String> {
+    let mut volumes: Vec<&NamedVolume> = tables.named_volumes.iter().map(AsRef::as_ref).collect();
+    volumes.sort_by_key(|volume| &volume.name);
+    let mut problems = Vec::new();
+    for volume in volumes {
+        problems.extend(copy_problems(tables, volume));
+        problems.extend(backup_problem(tables, volume, now));
+        problems.extend(standby_problem(tables, volume, now));
+    }
+    if let Some(target) = target(tables) {
+        let attempts = [
+            ("the last backup of the cluster's state", &target.cluster_attempt),
+            ("the last pruning of backups", &target.prune_attempt),
+            ("the last check of the backups", &target.verify_attempt),
+        ];
+        let failed = attempts.into_iter().filter(|(_, attempt)| !attempt.error.is_empty());
+        problems.extend(failed.map(|(subject, attempt)| format!("{subject} has failed: {}", attempt.error)));
+    }
+    for node in tables.nodes.iter().filter(|node| node.removal.is_none()) {
+        if let Some(Evacuation::Failed(reason)) = &node.evacuation {
+            problems.push(format!("node {} was not drained: {reason}", node.display_name()));
+        }
+    }
+    problems.extend(failovers(tables));
+    problems
+}
+
+fn copy_problems(tables: &Tables, volume: &NamedVolume) -> Vec<String> {
+    let (name, is_busy) = (&volume.name, unfinished(tables).any(|it| it.volumes().contains(volume.name.as_str())));
+    let problems = volume.copies_in(CopyState::Current).filter(|_| !is_busy).filter_map(|copy| {
+        let Some(node) = tables.nodes.get(copy.node) else {
+            return is_recoverable(volume, copy).then(|| explain_loss(volume, copy));
+        };
+        let is_reported = node.description.copies.iter().any(|report| report.id == copy.id);
+        (node.status.state == NodeState::Ready && !copy.is_unconfirmed && !is_reported).then(|| {
+            format!(
+                "volume {name:?} is missing on node {}: check its disks, restore the volume with 'skep restore \
+                 {name}', or start empty after 'skep volume rm {name}'",
+                node.display_name()
+            )
+        })
+    });
+    problems.collect()
+}
+
+fn backup_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Option<String> {
+    let name = &volume.name;
+    backup_policy(tables, volume)?;
+    match target(tables) {
+        None => {
+            return Some(format!("volume {name:?} is not backed up: choose a target with 'skep backup init TARGET'"));
+        }
+        Some(target) if target.is_read_only => {
+            return Some(format!(
+                "volume {name:?} is not backed up: the target is read-only until 'skep backup init TARGET'"
+            ));
+        }
+        Some(_) => {}
+    }
+    if !volume.backup_attempt.error.is_empty() {
+        return Some(format!("the last backup of volume {name:?} has failed: {}", volume.backup_attempt.error));
+    }
+    let last = volume.backups.last().map_or(Timestamp::NEVER, |backup| backup.time);
+    let is_running = |it: &skep_model::Operation| {
+        matches!(it.request, Request::BackUp { .. })
+            && it.phase == Phase::Copying
+            && it.volumes().contains(name.as_str())
+    };
+    let grace = if unfinished(tables).any(is_running) { BACKUP_DURATION_MAX } else { BACKUP_RETRY_DELAY };
+    let delay = now.since(scheduled_after(tables, volume, last)?);
+    (delay > grace).then(|| format!("the backup of volume {name:?} is overdue by {}", describe(delay)))
+}
+
+fn standby_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Option<String> {
+    let (name, policy) = (&volume.name, standby_policy(tables, volume)?);
+    if volume.copies_in(CopyState::Current).count() > 1 {
+        return Some(format!("volume {name:?} has no standby copy: its replicas are on several nodes"));
+    }
+    standby_owner(tables, name).filter(|owner| owner.name == *name)?;
+    if let Err(reason) = failover(tables, volume, now) {
+        return Some(format!("volume {name:?} does not fail over: {reason}. See 'skep volume promote --help'"));
+    }
+    tables.nodes.get(only_copy(volume)?.node).filter(|node| node.status.state == NodeState::Ready)?;
+    let age = volume.copies_in(CopyState::Standby).next().map(|copy| now.since(copy.data_time));
+    let is_too_old = |age: &Duration| *age > policy.every.duration().saturating_mul(3).saturating_add(STANDBY_GRACE);
+    match (volume.standby_attempt.error.as_str(), age) {
+        ("", age) => {
+            age.filter(is_too_old).map(|age| format!("the standby copy of volume {name:?} is {} old", describe(age)))
+        }
+        (error, None) => Some(format!("volume {name:?} has no standby copy: {error}")),
+        (error, Some(age)) => {
+            Some(format!("the standby copy of volume {name:?} is {} old, and its update fails: {error}", describe(age)))
+        }
+    }
+}
+
+/// Reports the failovers of the last day, until the user has removed the outdated copy.
+fn failovers(tables: &Tables) -> impl Iterator<Item = String> {
+    let done = tables.operations.iter().filter(|it| it.is_automatic && it.phase == Phase::Succeeded);
+    done.filter(|it| matches!(it.request, Request::Promote { .. })).filter_map(|operation| {
+        let part = operation.parts.first()?;
+        let (name, volume) = (&part.volume, stored(tables, &part.volume)?);
+        let old = volume.copy(part.old?).filter(|old| old.state == CopyState::Outdated)?;
+        let new = volume.copy(part.new?)?;
+        Some(format!(
+            "volume {name:?} has failed over from node {} to {}, and lacks the writes after {}. The old copy is kept \
+             until 'skep volume rm --outdated {name}'",
+            old.node_name, new.node_name, new.data_time
+        ))
+    })
+}
+
+fn describe(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
+    }
+}

@@ -1,0 +1,130 @@
+//! Tests backups and restores.
+
+use skep_model::SecretBytes;
+use skep_model::backup::Location;
+use skep_model::schedule::Schedule;
+use skep_model::volume_policy::{BackupPolicy, Retention, VolumePolicy};
+use skep_model::work::Access;
+
+use super::super::{CopySelection, RestoreScope};
+use super::*;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// Returns a cluster that backs up `data` every hour, to a directory on node 3.
+fn with_backups() -> Lab {
+    let schedule = Some(Schedule { cron: "0 * * * *".into(), ..Schedule::default() });
+    let backup = BackupPolicy {
+        schedule,
+        keep: Some(Retention { hourly: 3, ..Retention::default() }),
+        ..BackupPolicy::default()
+    };
+    let mut db = spec("db", 1, None);
+    db.volume_policies.push(VolumePolicy { volume: "data".into(), backup: Some(backup), standby: None });
+    let mut lab = Lab::with(db);
+    lab.check(&[2], "n2:Current", "is not backed up");
+    let location = Location::Directory { node: node(3), path: "/backups".into() };
+    lab.run(VolumeCommand::SetTarget { location, key: SecretBytes::default() }).unwrap();
+    lab.pass_in(HOUR, HOUR / 12);
+    assert_eq!(lab.backups(), 1);
+    lab
+}
+
+impl Lab {
+    fn backups(&self) -> usize {
+        super::super::catalog::stored(&self.world.tables, "data").unwrap().backups.len()
+    }
+
+    fn restore(&mut self, new_name: &str) -> Result<(), String> {
+        let scope = RestoreScope::Volume { name: "data".into(), backup: String::new(), new_name: new_name.into() };
+        self.run(VolumeCommand::Restore { scope, node: None })
+    }
+}
+
+#[test]
+fn backups_follow_their_schedule_and_expire() {
+    let mut lab = with_backups();
+    lab.pass_in(22 * HOUR, HOUR / 2);
+    assert_eq!(lab.backups(), 23);
+    assert_eq!(super::super::target(&lab.world.tables).unwrap().cluster_backups.len(), 24);
+    lab.pass_in(HOUR, HOUR / 2);
+    assert_eq!(lab.backups(), 3);
+    assert_eq!(lab.repository.iter().filter(|backup| backup.volume == "data").count(), 3);
+    lab.check(&[2], "n2:Current", "");
+}
+
+#[test]
+fn failed_overdue_and_missing_backups_are_problems() {
+    let mut lab = with_backups();
+    lab.error = |_, _| Some(WorkError { message: "access denied".into(), is_temporary: false });
+    lab.pass_in(HOUR, HOUR / 12);
+    lab.check(&[2], "n2:Current", "the last backup of volume \"data\" has failed: node n2: access denied");
+    lab.error = |_, _| None;
+    lab.pass_in(HOUR / 4, HOUR / 12);
+    lab.check(&[2], "n2:Current", "");
+    lab.is_slow = true;
+    lab.pass_in(8 * HOUR, HOUR);
+    lab.check(&[2], "n2:Current", "is overdue by 7 h");
+    lab.is_slow = false;
+    lab.settle();
+    lab.repository.remove(0);
+    lab.run(VolumeCommand::Verify).unwrap();
+    lab.check(&[2], "n2:Current", "1 backups have disappeared");
+}
+
+#[test]
+fn nodes_only_get_credentials_for_their_own_work() {
+    let mut lab = Lab { is_slow: true, ..with_backups() };
+    let work = |lab: &Lab, number| orders::of_node(&lab.world.tables, node(number)).work;
+    assert!((1..=3).all(|number| work(&lab, number).is_empty()));
+    lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
+    assert!(work(&lab, 1).is_empty() && matches!(work(&lab, 2)[0].action, WorkAction::BackUp { .. }));
+    assert!(matches!(work(&lab, 3)[0].action, WorkAction::ServeRepository { access: Access::Append, .. }));
+    let forged = WorkResult { id: work(&lab, 2)[0].id, outcome: Ok(WorkOutput::default()) };
+    assert!(orders::record_result(&lab.world.tables, node(3), forged, lab.world.now).is_empty());
+}
+
+#[test]
+fn restore_keeps_the_replaced_data_until_the_service_is_healthy() {
+    let mut lab = with_backups();
+    lab.restore("").unwrap();
+    lab.check(&[2], "n2:Current n2:Outdated", "");
+    lab.pass(3);
+    lab.check(&[2], "n2:Current", "");
+    lab.restore("yesterday").unwrap();
+    assert!(lab.copies("yesterday").ends_with(":Current") && lab.restore("yesterday").is_err());
+    lab.world.outcome = |_| TaskState::Failed;
+    lab.restore("").unwrap();
+    lab.pass(30);
+    lab.check(&[], "n2:Current n2:Outdated", "skep volume promote --force data");
+}
+
+#[test]
+fn service_of_a_removed_node_waits_for_its_backup_unless_the_user_gives_it_up() {
+    type Remedy = fn(&mut Lab) -> Result<(), String>;
+    let remedies: [Remedy; 2] =
+        [|lab| lab.restore(""), |lab| lab.remove_volume(CopySelection::On("n2".into()))];
+    for remedy in remedies {
+        let mut lab = with_backups();
+        lab.remove_node(2, true).unwrap();
+        lab.pass(30);
+        lab.check(&[], "n2:Current", "restore it with 'skep restore data'");
+        remedy(&mut lab).unwrap();
+        lab.pass(3);
+        lab.check(&[1], "n1:Current", "");
+    }
+}
+
+#[test]
+fn new_service_waits_for_a_restore_that_has_begun() {
+    let mut lab = with_backups();
+    lab.down("db");
+    lab.remove_volume(CopySelection::All).unwrap();
+    lab.is_slow = true;
+    lab.restore("").unwrap();
+    lab.up("db", 1, None).unwrap();
+    lab.check(&[], "n1:Incomplete", "waits until volume \"data\" is restored");
+    lab.is_slow = false;
+    lab.settle();
+    lab.check(&[1], "n1:Current", "");
+}
