@@ -4,6 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use http::Version;
@@ -15,10 +16,12 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
+use tokio_util::io::InspectReader;
 
 use crate::activity::Activity;
 use crate::admission::Permit;
 use crate::client_socket::ClientSocket;
+use crate::framing::FramingCheck;
 use crate::origin::{self, Peer};
 use crate::request::Client;
 use crate::state::SharedState;
@@ -99,7 +102,8 @@ impl HttpServer {
             (Either::Left(socket), None)
         };
         activity.restart_idle_time();
-        let client = Client { state: Arc::clone(&self.state), thread, peer: Peer::new(peer), tls_name, activity };
+        let (state, peer) = (Arc::clone(&self.state), Peer::new(peer));
+        let client = Client { state, thread, peer, tls_name, activity, sent_ambiguous_length: AtomicBool::new(false) };
         Ok((transport, Arc::new(client)))
     }
 
@@ -109,6 +113,11 @@ impl HttpServer {
     /// the next request may be on its way. The next response has `Connection: close` instead.
     async fn serve_requests(&self, transport: Transport, client: Arc<Client>) {
         let (activity, timeouts) = (client.activity.clone(), &self.state.timeouts);
+        let (mut framing, sender) = (FramingCheck::default(), Arc::clone(&client));
+        let transport = InspectReader::new(transport, move |bytes| {
+            framing.feed(bytes);
+            sender.sent_ambiguous_length.store(framing.is_ambiguous(), Ordering::Relaxed);
+        });
         let service = service_fn(move |request| Arc::clone(&client).handle(request));
         let mut connection = pin!(self.http.serve_connection_with_upgrades(TokioIo::new(transport), service));
         let mut draining = pin!(self.state.draining());

@@ -3,6 +3,7 @@
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, COOKIE, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
+use crate::framing::FramingCheck;
 use crate::origin::{Origin, Peer};
 use crate::proxy_protocol::{self, Preamble};
 use crate::{basic_auth, compression, headers, path, route_table};
@@ -13,6 +14,7 @@ fn fuzz_requests() {
         if let Preamble::Complete { len, .. } = proxy_protocol::parse(input) {
             assert!(len <= input.len());
         }
+        check_framing(input);
         let text = String::from_utf8_lossy(input);
         check_path(&format!("/{text}"));
         if let Some(name) = route_table::host_name(&text) {
@@ -22,6 +24,17 @@ fn fuzz_requests() {
             check_headers(&value);
         }
     });
+}
+
+/// Checks that the result does not depend on how the bytes are split into reads.
+fn check_framing(input: &[u8]) {
+    for start in ["", "Content-Length:", "Transfer-Encoding: chunked\r\n\r\n"] {
+        let bytes = [start.as_bytes(), input].concat();
+        let (mut whole, mut split) = (FramingCheck::default(), FramingCheck::default());
+        whole.feed(&bytes);
+        bytes.chunks(3).for_each(|piece| split.feed(piece));
+        assert_eq!(whole, split);
+    }
 }
 
 fn check_path(original: &str) {

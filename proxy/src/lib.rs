@@ -10,8 +10,8 @@
 //!   Its threads share the `state`, which has the current `routing`.
 //! - The way of a request: `connection`, `request`, `exchange`, and `upstream`, which picks one of
 //!   the `tasks` and a connection from its `pool`.
-//! - Decisions without I/O: `path`, `route_table`, `balancer`, `origin`, `headers`, `admission` and
-//!   `proxy_protocol`.
+//! - Decisions without I/O: `path`, `route_table`, `balancer`, `origin`, `headers`, `admission`,
+//!   `framing` and `proxy_protocol`.
 
 mod activity;
 mod admission;
@@ -24,6 +24,7 @@ mod config;
 mod confinement;
 mod connection;
 mod exchange;
+mod framing;
 #[cfg(test)]
 mod fuzz;
 mod headers;

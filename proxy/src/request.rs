@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use http::header::{CONNECTION, HOST, TRANSFER_ENCODING};
@@ -38,6 +39,8 @@ pub(crate) struct Client {
     /// The name in the TLS handshake. `None` for plain HTTP.
     pub(crate) tls_name: Option<String>,
     pub(crate) activity: Activity,
+    /// The result of the connection's `FramingCheck`, which sees each request before hyper does.
+    pub(crate) sent_ambiguous_length: AtomicBool,
 }
 
 impl Client {
@@ -55,7 +58,7 @@ impl Client {
         let host = authority.as_ref().and_then(|authority| host_name(authority.to_str().ok()?));
         let (mut route, mut body) = (None, Some(body));
         let outcome = match (&authority, &host, normalized_target(&head.uri)) {
-            (Some(authority), Some(host), Some(path_and_query)) if has_plain_length(&head) => {
+            (Some(authority), Some(host), Some(path_and_query)) if self.has_plain_length(&head) => {
                 let target = Target { authority, host, path_and_query };
                 match self.find_route(&routing, &target) {
                     _ if head.method == Method::CONNECT => Err(StatusCode::METHOD_NOT_ALLOWED),
@@ -97,6 +100,16 @@ impl Client {
         Ok(response)
     }
 
+    /// Returns whether the body has either no transfer coding, or only `chunked` and no length.
+    /// hyper itself refuses conflicting `Content-Length` headers.
+    fn has_plain_length(&self, head: &Parts) -> bool {
+        let mut codings = head.headers.get_all(TRANSFER_ENCODING).iter();
+        let Some(coding) = codings.next() else { return true };
+        coding.as_bytes().eq_ignore_ascii_case(b"chunked")
+            && codings.next().is_none()
+            && !self.sent_ambiguous_length.load(Ordering::Relaxed)
+    }
+
     fn find_route<'a>(&self, routing: &'a Routing, target: &Target<'_>) -> Result<&'a ActiveRoute, StatusCode> {
         // Browsers use a connection for all names in its certificate. After a 421, they open a new one.
         if let Some(tls_name) = self.tls_name.as_deref().filter(|&name| name != target.host) {
@@ -131,15 +144,6 @@ fn authority(head: &Parts) -> Option<HeaderValue> {
         }
         (None, None, _) | (_, _, Some(_)) => None,
     }
-}
-
-/// Returns whether the body has no transfer coding other than `chunked`.
-///
-/// hyper refuses conflicting `Content-Length` headers. If a request is also chunked, hyper drops
-/// the length and closes the connection after the response (RFC 9112, section 6.1).
-fn has_plain_length(head: &Parts) -> bool {
-    let mut codings = head.headers.get_all(TRANSFER_ENCODING).iter();
-    codings.next().is_none_or(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked")) && codings.next().is_none()
 }
 
 fn normalized_target(uri: &Uri) -> Option<PathAndQuery> {

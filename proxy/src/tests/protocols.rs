@@ -142,9 +142,18 @@ async fn ambiguous_requests_are_refused_or_framed_anew() {
     check(&proxy.get("a.test/a/..%2fb", "").await, &["400 "]);
     check(&proxy.get("a.test//a/%2e%2e/%62?c=/../", "").await, &[">GET /b?c=/../ HTTP"]);
 
-    let both = "POST / HTTP/1.1|Host: a.test|Content-Length: 40|Transfer-Encoding: chunked||1|a|0||";
-    let response = proxy.exchange(&format!("{both}GET /smuggled HTTP/1.1|Host: a.test||")).await;
-    check(&response, &[">a.", "!>content-length", "!smuggled"]);
+    let post = "POST / HTTP/1.1|Host: a.test|";
+    for both in ["Content-Length: 40|Transfer-Encoding: chunked", "Transfer-Encoding: chunked|Content-Length: 40"] {
+        for earlier in [&[][..], &["Content-Length: 2||ab", "Transfer-Encoding: chunked||2|ab|0||"]] {
+            let mut client = proxy.send("").await;
+            for rest in earlier {
+                write(&mut client, &format!("{post}{rest}")).await;
+                check(&read_until(&mut client, ">ab.").await, &["200 OK"]);
+            }
+            write(&mut client, &format!("{post}{both}||1|a|0||GET /smuggled HTTP/1.1|Host: a.test||")).await;
+            check(&read_to_end(&mut client).await, &["HTTP/1.1 400 ", "connection: close|", "!200 OK"]);
+        }
+    }
     let hidden =
         "GET / HTTP/1.1|Host: a.test|Connection: close, content-length, host, hop|Hop: 1|Content-Length: 2||ab";
     check(&proxy.exchange(hidden).await, &[">content-length: 2|", ">host: a.test|", ">ab.", "!>hop", "!>connection"]);
