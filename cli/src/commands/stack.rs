@@ -23,14 +23,14 @@ use skep_compose::small_files::BindMountContext;
 
 use self::deploy::DeployOptions;
 use self::images::ResolveImagePolicy;
-use super::releases::application_path;
+use super::releases::{application_path, short_name};
 use super::service as services;
 use super::service::{TaskListArgs, print_tasks};
 use crate::client::{Client, is_not_found};
 use crate::converge::WaitArgs;
 use crate::converge::stack::StackConvergenceWaiter;
 use crate::local_files::{distribute_files, open_sources};
-use crate::output::{Filters, ListArgs, print_line, print_note, print_warning};
+use crate::output::{Filters, ListArgs, print_aligned, print_line, print_note, print_warning};
 
 /// Interval for checking whether the tasks of a removed stack still exist.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -184,11 +184,21 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     let options = DeployOptions { prune, with_registry_auth };
     images::prepare(client, &mut project, args.resolve_image, &BTreeMap::new()).await?;
     deploy::deploy(client, &project, options).await?;
-    if args.wait.detach {
-        return Ok(());
+    if !args.wait.detach {
+        waiter.wait(client, &project.service_names(), &args.wait).await?;
+        payloads::remove_unused(client, stack).await?;
     }
-    waiter.wait(client, &project.service_names(), &args.wait).await?;
-    payloads::remove_unused(client, stack).await
+    if args.wait.quiet { Ok(()) } else { print_routes(&project) }
+}
+
+/// Prints the address of each route. Its certificate may still be pending.
+fn print_routes(project: &ComposeProject) -> anyhow::Result<()> {
+    let mut rows = Vec::new();
+    for service in &project.services {
+        let short = short_name(&project.name, &service.spec.name);
+        rows.extend(service.spec.routes.iter().map(|route| vec![short.to_owned(), route.url()]));
+    }
+    print_aligned(&rows)
 }
 
 /// Returns an error if a stack cannot have this name.
