@@ -9,8 +9,11 @@ const WRONG: &str = "wrong.example.com";
 const MANY: usize = 200;
 const LONG_LIFETIME_SECONDS: u32 = 86_400;
 const SHORT_LIFETIME_SECONDS: u32 = 10;
+const EAB_KEY_ID: &str = "ann";
+/// An HMAC key in base64url, as a CA shows it.
+const EAB_KEY: &str = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ_-W";
 
-/// A CA. It resolves names with its host's `/etc/hosts`.
+/// A CA that requires external account binding. It resolves names with its host's `/etc/hosts`.
 struct Pebble<'a> {
     host: &'a Host,
     /// The common start of the paths of its files.
@@ -32,6 +35,8 @@ impl<'a> Pebble<'a> {
             "httpPort": 80,
             "tlsPort": 443,
             "certificateValidityPeriod": lifetime_seconds,
+            "externalAccountBindingRequired": true,
+            "externalAccountMACKeys": { EAB_KEY_ID: EAB_KEY },
         }});
         fs::write(format!("{files}.json"), config.to_string()).unwrap();
         let start = format!("exec env PEBBLE_VA_NOSLEEP=1 pebble -config {files}.json >{files}.log 2>&1");
@@ -46,6 +51,8 @@ impl<'a> Pebble<'a> {
         wait_until("pebble runs", LIMIT, || (self.host.exec("curl", &["-skf", "-o", &root, &url]).success, self.log()));
         let (directory, ca) =
             (format!("https://{}:{}/dir", self.host.addr(), self.port), format!("{}.crt", self.files));
+        let key_file = format!("{}.eab", self.files);
+        fs::write(&key_file, format!("{EAB_KEY}\n")).unwrap();
         manager.ok(&[
             "route",
             "settings",
@@ -53,6 +60,10 @@ impl<'a> Pebble<'a> {
             &directory,
             "--acme-ca",
             &ca,
+            "--eab-key-id",
+            EAB_KEY_ID,
+            "--eab-key-file",
+            &key_file,
             "--email",
             "ann@example.com",
         ]);

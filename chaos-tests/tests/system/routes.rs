@@ -139,6 +139,31 @@ fn domain_is_served_on_every_node_through_updates_upgrades_and_reboots() {
     shop.check(manager, &["https://shop.test/"], "VERSION=four");
     manager.ok(&["down", "-p", "shop"]);
     await_no_proxy(manager);
+    check_stack(&shop);
+    check_autolock(&shop);
+}
+
+fn check_stack(shop: &Shop) {
+    let manager = shop.manager();
+    fs::write(shop.path("compose.yaml"), SHOP.replace("@VERSION", "five").replace("@REPLICAS", "0")).unwrap();
+    let output = manager.ok(&["stack", "deploy", "-d", "-c", &shop.path("compose.yaml"), "outlet"]);
+    assert!(output.contains("https://shop.test/admin"), "{output}");
+    wait_until("the route of the stack is served", LIMIT, || {
+        let response = shop.get(manager, &["-u", "ann:wax", "https://shop.test/admin/orders"]);
+        (response.contains("Request: GET /orders"), response)
+    });
+    shop.check(manager, &["https://shop.test/admin"], "HTTP/2 401");
+}
+
+fn check_autolock(shop: &Shop) {
+    let manager = shop.manager();
+    let keys = manager.data().join("swarm/routes");
+    wait_until("the manager stores the keys of its routes", LIMIT, || (keys.exists(), manager.log()));
+    manager.ok(&["swarm", "update", "--autolock"]);
+    wait_until("the manager deletes the keys", LIMIT, || (!keys.exists(), manager.log()));
+    manager.stop_daemon();
+    assert!(!keys.exists(), "the daemon has saved the keys when it stopped");
+    shop.check(manager, &["-u", "ann:wax", "https://shop.test/admin/orders"], "Request: GET /orders");
 }
 
 fn check_options(shop: &Shop) {
