@@ -9,6 +9,7 @@
 //! Layers are transferred in pieces. A node fetches pieces from several other nodes in parallel,
 //! including nodes that are still downloading the same layer.
 
+pub mod directory;
 mod download;
 pub(crate) mod partial;
 mod pieces;
