@@ -51,7 +51,8 @@ pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let path = |index: usize| args.get(index).map(Path::new);
     let number = |index: usize| text(index).and_then(|text| text.parse::<i32>().ok());
     // Helper processes and containers must not inherit the daemon's short scheduler time slice.
-    let is_helper = |name: &str| name.starts_with("shim") || ["datapath", "forward", "proxy"].contains(&name);
+    let is_helper =
+        |name: &str| name.starts_with("shim") || ["backup-helper", "datapath", "forward", "proxy"].contains(&name);
     if text(1).is_some_and(is_helper) {
         drop(skep_engine::reset_time_slice());
         // Helpers are executed through a file descriptor, so their default process name is the
@@ -66,7 +67,9 @@ pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         "shim-watch" => skep_engine::watch_main(path(2)?, number(3)?, [number(4)?, number(5)?, number(6)?]),
         "archive-in" => skep_engine::archive_in_main(path(2)?, path(3)?, path(4)?, text(5)?, text(6)?, text(7)?),
         "archive-out" => skep_engine::archive_out_main(path(2)?, path(3)?, path(4)?, text(5)?),
+        "backup-helper" => skep_backup::helper_main(),
         "forward" => skep_local_net::forward_main(path(2)?),
+        "freeze" => skep_engine::freeze_main(number(2)?, args.get(3..)?),
         "hold-namespace" => skep_helper_process::hold_namespace_main(path(2)),
         "datapath" => skep_overlay_net::data_path_main(path(2)?),
         "proxy" => skep_proxy::proxy_main(path(2)?, path(3)?),
