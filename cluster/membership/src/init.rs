@@ -5,7 +5,9 @@ use std::time::SystemTime;
 
 use skep_model::cluster::{JoinTokens, RootCa};
 use skep_model::node::NodeStatus;
-use skep_model::{Availability, Cluster, ClusterId, ClusterSpec, Meta, Node, NodeId, NodeRole, NodeSpec, SecretBytes};
+use skep_model::{
+    Availability, Cluster, ClusterId, ClusterSpec, Meta, Node, NodeId, NodeRole, NodeSpec, Object, SecretBytes,
+};
 use skep_pki::{JoinToken, NodeIdentity, PendingIdentity, RootAuthority, Subject, UnlockKey};
 
 use super::active::{self, ActiveNode};
@@ -26,11 +28,29 @@ pub struct InitRequest {
     pub data_path_port: u16,
 }
 
+/// A cluster that is ready to be created.
+pub(super) struct NewCluster {
+    identity: NodeIdentity,
+    state: NodeStateFile,
+    cluster: Cluster,
+    pub(super) first: Node,
+    /// The objects from a backup. `None` for an empty cluster.
+    pub(super) restored: Option<Vec<Object>>,
+}
+
 impl Swarm {
     /// Creates a new swarm with this node as its first manager. Returns the node's id.
     pub async fn init(&self, request: InitRequest) -> Result<String, SwarmError> {
         let _guard = self.membership_lock.lock().await;
         self.require_not_member().await?;
+        let cluster = self.prepare_cluster(request)?;
+        let node = cluster.first.id;
+        self.create_cluster(cluster).await?;
+        Ok(node.to_string())
+    }
+
+    /// Checks a request and generates the keys. Changes nothing.
+    pub(super) fn prepare_cluster(&self, request: InitRequest) -> Result<NewCluster, SwarmError> {
         let mut spec = request.spec.clone();
         spec.validate().map_err(|error| SwarmError::Invalid(error.to_string()))?;
         if spec.name.is_empty() {
@@ -85,29 +105,34 @@ impl Swarm {
             bulk_port: BULK_PORT,
             volume_uses: BTreeSet::new(),
             removal: None,
+            evacuation: None,
         };
-        let started = self.create_first_node(identity, state, &advertise, cluster, first).await;
-        if let Err(error) = started {
-            self.delete_state();
-            return Err(to_error(&format!("{error:#}")));
-        }
-        Ok(node.to_string())
+        Ok(NewCluster { identity, state, cluster, first, restored: None })
     }
 
-    async fn create_first_node(
-        &self,
-        identity: NodeIdentity,
-        state: NodeStateFile,
-        advertise: &str,
-        cluster: Cluster,
-        first: Node,
-    ) -> anyhow::Result<()> {
+    pub(super) async fn create_cluster(&self, cluster: NewCluster) -> Result<(), SwarmError> {
+        self.create_first_node(cluster).await.map_err(|error| {
+            self.delete_state();
+            failed("creating the cluster")(&format!("{error:#}"))
+        })
+    }
+
+    async fn create_first_node(&self, new: NewCluster) -> anyhow::Result<()> {
+        let NewCluster { identity, mut state, cluster, first, restored } = new;
+        let advertise = &state.advertise.clone();
+        state.is_restoring = restored.is_some();
         state.save_with_identity(&self.config.dir, &identity)?;
         let node = ActiveNode::start(self, identity, state, None)?;
         let unlock_key = cluster.unlock_key.clone();
         let bootstrapped = async {
             let manager = node.start_first_manager(None).await?;
-            manager.bootstrap(advertise, cluster, first).await?;
+            match restored {
+                None => manager.bootstrap(advertise, cluster, first).await?,
+                Some(objects) => {
+                    manager.bootstrap_with(advertise, cluster, first, objects).await?;
+                    node.finish_restore()?;
+                }
+            }
             node.lock_keys(&unlock_key).await?;
             anyhow::Ok(manager)
         };

@@ -6,6 +6,7 @@
 mod active;
 mod address;
 mod admission;
+mod cluster_backup;
 mod cluster_ports;
 mod events;
 mod init;
@@ -14,6 +15,7 @@ mod locking;
 #[cfg(test)]
 mod power_loss;
 mod recovery;
+mod restore;
 mod state;
 
 use std::collections::BTreeSet;
@@ -43,6 +45,7 @@ pub use events::SwarmEvent;
 pub use init::InitRequest;
 pub use join::JoinRequest;
 use locking::LOCK_FILE;
+pub use restore::{RestoreRequest, RestoreSource, RestoreSummary};
 use state::NodeStateFile;
 
 use skep_transport::BULK_PORT;
@@ -535,6 +538,7 @@ impl Swarm {
             unreachable: BTreeSet::new(),
             firewall_problems: Vec::new(),
             proxy_problem: String::new(),
+            copies: Vec::new(),
         }
     }
 

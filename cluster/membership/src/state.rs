@@ -32,6 +32,9 @@ pub struct NodeStateFile {
     #[serde(default)]
     pub(crate) data_path_addr: String,
     pub(crate) data_path_port: u16,
+    /// Whether the cluster still lacks objects of the backup from which it is being restored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_restoring: bool,
 }
 
 impl NodeStateFile {
@@ -52,6 +55,7 @@ impl NodeStateFile {
             in_raft: false,
             data_path_addr,
             data_path_port,
+            is_restoring: false,
         }
     }
 
@@ -122,8 +126,13 @@ impl NodeStateFile {
 
     /// Completes a [`Self::delete_with_node_data`] that a crash has interrupted. Deletes no data if
     /// the node is a member again, for example because a backup was restored.
+    ///
+    /// Also deletes a cluster whose restore was interrupted.
     pub(super) fn finish_deletion(dir: &Path) -> std::io::Result<()> {
-        if !dir.join(DELETING).exists() {
+        if matches!(Self::load(dir), Ok(Some(state)) if state.is_restoring) {
+            tracing::warn!("deleting a cluster whose restore was interrupted: repeat the restore");
+            Self::delete_with_node_data(dir)
+        } else if !dir.join(DELETING).exists() {
             Ok(())
         } else if dir.join(FILE).try_exists()? {
             skep_durable_file::remove(&dir.join(DELETING))

@@ -10,6 +10,7 @@ use skep_images::digest::Digest;
 use skep_images::sharing::{DOCUMENTS_TIMEOUT, ImagePeer, PeerPull};
 use skep_manager::{service_images, sources_of_services};
 use skep_model::with_causes;
+use skep_raft_store::Tables;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -84,6 +85,15 @@ impl BulkEndpoint {
                 Some(_) | None => Some(Instant::now() + RETRY_INTERVAL),
             };
             copies.next_attempts.insert(image.to_owned(), next_attempt);
+        }
+    }
+
+    /// Fetches the image of a service or release from other nodes, unless this manager has it.
+    pub async fn ensure_copy(&self, tables: &Tables, image: &str) {
+        if self.engine.images().get(image).is_err() {
+            let services = service_images(tables).remove(image).unwrap_or_default();
+            let sources = sources_of_services(tables, self.tls.peer().node(), image, services);
+            self.copy_image(image, &self.own_image_peers(sources, image)).await;
         }
     }
 
