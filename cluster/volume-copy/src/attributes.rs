@@ -1,0 +1,108 @@
+//! Reads and sets owners, modes, times and extended attributes, which include ACLs.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+
+use bincode::{Decode, Encode};
+use nix::fcntl::AT_FDCWD;
+use nix::sys::stat::{UtimensatFlags, utimensat};
+use nix::sys::time::TimeSpec;
+use xattr::FileExt as _;
+
+use crate::inode::proc_path;
+
+/// The highest total size of a file's extended attributes. A file with more fails the copy.
+const XATTRS_LEN_MAX: usize = 512 << 10;
+/// Prefixes of the extended attributes that belong to the host or the file system. They are neither
+/// copied nor removed. XFS shows each ACL a second time as `trusted.SGI_ACL_*`.
+const HOST_XATTRS: [&[u8]; 5] = [b"security.selinux", b"security.ima", b"security.evm", b"trusted.SGI_ACL_", b"btrfs."];
+const PERMISSION_BITS: u32 = 0o7777;
+
+type Xattrs = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// The attributes of a file of any type.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct Attributes {
+    uid: u32,
+    gid: u32,
+    mode: u32,
+    /// Seconds and nanoseconds.
+    accessed: (i64, i64),
+    modified: (i64, i64),
+    xattrs: Xattrs,
+}
+
+impl Attributes {
+    /// Reads the attributes of a file. Directories and regular files must be open, and other files
+    /// must be [`Inode::handle`](crate::inode::Inode::handle)s.
+    pub(crate) fn read(file: &File, meta: &Metadata) -> io::Result<Self> {
+        Ok(Self {
+            uid: meta.uid(),
+            gid: meta.gid(),
+            mode: meta.mode() & PERMISSION_BITS,
+            accessed: (meta.atime(), meta.atime_nsec()),
+            modified: (meta.mtime(), meta.mtime_nsec()),
+            xattrs: read_xattrs(file, meta)?,
+        })
+    }
+
+    /// Gives a file these attributes. Returns whether any of them differed.
+    pub(crate) fn apply(&self, file: &File) -> io::Result<bool> {
+        let meta = file.metadata()?;
+        let mut found = Self::read(file, &meta)?;
+        if found == *self {
+            return Ok(false);
+        }
+        let path = proc_path(file);
+        // A new owner clears capabilities and the setuid bit, and an ACL changes the mode.
+        if (found.uid, found.gid) != (self.uid, self.gid) {
+            chown(&path, Some(self.uid), Some(self.gid))?;
+            found.xattrs = read_xattrs(file, &meta)?;
+        }
+        for name in found.xattrs.keys().filter(|name| !self.xattrs.contains_key(*name)) {
+            xattr::remove_deref(&path, OsStr::from_bytes(name))?;
+        }
+        for (name, value) in &self.xattrs {
+            if !belongs_to_host(name) && found.xattrs.get(name) != Some(value) {
+                xattr::set_deref(&path, OsStr::from_bytes(name), value)?;
+            }
+        }
+        if !meta.is_symlink() {
+            fs::set_permissions(&path, Permissions::from_mode(self.mode & PERMISSION_BITS))?;
+        }
+        let [accessed, modified] = [self.accessed, self.modified].map(|(seconds, nanos)| TimeSpec::new(seconds, nanos));
+        utimensat(AT_FDCWD, &path, &accessed, &modified, UtimensatFlags::FollowSymlink)?;
+        Ok(true)
+    }
+
+    /// Returns the size of the extended attributes in bytes.
+    pub(crate) fn xattrs_len(&self) -> usize {
+        self.xattrs.iter().map(|(name, value)| name.len() + value.len()).sum()
+    }
+}
+
+fn belongs_to_host(name: &[u8]) -> bool {
+    HOST_XATTRS.iter().any(|prefix| name.starts_with(prefix))
+}
+
+fn read_xattrs(file: &File, meta: &Metadata) -> io::Result<Xattrs> {
+    let is_open = meta.is_file() || meta.is_dir();
+    let names = match if is_open { file.list_xattr() } else { xattr::list_deref(proc_path(file)) } {
+        Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => return Ok(Xattrs::new()),
+        names => names?,
+    };
+    let (mut xattrs, mut len) = (Xattrs::new(), 0);
+    for name in names.filter(|name| !belongs_to_host(name.as_bytes())) {
+        let Some(value) = xattr::get_deref(proc_path(file), &name)? else { continue };
+        len += name.len() + value.len();
+        if len > XATTRS_LEN_MAX {
+            return Err(io::Error::other(format!("it has more than {XATTRS_LEN_MAX} bytes of extended attributes")));
+        }
+        xattrs.insert(name.into_vec(), value);
+    }
+    Ok(xattrs)
+}

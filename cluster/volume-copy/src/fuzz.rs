@@ -1,0 +1,83 @@
+//! Fuzz targets for the messages of both sides.
+
+use std::fs;
+use std::io::{self, Read as _};
+use std::sync::Mutex;
+
+use crate::protocol::{Listed, Output, Update};
+use crate::tests::{Quiet, destination};
+use crate::{Channel, Mode, receive, send};
+
+/// A peer that has sent all its messages, and discards the answers.
+pub(crate) struct Recorded(Mutex<io::Cursor<Vec<u8>>>);
+
+impl Recorded {
+    /// Returns a peer that has sent `messages`, and then a message with each of `raw`.
+    pub(crate) fn new<'a>(messages: &[impl bincode::Encode], raw: impl IntoIterator<Item = &'a [u8]>) -> Self {
+        let recorder = Recorder::default();
+        let mut output = Output::new(&recorder);
+        messages.iter().for_each(|message| output.push(message).unwrap());
+        output.flush().unwrap();
+        let mut bytes = recorder.0.into_inner().unwrap();
+        for message in raw {
+            bytes.extend(u32::try_from(message.len()).unwrap().to_be_bytes());
+            bytes.extend(message);
+        }
+        Self(Mutex::new(io::Cursor::new(bytes)))
+    }
+}
+
+impl Channel for Recorded {
+    fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.lock().unwrap().read(buffer)
+    }
+
+    fn write_all(&self, _: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn abort(&self) {}
+}
+
+#[derive(Default)]
+struct Recorder(Mutex<Vec<u8>>);
+
+impl Channel for Recorder {
+    fn read(&self, _: &mut [u8]) -> io::Result<usize> {
+        Ok(0)
+    }
+
+    fn write_all(&self, bytes: &[u8]) -> io::Result<()> {
+        self.0.lock().unwrap().extend(bytes);
+        Ok(())
+    }
+
+    fn abort(&self) {}
+}
+
+fn messages(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    bytes.split(|&byte| byte == 0xff)
+}
+
+#[test]
+fn fuzz_updates_of_a_sender() {
+    bolero::check!().with_iterations(200).for_each(|bytes: &[u8]| {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("target");
+        fs::create_dir(&dir).unwrap();
+        let sender = Recorded::new(&[Update::Begin { sizes: vec![0] }, Update::Pass], messages(bytes));
+        drop(receive(&sender, &mut [destination(&dir)], &Quiet));
+        assert_eq!(fs::read_dir(&parent).unwrap().count(), 1);
+    });
+}
+
+#[test]
+fn fuzz_listing_of_a_receiver() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("a")).unwrap();
+    fs::write(dir.path().join("b"), [1; 20_000]).unwrap();
+    let dirs = [dir.path().to_owned()];
+    bolero::check!().with_iterations(200).for_each(|bytes: &[u8]| {
+        drop(send(&Recorded::new(&[Listed::Ready], messages(bytes)), &dirs, Mode::Live, 0, &Quiet));
+    });
+}

@@ -1,0 +1,55 @@
+//! Keeps a copy from filling the receiver's disk.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use nix::sys::statvfs::{Statvfs, fstatvfs};
+
+use crate::error::CopyError;
+use crate::inode::open_root;
+
+/// A copy leaves a twentieth of the file system's space and inodes free, up to these limits.
+const RESERVE_DIVISOR: u64 = 20;
+const RESERVE_BYTES_MAX: u64 = 1 << 30;
+const RESERVE_INODES_MAX: u64 = 50_000;
+/// The number of written bytes after which the free space is checked again.
+const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
+
+/// The free space for one directory.
+pub(crate) struct Space {
+    /// A directory on the same file system. Within a project quota, the kernel only reports the quota.
+    outside: File,
+    unchecked_bytes: u64,
+}
+
+impl Space {
+    pub(crate) fn of(dir: &Path) -> Result<Self, CopyError> {
+        let own = open_root(dir).map_err(CopyError::of_root)?;
+        let device = |dir: &File| dir.metadata().map(|meta| meta.dev()).ok();
+        let parent = File::open(dir.join("..")).ok().filter(|parent| device(parent) == device(&own));
+        Ok(Self { outside: parent.unwrap_or(own), unchecked_bytes: 0 })
+    }
+
+    /// Returns the number of bytes that a copy may still use.
+    pub(crate) fn available(&self) -> Result<u64, CopyError> {
+        Ok(available(&fstatvfs(&self.outside).map_err(CopyError::of_root)?))
+    }
+
+    /// Counts bytes that are about to be written. Fails if only the reserve is left.
+    pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), CopyError> {
+        self.unchecked_bytes += bytes;
+        if self.unchecked_bytes < CHECK_INTERVAL_BYTES {
+            return Ok(());
+        }
+        self.unchecked_bytes = 0;
+        let stats = fstatvfs(&self.outside).map_err(CopyError::of_root)?;
+        let lacks_inodes = stats.files_available() < (stats.files() / RESERVE_DIVISOR).min(RESERVE_INODES_MAX);
+        if available(&stats) == 0 || lacks_inodes { Err(CopyError::DiskFull) } else { Ok(()) }
+    }
+}
+
+fn available(stats: &Statvfs) -> u64 {
+    let reserve = (stats.blocks().saturating_mul(stats.fragment_size()) / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
+    stats.blocks_available().saturating_mul(stats.fragment_size()).saturating_sub(reserve)
+}
