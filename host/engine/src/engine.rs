@@ -7,6 +7,7 @@
 //! | [`Files`] | copies, compares and commits the files of containers |
 //! | [`Containers`] | creates, starts, supervises, stops and removes containers |
 //! | `Launcher`, [`Execs`] | start the first process of a container, and additional ones |
+//! | [`Freezer`] | keeps containers from writing to volumes that are being copied |
 //! | `RootfsMounter`, `Runtimes` | mount file systems, and run shims |
 //! | [`Images`], [`Volumes`], [`Networks`] | the resources that containers use |
 //! | `ContainerTable`, [`Events`] | record which containers exist, and what has happened |
@@ -19,6 +20,7 @@ mod error;
 mod events;
 mod execs;
 mod files;
+mod freezer;
 mod images;
 mod launch;
 mod layers;
@@ -41,6 +43,7 @@ pub use error::EngineError;
 pub use events::{EngineEvent, Events};
 pub use execs::{Exec, ExecSpec, ExecState, Execs};
 pub use files::{ArchiveProcess, CommitOptions, ExtractOptions, FileChange, Files, PathStat};
+pub use freezer::{FreezeError, Freezer, WriteHold};
 pub use images::{BuildCache, ImageHistoryEntry, Images};
 pub use launch::is_docker_socket;
 pub use layers::{ImageFiles, MountedLayers};
@@ -48,7 +51,7 @@ pub use links::parse_link;
 pub use network_spec::LocalNetworkSpec;
 pub use networks::{NetworkRef, Networks};
 pub use pools::AddressPool;
-pub use volumes::Volumes;
+pub use volumes::{CopyInventory, VolumeCopies, Volumes};
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -77,6 +80,7 @@ pub const BUILD_IMAGE: &str = "<build>";
 pub struct Engine {
     config: Arc<EngineConfig>,
     files: Arc<Files>,
+    freezer: Freezer,
     containers: Arc<Containers>,
     execs: Arc<Execs>,
     images: Arc<Images>,
@@ -156,6 +160,7 @@ impl Engine {
             events.clone(),
             tasks.clone(),
         ));
+        let freezer = Freezer::new(helper.clone(), volumes.clone());
         let files = Arc::new(Files::new(
             containers.clone(),
             mounter,
@@ -165,7 +170,7 @@ impl Engine {
             table,
             events.clone(),
         ));
-        Ok(Self { config, files, containers, execs, images, volumes, networks, events, tasks })
+        Ok(Self { config, files, freezer, containers, execs, images, volumes, networks, events, tasks })
     }
 
     #[must_use]
@@ -176,6 +181,11 @@ impl Engine {
     #[must_use]
     pub fn files(&self) -> &Arc<Files> {
         &self.files
+    }
+
+    #[must_use]
+    pub fn freezer(&self) -> &Freezer {
+        &self.freezer
     }
 
     #[must_use]

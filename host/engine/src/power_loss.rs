@@ -46,6 +46,7 @@ fn volume(number: u32) -> LocalVolume {
         labels: BTreeMap::new(),
         created,
         anonymous: false,
+        copy: None,
         options: BTreeMap::new(),
     }
 }

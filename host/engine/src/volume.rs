@@ -1,5 +1,9 @@
 //! Local volumes: named directories that are independent of the lifetime of containers.
 
+mod copies;
+
+pub use copies::StagingDir;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
@@ -13,6 +17,7 @@ use skep_host_files::tree::copy_attributes;
 use skep_host_files::{disk, quota};
 use skep_images::layer;
 use skep_images::unpack::{self, UnpackOptions};
+use skep_model::named_volume::CopyId;
 use skep_model::units::parse_size;
 use skep_model::{Timestamp, with_causes};
 
@@ -28,6 +33,9 @@ pub struct LocalVolume {
     /// of mount(8), which is mounted while containers use the volume. Alternatively, `size` limits
     /// the volume's size.
     pub options: BTreeMap<String, String>,
+    /// The id under which a cluster knows this copy of the volume's data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<CopyId>,
 }
 
 impl LocalVolume {
@@ -78,6 +86,10 @@ pub(crate) struct VolumeStore {
 /// The first file system project id for volume quotas, chosen to avoid the ids of other programs.
 const FIRST_PROJECT: u32 = 0x736b_0000;
 
+/// The file and the directory of each volume.
+const RECORD: &str = "volume.json";
+const DATA: &str = "_data";
+
 /// The start of the name of a removed volume's directory. No volume name starts with a dot.
 const REMOVED_PREFIX: &str = ".removed-";
 
@@ -126,7 +138,7 @@ impl VolumeStore {
     pub(crate) fn data_dir(&self, name: &str) -> PathBuf {
         match self.get(name) {
             Some(volume) => self.data_path(&volume),
-            None => self.dir_of(name).map(|dir| dir.join("_data")).unwrap_or_default(),
+            None => self.dir_of(name).map(|dir| dir.join(DATA)).unwrap_or_default(),
         }
     }
 
@@ -136,11 +148,11 @@ impl VolumeStore {
     }
 
     fn data_path(&self, volume: &LocalVolume) -> PathBuf {
-        if volume.has_device() { self.mounts.join(&volume.name) } else { self.dir.join(&volume.name).join("_data") }
+        if volume.has_device() { self.mounts.join(&volume.name) } else { self.dir.join(&volume.name).join(DATA) }
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<LocalVolume> {
-        let bytes = fs::read(self.dir_of(name)?.join("volume.json")).ok()?;
+        let bytes = fs::read(self.dir_of(name)?.join(RECORD)).ok()?;
         let damaged = |error: &_| {
             tracing::error!(
                 volume = name,
@@ -148,9 +160,10 @@ impl VolumeStore {
                 "ignored a volume: its record on disk is damaged, so create the volume again"
             )
         };
-        let record = serde_json::from_slice(&bytes).inspect_err(damaged).ok()?;
+        let record: LocalVolume = serde_json::from_slice(&bytes).inspect_err(damaged).ok()?;
         // If the directory is a copy, the record has the name of another volume.
-        Some(LocalVolume { name: name.to_owned(), ..record })
+        let copy = record.copy.filter(|_| record.name == name);
+        Some(LocalVolume { name: name.to_owned(), copy, ..record })
     }
 
     /// Returns all volumes, sorted by name.
@@ -164,18 +177,7 @@ impl VolumeStore {
     /// Creates a volume unless it exists. Returns whether it was created.
     pub(crate) fn ensure(&self, volume: &LocalVolume) -> Result<bool, VolumeError> {
         let dir = self.dir_of(&volume.name).ok_or_else(|| VolumeError::Name(volume.name.clone()))?;
-        if let Some(key) = volume.options.keys().find(|key| !matches!(key.as_str(), "type" | "device" | "o" | "size")) {
-            return Err(VolumeError::Option(key.clone()));
-        }
-        let size = volume.options.get("size");
-        let size = size.map(|text| parse_size(text).ok_or_else(|| VolumeError::Size(text.clone()))).transpose()?;
-        if size.is_some() && volume.options.len() > 1 {
-            return Err(VolumeError::SizeOfDevice);
-        }
-        let missing = ["device", "type"].into_iter().find(|&name| !volume.options.contains_key(name));
-        if let Some(name) = missing.filter(|_| !volume.options.is_empty() && size.is_none()) {
-            return Err(VolumeError::MissingOption(name));
-        }
+        let size = check_options(volume)?;
         if let Some(existing) = self.get(&volume.name) {
             let same = volume.options.is_empty() || volume.options == existing.options;
             return if same { Ok(false) } else { Err(VolumeError::Differs(volume.name.clone())) };
@@ -183,10 +185,10 @@ impl VolumeStore {
         let make = || {
             disk::create_dir(&dir)?;
             fs::create_dir_all(self.data_path(volume))?;
-            disk::write_whole(&dir.join("volume.json"), &serde_json::to_vec(volume)?)
+            disk::write_whole(&dir.join(RECORD), &serde_json::to_vec(volume)?)
         };
         make().map_err(|cause| VolumeError::Disk(volume.name.clone(), cause))?;
-        if let Some(Err(reason)) = size.map(|bytes| self.limit(&volume.name, bytes)) {
+        if let Some(Err(reason)) = size.map(|bytes| self.limit(&dir.join(DATA), bytes)) {
             // Remove the volume, because the requested size limit could not be set.
             let _ = skep_host_files::removal::remove_tree(&dir);
             return Err(VolumeError::NoQuota(reason));
@@ -195,12 +197,13 @@ impl VolumeStore {
     }
 
     /// Limits the size of a volume with a file system project quota, using a new project id.
-    fn limit(&self, name: &str, bytes: u64) -> io::Result<()> {
+    fn limit(&self, data_dir: &Path, bytes: u64) -> io::Result<()> {
         let _guard = self.quota_lock.lock().expect("no thread panics while holding the lock");
-        let others =
-            fs::read_dir(&self.dir)?.flatten().filter_map(|entry| fs::File::open(entry.path().join("_data")).ok());
+        let set_aside = fs::read_dir(self.dir.join(copies::COPIES)).into_iter().flatten();
+        let entries = fs::read_dir(&self.dir)?.chain(set_aside).flatten();
+        let others = entries.filter_map(|entry| fs::File::open(entry.path().join(DATA)).ok());
         let taken = others.filter_map(|dir| quota::project_of(&dir).ok()).max().unwrap_or(0);
-        quota::limit(&fs::File::open(self.data_dir(name))?, taken.max(FIRST_PROJECT) + 1, bytes)
+        quota::limit(&fs::File::open(data_dir)?, taken.max(FIRST_PROJECT) + 1, bytes)
     }
 
     /// Removes a volume by renaming its directory, which frees its name immediately. The caller then
@@ -214,10 +217,15 @@ impl VolumeStore {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let renamed = self.dir.join(format!("{REMOVED_PREFIX}{:016x}", rand::random::<u64>()));
+        let renamed = self.unused_removed_dir();
         fs::rename(dir, &renamed)?;
         disk::sync_directory_of(&renamed)?;
         Ok(RemovedVolume(renamed))
+    }
+
+    /// Returns a new path for a directory that the next start of the daemon deletes.
+    fn unused_removed_dir(&self) -> PathBuf {
+        self.dir.join(format!("{REMOVED_PREFIX}{:016x}", rand::random::<u64>()))
     }
 
     /// Mounts the file system of a volume with a `device` option, unless it is already mounted.
@@ -253,6 +261,23 @@ impl VolumeStore {
             None => Ok(()),
         }
     }
+}
+
+/// Checks the options of a volume. Returns its size limit in bytes, if it has one.
+fn check_options(volume: &LocalVolume) -> Result<Option<u64>, VolumeError> {
+    if let Some(key) = volume.options.keys().find(|key| !matches!(key.as_str(), "type" | "device" | "o" | "size")) {
+        return Err(VolumeError::Option(key.clone()));
+    }
+    let size = volume.options.get("size");
+    let size = size.map(|text| parse_size(text).ok_or_else(|| VolumeError::Size(text.clone()))).transpose()?;
+    if size.is_some() && volume.options.len() > 1 {
+        return Err(VolumeError::SizeOfDevice);
+    }
+    let missing = ["device", "type"].into_iter().find(|&name| !volume.options.contains_key(name));
+    if let Some(name) = missing.filter(|_| !volume.options.is_empty() && size.is_none()) {
+        return Err(VolumeError::MissingOption(name));
+    }
+    Ok(size)
 }
 
 /// Applies flags such as read-only to a new bind mount. The kernel ignores these flags in the call

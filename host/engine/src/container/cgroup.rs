@@ -8,6 +8,7 @@ use libcontainer::oci_spec::runtime::LinuxResources;
 use serde::{Deserialize, Serialize};
 use skep_host_files::disk;
 
+use crate::container::freezing::CgroupFreezer;
 use crate::container::usage::ResourceUsage;
 use crate::sys;
 
@@ -117,6 +118,14 @@ impl Cgroup {
         } else {
             self.dir(Path::new(ROOT)).join("memory.events")
         }
+    }
+
+    pub(crate) fn freezer(&self) -> CgroupFreezer {
+        CgroupFreezer(if has_cgroups_v2() {
+            self.dir(Path::new(ROOT)).join(CgroupFreezer::V2_FILE)
+        } else {
+            self.dir(&Path::new(ROOT).join("freezer")).join(CgroupFreezer::V1_FILE)
+        })
     }
 
     /// Changes the cgroup's limits. `limits` is in the format of the OCI runtime spec. If systemd

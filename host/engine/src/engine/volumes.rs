@@ -1,8 +1,13 @@
 //! Manages local volumes and tracks which containers use them.
 
+mod copies;
+
+pub use copies::{CopyInventory, VolumeCopies};
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::{fmt, io};
 
 use skep_host_files::disk;
@@ -28,9 +33,33 @@ pub struct Volumes {
     /// The ids of the containers whose start has begun, until they have stopped. Their volumes must
     /// stay mounted.
     started: Mutex<BTreeSet<String>>,
+    write_watches: Mutex<Vec<Weak<WriteWatch>>>,
     changes: watch::Sender<()>,
     table: Arc<ContainerTable>,
     events: Arc<Events>,
+}
+
+/// Notices containers that begin to run and can write to some volumes.
+pub(super) struct WriteWatch {
+    /// The name and the data directory of each volume.
+    volumes: Vec<(String, PathBuf)>,
+    has_new_writer: AtomicBool,
+}
+
+impl WriteWatch {
+    pub(super) fn has_new_writer(&self) -> bool {
+        self.has_new_writer.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether a container can write to one of the volumes. Bind mounts of a parent directory
+    /// do not count: tools that manage the host have them.
+    fn is_writer(&self, config: &ContainerConfig) -> bool {
+        config.mounts.iter().filter(|mount| !mount.read_only).any(|mount| match &mount.source {
+            MountSource::Volume { name, .. } => self.volumes.iter().any(|(watched, _)| watched == name),
+            MountSource::Bind { path, .. } => self.volumes.iter().any(|(_, dir)| Path::new(path).starts_with(dir)),
+            MountSource::Tmpfs { .. } | MountSource::Image { .. } => false,
+        })
+    }
 }
 
 impl fmt::Debug for Volumes {
@@ -45,6 +74,7 @@ impl Volumes {
             store: VolumeStore::open(&config.data_dir.join("volumes"), &config.mounts_dir.join("volumes")),
             removal_lock: RwLock::default(),
             started: Mutex::default(),
+            write_watches: Mutex::default(),
             changes: watch::Sender::default(),
             table,
             events,
@@ -91,7 +121,43 @@ impl Volumes {
         self.removal_lock.read().expect("no thread panics while holding the lock")
     }
 
-    /// Returns a receiver that is notified when a volume is created or deleted.
+    fn lock_for_removal(&self) -> RwLockWriteGuard<'_, ()> {
+        self.removal_lock.write().expect("no thread panics while holding the lock")
+    }
+
+    fn lock_started(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.started.lock().expect("no thread panics while holding the lock")
+    }
+
+    #[must_use]
+    pub fn copies(&self) -> VolumeCopies<'_> {
+        VolumeCopies(self)
+    }
+
+    /// Returns a watch for new writers of some volumes, and the starting or running containers that
+    /// can write to them now.
+    pub(super) fn watch_writers(&self, names: &[String]) -> (Arc<WriteWatch>, Vec<Arc<Container>>) {
+        let volumes = names.iter().map(|name| (name.clone(), self.store.data_dir(name))).collect();
+        let watch = Arc::new(WriteWatch { volumes, has_new_writer: AtomicBool::new(false) });
+        let mut watches = self.write_watches.lock().expect("no thread panics while holding the lock");
+        watches.retain(|watch| watch.strong_count() > 0);
+        watches.push(Arc::downgrade(&watch));
+        drop(watches);
+        let started = self.lock_started();
+        let mut writers: Vec<_> = self.table.lock().values().cloned().collect();
+        writers.retain(|it| (started.contains(&it.id) || !it.has_exited()) && watch.is_writer(&it.config()));
+        (watch, writers)
+    }
+
+    /// Tells the watches that a container is about to start, or to continue after a pause.
+    pub(super) fn report_writer(&self, config: &ContainerConfig) {
+        let watches = self.write_watches.lock().expect("no thread panics while holding the lock");
+        for watch in watches.iter().filter_map(Weak::upgrade).filter(|watch| watch.is_writer(config)) {
+            watch.has_new_writer.store(true, Ordering::SeqCst);
+        }
+    }
+
+    /// Returns a receiver that is notified when a volume or a copy is created, changed or deleted.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
@@ -142,17 +208,20 @@ impl Volumes {
     }
 
     pub fn remove(&self, name: &str) -> Result<(), EngineError> {
-        let guard = self.removal_lock.write().expect("no thread panics while holding the lock");
+        let guard = self.lock_for_removal();
         let volume = self.get(name)?;
         if let Some(container) = self.users(name).first() {
             return Err(EngineError::Conflict(format!(
                 "remove {name}: volume is in use - [{container}]: remove that container first"
             )));
         }
+        // A full disk must not prevent the removal. Try again once the files are deleted.
+        let unrecorded = volume.copy.filter(|&id| self.store.add_tombstone(id).is_err());
         let removed = self.store.remove(&volume.name).map_err(disk_error(format!("removing volume {name}")))?;
         drop(guard);
         self.emit_event("destroy", name);
-        removed.delete_files().map_err(disk_error(format!("deleting the files of volume {name}")))
+        removed.delete_files().map_err(disk_error(format!("deleting the files of volume {name}")))?;
+        unrecorded.map_or(Ok(()), |id| self.copies().delete(id))
     }
 
     /// Removes unused volumes for which `is_selected` returns true. Returns their names and the
@@ -195,7 +264,7 @@ impl Volumes {
     /// Unmounts the volumes of a container, except those that other starting or running containers
     /// use.
     pub(super) fn unmount_for(&self, id: &str, config: &ContainerConfig) {
-        let mut started = self.started.lock().expect("no thread panics while holding the lock");
+        let mut started = self.lock_started();
         started.remove(id);
         let others: Vec<_> = {
             let containers = self.table.lock();
@@ -222,9 +291,11 @@ impl Volumes {
         container: &Container,
         config: &ContainerConfig,
     ) -> io::Result<BTreeMap<String, PathBuf>> {
-        self.started.lock().expect("no thread panics while holding the lock").insert(container.id.clone());
+        self.lock_started().insert(container.id.clone());
+        self.report_writer(config);
         let mut volumes = self.dirs_of(config);
         for (name, dir) in &mut volumes {
+            copies::require_not_moved(container, name, self.store.get(name).as_ref())?;
             // A volume with a `device` option is mounted outside of the data directory, so it has
             // no id-mapped path. `expose_dir` makes such a volume reachable with a bind mount
             // instead.
