@@ -10,6 +10,7 @@ use skep_model::container::{ContainerSpec, FileTarget};
 use skep_model::expansion::{LookupResult, TemplateContext, TemplateNode};
 use skep_model::secret::SECRET_LEN_MAX;
 use skep_model::volume::VolumeAssignment;
+use skep_model::work::VolumeOrders;
 use skep_model::{
     Config, ConfigId, ConfigSpec, Secret, SecretBytes, SecretId, SecretSpec, Task, TaskId, VolumeId, encoding,
 };
@@ -44,6 +45,8 @@ pub(crate) struct AssignmentsUpdate {
     pub(crate) removed: Vec<TaskId>,
     pub(crate) volumes: Vec<VolumeAssignment>,
     pub(crate) removed_volumes: Vec<VolumeId>,
+    /// `None` if the orders have not changed, or in a cluster before version 4.
+    pub(crate) volume_orders: Option<VolumeOrders>,
 }
 
 /// Reassembles an update that the leader has split into several messages.
@@ -197,6 +200,9 @@ impl AssignmentsAssembler {
             update.volumes.push(encoding::decode(bytes)?);
         }
         update.removed_volumes.extend(part.removed_volumes.iter().filter_map(|bytes| VolumeId::from_bytes(bytes)));
+        if !part.volume_orders.is_empty() {
+            update.volume_orders = Some(encoding::decode(&part.volume_orders)?);
+        }
         if !part.last {
             return Ok(None);
         }

@@ -1,0 +1,157 @@
+//! Decides how the node's copies of volumes must change to match the leader's orders.
+
+use std::collections::BTreeMap;
+
+use skep_engine::CopyInventory;
+use skep_model::named_volume::{CopyId, CopyReport, CopyState};
+use skep_model::units::ByteSize;
+use skep_model::work::CopyOrder;
+
+/// The highest number of copies in a node's description. Copies without an order are left out first.
+const REPORTS_MAX: usize = 2000;
+
+/// One step towards the state that an order demands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    /// The existing volume gets the order's id.
+    Assign,
+    /// An empty volume is created with the order's id.
+    Create,
+    SetAside {
+        volume: String,
+        copy: CopyId,
+    },
+    PutInPlace,
+    Delete,
+}
+
+/// Returns the next change for an order, or `None` if it is fulfilled. Returns an error for the
+/// volume's tasks if it cannot be fulfilled without losing or inventing data.
+pub(super) fn next_change(
+    order: &CopyOrder,
+    orders: &[CopyOrder],
+    inventory: &CopyInventory,
+) -> Result<Option<Change>, String> {
+    let CopyOrder { id, volume: name, .. } = order;
+    if let Some(visible) = inventory.volumes.iter().find(|volume| volume.copy == Some(*id)) {
+        let is_in_place = order.state == CopyState::Current && visible.name == *name;
+        return Ok((!is_in_place).then(|| Change::SetAside { volume: visible.name.clone(), copy: *id }));
+    }
+    let (is_aside, is_deleted) = (inventory.set_aside.contains(id), inventory.tombstones.contains(id));
+    let is_new = order.is_unconfirmed && !is_aside && !is_deleted;
+    let state_of = |copy| orders.iter().find(|other| other.id == copy).map(|other| other.state);
+    let volume = inventory.volumes.iter().find(|volume| volume.name == *name);
+    let may_assign = is_new && volume.is_some_and(|it| !it.has_device() && it.copy.and_then(state_of).is_none());
+    match order.state {
+        CopyState::Current | CopyState::Outdated | CopyState::Deleted if may_assign => Ok(Some(Change::Assign)),
+        CopyState::Deleted => Ok((is_aside || !is_deleted).then_some(Change::Delete)),
+        // The volume is gone. Without a tombstone, the order would hide a later volume of this name.
+        CopyState::Outdated if is_new => Ok(Some(Change::Delete)),
+        CopyState::Outdated | CopyState::Standby | CopyState::Incomplete => Ok(None),
+        CopyState::Current if !is_aside && is_deleted => Err(format!("volume {name} was deleted on this node")),
+        CopyState::Current if !is_aside && !is_new => Err(format!(
+            "the data of volume {name} is missing on this node: restore it with 'skep restore', or start with an \
+             empty volume after 'skep volume rm {name}'"
+        )),
+        CopyState::Current => match volume.map(|volume| volume.copy) {
+            None => Ok(Some(if is_aside { Change::PutInPlace } else { Change::Create })),
+            Some(Some(copy)) if state_of(copy) != Some(CopyState::Current) => {
+                Ok(Some(Change::SetAside { volume: name.clone(), copy }))
+            }
+            Some(_) => Err(format!(
+                "another volume {name} is in the way on this node: remove it there with 'docker volume rm {name}' if \
+                 its data is not needed"
+            )),
+        },
+    }
+}
+
+/// Returns the reports about all copies and tombstones.
+pub(super) fn reports(
+    orders: &[CopyOrder],
+    inventory: &CopyInventory,
+    sizes: &BTreeMap<CopyId, u64>,
+) -> Vec<CopyReport> {
+    let deleted = inventory.tombstones.iter().map(|&id| (id, true));
+    let all: BTreeMap<_, _> = deleted.chain(inventory.ids().map(|id| (id, false))).collect();
+    let report = |(id, is_deleted): (CopyId, bool)| {
+        let size = sizes.get(&id).filter(|_| !is_deleted).map(|size| ByteSize(size.cast_signed()));
+        CopyReport { id, size, is_deleted }
+    };
+    let mut reports: Vec<_> = all.into_iter().map(report).collect();
+    if reports.len() > REPORTS_MAX {
+        reports.sort_by_cached_key(|report| !orders.iter().any(|order| order.id == report.id));
+        reports.truncate(REPORTS_MAX);
+    }
+    reports
+}
+
+#[cfg(test)]
+mod tests {
+    use CopyState::{Current, Deleted, Incomplete, Outdated};
+    use skep_engine::LocalVolume;
+
+    use super::*;
+
+    const OWN: CopyId = CopyId::from_u128(1);
+    /// A copy that the orders list as outdated.
+    const LISTED: CopyId = CopyId::from_u128(2);
+    const UNLISTED: CopyId = CopyId::from_u128(3);
+
+    fn order(id: CopyId, state: CopyState, is_unconfirmed: bool) -> CopyOrder {
+        let (labels, options) = Default::default();
+        CopyOrder { id, volume: "data".into(), state, is_unconfirmed, labels, options }
+    }
+
+    fn with_volume(copy: Option<CopyId>) -> CopyInventory {
+        let volume = LocalVolume { name: "data".into(), copy, ..LocalVolume::default() };
+        CopyInventory { volumes: vec![volume], ..CopyInventory::default() }
+    }
+
+    #[test]
+    fn data_is_neither_overwritten_nor_replaced_by_an_empty_volume() {
+        let empty = CopyInventory::default;
+        let aside = |inventory| CopyInventory { set_aside: [OWN].into(), ..inventory };
+        let deleted = |inventory| CopyInventory { tombstones: [OWN].into(), ..inventory };
+        let set_aside = |copy| Ok(Some(Change::SetAside { volume: "data".into(), copy }));
+        let cases = [
+            (Current, false, with_volume(Some(OWN)), Ok(None)),
+            (Current, false, deleted(with_volume(Some(OWN))), Ok(None)),
+            (Current, false, aside(empty()), Ok(Some(Change::PutInPlace))),
+            (Current, false, aside(with_volume(Some(UNLISTED))), set_aside(UNLISTED)),
+            (Current, false, aside(with_volume(None)), Err("in the way")),
+            (Current, false, empty(), Err("is missing")),
+            (Current, false, with_volume(None), Err("is missing")),
+            (Current, true, empty(), Ok(Some(Change::Create))),
+            (Current, true, deleted(empty()), Err("was deleted")),
+            (Current, true, with_volume(None), Ok(Some(Change::Assign))),
+            (Current, true, with_volume(Some(UNLISTED)), Ok(Some(Change::Assign))),
+            (Current, true, with_volume(Some(LISTED)), set_aside(LISTED)),
+            (Outdated, true, with_volume(None), Ok(Some(Change::Assign))),
+            (Outdated, false, with_volume(Some(OWN)), set_aside(OWN)),
+            (Outdated, false, aside(empty()), Ok(None)),
+            (Incomplete, true, with_volume(None), Ok(None)),
+            (Deleted, true, with_volume(None), Ok(Some(Change::Assign))),
+            (Deleted, true, deleted(with_volume(None)), Ok(None)),
+            (Deleted, false, with_volume(None), Ok(Some(Change::Delete))),
+            (Deleted, false, with_volume(Some(OWN)), set_aside(OWN)),
+            (Deleted, false, deleted(aside(empty())), Ok(Some(Change::Delete))),
+        ];
+        for (state, is_unconfirmed, inventory, wanted) in cases {
+            let orders = [order(OWN, state, is_unconfirmed), order(LISTED, Outdated, false)];
+            match (next_change(&orders[0], &orders, &inventory), wanted) {
+                (Ok(change), Ok(wanted)) if change == wanted => {}
+                (Err(error), Err(part)) if error.contains(part) => {}
+                other => panic!("{:?} with {inventory:?}: {other:?}", orders[0]),
+            }
+        }
+    }
+
+    #[test]
+    fn copy_that_exists_is_not_reported_as_deleted() {
+        let inventory = CopyInventory { tombstones: [OWN, LISTED].into(), ..with_volume(Some(OWN)) };
+        let own = CopyReport { id: OWN, size: Some(ByteSize(5)), is_deleted: false };
+        let other = CopyReport { id: LISTED, size: None, is_deleted: true };
+        assert_eq!(reports(&[], &inventory, &[(OWN, 5), (LISTED, 6)].into()), [own, other]);
+    }
+}

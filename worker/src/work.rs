@@ -1,0 +1,238 @@
+//! Carries out the leader's orders about volumes and backups. The work continues when the session or
+//! the leader changes, and ends when the orders no longer list it.
+
+mod context;
+mod streams;
+mod transfer;
+mod writers;
+
+pub use context::{Snapshot, WorkContext};
+pub use streams::{PeerConnector, PeerStream};
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use skep_engine::Engine;
+use skep_model::named_volume::{CopyId, CopyState};
+use skep_model::operation::OperationId;
+use skep_model::work::{Action, Progress, VolumeOrders, Work, WorkError, WorkId, WorkOutput, WorkResult};
+use skep_model::{NodeId, encoding};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use self::transfer::CopyReceiver;
+use crate::copies::CopyKeeper;
+use crate::images::{ImagePeerFinder, ImagePuller};
+
+/// How long a stream waits for its order. The leader sends the orders to both nodes at the same time.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of streams that can wait for one work. Further ones are closed.
+const WAITING_STREAMS_MAX: usize = 16;
+/// The highest length of an error message in a result, in bytes.
+const MESSAGE_LEN_MAX: usize = 4096;
+
+/// Does the work that uses a repository of backups.
+pub trait BackupRunner: Send + Sync + 'static {
+    /// Runs one action. The future is never dropped early, and must return soon after the work is
+    /// cancelled: later work on the same copies waits for it.
+    fn run(&self, action: Action, context: WorkContext) -> BoxFuture<'_, Result<WorkOutput, WorkError>>;
+}
+
+/// The copies of volumes on this node, and the work on them.
+#[derive(Clone)]
+pub struct VolumeWork(Arc<Shared>);
+
+struct Shared {
+    engine: Arc<Engine>,
+    copies: Arc<CopyKeeper>,
+    peers: Arc<dyn PeerConnector>,
+    receiver: CopyReceiver,
+    backups: Arc<dyn BackupRunner>,
+    listed: Mutex<BTreeMap<WorkId, ListedWork>>,
+    new_orders: watch::Sender<()>,
+    new_result: Notify,
+    stop: CancellationToken,
+    tasks: TaskTracker,
+}
+
+struct ListedWork {
+    context: WorkContext,
+    /// The node that may open streams for this work, and the queue for them.
+    client: Option<(NodeId, mpsc::Sender<Box<dyn PeerStream>>)>,
+    /// The encoded result, once the work has ended.
+    result: Option<Vec<u8>>,
+    /// Whether the result was sent in the current session.
+    is_reported: bool,
+}
+
+impl fmt::Debug for VolumeWork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("VolumeWork").finish_non_exhaustive()
+    }
+}
+
+impl VolumeWork {
+    #[must_use]
+    pub fn new(
+        engine: Arc<Engine>,
+        peers: Arc<dyn PeerConnector>,
+        image_peers: Arc<dyn ImagePeerFinder>,
+        backups: Arc<dyn BackupRunner>,
+    ) -> Self {
+        Self(Arc::new(Shared {
+            copies: Arc::new(CopyKeeper::new(engine.clone())),
+            engine,
+            peers,
+            receiver: CopyReceiver::new(ImagePuller::new(image_peers)),
+            backups,
+            listed: Mutex::default(),
+            new_orders: watch::Sender::default(),
+            new_result: Notify::new(),
+            stop: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+        }))
+    }
+
+    /// Maintains the copies until `stop` is cancelled. Then cancels all work, and waits for its end.
+    pub async fn run(self, stop: CancellationToken) {
+        tokio::select! {
+            () = self.0.copies.follow_orders() => {}
+            () = self.0.copies.measure_sizes(&stop) => {}
+            () = stop.cancelled() => {}
+        }
+        self.0.stop.cancel();
+        self.0.tasks.close();
+        self.0.tasks.wait().await;
+    }
+
+    /// Returns the progress of this node's latest work for an operation, if it has any. A node that
+    /// only serves another one has none.
+    #[must_use]
+    pub fn progress(&self, operation: OperationId) -> Option<Progress> {
+        let listed = self.listed();
+        let (_, work) = listed.iter().rfind(|(id, work)| id.operation == operation && work.client.is_none())?;
+        Some(*work.context.progress.borrow())
+    }
+
+    /// Passes a stream from the node `peer` to the work `id`. Closes the stream and returns false
+    /// unless the orders allow that node to connect.
+    pub async fn accept(&self, peer: NodeId, id: WorkId, stream: Box<dyn PeerStream>) -> bool {
+        let mut orders = self.0.new_orders.subscribe();
+        let client = orders.wait_for(|()| self.listed().contains_key(&id)).map(drop);
+        drop(tokio::time::timeout(ORDER_TIMEOUT, client).await);
+        let client = self.listed().get(&id).and_then(|work| work.client.clone());
+        client.is_some_and(|(node, queue)| node == peer && queue.try_send(stream).is_ok())
+    }
+
+    pub(crate) fn copies(&self) -> &Arc<CopyKeeper> {
+        &self.0.copies
+    }
+
+    fn listed(&self) -> MutexGuard<'_, BTreeMap<WorkId, ListedWork>> {
+        self.0.listed.lock().expect("no thread panics while holding the lock")
+    }
+
+    /// Replaces the orders. `None` stands for a cluster before version 4.
+    pub(crate) fn apply(&self, orders: Option<VolumeOrders>) {
+        let (copies, work) = orders.map(|orders| (orders.copies, orders.work)).unzip();
+        let work = work.unwrap_or_default();
+        let mut listed = self.listed();
+        for (_, old) in listed.extract_if(.., |id, _| work.iter().all(|work| work.id != *id)) {
+            old.context.cancelled.cancel();
+        }
+        self.0.copies.set_orders(copies);
+        self.0.receiver.retain_hashes(|copy| {
+            self.0.copies.order(copy).is_some_and(|it| matches!(it.state, CopyState::Incomplete | CopyState::Standby))
+        });
+        for work in work {
+            listed.entry(work.id).or_insert_with(|| self.start(work));
+        }
+        drop(listed);
+        self.0.new_orders.send_replace(());
+    }
+
+    fn start(&self, Work { id, action }: Work) -> ListedWork {
+        let (queue, incoming) = mpsc::channel(WAITING_STREAMS_MAX);
+        let context = WorkContext {
+            id,
+            engine: self.0.engine.clone(),
+            cancelled: self.0.stop.child_token(),
+            copies: self.0.copies.clone(),
+            peers: self.0.peers.clone(),
+            progress: watch::Sender::default(),
+            incoming: Arc::new(incoming.into()),
+        };
+        let client = match action {
+            Action::Send { to: node, .. } | Action::ServeRepository { client: node, .. } => Some((node, queue)),
+            _ => None,
+        };
+        let (this, own) = (self.clone(), context.clone());
+        self.0.tasks.spawn(async move {
+            let outcome = AssertUnwindSafe(this.perform(action, &own)).catch_unwind().await;
+            let crashed = |_| Err(WorkError { message: "the work has crashed".into(), is_temporary: false });
+            this.finish(&own, outcome.unwrap_or_else(crashed));
+        });
+        ListedWork { context, client, result: None, is_reported: false }
+    }
+
+    async fn perform(&self, action: Action, context: &WorkContext) -> Result<WorkOutput, WorkError> {
+        let claimed: Vec<CopyId> = match &action {
+            Action::Receive { copies, .. } => copies.clone(),
+            Action::BackUp { copies, .. } => copies.iter().map(|(copy, _)| *copy).collect(),
+            Action::Restore { copies, .. } => copies.iter().map(|(copy, _)| *copy).collect(),
+            _ => Vec::new(),
+        };
+        let Some(_claim) = context.cancelled.run_until_cancelled(self.0.copies.claim(claimed.clone())).await else {
+            return Ok(WorkOutput::default());
+        };
+        match action {
+            Action::Send { copies, consistency, rate, .. } => {
+                transfer::send(context, &copies, consistency, rate).await;
+                Ok(WorkOutput::default())
+            }
+            Action::Receive { from, copies, images } => self.0.receiver.receive(context, &from, &copies, &images).await,
+            other => {
+                self.0.receiver.retain_hashes(|copy| !claimed.contains(&copy));
+                self.0.backups.run(other, context.clone()).await
+            }
+        }
+    }
+
+    /// Stores the result of work, unless the work was cancelled or only serves another node.
+    fn finish(&self, context: &WorkContext, mut outcome: Result<WorkOutput, WorkError>) {
+        let mut listed = self.listed();
+        let work =
+            listed.get_mut(&context.id).filter(|work| work.client.is_none() && !context.cancelled.is_cancelled());
+        let Some(work) = work else { return };
+        if let Err(WorkError { message, .. }) = &mut outcome {
+            message.truncate(message.floor_char_boundary(MESSAGE_LEN_MAX));
+        }
+        work.result = Some(encoding::encode(&WorkResult { id: context.id, outcome }));
+        self.0.new_result.notify_one();
+    }
+
+    /// Queues all results again, because the previous leader may not have stored them.
+    pub(crate) fn begin_session(&self) {
+        self.listed().values_mut().for_each(|work| work.is_reported = false);
+        self.0.new_result.notify_one();
+    }
+
+    /// Waits for the next encoded result to send. Cancelling this call loses no result.
+    pub(crate) async fn next_result(&self) -> Vec<u8> {
+        loop {
+            for work in self.listed().values_mut().filter(|work| !work.is_reported) {
+                if let Some(result) = &work.result {
+                    work.is_reported = true;
+                    return result.clone();
+                }
+            }
+            self.0.new_result.notified().await;
+        }
+    }
+}
