@@ -17,14 +17,15 @@ use skep_pki::{CaDigest, KeyLock, NodeIdentity, TlsIdentity};
 use skep_rpc::session::Connection;
 use skep_transport::BulkEndpoint;
 use skep_worker::{
-    Agent, AgentConfig, AgentEvent, ClusterVolumeMounter, ConnectFuture, ManagerConnector, NetworkAttachments,
-    ProxySupervisor, ProxySupervisorConfig, SwarmNetworks,
+    Agent, AgentConfig, AgentEvent, Backups, ClusterVolumeMounter, ConnectFuture, ManagerConnector, NetworkAttachments,
+    ProxySupervisor, ProxySupervisorConfig, SwarmNetworks, VolumeWork,
 };
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::address::{local_addr_towards, local_manager_addr};
+use super::cluster_backup::Exporter;
 use super::events::EventLog;
 use super::state::NodeStateFile;
 use super::{BULK_PORT, Swarm, admission, cluster_ports};
@@ -71,6 +72,7 @@ pub struct ActiveNode {
     overlay: Arc<Overlay>,
     drivers: Drivers,
     volumes: ClusterVolumeMounter,
+    work: VolumeWork,
     /// The certificate details that the agent reports to the managers.
     tls_info: watch::Sender<TlsInfo>,
     /// The public key of the CA that should sign the node's certificate. Empty until a manager has
@@ -123,6 +125,9 @@ impl ActiveNode {
         let tls = TlsIdentity::new(identity)?;
         let bulk_addr = SocketAddr::new(state.listen.ip(), BULK_PORT);
         let bulk = BulkEndpoint::listen(bulk_addr, tls.clone(), swarm.engine().clone(), swarm.config.calls.clone())?;
+        let (manager, engine, peers) = (watch::Sender::default(), swarm.engine(), Arc::new(bulk.clone()));
+        let exporter = Exporter { manager: manager.subscribe(), engine: engine.clone(), bulk: bulk.clone() };
+        let work = VolumeWork::new(engine.clone(), peers.clone(), peers, Arc::new(Backups::new(Arc::new(exporter))));
         Ok(Arc::new(Self {
             dir: swarm.config.dir.clone(),
             proxy_dir: swarm.proxy_dir(),
@@ -135,12 +140,13 @@ impl ActiveNode {
             engine: swarm.engine().clone(),
             description,
             state: Mutex::new(state),
-            manager: watch::Sender::default(),
+            manager,
             failure: Mutex::default(),
             bulk,
             overlay,
             drivers: swarm.drivers.clone(),
             volumes: swarm.volumes.clone(),
+            work,
             tls_info: watch::Sender::new(tls_info),
             expected_issuer: watch::Sender::default(),
             rejection_reason: Mutex::default(),
@@ -185,6 +191,11 @@ impl ActiveNode {
         &self.bulk
     }
 
+    /// Returns this node's work on volumes and backups.
+    pub fn work(&self) -> &VolumeWork {
+        &self.work
+    }
+
     /// Returns the reason why the managers have refused this node: it was removed, or is too old.
     pub fn rejection_reason(&self) -> Option<String> {
         self.rejection_reason.lock().expect("no thread panics while holding the lock").clone()
@@ -196,6 +207,13 @@ impl ActiveNode {
         if let Err(error) = state.save(&self.dir) {
             tracing::error!(dir = %self.dir.display(), error = with_causes(&error), "cannot save the node's state");
         }
+    }
+
+    /// Records that the cluster has all objects of its backup.
+    pub(super) fn finish_restore(&self) -> std::io::Result<()> {
+        let mut state = self.state.lock().expect("no thread panics while holding the lock");
+        state.is_restoring = false;
+        state.save(&self.dir)
     }
 
     pub(super) fn raft_dir(&self) -> PathBuf {
@@ -271,6 +289,7 @@ impl ActiveNode {
             proxy: proxy.status(),
             attachments: attachments.clone(),
             volumes: self.volumes.clone(),
+            work: self.work.clone(),
             connect: Arc::new(SessionConnector(self.channels.clone())),
             image_peers: Arc::new(self.bulk.clone()),
         };
@@ -280,6 +299,8 @@ impl ActiveNode {
         self.tasks.spawn(proxy.run(self.stop.clone()));
         let peers = self.overlay.peers();
         self.tasks.spawn(cluster_ports::protect(self.engine.clone(), self.state(), peers, self.stop.clone()));
+        self.bulk.set_work(Some(self.work.clone()));
+        self.tasks.spawn(self.work.clone().run(self.stop.clone()));
         self.tasks.spawn(Agent::new(config, events).run(self.stop.clone()));
         self.tasks.spawn(Self::handle_agent_events(Arc::clone(self), from_agent));
         self.tasks.spawn(Self::run_certificate_renewal(Arc::clone(self)));

@@ -1,6 +1,7 @@
-//! The QUIC endpoint of a node (7946/udp), with mutual TLS. It has three protocols:
+//! The QUIC endpoint of a node (7946/udp), with mutual TLS. It has four protocols:
 //!
 //! - Calls from a manager to the Engine API of any node: see [`BulkEndpoint::call`].
+//! - Streams between any two nodes, for copies of volumes and for backups.
 //! - Raft snapshots from manager to manager, in this file.
 //! - Pieces of images between all nodes.
 //!
@@ -15,6 +16,7 @@ mod distribution;
 mod images;
 mod limits;
 mod tickets;
+mod work;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -38,8 +40,9 @@ use tokio_util::task::AbortOnDropHandle;
 pub use channel::{CallError, CallSender, CallStream};
 pub use distribution::FetchOrder;
 use images::ImageTraffic;
+use work::WorkTraffic;
 
-/// UDP port for bulk traffic: calls to nodes, Raft snapshots and images.
+/// UDP port for bulk traffic: calls to nodes, Raft snapshots, images and volumes.
 pub const BULK_PORT: u16 = 7946;
 /// The ALPN protocol for Raft snapshots.
 const ALPN: &[u8] = b"skep-bulk/1";
@@ -83,6 +86,7 @@ pub struct BulkEndpoint {
     /// The control addresses of the managers, as last received from the leader.
     manager_addrs: Arc<Mutex<Vec<String>>>,
     images: Arc<ImageTraffic>,
+    work: Arc<WorkTraffic>,
     /// The background task that copies the images of services to this node. `None` while the node
     /// is not a manager.
     copying: Arc<Mutex<Option<AbortOnDropHandle<()>>>>,
@@ -106,9 +110,10 @@ impl BulkEndpoint {
         engine: Arc<Engine>,
         calls: CallSender,
     ) -> anyhow::Result<Self> {
-        let config = QuicServerConfig::try_from(tls.members_server_config(&[ALPN, images::ALPN, channel::ALPN])?)?;
+        let config =
+            QuicServerConfig::try_from(tls.members_server_config(&[ALPN, images::ALPN, channel::ALPN, work::ALPN])?)?;
         let mut config = ServerConfig::with_crypto(Arc::new(config));
-        config.transport_config(transport());
+        config.transport_config(Arc::new(transport()));
         let endpoint = bind(config, addr).map_err(|error| anyhow::anyhow!("cannot listen on {addr}/udp: {error}"))?;
         let bulk = Self {
             endpoint,
@@ -118,6 +123,7 @@ impl BulkEndpoint {
             managers: Arc::default(),
             manager_addrs: Arc::default(),
             images: Arc::default(),
+            work: Arc::default(),
             copying: Arc::default(),
             anonymous: AnonymousPeers::default(),
             calls,
@@ -168,6 +174,8 @@ impl BulkEndpoint {
 
     /// Closes all connections and releases the port, even if clones of the endpoint still exist.
     pub async fn close(&self) {
+        // The work refers to this endpoint.
+        self.set_work(None);
         self.endpoint.close(0u32.into(), b"the node is shutting down");
         // Ignore a timeout: a peer that has not acknowledged the close drops the connection after
         // its own idle timeout.
@@ -225,6 +233,7 @@ impl BulkEndpoint {
         match protocol(connection).as_deref() {
             Some(images::ALPN) => self.serve_images(peer, connection).await,
             Some(channel::ALPN) => self.serve_call(peer, connection).await,
+            Some(work::ALPN) => self.serve_work(peer, connection).await,
             _ => self.serve_snapshots(peer, connection).await,
         }
     }
@@ -273,7 +282,12 @@ impl BulkEndpoint {
     async fn connect(&self, addr: SocketAddr, name: &str, protocol: &[u8]) -> anyhow::Result<Connection> {
         let crypto = QuicClientConfig::try_from(self.tls.client_config(&[protocol])?)?;
         let mut config = ClientConfig::new(Arc::new(crypto));
-        config.transport_config(transport());
+        let mut transport = transport();
+        if protocol == work::ALPN {
+            // The connection has only one stream, which may use the whole window.
+            transport.stream_receive_window(RECEIVE_WINDOW.into());
+        }
+        config.transport_config(Arc::new(transport));
         Ok(self.endpoint.connect_with(config, addr, name)?.await?)
     }
 }
@@ -329,14 +343,14 @@ fn bind(config: ServerConfig, addr: SocketAddr) -> std::io::Result<Endpoint> {
     Endpoint::new(quinn::EndpointConfig::default(), Some(config), socket, Arc::new(quinn::TokioRuntime))
 }
 
-fn transport() -> Arc<TransportConfig> {
+fn transport() -> TransportConfig {
     let mut config = TransportConfig::default();
     config.max_concurrent_bidi_streams(STREAMS_MAX.into());
     config.max_concurrent_uni_streams(0u32.into());
     config.receive_window(RECEIVE_WINDOW.into());
     config.max_idle_timeout(Some(IDLE_TIMEOUT.try_into().expect("the timeout is within the range that QUIC allows")));
     config.keep_alive_interval(Some(KEEPALIVE_INTERVAL));
-    Arc::new(config)
+    config
 }
 
 fn peer_identity(connection: &Connection) -> Option<PeerIdentity> {

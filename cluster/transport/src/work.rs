@@ -1,0 +1,97 @@
+//! Streams between any two nodes that take part in the same work: copies of volumes, and repositories
+//! of backups.
+//!
+//! Each stream has a separate connection, and starts with a frame that has the work's id. The node that
+//! accepts it only serves the peer that the leader's order names.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quinn::Connection;
+use skep_manager::authorization::Permission;
+use skep_model::encoding;
+use skep_model::work::{Peer, WorkId};
+use skep_pki::PeerIdentity;
+use skep_worker::{PeerConnector, PeerStream, VolumeWork};
+use tokio::time::timeout;
+
+use super::limits::PerNodeLimit;
+use super::{BulkEndpoint, peer_identity, read_frame, write_frame};
+
+pub(super) const ALPN: &[u8] = b"skep-work/1";
+/// The limits for the connections from one node, and from all nodes. Further ones are closed.
+const NODE_CONNECTIONS_MAX: usize = 32;
+const CONNECTIONS_MAX: usize = 128;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const HEADER_LEN_MAX: usize = 256;
+
+/// The state for serving streams.
+pub(super) struct WorkTraffic {
+    /// `None` while the agent is not running.
+    work: Mutex<Option<VolumeWork>>,
+    connections: Arc<PerNodeLimit>,
+}
+
+impl Default for WorkTraffic {
+    fn default() -> Self {
+        Self { work: Mutex::default(), connections: PerNodeLimit::new(NODE_CONNECTIONS_MAX, CONNECTIONS_MAX) }
+    }
+}
+
+impl BulkEndpoint {
+    /// Sets the receiver of the streams that other nodes open.
+    pub fn set_work(&self, work: Option<VolumeWork>) {
+        *self.work.work.lock().expect("no thread panics while holding the lock") = work;
+    }
+
+    pub(super) async fn serve_work(&self, peer: PeerIdentity, connection: &Connection) {
+        let Some(_permit) = self.work.connections.acquire(peer.node()) else {
+            return connection.close(1u32.into(), b"too many connections");
+        };
+        match self.accept_work(peer, connection).await {
+            // Only the client knows when it has read all data, so it closes the connection.
+            Ok(()) => drop(connection.closed().await),
+            Err(error) => {
+                tracing::debug!(peer = %peer.node(), %error, "refused a stream");
+                connection.close(1u32.into(), error.to_string().as_bytes());
+            }
+        }
+    }
+
+    async fn accept_work(&self, peer: PeerIdentity, connection: &Connection) -> anyhow::Result<()> {
+        self.check(&peer, Permission::AnyNode).map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+        let header = async {
+            let (send, mut recv) = connection.accept_bi().await?;
+            let id: WorkId = encoding::decode(&read_frame(&mut recv, HEADER_LEN_MAX).await?)?;
+            anyhow::Ok((id, tokio::io::join(recv, send)))
+        };
+        let (id, stream) = timeout(CONNECT_TIMEOUT, header).await??;
+        let work = self.work.work.lock().expect("no thread panics while holding the lock").clone();
+        let work = work.ok_or_else(|| anyhow::anyhow!("the node is starting or stopping"))?;
+        anyhow::ensure!(
+            work.accept(peer.node(), id, Box::new(stream)).await,
+            "the node has no order to serve this stream"
+        );
+        Ok(())
+    }
+
+    async fn open_work(&self, peer: &Peer, id: WorkId) -> anyhow::Result<Box<dyn PeerStream>> {
+        let connection = self.connect(peer.addr, &skep_pki::ca::tls_name(peer.node), ALPN).await?;
+        let is_peer = peer_identity(&connection).is_some_and(|found| found.node() == peer.node);
+        anyhow::ensure!(is_peer, "another node has this address");
+        let (mut send, recv) = connection.open_bi().await?;
+        write_frame(&mut send, &encoding::encode(&id)).await?;
+        Ok(Box::new(tokio::io::join(recv, send)))
+    }
+}
+
+impl PeerConnector for BulkEndpoint {
+    fn connect<'a>(&'a self, peer: &'a Peer, id: WorkId) -> BoxFuture<'a, Result<Box<dyn PeerStream>, String>> {
+        Box::pin(async move {
+            let opened = timeout(CONNECT_TIMEOUT, self.open_work(peer, id)).await;
+            let timed_out = |_| format!("no answer within {CONNECT_TIMEOUT:?}: check that it is up, and the firewalls");
+            opened.map_err(timed_out)?.map_err(|error| format!("{error:#}"))
+        })
+    }
+}
