@@ -1,9 +1,10 @@
 //! Deploys the applications in `examples/`.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
+use crate::database::{debian_archive, repository};
 use crate::{Host, program};
 
 /// A copy of one directory of `examples/` on a host.
@@ -44,13 +45,6 @@ impl Host {
     /// Imports a substitute for the base image of the examples. It already has their packages, so
     /// their builds need no network. The first call downloads the packages from Debian.
     pub fn import_debian(&self) {
-        let output = Command::new(repository().join("scripts/debian-image")).arg("preinstalled").output();
-        let output = output.expect("the repository has the script");
-        assert!(output.status.success(), "cannot create the image: {}", String::from_utf8_lossy(&output.stderr));
-        self.ok(&["import", String::from_utf8_lossy(&output.stdout).trim(), "debian:bookworm-slim"]);
+        self.ok(&["import", &debian_archive().display().to_string(), "debian:bookworm-slim"]);
     }
-}
-
-fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate is in a workspace")
 }

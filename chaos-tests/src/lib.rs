@@ -5,6 +5,7 @@
 //! them. Dropping a [`TestCluster`] removes all of its hosts.
 
 mod api;
+mod database;
 mod distant_link;
 mod example;
 mod host;

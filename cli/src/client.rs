@@ -72,7 +72,8 @@ pub(crate) fn host_from_environment() -> Option<String> {
     from_environment(&["SKEP_HOST", "DOCKER_HOST"])
 }
 
-fn from_environment(names: &[&str]) -> Option<String> {
+/// Returns the value of the first of these variables that is set, unless it is empty.
+pub(crate) fn from_environment(names: &[&str]) -> Option<String> {
     names.iter().find_map(|name| std::env::var(name).ok()).filter(|value| !value.is_empty())
 }
 

@@ -1,6 +1,7 @@
 //! The commands of the client.
 
 pub(crate) mod audit;
+pub(crate) mod backup;
 pub(crate) mod build;
 mod command_line;
 pub(crate) mod container;
@@ -19,6 +20,7 @@ pub(crate) mod plugin;
 pub(crate) mod port_forward;
 pub(crate) mod prune;
 pub(crate) mod releases;
+pub(crate) mod restore;
 pub(crate) mod route;
 pub(crate) mod run;
 pub(crate) mod service;

@@ -5,6 +5,7 @@
 
 mod client;
 mod commands;
+mod confirmation;
 mod content_trust;
 mod context;
 mod converge;
@@ -16,6 +17,7 @@ mod help;
 mod host;
 mod local_files;
 mod names;
+mod operations;
 mod output;
 mod pipes;
 mod progress;
@@ -96,6 +98,11 @@ enum Command {
     Rollback(commands::releases::RollbackArgs),
     /// Remove the application of a Compose file
     Down(commands::up::DownArgs),
+    /// Back up volumes and the cluster's state
+    #[command(subcommand)]
+    Backup(commands::backup::BackupCommand),
+    /// Restore volumes from their backups, or a whole cluster on an empty host
+    Restore(commands::restore::RestoreArgs),
     /// Manage domains and their certificates
     #[command(subcommand)]
     Route(commands::route::RouteCommand),
@@ -270,7 +277,7 @@ fn allow_flag_values(command: clap::Command) -> clap::Command {
 
 fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Result<ExitCode> {
     let client = client::Client::new(target)?;
-    if matches!(command, Command::Up(_) | Command::Rollback(_) | Command::Down(_)) {
+    if matches!(command, Command::Up(_) | Command::Rollback(_) | Command::Down(_) | Command::Restore(_)) {
         output::continue_without_reader();
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -311,6 +318,8 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Releases(args) => commands::releases::list(client, args).await,
         Command::Rollback(args) => commands::releases::roll_back(client, args).await,
         Command::Down(args) => commands::up::down(client, args).await,
+        Command::Backup(command) => commands::backup::run(client, command).await,
+        Command::Restore(args) => commands::restore::run(client, args).await,
         Command::Route(command) => commands::route::run(client, command).await,
         Command::Stack(command) => commands::stack::run(client, command).await,
         Command::Network(command) => commands::network::run(client, command).await,

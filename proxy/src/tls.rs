@@ -23,6 +23,8 @@ pub(crate) fn server_config(certificates: Arc<dyn ResolvesServerCert>) -> Result
     let builder = ServerConfig::builder_with_provider(provider().into()).with_safe_default_protocol_versions()?;
     let mut config = builder.with_no_client_auth().with_cert_resolver(certificates);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+    // Scanners such as testssl.sh expect the server to choose the cipher suite.
+    config.ignore_client_order = true;
     config.ticketer = Ticketer::new()?;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 1;

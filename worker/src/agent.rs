@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_engine::{Engine, LocalVolume, RemoveOptions};
+use skep_model::named_volume::CopyId;
 use skep_model::node::{NodeCsiInfo, NodeVolume, TlsInfo};
 use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, with_causes};
 use skep_overlay_net::Overlay;
@@ -23,12 +24,14 @@ use crate::assignments::{AssignmentsAssembler, AssignmentsUpdate, SecretAndConfi
 use crate::attachments::NetworkAttachments;
 use crate::conversion::TASK_ID_LABEL;
 use crate::images::{ImagePeerFinder, ImagePuller};
+use crate::leases::Leases;
 use crate::networks::NetworkUpdateAssembler;
 use crate::proxy::ProxyStatus;
 use crate::reporter::TaskStatusReporter;
 use crate::runner::TaskRunner;
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
+use crate::work::VolumeWork;
 
 /// The initial and maximum delay between connection attempts.
 ///
@@ -48,7 +51,7 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 /// descriptions of up to 256 KiB.
 const VOLUMES_LEN_MAX: usize = 128 << 10;
 /// Maximum encoded size of one volume in a node's description, excluding its name, in bytes.
-const VOLUME_LEN: usize = 16;
+const VOLUME_LEN: usize = 36;
 
 /// The future returned by [`ManagerConnector::connect`].
 pub type ConnectFuture<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn session::Connection>>> + Send + 'a>>;
@@ -74,6 +77,7 @@ pub struct AgentConfig {
     pub proxy: ProxyStatus,
     pub attachments: NetworkAttachments,
     pub volumes: ClusterVolumeMounter,
+    pub work: VolumeWork,
     pub connect: Arc<dyn ManagerConnector>,
     pub image_peers: Arc<dyn ImagePeerFinder>,
 }
@@ -110,6 +114,7 @@ pub struct Agent {
     runners: BTreeMap<TaskId, watch::Sender<TaskState>>,
     tasks: TaskTracker,
     stopping: StoppingContainers,
+    leases: Leases,
     events: mpsc::Sender<AgentEvent>,
 }
 
@@ -130,6 +135,7 @@ impl Agent {
             runners: BTreeMap::new(),
             tasks: TaskTracker::new(),
             stopping: StoppingContainers::default(),
+            leases: Leases::default(),
             events,
         }
     }
@@ -208,7 +214,7 @@ impl Agent {
         let mut inbox = AssignmentsAssembler::default();
         let mut objects = NetworkUpdateAssembler::default();
         let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
-        let (mut last_message, mut ping_sent_at) = (tokio::time::Instant::now(), None);
+        let (mut last_message, mut ping_sent_at, mut last_lease_request) = (tokio::time::Instant::now(), None, None);
         loop {
             // Check for room in the queue instead of blocking on a send. Blocking could deadlock,
             // because the manager may be waiting for this node to read.
@@ -230,6 +236,9 @@ impl Agent {
                     } else if let Some(end) = self.handle(message, &mut inbox, &mut heartbeat, welcomed).await? {
                         return Ok(end);
                     }
+                }
+                request = self.leases.next_request(&mut last_lease_request), if room => {
+                    send(&to_manager, worker_message::Kind::LeaseRequest(request))?;
                 }
                 kind = updates.next(), if room => send(&to_manager, kind)?,
                 () = tokio::time::sleep_until(last_message + session::PING_AFTER), if *welcomed && ping_sent_at.is_none() => {
@@ -261,6 +270,7 @@ impl Agent {
                 *welcomed = true;
                 self.reporter.begin_session();
                 self.config.attachments.begin_session();
+                self.config.work.begin_session();
                 if let Some(period) = welcome.heartbeat_period {
                     *heartbeat = interval(period.milliseconds);
                 }
@@ -291,6 +301,7 @@ impl Agent {
             Some(manager_message::Kind::Attachment(reply)) => {
                 self.config.attachments.handle_reply(&reply).map_err(|e| Status::invalid_argument(e.to_string()))?;
             }
+            Some(manager_message::Kind::LeaseGrant(grant)) => self.leases.handle_grant(&grant),
             Some(manager_message::Kind::Pong(Pong {})) => {}
             Some(manager_message::Kind::End(end)) => return Err(Status::new(end.code.into(), end.message)),
             // `run_session` handles network objects. Unknown message types from newer managers are
@@ -317,6 +328,9 @@ impl Agent {
         let unwanted = update.tasks.iter().filter(|task| !task.is_runnable()).map(Task::name);
         self.stopping.add(&self.config.engine, containers.values().cloned().chain(unwanted));
         self.config.volumes.apply(update.complete, update.volumes, &update.removed_volumes);
+        if update.complete || update.volume_orders.is_some() {
+            self.config.work.apply(update.volume_orders);
+        }
         for id in removed {
             if let Some(desired) = self.runners.remove(&id) {
                 desired.send_replace(TaskState::Remove);
@@ -346,8 +360,10 @@ impl Agent {
                 payloads: self.payloads.clone(),
                 images: self.images.clone(),
                 volumes: self.config.volumes.clone(),
+                copies: self.config.work.copies().clone(),
                 reporter: self.reporter.clone(),
                 stopping: self.stopping.clone(),
+                leases: self.leases.clone(),
                 desired,
             };
             self.tasks.spawn(runner.run());
@@ -388,6 +404,8 @@ struct NodeUpdates {
     drivers: watch::Receiver<Vec<NodeCsiInfo>>,
     engine: Arc<Engine>,
     local_volumes: watch::Receiver<()>,
+    work: VolumeWork,
+    copy_sizes: watch::Receiver<BTreeMap<CopyId, u64>>,
     unreachable: watch::Receiver<BTreeSet<NodeId>>,
     firewall_problems: watch::Receiver<Vec<String>>,
     proxy_problem: watch::Receiver<String>,
@@ -418,6 +436,8 @@ impl NodeUpdates {
             drivers,
             engine,
             local_volumes,
+            work: config.work.clone(),
+            copy_sizes: config.work.copies().sizes(),
             unreachable,
             firewall_problems,
             proxy_problem,
@@ -441,6 +461,8 @@ impl NodeUpdates {
         self.description.addresses = (self.host_addresses)();
         self.local_volumes.mark_unchanged();
         self.description.volumes = reported_volumes(self.engine.volumes().list());
+        self.copy_sizes.mark_unchanged();
+        self.description.copies = self.work.copies().reports();
         if let Some(path) = &mut self.description.data_path {
             path.keys.clone_from(&self.keys.borrow_and_update());
         }
@@ -458,6 +480,8 @@ impl NodeUpdates {
                     return worker_message::Kind::Description(self.description());
                 },
                 batch = self.reporter.next_batch() => return worker_message::Kind::Statuses(batch),
+                result = self.work.next_result() => return worker_message::Kind::WorkResult(result),
+                Ok(()) = self.copy_sizes.changed() => return worker_message::Kind::Description(self.description()),
                 // Report a problem of the proxy before the revision, which ends a rollout.
                 Ok(()) = self.proxy_problem.changed() => return worker_message::Kind::Description(self.description()),
                 Ok(()) = self.held.changed() => {
@@ -498,7 +522,12 @@ impl NodeUpdates {
 fn reported_volumes(volumes: Vec<LocalVolume>) -> Vec<NodeVolume> {
     let named = volumes.into_iter().filter(|volume| !volume.anonymous);
     let mut reported: Vec<_> = named
-        .map(|volume| NodeVolume { has_device: volume.has_device(), name: volume.name, created: volume.created })
+        .map(|volume| NodeVolume {
+            has_device: volume.has_device(),
+            name: volume.name,
+            created: volume.created,
+            copy: volume.copy,
+        })
         .collect();
     reported.sort_by(|a, b| (a.created, &a.name).cmp(&(b.created, &b.name)));
     let mut room = VOLUMES_LEN_MAX;

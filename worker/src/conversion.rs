@@ -66,6 +66,7 @@ pub(crate) fn container_config(
         devices: volumes.into_iter().map(volume_device).chain(devices.into_iter().map(device)).collect(),
         cdi_devices: cdi_devices.into_iter().map(|device| device.path_on_host.clone()).collect(),
         privileged: spec.privileged,
+        needs_lease: task.spec.exclusive,
         payloads,
         init: spec.init,
         read_only: spec.read_only,

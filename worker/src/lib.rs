@@ -7,8 +7,11 @@
 mod agent;
 mod assignments;
 mod attachments;
+mod backups;
 mod conversion;
+mod copies;
 mod images;
+mod leases;
 mod listening;
 mod network_owner;
 mod networks;
@@ -18,12 +21,15 @@ mod runner;
 pub mod step;
 mod stopping;
 mod volumes;
+mod work;
 
 pub use agent::{Agent, AgentConfig, AgentEvent, ConnectFuture, ManagerConnector, remove_task_container};
 pub use attachments::NetworkAttachments;
+pub use backups::{Backups, ClusterExporter};
 pub use conversion::{TASK_ID_LABEL, container_mount, health_check};
 pub use images::ImagePeerFinder;
 pub use networks::SwarmNetworks;
 pub use proxy::{ProxyStatus, ProxySupervisor, ProxySupervisorConfig, remove_proxy};
 pub use reporter::TaskStatusReporter;
 pub use volumes::ClusterVolumeMounter;
+pub use work::{BackupRunner, PeerConnector, PeerStream, Snapshot, VolumeWork, WorkContext};

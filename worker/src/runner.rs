@@ -7,15 +7,17 @@ use std::time::{Duration, Instant, SystemTime};
 use skep_engine::{ContainerState, Engine, EngineError, HealthStatus, NetworkMode};
 use skep_images::store::ImageConfig;
 use skep_model::container::ContainerSpec;
-use skep_model::expansion::TemplateNode;
+use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::task::{ContainerStatus, PortStatus};
 use skep_model::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
 use crate::conversion::container_config;
+use crate::copies::CopyKeeper;
 use crate::images::ImagePuller;
+use crate::leases::Leases;
 use crate::reporter::TaskStatusReporter;
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
@@ -41,6 +43,7 @@ const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// The message of a task that stopped itself. Such a task is replaced regardless of its restart
 /// policy, and does not count as a failure.
 const NETWORK_LOST: &str = "shutdown, because the task whose network it used has stopped";
+const LEASE_ENDED: &str = "shutdown, because no leader has renewed its lease";
 
 /// The driver of one swarm task: prepares, starts, watches and stops the task's container.
 pub(crate) struct TaskRunner {
@@ -50,8 +53,10 @@ pub(crate) struct TaskRunner {
     pub(crate) payloads: SecretAndConfigStore,
     pub(crate) images: ImagePuller,
     pub(crate) volumes: ClusterVolumeMounter,
+    pub(crate) copies: Arc<CopyKeeper>,
     pub(crate) reporter: TaskStatusReporter,
     pub(crate) stopping: StoppingContainers,
+    pub(crate) leases: Leases,
     pub(crate) desired: watch::Receiver<TaskState>,
 }
 
@@ -61,7 +66,15 @@ impl TaskRunner {
     /// A change of the desired state takes effect after the current step. However, if the task
     /// should stop, the runner interrupts preparing the container (such as pulling the image) and
     /// waiting on a started container.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
+        let (leases, engine, task, name) = (self.leases.clone(), self.engine.clone(), self.task.id, self.name());
+        tokio::select! {
+            () = leases.keep(&engine, task, &name), if self.task.spec.exclusive => {}
+            () = self.run_steps() => {}
+        }
+    }
+
+    async fn run_steps(mut self) {
         self.adopt().await;
         loop {
             // A closed channel means that the agent has stopped. Return and leave the container
@@ -220,7 +233,26 @@ impl TaskRunner {
         if let Some(id) = network_owner {
             config.network = NetworkMode::Container(id);
         }
+        // The engine would create an empty volume if the copy were set aside meanwhile.
+        let _in_place = self.await_copies().await?;
         self.engine.containers().create(config).map(drop).map_err(|error| with_causes(&error))
+    }
+
+    /// Waits until the current copies of the task's named volumes are in place. They stay there until
+    /// the result is dropped.
+    async fn await_copies(&self) -> Result<Option<OwnedMutexGuard<()>>, String> {
+        let (spec, node) = (&self.task.spec.container, self.template_node());
+        let expanded = spec.expanded(&TemplateContext::new(&self.task, &node)).map_err(|error| error.to_string())?;
+        // The cluster has no record of a volume whose name depends on the node.
+        let mounts = expanded.mounts.iter().zip(&spec.mounts);
+        let recorded =
+            mounts.filter(|(mount, template)| mount.source == template.source || !template.source.contains(".Node"));
+        let volumes: Vec<_> = recorded.filter_map(|(mount, _)| mount.local_volume().map(str::to_owned)).collect();
+        let report_wait = |volume: &str| {
+            let message = format!("waiting until the current copy of volume {volume} is in place");
+            self.reporter.report(self.task.id, TaskStatus { message, ..self.task.status.clone() });
+        };
+        self.copies.await_current(&volumes, report_wait).await
     }
 
     /// Returns the properties of this node that templates can use.
@@ -307,12 +339,21 @@ impl TaskRunner {
     }
 
     async fn start_container(&self, network_owner: Option<String>) -> Result<(), String> {
-        if self.engine.containers().inspect(&self.name()).is_err() {
-            self.create_container(network_owner).await?;
-        }
         let (name, mut desired) = (self.name(), self.desired.clone());
+        let is_ready = async {
+            if self.engine.containers().inspect(&name).is_err() {
+                self.create_container(network_owner).await?;
+            }
+            self.stopping.wait_for_room(&self.engine, &name).await;
+            if self.task.spec.exclusive {
+                let message = "waiting for the lease of the exclusive replica".to_owned();
+                self.reporter.report(self.task.id, TaskStatus { message, ..self.task.status.clone() });
+                self.leases.acquire(&self.engine, &self.task).await?;
+            }
+            self.await_copies().await.map(drop)
+        };
         tokio::select! {
-            () = self.stopping.wait_for_room(&self.engine, &name) => {}
+            is_ready = is_ready => is_ready?,
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => return Ok(()),
         }
         self.engine.containers().start(&name).await.map_err(|error| match error {
@@ -384,6 +425,9 @@ impl TaskRunner {
 
     async fn report_end(&mut self, state: &ContainerState) {
         match state {
+            ContainerState::Exited(_) if self.engine.containers().has_lease_ended(&self.name()) => {
+                self.report(TaskState::Shutdown, LEASE_ENDED);
+            }
             ContainerState::Exited(exit) if exit.code == 0 => self.report(TaskState::Complete, "finished"),
             ContainerState::Exited(exit) => {
                 let killed = if exit.oom_killed { ": killed because it ran out of memory" } else { "" };

@@ -18,6 +18,8 @@ mod cluster_volumes;
 mod compatibility;
 mod containers;
 mod daemon_settings;
+mod data;
+mod data_faults;
 mod data_loss;
 mod data_path;
 mod demo;

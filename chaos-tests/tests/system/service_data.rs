@@ -92,15 +92,16 @@ fn database_stays_with_its_latest_data_until_its_node_is_removed_by_force() {
     assert!(up("node.hostname==n2").success);
     down();
 
-    // The user moves the data to another node.
-    cluster.host(3).import_busybox();
-    cluster.host(3).ok(&["run", "--rm", "-v", "shop_data:/data", "busybox", "sh", "-c", "seq 5 >/data/n"]);
+    // Neither a constraint nor a volume of the same name takes the service away from its data.
+    cluster.host(3).ok(&["volume", "create", "shop_data"]);
     await_copies(2);
-    assert!(up("node.hostname==n3").success);
-    await_starts(host, 6);
-    down();
+    let refused = up("node.hostname==n3");
+    assert!(!refused.success && refused.stderr.contains("skep volume move"), "{refused:?}");
+    host.ok(&["volume", "rm", "--on", "n3", "shop_data"]);
+    await_copies(1);
+    host.ok(&["volume", "move", "shop_data", "n3"]);
     assert!(up("").success);
-    await_starts(host, 7);
+    await_starts(host, 2);
 
     host.ok(&["node", "update", "--availability", "drain", "n3"]);
     host.await_replicas("shop_db", "0/1");
@@ -119,9 +120,6 @@ fn database_stays_with_its_latest_data_until_its_node_is_removed_by_force() {
     assert_refused("rm");
 
     host.ok(&["node", "remove", "--force", "n3"]);
-    let refused = up("");
-    assert!(!refused.success && refused.stderr.contains("only older ones remain, on n2"), "{refused:?}");
-    host.ok(&["node", "remove", "n2"]);
     assert!(up("").success);
     await_starts(host, 1);
     let status = host.ok(&["status"]);

@@ -1,6 +1,7 @@
 //! `skep node …`
 
 mod add;
+mod drain;
 pub(crate) mod install;
 mod remove;
 mod roles;
@@ -20,6 +21,8 @@ use crate::output::{CollectedErrors, FormatArg, ListArgs, capitalize, print_line
 pub(crate) enum NodeCommand {
     /// Install Skep on another host over SSH, and add it to this cluster
     Add(add::NodeAddArgs),
+    /// Move all tasks off a node, and wait until they have stopped there
+    Drain(drain::NodeDrainArgs),
     /// Drain a node and remove it from the cluster
     Remove(remove::NodeRemoveArgs),
     /// List nodes in the cluster
@@ -89,6 +92,7 @@ const FORMER_MANAGER_HINT: &str = "hint: a former manager knows the cluster's CA
 pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result<()> {
     match command {
         NodeCommand::Add(args) => add::run(client, args).await,
+        NodeCommand::Drain(args) => drain::run(client, args).await,
         NodeCommand::Remove(args) => remove::run(client, args).await,
         NodeCommand::Ls(args) => list(client, &args).await,
         NodeCommand::Inspect { nodes, pretty, format } => {

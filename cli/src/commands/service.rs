@@ -411,7 +411,8 @@ pub(super) async fn post_update(
         RegistryAuthUpdate::Set(header) => (Some(header), ""),
     };
     // By default, the daemon keeps the fields that Docker's clients leave out.
-    let path = format!("/services/{}/update?version={}{query}&remove=Routes,Schedule", found.id, found.version.index);
+    let remove = "remove=Routes,Schedule,VolumePolicies,Exclusive";
+    let path = format!("/services/{}/update?version={}{query}&{remove}", found.id, found.version.index);
     let updated: UpdateResponse = read_json(client.post_with_auth(&path, auth, spec).await?).await?;
     updated.warnings.iter().for_each(print_warning);
     Ok(())

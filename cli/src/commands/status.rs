@@ -3,20 +3,23 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use skep_api_types::named_volume::{NamedVolume, NamedVolumeList};
 use skep_api_types::node::Node;
 use skep_api_types::service::Service;
 use skep_api_types::swarm::Swarm;
 use skep_api_types::system::Info;
 use skep_api_types::task::Task;
-use skep_model::cluster::LostVolume;
+use skep_model::cluster::{LostVolume, describe_volume};
+use skep_model::named_volume::CopyState;
 use skep_model::service::UpdateState;
 use skep_model::{Availability, TaskState, Timestamp};
 
 use super::route;
 use super::service::schedule::format_time;
 use super::swarm::ca::blocked_rotation;
+use super::volume::copies::{VOLUMES_PATH, node_names};
 use crate::client::Client;
-use crate::output::{Tone, ago, print_aligned, print_item, print_line};
+use crate::output::{Tone, ago, escape_controls, print_aligned, print_item, print_line};
 
 /// How long a volume that was lost with its node counts as a problem.
 const LOSS_REPORT_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -56,7 +59,10 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
         print_line("")?;
         print_services(&services)?;
     }
+    let volumes: NamedVolumeList = client.find(VOLUMES_PATH).await?.unwrap_or_default();
+    print_standby_copies(&volumes.volumes)?;
     let mut problems = problems(&nodes, &services, &tasks);
+    problems.extend(volumes.problems.iter().map(|problem| escape_controls(problem)));
     let swarm: Swarm = client.get("/swarm").await?;
     if services.iter().any(|service| !service.spec.routes.is_empty()) {
         problems.extend(route::problems(&client.get(route::ROUTES_PATH).await?));
@@ -137,6 +143,23 @@ fn print_services(services: &[Service]) -> anyhow::Result<()> {
     print_aligned(&table)
 }
 
+/// Prints the age of each standby copy. Prints nothing if no volume has or needs one.
+fn print_standby_copies(volumes: &[NamedVolume]) -> anyhow::Result<()> {
+    let mut table = vec![["VOLUME", "NODE", "STANDBY ON", "COPIED"].map(str::to_owned).to_vec()];
+    for volume in volumes {
+        let time = volume.copies_in(CopyState::Standby).find_map(|copy| copy.data_time);
+        if time.is_some() || volume.policies.values().any(|policy| policy.standby.is_some()) {
+            let [current, standby] = [CopyState::Current, CopyState::Standby].map(|it| node_names(volume.copies_in(it)));
+            table.push(vec![escape_controls(&volume.name), current, standby, time.map_or_else(|| "not yet".into(), ago)]);
+        }
+    }
+    if table.len() == 1 {
+        return Ok(());
+    }
+    print_line("")?;
+    print_aligned(&table)
+}
+
 /// Describes nodes that are down or report problems, and services with too few tasks.
 fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String> {
     let mut problems = Vec::new();
@@ -149,7 +172,7 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
             ));
         }
         if let Some(skep_api_types::node::Removal::Failed { reason }) = &node.removal {
-            problems.push(format!("the removal of node {} has failed: {reason}", description.hostname));
+            problems.push(format!("the removal of node {} has failed: {}", description.hostname, escape_controls(reason)));
         }
         if !node.is_ready() || !status.message.is_empty() {
             let message = if status.message.is_empty() { String::new() } else { format!(": {}", status.message) };
@@ -191,10 +214,10 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
 
 /// Describes the loss of a volume, if it was recent.
 fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume) -> Option<String> {
-    let services = services.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+    let volume = describe_volume(volume, services);
     (Timestamp::from_system(SystemTime::now()).since(*removed_at) < LOSS_REPORT_TIME).then(|| {
         format!(
-            "volume {volume} (of {services}) was lost when node {node} was removed, {}: unless you have restored it, \
+            "volume {volume} was lost when node {node} was removed, {}: unless you have restored it, \
              its tasks start with an empty volume. The removal has not deleted it from that host",
             ago(*removed_at).to_lowercase()
         )

@@ -89,10 +89,12 @@ impl From<PullArg> for PullPolicy {
 pub(crate) struct DownArgs {
     #[command(flatten)]
     select: ProjectSelectionArgs,
-    /// Also remove the application's volumes on this node, with their data, and list those on other
-    /// nodes
+    /// Also remove the application's volumes on all nodes, with their data; their backups stay
     #[arg(short, long)]
     volumes: bool,
+    /// Do not ask for confirmation before removing volumes
+    #[arg(short, long)]
+    yes: bool,
 }
 
 /// Options that select the Compose files and the project name.
@@ -251,6 +253,9 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
         }
     };
     let volumes = volumes::mounted_by_stack(client, &name, project.as_ref()).await?;
+    if args.volumes {
+        volumes::confirm_removal(client, &name, &volumes, args.yes).await?;
+    }
     let has_removed_services = remove(client, &name, false).await?;
     let has_removed_volumes = args.volumes && volumes::remove(client, &name, &volumes).await?;
     if !has_removed_services && !has_removed_volumes {

@@ -1,5 +1,8 @@
 //! `skep volume …`
 
+pub(crate) mod copies;
+mod relocation;
+
 use serde::Serialize;
 use skep_api_types::volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeUpdate};
 use skep_model::node::Topology;
@@ -10,7 +13,7 @@ use skep_model::volume::{
 use crate::client::{Client, escape};
 use crate::commands::prune::{self, PruneAllArgs};
 use crate::commands::values::{fields, optional_size, parse_enum, to_map};
-use crate::output::{CollectedErrors, FormatArg, ListArgs, print_line};
+use crate::output::{FormatArg, ListArgs, print_line};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -42,7 +45,7 @@ pub(crate) enum VolumeCommand {
     /// List volumes
     ///
     /// A manager lists the volumes of all nodes; a worker lists only its own. With --quiet, only
-    /// volumes that can be inspected and removed from this node are listed.
+    /// the volumes of this node and cluster volumes are listed.
     Ls {
         /// Display only cluster volumes, and use cluster volume list formatting
         #[arg(long)]
@@ -59,14 +62,18 @@ pub(crate) enum VolumeCommand {
         format: FormatArg,
     },
     /// Remove one or more volumes
-    Rm {
-        /// Do not report an error if a volume does not exist
-        #[arg(short, long)]
-        force: bool,
-        /// Names of the volumes
-        #[arg(required = true)]
-        volumes: Vec<String>,
-    },
+    ///
+    /// On a manager, this deletes all copies of a service's volume, on all nodes. Its backups stay.
+    Rm(copies::VolumeRemoveArgs),
+    /// Move a volume and its service to another node
+    ///
+    /// Copies the files while the service runs, then stops it briefly to copy the last changes. The
+    /// other volumes of its tasks move too.
+    Move(relocation::MoveArgs),
+    /// Continue with the standby copy of a volume, or with an outdated copy
+    ///
+    /// Use this if the node with the volume is lost. All writes since the copy was made are lost too.
+    Promote(relocation::PromoteArgs),
     /// Remove unused local volumes
     Prune(PruneAllArgs),
 }
@@ -142,31 +149,6 @@ impl ClusterVolumeArgs {
     }
 }
 
-/// A table row of `skep volume ls`.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct VolumeRow<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    name: &'a str,
-    driver: &'a str,
-    node: &'a str,
-    services: String,
-}
-
-impl<'a> From<&'a Volume> for VolumeRow<'a> {
-    fn from(volume: &'a Volume) -> Self {
-        let services: Vec<&str> = volume.services.iter().flatten().map(String::as_str).collect();
-        Self {
-            id: &volume.name,
-            name: &volume.name,
-            driver: &volume.driver,
-            node: volume.node.as_deref().unwrap_or_default(),
-            services: services.join(","),
-        }
-    }
-}
-
 /// A table row of `skep volume ls --cluster`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -233,31 +215,11 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> anyhow::Resu
             ];
             list.print_sorted("Name", &columns, &rows)
         }
-        VolumeCommand::Ls { cluster: false, list } => {
-            let nodes = if list.is_quiet() { "" } else { "&nodes=all" };
-            let VolumeList { volumes, .. } = client.get(&format!("/volumes?{}{nodes}", list.query()?)).await?;
-            let rows: Vec<VolumeRow<'_>> = volumes.iter().map(VolumeRow::from).collect();
-            let columns = [("Driver", "DRIVER"), ("Name", "VOLUME NAME"), ("Node", "NODE"), ("Services", "SERVICES")];
-            let has_nodes = volumes.iter().any(|volume| volume.node.is_some());
-            list.print_sorted("Name", if has_nodes { &columns } else { &columns[..2] }, &rows)
-        }
-        VolumeCommand::Inspect { volumes, format } => {
-            let mut found = Vec::new();
-            for volume in &volumes {
-                found.push(client.get_unparsed(&format!("/volumes/{}", escape(volume))).await?);
-            }
-            format.print_all(&found)
-        }
-        VolumeCommand::Rm { force, volumes } => {
-            let mut failures = CollectedErrors::default();
-            for volume in &volumes {
-                let removed = client.delete(&format!("/volumes/{}?force={force}", escape(volume))).await;
-                if failures.record(removed).is_some() {
-                    print_line(volume)?;
-                }
-            }
-            failures.finish()
-        }
+        VolumeCommand::Ls { cluster: false, list } => copies::list(client, &list).await,
+        VolumeCommand::Inspect { volumes, format } => copies::inspect(client, &volumes, &format).await,
+        VolumeCommand::Rm(args) => copies::remove(client, &args).await,
+        VolumeCommand::Move(args) => relocation::move_volume(client, args).await,
+        VolumeCommand::Promote(args) => relocation::promote(client, args).await,
         VolumeCommand::Prune(args) => prune::run_volumes(client, &args).await,
     }
 }

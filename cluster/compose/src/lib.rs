@@ -23,6 +23,7 @@ mod cluster_volume;
 pub mod project;
 pub mod scope;
 mod start_order;
+mod volume_policies;
 
 // The keys of a service.
 pub mod builds;

@@ -18,7 +18,7 @@ use crate::document::{YamlField, YamlMapReader};
 use crate::files::{ComposeSources, MergedComposeFiles};
 use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume, OVERLAY};
 use crate::service::{self, ComposeService};
-use crate::{cluster_volume, dependencies, routes, start_order};
+use crate::{cluster_volume, dependencies, routes, start_order, volume_policies};
 
 /// The definition of a stack.
 #[derive(Debug, Default)]
@@ -100,9 +100,9 @@ impl ComposeProject {
         let value = |secret: &StackObject<PayloadSpec>| Some((secret.name.clone(), secret.request.clone()?.data));
         scope.secret_values = project.secrets.iter().filter_map(value).collect();
         (scope.configs, project.configs) = scope.payloads(&configs, &referenced(&services, "configs"))?;
-        for (key, field) in entries(&mut keys, "volumes")? {
-            let volume = scope.volume(key, &field)?;
-            scope.volumes.insert(key.to_owned(), volume);
+        let volumes = entries(&mut keys, "volumes")?;
+        for (key, field) in &volumes {
+            scope.volumes.insert((*key).to_owned(), scope.volume(key, field)?);
         }
         if let Some(field) = keys.take("models") {
             scope.warn(&field, "has no effect: the cluster does not run language models");
@@ -121,6 +121,7 @@ impl ComposeProject {
         check_names(stack, &services)?;
         check_ports(&services, &project.services)?;
         project.share_between_services();
+        volumes.iter().try_for_each(|(key, field)| volume_policies::apply(&scope, key, field, &mut project.services))?;
         project.remove_build_secrets();
         project.select_networks(&scope, is_named);
         check_all(&project.networks, &networks, &scope.networks, check_network)?;

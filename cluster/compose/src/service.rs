@@ -152,6 +152,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     }
     scheduling::apply_service_keys(&mut spec, &mut task, &mut keys)?;
     schedule::apply(&mut spec, &mut keys)?;
+    task.exclusive = keys.flag("x-exclusive")?;
     set_restart_policy(scope, key, &mut spec, &mut task, &mut keys)?;
     if let Some(deploy) = deploy.filter(|_| spec.mode.is_job()) {
         skip_update_config(scope, &deploy, &mut spec)?;

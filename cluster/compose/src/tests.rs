@@ -504,3 +504,41 @@ fn port_conflict_within_an_application_has_a_hint() {
     assert!(move_port("shop_b", 0).unwrap_err().contains("skep service rm shop_b"));
     assert!(move_port("shop_old", 0).unwrap_err().contains("--remove-orphans"));
 }
+
+#[test]
+fn volume_policies_go_to_replicated_services_and_hooks_to_the_writer() {
+    let text = "services:
+  db: {image: a, x-exclusive: true, volumes: ['data:/data']}
+  reader: {image: a, volumes: ['data:/data:ro']}
+  job: {image: a, x-schedule: '@daily', volumes: ['data:/data']}
+volumes:
+  data:
+    x-backup: {keep: {daily: 7}, max_pause: 2s, before: dump >/data/dump, after: [rm, /data/dump]}
+    x-standby: {every: 1m, failover: {max-loss: 5m}}";
+    let project = read(text, &[]).unwrap();
+    let policy = |key| spec(&project, key)["VolumePolicies"][0].clone();
+    let (db, reader) = (policy("db"), policy("reader"));
+    assert_eq!(spec(&project, "db")["TaskTemplate"]["Exclusive"], true);
+    assert_eq!(db["Volume"], "shop_data");
+    assert_eq!(db["Backup"]["Before"], json!(["/bin/sh", "-c", "dump >/data/dump"]));
+    assert_eq!(db["Backup"]["After"], json!(["rm", "/data/dump"]));
+    assert_eq!(db["Standby"], json!({"Every": 60_000_000_000_u64, "FailoverMaxLoss": 300_000_000_000_u64}));
+    assert_eq!(reader["Backup"], json!({"Keep": db["Backup"]["Keep"], "MaxPause": 2_000_000_000}));
+    assert_eq!(policy("job"), Value::Null);
+}
+
+#[test]
+fn invalid_volume_policies_are_refused() {
+    let services = "services: {a: {image: a, volumes: ['data:/d']}, b: {image: a, volumes: ['data:/d']}}";
+    for (keys, want) in [
+        ("x-backup: {shedule: '@daily'}", "did you mean"),
+        ("x-backup: {before: sync}", "set x-backup.service"),
+        ("x-backup: {before: sync, service: c}", "no such service: c"),
+        ("x-backup: {}, driver_opts: {device: /mnt}", "need a named local volume"),
+        ("x-standby: {}", "every is missing"),
+        ("x-standby: {every: 1m, failover: {max-loss: 5m}}", "x-exclusive: true"),
+    ] {
+        let error = read(&format!("{services}\nvolumes: {{data: {{{keys}}}}}"), &[]).unwrap_err();
+        assert!(error.contains(want), "{keys}: {error}");
+    }
+}

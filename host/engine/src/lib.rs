@@ -25,9 +25,11 @@ pub use container::config::{
     RestartPolicy, SharedMemoryMode, StorageDriver, TaskNetwork, UNLIMITED_STOP_TIMEOUT, log_attributes,
 };
 pub use container::devices::{block_device, contains_device, is_device_rule};
+pub use container::freezing::freeze_main;
 pub use container::health::HealthStatus;
 pub use container::id_map::{IdMap, IdMapError};
 pub use container::late_mounts::late_mounts_main;
+pub use container::lease::lease_clock;
 pub use container::limits::can_limit_swap;
 pub use container::rootfs::{HOST_GATEWAY, OWN_ADDRESS};
 pub use container::runtime::ExternalRuntime;
@@ -41,10 +43,10 @@ pub use container::usage::{BlockIoCounter, ResourceUsage};
 pub use container::user::{UserError, resolve as resolve_user};
 pub use engine::{
     AddressPool, ArchiveProcess, AttachedStreams, BUILD_IMAGE, BuildCache, CommitOptions, ContainerDefaults,
-    ContainerDetails, Containers, Engine, EngineConfig, EngineError, EngineEvent, Events, Exec, ExecSpec, ExecState,
-    Execs, ExtractOptions, FileChange, Files, HealthCheckResult, ImageFiles, ImageHistoryEntry, Images, InputWriter,
-    LocalNetworkSpec, MountedLayers, NetworkRef, Networks, OutputReader, PathStat, RemoveOptions, Volumes,
-    is_docker_socket, parse_link,
+    ContainerDetails, Containers, CopyInventory, Engine, EngineConfig, EngineError, EngineEvent, Events, Exec,
+    ExecSpec, ExecState, Execs, ExtractOptions, FileChange, Files, FreezeError, Freezer, HealthCheckResult, ImageFiles,
+    ImageHistoryEntry, Images, InputWriter, LocalNetworkSpec, MountedLayers, NetworkRef, Networks, OutputReader,
+    PathStat, RemoveOptions, VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
 };
 pub use skep_local_net::{
     BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING, Ipv4Subnet,
@@ -53,4 +55,4 @@ pub use skep_local_net::{
 };
 pub use sys::{HeapTrimmer, host_name, memory_total, release_code_pages, reset_time_slice, set_short_time_slice};
 pub use uninstall::Uninstaller;
-pub use volume::{LocalVolume, VolumeError};
+pub use volume::{LocalVolume, StagingDir, VolumeError};

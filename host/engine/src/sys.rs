@@ -66,6 +66,15 @@ struct CapabilitySets {
     inheritable: u32,
 }
 
+/// Reads `CLOCK_BOOTTIME`.
+pub(crate) fn time_since_boot() -> std::time::Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the pointer is valid for a write.
+    let result = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    assert_eq!(result, 0, "Linux has this clock");
+    nix::sys::time::TimeSpec::from(time).into()
+}
+
 /// Returns a file descriptor that becomes readable when the process exits.
 pub(crate) fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: `pidfd_open` takes only integers, no pointers.

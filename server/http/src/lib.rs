@@ -3,6 +3,7 @@
 #![warn(clippy::disallowed_methods)]
 
 mod applications;
+mod backups;
 pub(crate) mod build;
 mod containers;
 mod disk;
@@ -16,10 +17,12 @@ mod hijack;
 mod images;
 mod json;
 mod logs;
+mod named_volumes;
 mod names;
 mod networks;
 mod node_calls;
 mod nodes;
+mod operations;
 mod payloads;
 pub(crate) mod query;
 mod read_only;

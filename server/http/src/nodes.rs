@@ -6,7 +6,9 @@ use axum::Json;
 use axum::extract::Path;
 use serde::Deserialize;
 use skep_api_types::node as api;
+use skep_api_types::operation::Started;
 use skep_manager::control::Command;
+use skep_manager::named_volumes::{DrainMode, VolumeCommand};
 use skep_model::{Node, NodeSpec, NodeState};
 use skep_raft_store::Tables;
 
@@ -15,6 +17,7 @@ use super::query::Query;
 use super::system::node_plugins;
 use super::{ApiError, ForceQuery, State};
 use crate::filters::Filters;
+use crate::operations;
 
 /// Converts a node for a client. `reachable` has the Raft ids of the managers that answer the
 /// leader.
@@ -113,12 +116,23 @@ pub(super) async fn remove(
 }
 
 /// Drains a node and lets the leader remove it. The node's `Removal` shows the progress.
-pub(super) async fn start_removal(state: State, Path(id): Path<String>, body: JsonBody) -> Result<(), ApiError> {
-    let api::RemovalRequest { force, timeout } = parse(&body)?;
+pub(super) async fn start_removal(state: State, Path(id): Path<String>, body: JsonBody) -> Result<Json<Started>, ApiError> {
+    let api::RemovalRequest { force, timeout, move_volumes } = parse(&body)?;
     let manager = state.swarm.manager().await?;
     let id = find(&*manager.read().await?, &id)?.id;
-    manager.execute(Command::StartNodeRemoval { id, force, timeout, requested_on: manager.node() }).await?;
-    Ok(())
+    let command = Command::StartNodeRemoval { id, force, timeout, requested_on: manager.node(), move_volumes };
+    Ok(operations::started(manager.execute(command).await?))
+}
+
+/// Drains a node. While its volumes move, the node's `Evacuation` is in progress.
+pub(super) async fn drain(state: State, Path(id): Path<String>, body: JsonBody) -> Result<Json<Started>, ApiError> {
+    let mode = match parse(&body)? {
+        api::DrainRequest { move_volumes: true, .. } => DrainMode::Move,
+        api::DrainRequest { force: true, .. } => DrainMode::Leave,
+        api::DrainRequest { .. } => DrainMode::Refuse,
+    };
+    let node = find(&*state.swarm.manager().await?.read().await?, &id)?.id;
+    operations::start(&state, VolumeCommand::Drain { node, mode }).await
 }
 
 pub(super) async fn balance_managers(state: State) -> Result<(), ApiError> {

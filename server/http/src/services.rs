@@ -297,8 +297,8 @@ pub(super) struct UpdateQuery {
     rollback: String,
     /// Which spec to take the credentials from if the request has none: `spec` or `previous-spec`.
     registry_auth_from: String,
-    /// The fields that are removed if the spec does not have them, separated by commas: `Routes` and
-    /// `Schedule`. Not part of Docker's API.
+    /// The fields that are removed if the spec does not have them, separated by commas: `Routes`,
+    /// `Schedule`, `VolumePolicies` and `Exclusive`. Not part of Docker's API.
     remove: String,
 }
 
@@ -311,6 +311,14 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     }
     if spec.routes.is_empty() && is_kept("Routes") {
         spec.routes.clone_from(&before.routes);
+    }
+    if spec.volume_policies.is_empty() && is_kept("VolumePolicies") {
+        let mounts = &spec.task_template.container.mounts;
+        let kept = before.volume_policies.iter().filter(|it| mounts.iter().any(|mount| mount.source == it.volume));
+        spec.volume_policies = kept.cloned().collect();
+    }
+    if before.task_template.exclusive && is_kept("Exclusive") {
+        Arc::make_mut(&mut spec.task_template).exclusive = true;
     }
 }
 
@@ -446,6 +454,17 @@ mod tests {
             let mut spec = ServiceSpec::default();
             keep_own_fields(&mut spec, &before, removed);
             assert_eq!(spec.routes.len(), count, "{removed}");
+        }
+    }
+
+    #[test]
+    fn protection_of_data_is_kept_unless_the_client_removes_it() {
+        let read = |text: &str| serde_json::from_str::<ServiceSpec>(text).unwrap();
+        let before = read(r#"{"TaskTemplate":{"Exclusive":true},"VolumePolicies":[{"Volume":"a"},{"Volume":"b"}]}"#);
+        for (removed, want) in [("Routes", (true, 1)), ("VolumePolicies,Exclusive", (false, 0))] {
+            let mut spec = read(r#"{"TaskTemplate":{"ContainerSpec":{"Mounts":[{"Type":"volume","Source":"a"}]}}}"#);
+            keep_own_fields(&mut spec, &before, removed);
+            assert_eq!((spec.task_template.exclusive, spec.volume_policies.len()), want, "{removed}");
         }
     }
 

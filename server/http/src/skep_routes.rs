@@ -13,14 +13,14 @@ use axum::Router;
 use skep_api_types as api;
 
 use crate::{
-    DaemonState, applications, build, containers, images, names, networks, node_calls, nodes, payloads, routes,
+    DaemonState, applications, backups, build, containers, images, named_volumes, names, networks, node_calls, nodes, operations, payloads, routes,
     services, task_logs,
 };
 
 const PREFIX: &str = "/skep/v1";
 
-/// Defines `router`, and `operations` for the OpenAPI document. A row has a summary, a method, a
-/// path, a handler, and in brackets the methods of `openapi::Operation` that describe its data.
+/// Defines `router`, and `describe_routes` for the OpenAPI document. A row has a summary, a method,
+/// a path, a handler, and in brackets the methods of `openapi::Operation` that describe its data.
 macro_rules! routes {
     ($(#[doc = $summary:literal] $method:ident $path:literal => $handler:path [$($part:ident $(: $data:ty)?),*];)*) => {
         pub(crate) fn router() -> Router<Arc<DaemonState>> {
@@ -28,7 +28,7 @@ macro_rules! routes {
         }
 
         #[cfg(test)]
-        fn operations(document: &mut openapi::Document) {
+        fn describe_routes(document: &mut openapi::Document) {
             $(document.operation(stringify!($method), $path, $summary)$(.$part$(::<$data>)?())*.add();)*
         }
     };
@@ -51,6 +51,25 @@ routes! {
     /// Creates a release with the spec of an earlier one.
     post "/applications/{name}/rollback" => applications::roll_back
         [body: api::application::RollbackRequest, returns: api::application::Changes];
+    /// Lists the backups of volumes and of the cluster's state, and their target.
+    get "/backups" => backups::list [returns: api::backup::BackupList];
+    /// Starts backups of volumes and of the cluster's state.
+    post "/backups" => backups::create [body: api::backup::BackupRequest, returns: api::operation::Started];
+    /// Returns the key that decrypts all backups.
+    get "/backups/key" => backups::key [returns: api::backup::BackupKey];
+    /// Starts to delete expired backups, and the data that no backup needs.
+    post "/backups/prune" => backups::prune [returns: api::operation::Started];
+    /// Starts to restore volumes from their backups.
+    post "/backups/restore" => backups::restore [body: api::backup::RestoreRequest, returns: api::operation::Started];
+    /// Creates a cluster from a backup, on a host that is in no cluster.
+    post "/backups/restore-cluster" => backups::restore_cluster
+        [body: api::backup::ClusterRestoreRequest, returns: api::backup::ClusterRestoreSummary];
+    /// Starts to open or create a repository, which then becomes the target of all backups.
+    post "/backups/target" => backups::set_target [body: api::backup::TargetRequest, returns: api::operation::Started];
+    /// Starts to read and check all data of the backups.
+    post "/backups/verify" => backups::verify [returns: api::operation::Started];
+    /// Cancels the operations of a batch that have not replaced a copy yet.
+    post "/batches/{id}/cancel" => operations::cancel [];
     /// Builds an image, with additional contexts and SSH agents.
     post "/build" => build::inputs::build [query: build::BuildQuery, archive, streams: api::progress::Progress];
     /// Offers an SSH agent to a build.
@@ -67,12 +86,18 @@ routes! {
     /// Checks the networks of this node, and optionally one network or service.
     get "/networks/diagnose" => networks::diagnose::diagnose
         [query: networks::diagnose::DiagnoseQuery, returns: Vec<api::network::Finding>];
+    /// Drains a node, optionally after moving its volumes.
+    post "/nodes/{id}/drain" => nodes::drain [body: api::node::DrainRequest, returns: api::operation::Started];
     /// Sends the request to `/{path}` on another node, and returns that node's response.
     any "/nodes/{id}/proxy/{*path}" => node_calls::proxy [];
     /// Drains a node, and then removes it from the cluster.
-    post "/nodes/{id}/remove" => nodes::start_removal [body: api::node::RemovalRequest];
+    post "/nodes/{id}/remove" => nodes::start_removal [body: api::node::RemovalRequest, returns: api::operation::Started];
     /// Starts a one-off container after the client has attached to it.
     post "/one-offs/{id}/start" => services::one_off::start [];
+    /// Lists operations on volumes and backups with their progress, oldest first.
+    get "/operations" => operations::list [query: operations::BatchQuery, returns: Vec<api::operation::Operation>];
+    /// Returns the progress of this node's work for an operation.
+    get "/operations/{id}/progress" => operations::local_progress [internal];
     /// Finds the service and the containers for a name such as `web` or `web.2`.
     get "/resolve" => names::resolve [query: names::ResolveQuery, returns: api::commands::Resolution];
     /// Lists all routes with the state of their certificates, and the problems of the proxies.
@@ -106,4 +131,16 @@ routes! {
     get "/task-containers" => names::task_containers [returns: Vec<api::commands::TaskContainer>];
     /// Streams the log of a task's container on this node.
     get "/tasks/{id}/container-log" => task_logs::read_local [internal];
+    /// Deletes copies of volumes on any node. A node that is down deletes its copies when it returns.
+    post "/volume-removals" => named_volumes::remove [body: api::named_volume::RemoveRequest];
+    /// Lists the local volumes of all nodes, and the problems of volumes and backups.
+    get "/volumes" => named_volumes::list [returns: api::named_volume::NamedVolumeList];
+    /// Returns a local volume of any node, with all its copies.
+    get "/volumes/{name}" => named_volumes::inspect [returns: api::named_volume::NamedVolume];
+    /// Starts to move a volume to another node.
+    post "/volumes/{name}/move" => named_volumes::move_to
+        [body: api::named_volume::MoveRequest, returns: api::operation::Started];
+    /// Starts to make a standby or outdated copy the current one.
+    post "/volumes/{name}/promote" => named_volumes::promote
+        [body: api::named_volume::PromoteRequest, returns: api::operation::Started];
 }

@@ -139,7 +139,7 @@ async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError>
 const CA_ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the advertise address from the request, or else from the daemon's configuration.
-fn advertised(state: &State, requested: String) -> String {
+pub(super) fn advertised(state: &State, requested: String) -> String {
     if requested.is_empty() { state.config.advertise_addr.clone() } else { requested }
 }
 

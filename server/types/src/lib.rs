@@ -5,6 +5,7 @@
 //! of omitting a field.
 
 pub mod application;
+pub mod backup;
 pub mod build;
 pub mod commands;
 pub mod container;
@@ -12,8 +13,10 @@ pub mod event;
 pub mod exec;
 pub mod image;
 pub mod json;
+pub mod named_volume;
 pub mod network;
 pub mod node;
+pub mod operation;
 pub mod payload;
 pub mod progress;
 pub mod route;

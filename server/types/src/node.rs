@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_model::node::{NodeCsiInfo, NodeRemoval, NodeRole, TlsInfo};
+use skep_model::node::{Evacuation as StoredEvacuation, NodeCsiInfo, NodeRemoval, NodeRole, TlsInfo};
 use skep_model::resources::{Platform, Resources};
 use skep_model::units::Nanos;
 use skep_model::{NodeSpec, Timestamp};
@@ -27,6 +27,17 @@ pub struct Node {
     /// Present after `skep node remove`, until the node is gone. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removal: Option<Removal>,
+    /// Present while a drain or a removal moves the node's volumes, and after that has failed. Not
+    /// part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub evacuation: Option<Evacuation>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "State", rename_all = "kebab-case", rename_all_fields = "PascalCase")]
+pub enum Evacuation {
+    InProgress { batch: String },
+    Failed { reason: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +57,21 @@ pub struct RemovalRequest {
     pub force: bool,
     /// How long to wait for the node's tasks to stop.
     pub timeout: Nanos,
+    /// Whether to move the node's volumes to other nodes first.
+    #[serde(default)]
+    pub move_volumes: bool,
+}
+
+/// The body of `POST /skep/v1/nodes/{id}/drain`. By default, the drain is refused if the node has
+/// volumes that services need.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DrainRequest {
+    /// Whether to move these volumes to other nodes first.
+    pub move_volumes: bool,
+    /// Whether to stop their services until the node is active again.
+    pub force: bool,
 }
 
 /// The properties that a node reports about itself.
@@ -156,6 +182,10 @@ impl From<&skep_model::Node> for Node {
             removal: node.removal.as_ref().map(|removal| match removal {
                 NodeRemoval::InProgress(_) => Removal::InProgress,
                 NodeRemoval::Failed(reason) => Removal::Failed { reason: reason.clone() },
+            }),
+            evacuation: node.evacuation.as_ref().map(|evacuation| match evacuation {
+                StoredEvacuation::InProgress { batch, .. } => Evacuation::InProgress { batch: batch.to_string() },
+                StoredEvacuation::Failed(reason) => Evacuation::Failed { reason: reason.clone() },
             }),
         }
     }

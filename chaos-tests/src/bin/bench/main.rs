@@ -12,6 +12,7 @@ mod overlay;
 mod packet_paths;
 mod proxy;
 mod swarm;
+mod volumes;
 mod withdrawal;
 mod workers;
 
@@ -22,7 +23,7 @@ use skep_chaos_tests::{is_root, program};
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
     println!("binary: {}", program().display());
-    let benchmarks: [(&str, fn()); 18] = [
+    let benchmarks: [(&str, fn()); 19] = [
         ("one-node", swarm::one_node),
         ("leader-killed", swarm::leader_killed),
         ("leader-cut", swarm::leader_cut),
@@ -41,6 +42,7 @@ fn main() {
         ("pull", engine::pull),
         ("image-sharing", image_sharing::image_sharing),
         ("application", application::application),
+        ("volumes", volumes::volumes),
     ];
     let only = std::env::args().nth(1);
     let names = benchmarks.map(|(name, _)| name);

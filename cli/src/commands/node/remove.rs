@@ -6,10 +6,10 @@ use anyhow::bail;
 use skep_api_types::node::{Node, Removal, RemovalRequest};
 use skep_model::units::Nanos;
 
-use super::roles;
+use super::{drain, roles};
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
-use crate::output::{print_line, print_note};
+use crate::output::{escape_controls, print_line, print_note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the steps that follow the drain.
@@ -23,21 +23,29 @@ pub(crate) struct NodeRemoveArgs {
     /// Remove the node even if its volumes have the data of services, or its tasks do not stop
     #[arg(short, long)]
     force: bool,
+    /// Move the volumes of services to other nodes first
+    #[arg(long)]
+    move_volumes: bool,
     /// Name or ID of the node
     node: String,
 }
 
 pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result<()> {
-    let request = RemovalRequest { force: args.force, timeout: Nanos(duration(&args.timeout)?) };
+    let timeout = Nanos(duration(&args.timeout)?);
+    let request = RemovalRequest { force: args.force, timeout, move_volumes: args.move_volumes };
     let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
     let before: Vec<Node> = client.get("/nodes").await?;
-    client.update(&format!("/skep/v1/nodes/{}/remove", node.id), &request).await?;
+    let started = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), &request).await?;
+    if args.move_volumes {
+        drain::wait_for_volumes(client, &node, &started).await?;
+    }
     wait_until_removed(client, &node, request.timeout.duration() + DEMOTION_TIMEOUT).await?;
     let name = &node.description.hostname;
     if node.is_manager() && node.is_ready() {
         print_line(&format!("{name} is now a worker."))?;
     }
-    print_line(&format!("Removed {name} from the cluster. Its named volumes and its images stay on the host."))?;
+    let kept = if args.move_volumes { "other volumes" } else { "named volumes" };
+    print_line(&format!("Removed {name} from the cluster. Its {kept} and its images stay on the host."))?;
     if node.is_manager() {
         print_note(super::FORMER_MANAGER_HINT);
     }
@@ -53,7 +61,7 @@ async fn wait_until_removed(client: &Client, node: &Node, timeout: Duration) -> 
             Ok(Some(Node { removal: None, .. })) => {
                 bail!("the removal of {name} was cancelled by a change of the node")
             }
-            Ok(Some(Node { removal: Some(Removal::Failed { reason }), .. })) => bail!(reason),
+            Ok(Some(Node { removal: Some(Removal::Failed { reason }), .. })) => bail!(escape_controls(&reason)),
             Ok(Some(_)) => "it has not left the managers yet".to_owned(),
             Err(error) => format!("{error:#}"),
         };

@@ -167,6 +167,9 @@ pub(crate) struct ServiceSpecArgs {
     /// Mount the container's root filesystem as read only
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     read_only: Option<bool>,
+    /// Never run a replica twice: a task stops when its node loses contact with the managers
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
+    exclusive: Option<bool>,
     /// Allocate a pseudo-TTY
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     tty: Option<bool>,
@@ -400,6 +403,7 @@ impl ServiceSpecArgs {
     }
 
     fn apply_task(&self, task: &mut TaskSpec) -> anyhow::Result<()> {
+        replace(&mut task.exclusive, self.exclusive);
         let placement = &mut task.placement;
         placement.constraints.extend(self.constraint.iter().cloned());
         for text in &self.placement_pref {

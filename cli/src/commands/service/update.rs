@@ -114,6 +114,8 @@ pub(super) async fn update(client: &Client, args: ServiceUpdateArgs) -> anyhow::
         args.apply_removals(&mut spec);
         routes::remove(&mut spec, &args.route_rm)?;
         args.spec.apply(client, &mut spec).await?;
+        let mounts = &spec.task_template.container.mounts;
+        spec.volume_policies.retain(|policy| mounts.iter().any(|mount| mount.source == policy.volume));
         let auth = args.spec.registry_auth(&spec.task_template.container.image)?;
         post_update(client, &found, &spec, auth.map_or(RegistryAuthUpdate::Keep, RegistryAuthUpdate::Set)).await?;
     }

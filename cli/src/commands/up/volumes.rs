@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use skep_api_types::named_volume::{NamedVolume, RemoveRequest};
 use skep_api_types::system::Info;
 use skep_api_types::volume::{Volume, VolumeList};
 use skep_compose::project::ComposeProject;
@@ -10,11 +11,15 @@ use skep_compose::scope::NAMESPACE_LABEL;
 use skep_compose::service::ComposeService;
 use skep_model::container::MountKind;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, is_not_found};
 use crate::commands::stack::services;
-use crate::output::print_line;
+use crate::commands::volume::copies::{delete_copies, named_volumes};
+use crate::confirmation::confirm;
+use crate::operations::print_escaped;
+use crate::output::CollectedErrors;
 
-/// Maximum time to retry removing a volume that is still in use after its tasks have stopped.
+/// Maximum time to retry removing a volume that the cluster does not record. The container of a
+/// stopped task may still use it.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -41,8 +46,6 @@ pub(super) struct MountedVolumes {
     own: BTreeSet<String>,
     /// The volumes that must be kept even if the stack once created them.
     external: BTreeSet<String>,
-    /// The names of the services, with which the names of their anonymous volumes start.
-    services: BTreeSet<String>,
     has_cluster_volumes: bool,
 }
 
@@ -62,9 +65,7 @@ pub(super) async fn mounted_by_stack(
     let services = services(client, stack).await?;
     let deployed = services.iter().flat_map(|service| &service.spec.task_template.container.mounts);
     let declared = project.into_iter().flat_map(|project| &project.services).flat_map(ComposeService::mounts);
-    let names = project.into_iter().flat_map(|project| &project.services).map(|service| service.name().to_owned());
-    let names = names.chain(services.iter().map(|service| service.spec.name.clone())).collect();
-    let mut volumes = MountedVolumes { services: names, ..MountedVolumes::default() };
+    let mut volumes = MountedVolumes::default();
     for mount in deployed.chain(declared) {
         let labels = mount.volume_options.as_ref().map(|options| &options.labels);
         let is_labelled = labels.and_then(|labels| labels.get(NAMESPACE_LABEL)).is_some_and(|name| name == stack);
@@ -78,43 +79,71 @@ pub(super) async fn mounted_by_stack(
     Ok(volumes)
 }
 
-/// Removes a stack's volumes from this node, and returns whether any existed. Fails if volumes
-/// remain on other nodes.
+/// The volumes that belong to a stack.
+struct StackVolumes {
+    /// The names of the volumes whose copies the cluster deletes.
+    recorded: Vec<String>,
+    /// CSI volumes, volumes that mount a device, and volumes that no task has used.
+    others: Vec<Volume>,
+}
+
+async fn find(client: &Client, stack: &str, mounted: &MountedVolumes) -> anyhow::Result<StackVolumes> {
+    let is_own = |volume: &NamedVolume| {
+        let is_own = volume.application == stack || mounted.own.contains(&volume.name);
+        is_own && !mounted.external.contains(&volume.name)
+    };
+    let named = named_volumes(client).await?.into_iter().filter(|volume| volume.is_recorded() && is_own(volume));
+    let recorded: Vec<String> = named.map(|volume| volume.name).collect();
+    let VolumeList { volumes: mut others, .. } = client.get("/volumes?nodes=all").await?;
+    others.retain(|volume| belongs_to_stack(volume, stack, mounted) && !recorded.contains(&volume.name));
+    Ok(StackVolumes { recorded, others })
+}
+
+/// Asks the user on a terminal whether to delete a stack's volumes.
+pub(super) async fn confirm_removal(
+    client: &Client,
+    stack: &str,
+    mounted: &MountedVolumes,
+    is_confirmed: bool,
+) -> anyhow::Result<()> {
+    let StackVolumes { recorded, others } = find(client, stack, mounted).await?;
+    let names: BTreeSet<String> = recorded.into_iter().chain(others.into_iter().map(|volume| volume.name)).collect();
+    let list = names.into_iter().collect::<Vec<_>>().join(", ");
+    confirm(is_confirmed || list.is_empty(), &format!("This deletes the data of these volumes on all nodes: {list}."))
+}
+
+/// Removes a stack's volumes from all nodes, and returns whether any existed.
 pub(super) async fn remove(client: &Client, stack: &str, mounted: &MountedVolumes) -> anyhow::Result<bool> {
-    let info: Info = client.get("/info").await?;
-    let found: VolumeList = client.get("/volumes?nodes=all").await?;
-    let stack_volumes = found.volumes.iter().filter(|volume| belongs_to_stack(volume, stack, mounted));
-    let (mut found_any, mut remaining) = (false, String::new());
-    for Volume { name, node, node_id, .. } in stack_volumes {
-        found_any = true;
-        match node {
-            Some(node) if node_id.as_ref() != Some(&info.swarm.node_id) => {
-                remaining += &format!("\n  on node {node}: skep volume rm {name}");
-            }
-            Some(_) | None => remove_one(client, name).await?,
-        }
+    let StackVolumes { recorded, others } = find(client, stack, mounted).await?;
+    let (found_any, mut failures) = (!recorded.is_empty() || !others.is_empty(), CollectedErrors::default());
+    let names: BTreeSet<&String> = recorded.iter().chain(others.iter().map(|volume| &volume.name)).collect();
+    names.into_iter().try_for_each(|name| print_escaped(&format!("Removing volume {name}")))?;
+    if !recorded.is_empty() {
+        failures.record(delete_copies(client, &RemoveRequest { volumes: recorded, ..RemoveRequest::default() }).await);
     }
-    anyhow::ensure!(remaining.is_empty(), "volumes remain on other nodes. To remove them, run:{remaining}");
-    Ok(found_any)
+    let info: Info = client.get("/info").await?;
+    for Volume { name, node_id, .. } in others {
+        let other_node = node_id.filter(|id| *id != info.swarm.node_id);
+        let proxy = other_node.map(|id| format!("/skep/v1/nodes/{id}/proxy")).unwrap_or_default();
+        failures.record(delete_when_released(client, &format!("{proxy}/volumes/{}", escape(&name))).await);
+    }
+    failures.finish().map(|()| found_any)
 }
 
 fn belongs_to_stack(volume: &Volume, stack: &str, mounted: &MountedVolumes) -> bool {
     let is_labelled = volume.labels.get(NAMESPACE_LABEL).is_some_and(|name| name == stack);
     // The labels of volumes on other nodes are unknown.
-    let mut users = volume.services.iter().flatten().filter(|service| mounted.services.contains(*service));
-    let is_anonymous = volume.mountpoint.is_empty() && users.any(|user| volume.name.starts_with(&format!("{user}_")));
-    let is_own = is_labelled || is_anonymous || (volume.scope != "global" && mounted.own.contains(&volume.name));
+    let is_own = is_labelled || (volume.scope != "global" && mounted.own.contains(&volume.name));
     is_own && !mounted.external.contains(&volume.name)
 }
 
-async fn remove_one(client: &Client, name: &str) -> anyhow::Result<()> {
-    print_line(&format!("Removing volume {name}"))?;
+async fn delete_when_released(client: &Client, path: &str) -> anyhow::Result<()> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
-        match client.delete(&format!("/volumes/{}", escape(name))).await {
-            Err(error) if Instant::now() >= deadline => return Err(error),
-            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
-            Ok(_) => return Ok(()),
+        match client.delete(path).await {
+            Err(error) if is_not_found(&error) => return Ok(()),
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
+            result => return result,
         }
     }
 }

@@ -121,6 +121,9 @@ pub struct ContainerConfig {
     /// The time between the stop signal and SIGKILL, unless the stop request sets its own. `None`
     /// means 10 s.
     pub stop_timeout: Option<Duration>,
+    /// Whether the container only runs while it has a lease. See `Containers::renew_lease`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_lease: bool,
     /// The original settings from the client's create request, for `docker inspect`. `None` for
     /// containers of services.
     #[serde(deserialize_with = "requested_settings")]

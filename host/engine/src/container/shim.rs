@@ -30,7 +30,6 @@ use skep_log_drivers::forward::ContainerMetadata;
 use skep_model::with_causes;
 
 use crate::container::cgroup::Cgroup;
-use crate::container::devices;
 use crate::container::oom::OomKillDetector;
 use crate::container::program::{CODE_NOT_EXECUTABLE, ProgramError};
 use crate::container::runtime::{self, ExternalRuntime, RuntimeCli};
@@ -39,6 +38,7 @@ use crate::container::spec::MOUNT_ERRORS;
 use crate::container::starter::{ProcessPrivileges, ProgramExecutor};
 use crate::container::state::ExitRecord;
 use crate::container::streams::{StdioFds, StdioRelay, now};
+use crate::container::{devices, lease};
 use crate::sys;
 
 pub(crate) const EXIT: &str = "exit.json";
@@ -72,6 +72,8 @@ pub(crate) struct ShimConfig {
     /// The host user id that owns the pipes of the standard streams. It is the id of the program's
     /// user, so that the program can open `/dev/stdout`. `None` leaves the owner unchanged.
     pub(crate) owner: Option<u32>,
+    #[serde(default)]
+    pub(crate) needs_lease: bool,
 }
 
 /// The shim's response to the daemon.
@@ -151,6 +153,9 @@ fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
     // Start a new process session (`setsid`), to detach from the daemon's. The call fails if this
     // process already leads a session, which is fine.
     let _ = setsid();
+    if config.needs_lease {
+        lease::check_before_start(&config.run_dir)?;
+    }
     let stdio = ContainerStdio::new(config.stdio, dir, config.owner)?;
     sys::set_default_sigpipe(true);
     let result = match &config.runtime {
@@ -378,8 +383,24 @@ pub fn watch_main(dir: &Path, pid: i32, fds: [i32; 3]) -> i32 {
 
 fn watch(dir: &Path, pid: Pid, outputs: [Option<OwnedFd>; 2], input: Option<OwnedFd>) -> io::Result<()> {
     let config: ShimConfig = read_json(&dir.join("shim.json")).map_err(io::Error::other)?;
-    let writer = LogWriter::open(&config.log_path, &config.log, &config.log_subject)?;
     let pidfd = sys::pidfd_open(pid.as_raw())?;
+    let enforced = if config.needs_lease { lease::enforce(&config.run_dir, &pidfd) } else { Ok(()) };
+    let result = enforced.and_then(|()| relay_until_exit(dir, &config, (pid, &pidfd), outputs, input));
+    if result.is_err() && config.needs_lease {
+        // Nothing would enforce the lease after this process has ended.
+        drop(sys::pidfd_signal(&pidfd, libc::SIGKILL));
+    }
+    result
+}
+
+fn relay_until_exit(
+    dir: &Path,
+    config: &ShimConfig,
+    (pid, pidfd): (Pid, &OwnedFd),
+    outputs: [Option<OwnedFd>; 2],
+    input: Option<OwnedFd>,
+) -> io::Result<()> {
+    let writer = LogWriter::open(&config.log_path, &config.log, &config.log_subject)?;
     let mut oom_kills = OomKillDetector::from_now(&config.oom_file, config.systemd_cgroup.is_some());
     let fds = StdioFds { outputs, input, terminal: config.stdio == Stdio::Terminal };
     let mut streams = StdioRelay::new(fds, Some(sys::inherited_fd(0).into()), writer)?;
@@ -387,7 +408,7 @@ fn watch(dir: &Path, pid: Pid, outputs: [Option<OwnedFd>; 2], input: Option<Owne
     // ignored because this is only an optimization.
     let release_memory = || drop(sys::release_code_pages());
     release_memory();
-    streams.run(&pidfd, None, &|| (), &release_memory)?;
+    streams.run(pidfd, None, &|| (), &release_memory)?;
     let oom_killed = oom_kills.any(&config.id, pid.as_raw());
     let record = ExitRecord { code: exit_code(pid)?, at_nanos: now().as_nanos(), oom_killed };
     let bytes = serde_json::to_vec(&record)?;

@@ -82,12 +82,21 @@ pub(super) struct Container {
     is_removed: AtomicBool,
     /// Held while the cgroup and the runtime's state are used or deleted.
     cgroup_lock: Mutex<()>,
+    freezes: Mutex<Freezes>,
     /// A reference count of the container's log readers: each reader holds a clone of this `Arc`.
     pub(super) readers: Arc<()>,
     /// Clients that attached before the container was started.
     pub(super) waiting: Mutex<Vec<oneshot::Sender<AttachedStreams>>>,
     lifecycle: Mutex<ContainerLifecycle>,
     pub(super) probes: Mutex<(u32, VecDeque<HealthCheckResult>)>,
+}
+
+/// The times at which a container was frozen for a copy of a volume. Unlike a pause, a freeze is not
+/// part of the container's state.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Freezes {
+    pub(super) is_frozen: bool,
+    count: u64,
 }
 
 /// The name of the file with a container's saved configuration and state.
@@ -137,6 +146,7 @@ impl Container {
             restarts: tokio::sync::RwLock::default(),
             is_removed: AtomicBool::new(false),
             cgroup_lock: Mutex::default(),
+            freezes: Mutex::default(),
             readers: Arc::default(),
             waiting: Mutex::default(),
             lifecycle: Mutex::new(ContainerLifecycle::restore(record.stopped_by_user, record.restarts)),
@@ -308,6 +318,21 @@ impl Container {
 
     pub(super) fn is_paused(&self) -> bool {
         matches!(&*self.state.borrow(), ContainerState::Running(running) if running.paused)
+    }
+
+    pub(super) fn freezes(&self) -> Freezes {
+        *self.freezes.lock().expect("no thread panics while holding the lock")
+    }
+
+    /// Marks the container as frozen. Returns false if it is frozen already.
+    pub(super) fn try_begin_freeze(&self) -> bool {
+        let mut freezes = self.freezes.lock().expect("no thread panics while holding the lock");
+        freezes.count += 1;
+        !std::mem::replace(&mut freezes.is_frozen, true)
+    }
+
+    pub(super) fn end_freeze(&self) {
+        self.freezes.lock().expect("no thread panics while holding the lock").is_frozen = false;
     }
 
     pub(super) fn add_probe(&self, probe: HealthCheckResult, failing_streak: u32) {

@@ -36,6 +36,7 @@ use crate::container::config::{
     BlockIoLimit, BlockIoLimitKind, ContainerConfig, ContainerLink, NetworkMode, ResourceLimits, RestartPolicy,
 };
 use crate::container::id_map::{IdMap, UserRemap};
+use crate::container::lease;
 use crate::container::limits::updatable_limits;
 use crate::container::rootfs::ContainerDirs;
 use crate::container::runtime::{ExternalRuntime, RuntimeCli};
@@ -279,6 +280,19 @@ impl Containers {
         if let Ok(container) = self.table.find(id) {
             self.events.emit_for_container(&container, "detach", &[]);
         }
+    }
+
+    /// Lets a container with `needs_lease` run until `end`, a time of [`crate::lease_clock`].
+    pub fn renew_lease(&self, name: &str, end: Duration) -> Result<(), EngineError> {
+        let dirs = &self.table.find(name)?.dirs;
+        let renewed = dirs.create_run_dirs().and_then(|()| lease::renew(&dirs.run, end));
+        renewed.map_err(disk_error("renewing a lease"))
+    }
+
+    /// Returns whether a container was killed because its lease had ended.
+    #[must_use]
+    pub fn has_lease_ended(&self, name: &str) -> bool {
+        self.table.find(name).is_ok_and(|container| lease::has_ended(&container.dirs.run))
     }
 
     /// Returns the host process ids of a running container's processes.

@@ -167,6 +167,7 @@ impl Launcher {
                 .then(|| (cgroup.clone(), updatable_limits(&container.config()))),
             oom_file: cgroup.oom_counter_file(),
             owner: None,
+            needs_lease: container.config().needs_lease,
         })
     }
 

@@ -8,6 +8,8 @@ use skep_api_types::application::{FieldChange, ServiceAction, ServiceChange};
 use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::container::{ContainerSpec, MountKind};
 use skep_model::route::Route;
+use skep_model::units::Nanos;
+use skep_model::volume_policy::VolumePolicy;
 use skep_model::{ServiceMode, ServiceSpec};
 
 use super::IMAGE_LABEL;
@@ -19,13 +21,14 @@ const SENSITIVE_WORDS: [&str; 9] = ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "CR
 /// Number of characters that are shown of a digest or an id.
 const SHORT_LEN: usize = 12;
 /// Names of the Engine API, each with its name in Compose files. Other names are converted to snake case.
-const COMPOSE_NAMES: [(&str, &str); 9] = [
+const COMPOSE_NAMES: [(&str, &str); 10] = [
     ("task_template.container_spec.args", "command"),
     ("task_template.container_spec.command", "entrypoint"),
     ("task_template.container_spec.dir", "working_dir"),
     ("task_template.container_spec.hosts", "extra_hosts"),
     ("task_template.container_spec.", ""),
     ("task_template.log_driver", "logging"),
+    ("task_template.exclusive", "x-exclusive"),
     ("task_template.", "deploy."),
     ("labels", "deploy.labels"),
     ("endpoint_spec.mode", "deploy.endpoint_mode"),
@@ -89,6 +92,9 @@ fn settings(spec: &ServiceSpec) -> Settings {
     for route in std::mem::take(&mut rest.routes) {
         add_route(&mut all, route);
     }
+    for policy in std::mem::take(&mut rest.volume_policies) {
+        add_policy(&mut all, policy);
+    }
     let task = Arc::make_mut(&mut rest.task_template);
     for network in std::mem::take(&mut task.networks) {
         let options = network.driver_opts.iter().map(|(name, value)| format!("{name}={value}"));
@@ -132,6 +138,24 @@ fn add_route(all: &mut Settings, mut route: Route) {
     route.path.clear();
     flatten(all, &name, &serde_json::to_value(&route).unwrap_or_default());
     all.remove(&format!("{name}.host"));
+}
+
+fn add_policy(all: &mut Settings, VolumePolicy { volume, backup, standby }: VolumePolicy) {
+    let mut add_duration = |name: String, duration: Option<Nanos>| {
+        duration.into_iter().for_each(|duration| add(all, name.clone(), format!("{:?}", duration.duration())));
+    };
+    if let Some(standby) = standby {
+        add_duration(format!("x-standby.{volume}.every"), Some(standby.every));
+        add_duration(format!("x-standby.{volume}.max-pause"), standby.max_pause);
+        add_duration(format!("x-standby.{volume}.failover.max-loss"), standby.failover_max_loss);
+    }
+    let Some(mut backup) = backup else { return };
+    let name = format!("x-backup.{volume}");
+    add_duration(format!("{name}.max-pause"), backup.max_pause.take());
+    let schedule = backup.schedule.take().map(|it| format!("{} {}", it.cron, it.time_zone).trim_end().to_owned());
+    add(all, format!("{name}.schedule"), schedule.unwrap_or_else(|| "on request".to_owned()));
+    flatten(all, &name, &serde_json::to_value(&backup).unwrap_or_default());
+    all.retain(|key, setting| !key.starts_with(&format!("{name}.keep.")) || setting.value != "0");
 }
 
 fn take_container_settings(all: &mut Settings, container: &mut ContainerSpec) {
@@ -218,6 +242,7 @@ mod tests {
         let after = spec(
             r#""Image":"web:2","Env":["DB_PASSWORD=new","URL=pg://me:new@db2","SAME=1"],"Args":["a"],"ReadOnly":true"#,
             r#","Mode":{"Replicated":{"Replicas":3}},
+                "VolumePolicies":[{"Volume":"v","Backup":{"Keep":{"Daily":7}},"Standby":{"Every":60000000000}}],
                 "Routes":[{"Host":"a.test","Port":81,"Compress":true,"RequestHeaders":{"X-Id":"sesame"}}]"#,
         );
         let fields = compare(&before, &after).remove(0).fields.into_iter();
@@ -230,9 +255,12 @@ mod tests {
             "environment.URL: pg://me:(hidden)@db -> pg://me:(hidden)@db2",
             "image: web:1 -> web:2",
             "read_only:  -> true",
+            "x-backup.v.keep.daily:  -> 7",
+            "x-backup.v.schedule:  -> on request",
             "x-routes.a.test: port 80 -> port 81",
             "x-routes.a.test.compress:  -> true",
             "x-routes.a.test.request_headers.X-Id:  -> (hidden)",
+            "x-standby.v.every:  -> 60s",
         ];
         assert_eq!(lines.collect::<Vec<_>>(), expected);
         assert_eq!(compare(&after, &after)[0].action, ServiceAction::Keep);

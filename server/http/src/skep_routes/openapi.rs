@@ -129,7 +129,7 @@ impl Operation<'_> {
 #[test]
 fn document_describes_the_current_routes() {
     let mut document = Document::new();
-    super::operations(&mut document);
+    super::describe_routes(&mut document);
     let text = format!("{:#}\n", document.finish());
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/openapi.json");
     if std::env::var_os("SKEP_UPDATE_DOCS").is_some() {

@@ -3,7 +3,7 @@
 
 use skep_api_types::volume as api;
 use skep_engine::Engine;
-use skep_manager::services_of_volume;
+use skep_manager::named_volumes::Catalog;
 
 use super::super::State;
 use crate::filters::Filters;
@@ -13,12 +13,12 @@ use crate::filters::Filters;
 pub(super) async fn add(state: &State, filters: &Filters, volumes: &mut Vec<api::Volume>) {
     let (Ok(own), Ok(manager)) = (state.swarm.node().await, state.swarm.manager().await) else { return };
     let Ok(tables) = manager.read().await else { return };
-    let own = own.id();
+    let (own, catalog) = (own.id(), Catalog::new(&tables));
     if let Some(node) = tables.nodes.get(own) {
         for volume in &mut *volumes {
             volume.node = Some(node.description.hostname.clone());
             volume.node_id = Some(own.to_string());
-            volume.services = Some(services_of_volume(&tables, node, &volume.name));
+            volume.services = Some(catalog.services(node.id, &volume.name));
         }
     }
     // Managers only know the names of volumes on other nodes, so filters such as `label` and
@@ -38,7 +38,7 @@ pub(super) async fn add(state: &State, filters: &Filters, volumes: &mut Vec<api:
             created_at: volume.created,
             node: Some(node.description.hostname.clone()),
             node_id: Some(node.id.to_string()),
-            services: Some(services_of_volume(&tables, node, &volume.name)),
+            services: Some(catalog.services(node.id, &volume.name)),
             ..api::Volume::default()
         }));
     }

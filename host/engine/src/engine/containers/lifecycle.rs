@@ -227,7 +227,8 @@ impl Containers {
         let mut monitor = HealthMonitor::new(check.clone(), status, Instant::now());
         loop {
             tokio::time::sleep(monitor.next_delay(Instant::now())).await;
-            if container.is_paused() {
+            let freezes = container.freezes();
+            if container.is_paused() || freezes.is_frozen {
                 continue;
             }
             let (started_at, start_time) = (now(), Instant::now());
@@ -240,6 +241,10 @@ impl Containers {
                     Ok(result) => result,
                     Err(error) => (-1, with_causes(&error)),
                 };
+            // The check may have timed out because the container was frozen meanwhile.
+            if code != 0 && container.freezes() != freezes {
+                continue;
+            }
             let before = monitor.status();
             monitor.handle_result(code == 0, Instant::now());
             container.add_probe(HealthCheckResult { started_at, ended_at: now(), code, output }, monitor.failures());
@@ -397,6 +402,10 @@ impl Containers {
         let config = container.config();
         let root = self.runtimes.state_dir(config.runtime.as_ref());
         let apply = || match &config.runtime {
+            // The end of the freeze would also end the pause.
+            _ if container.freezes().is_frozen => {
+                Err(io::Error::other("it is frozen for a backup or a standby copy: try again in a moment"))
+            }
             Some(runtime) => {
                 RuntimeCli { runtime, root: &root }.set_paused(&container.id, paused, &container.dirs.data)
             }
@@ -405,7 +414,12 @@ impl Containers {
                 .map_err(io::Error::other),
         };
         container
-            .use_cgroup(|| apply().map(|()| container.update_running(|running| running.paused = paused)))
+            .use_cgroup(|| {
+                if !paused {
+                    self.volumes.report_writer(&config);
+                }
+                apply().map(|()| container.update_running(|running| running.paused = paused))
+            })
             .map_err(disk_error(format!("{operation} container {}", container.id)))?
             .ok_or_else(|| container.exited_error())?;
         container.try_save_state();
@@ -526,6 +540,12 @@ impl Containers {
                 let alive = start_ticks(running.shim_pid) == Some(running.shim_start_ticks);
                 if alive {
                     self.launcher.renew_api_sockets(&container, running.pid);
+                    // The previous daemon may have been killed together with its helper during a freeze.
+                    if !running.paused
+                        && let Err(error) = running.cgroup.freezer().thaw()
+                    {
+                        tracing::warn!(container = %id, error = with_causes(&error), "cannot thaw a container");
+                    }
                 } else {
                     // The shim has exited. Process id 0 makes `supervise` skip waiting and read the
                     // saved exit code.

@@ -1,0 +1,169 @@
+//! `skep restore`: restores volumes in a cluster, or a whole cluster on an empty host.
+
+use std::io::IsTerminal as _;
+
+use skep_api_types::backup::{ClusterRestoreRequest, ClusterRestoreSummary, RestoreRequest};
+use skep_api_types::operation::Started;
+use skep_model::SecretBytes;
+
+use super::backup::repository::RepositoryArgs;
+use super::backup::{BACKUPS_PATH, CANCEL_COMMAND};
+use super::service::schedule::format_time;
+use super::stats::bytes;
+use crate::client::{Client, from_environment};
+use crate::confirmation::confirm;
+use crate::operations::{self, DetachArg, print_escaped};
+use crate::output::{escape_controls, print_note, print_warning};
+
+#[derive(clap::Args)]
+#[command(group(clap::ArgGroup::new("scope").required(true).args(["volume", "app", "all", "from"])))]
+pub(crate) struct RestoreArgs {
+    /// Name of the volume
+    volume: Option<String>,
+    /// Restore the latest backups of an application's volumes
+    #[arg(long, value_name = "NAME")]
+    app: Option<String>,
+    /// Restore the latest backups of all volumes
+    #[arg(long)]
+    all: bool,
+    /// ID of the backup, from 'skep backup ls' [default: the latest one]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["app", "all"])]
+    backup: Option<String>,
+    /// Create a new volume instead of replacing the data
+    #[arg(long = "as", value_name = "NEW", conflicts_with_all = ["app", "all", "from"])]
+    new_name: Option<String>,
+    /// Node for the restored data [default: the node that has the volume]
+    #[arg(long, value_name = "NODE", conflicts_with = "from")]
+    on: Option<String>,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: DetachArg,
+    #[command(flatten)]
+    cluster: ClusterRestoreArgs,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Options for a host without a cluster")]
+struct ClusterRestoreArgs {
+    /// Create a cluster from the backups in this target, as in 'skep backup init'. The key comes from
+    /// --key-file, SKEP_BACKUP_KEY, or a prompt
+    #[arg(long, value_name = "TARGET")]
+    from: Option<String>,
+    #[command(flatten)]
+    repository: RepositoryArgs,
+    /// Never write to the target, for a drill while the original cluster runs
+    #[arg(long)]
+    read_only: bool,
+    /// Address at which other nodes reach this host: IP[:PORT] or INTERFACE[:PORT]
+    #[arg(long, value_name = "ADDR")]
+    advertise_addr: Option<String>,
+}
+
+pub(crate) async fn run(client: &Client, args: RestoreArgs) -> anyhow::Result<()> {
+    let cluster = &args.cluster;
+    if let Some(target) = &cluster.from {
+        return restore_cluster(client, target, &args).await;
+    }
+    anyhow::ensure!(
+        !cluster.repository.is_used() && !cluster.read_only && cluster.advertise_addr.is_none(),
+        "--key-file, --region, --endpoint, --read-only and --advertise-addr need --from"
+    );
+    // An unset variable in a script must not turn a copy into a replacement.
+    anyhow::ensure!(args.new_name.as_deref() != Some(""), "the name after --as is empty");
+    let subject = match (&args.volume, &args.app) {
+        (Some(volume), _) => format!("volume {volume}"),
+        (None, Some(application)) => format!("the volumes of {application}"),
+        (None, None) => "all volumes that have backups".to_owned(),
+    };
+    let consequence = format!("This replaces the data of {subject}. All writes since the backup are lost.");
+    confirm(args.yes || args.new_name.is_some(), &consequence)?;
+    let request = RestoreRequest {
+        volume: args.volume,
+        application: args.app,
+        all: args.all,
+        backup: args.backup.unwrap_or_default(),
+        new_name: args.new_name.unwrap_or_default(),
+        node: args.on,
+    };
+    watch(client, args.wait, &client.post_json(&format!("{BACKUPS_PATH}/restore"), &request).await?).await
+}
+
+async fn watch(client: &Client, wait: DetachArg, started: &Started) -> anyhow::Result<()> {
+    let ended = wait.watch(client, started, CANCEL_COMMAND).await?;
+    for operation in operations::succeeded(&ended) {
+        let volumes = operation.volumes.join(", ");
+        print_escaped(&format!("Restored {volumes} on {}: {}.", operation.node, bytes(operation.bytes)))?;
+        if !operation.message.is_empty() {
+            print_note(escape_controls(&format!("{volumes}: {}", operation.message)));
+        }
+    }
+    operations::check(&ended)
+}
+
+async fn restore_cluster(client: &Client, target: &str, args: &RestoreArgs) -> anyhow::Result<()> {
+    let mut repository = args.cluster.repository.read(target)?;
+    if repository.key.is_empty() {
+        repository.key = SecretBytes::new(ask_for_key()?.trim().into());
+    }
+    let request = ClusterRestoreRequest {
+        repository,
+        backup: args.backup.clone(),
+        read_only: args.cluster.read_only,
+        advertise_addr: args.cluster.advertise_addr.clone().unwrap_or_default(),
+    };
+    print_note(format!("Reading the cluster's state and images from {}", request.repository.location));
+    let summary: ClusterRestoreSummary = client.post_json(&format!("{BACKUPS_PATH}/restore-cluster"), &request).await?;
+    // The daemon only reports this once, so print it before the user can press Ctrl-C.
+    print_summary(&summary)?;
+    if request.read_only {
+        print_note("The target is read-only: this cluster makes no backups until 'skep backup init TARGET'.");
+    }
+    if summary.batch.is_empty() { Ok(()) } else { watch(client, args.wait, &Started { batch: summary.batch }).await }
+}
+
+fn ask_for_key() -> anyhow::Result<String> {
+    if let Some(key) = from_environment(&["SKEP_BACKUP_KEY"]) {
+        return Ok(key);
+    }
+    anyhow::ensure!(std::io::stdin().is_terminal(), "the key is missing: use --key-file, or set SKEP_BACKUP_KEY");
+    let terminal = console::Term::stderr();
+    terminal.write_str("Key of the backups: ")?;
+    Ok(terminal.read_secure_line()?)
+}
+
+fn print_summary(summary: &ClusterRestoreSummary) -> anyhow::Result<()> {
+    let (id, time) = (summary.backup.short_id(), format_time(summary.backup.time));
+    print_escaped(&format!("Restored the cluster's state from backup {id} of {time}."))?;
+    for (title, names) in [("Applications", &summary.applications), ("Services", &summary.services)] {
+        if !names.is_empty() {
+            print_escaped(&format!("{title}: {}", names.join(", ")))?;
+        }
+    }
+    for backup in &summary.restored_volumes {
+        let (id, time) = (backup.short_id(), format_time(backup.time));
+        print_escaped(&format!("Restoring volume {} from backup {id} of {time}.", backup.volume))?;
+    }
+    let warn = |text: String| print_warning(escape_controls(&text));
+    summary.unusable_backups.iter().for_each(|text| warn(format!("skipped the newer backup {text}")));
+    summary.missing_images.iter().for_each(|text| warn(format!("cannot restore image {text}")));
+    summary.empty_volumes.iter().for_each(|name| warn(format!("volume {name} has no backup, and starts empty")));
+    for name in &summary.skipped_volumes {
+        warn(format!("volume {name} of a global service is not restored: use 'skep restore {name} --backup ID --on NODE'"));
+    }
+    for (name, constraint) in &summary.unplaced_services {
+        warn(format!("service {name} waits for a node that satisfies {constraint}"));
+    }
+    for (name, paths) in &summary.bind_mounts {
+        warn(format!("service {name} mounts paths of the host, which backups do not contain: {}", paths.join(", ")));
+    }
+    for name in &summary.stopped_jobs {
+        warn(format!("job {name} is stopped, so that it does not run twice: start it with 'skep start {name}'"));
+    }
+    for name in &summary.unfinished_updates {
+        warn(format!("service {name} was being updated: all its tasks start with the new settings"));
+    }
+    summary.route_constraint.iter().for_each(|text| warn(format!("routes wait for a node that satisfies {text}")));
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! `skep volume move` and `skep volume promote`
+
+use std::time::SystemTime;
+
+use skep_api_types::named_volume::{MoveRequest, NamedVolume, PromoteRequest, VolumeCopy};
+use skep_api_types::node::Node;
+use skep_api_types::operation::{Operation, OperationKind};
+use skep_model::Timestamp;
+use skep_model::named_volume::CopyState;
+
+use super::copies::VOLUMES_PATH;
+use crate::client::{Client, escape};
+use crate::commands::service::schedule::format_time;
+use crate::commands::values::size;
+use crate::confirmation::confirm;
+use crate::operations::{self, DetachArg, format_duration, print_escaped};
+use crate::output::{escape_controls, print_note, print_warning};
+
+#[derive(clap::Args)]
+pub(crate) struct MoveArgs {
+    /// Node to move from, if the volume's replicas are on several nodes
+    #[arg(long, value_name = "NODE")]
+    from: Option<String>,
+    /// Maximum bytes per second while the service runs, such as 50MB [default: no limit]
+    #[arg(long, value_name = "SIZE")]
+    rate: Option<String>,
+    /// Cancel the move of the volume
+    #[arg(long, conflicts_with_all = ["node", "from", "rate", "detach"])]
+    cancel: bool,
+    #[command(flatten)]
+    wait: DetachArg,
+    /// Name of the volume
+    volume: String,
+    /// Name or ID of the new node
+    #[arg(required_unless_present = "cancel")]
+    node: Option<String>,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct PromoteArgs {
+    /// Node of the copy [default: the node of the copy with the latest data]
+    #[arg(long, value_name = "NODE")]
+    on: Option<String>,
+    /// Give up the current copy even if its node is up
+    #[arg(long)]
+    force: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: DetachArg,
+    /// Name of the volume
+    volume: String,
+}
+
+fn cancel_command(volume: &str) -> String {
+    format!("skep volume move --cancel {volume}")
+}
+
+pub(super) async fn move_volume(client: &Client, args: MoveArgs) -> anyhow::Result<()> {
+    let name = &args.volume;
+    let Some(to) = args.node else {
+        let is_move = |it: &Operation| matches!(it.kind, OperationKind::Move | OperationKind::Promote);
+        let found = operations::cancel(client, |it| is_move(it) && it.volumes.contains(name)).await?;
+        anyhow::ensure!(found, "volume {name} is not being moved");
+        return Ok(());
+    };
+    let rate = args.rate.as_deref().map(size).transpose()?.unwrap_or_default().unsigned_abs();
+    let request = MoveRequest { to, from: args.from, rate };
+    let started = client.post_json(&format!("{VOLUMES_PATH}/{}/move", escape(name)), &request).await?;
+    let ended = args.wait.watch(client, &started, &cancel_command(name)).await?;
+    operations::succeeded(&ended).try_for_each(operations::print_move)?;
+    operations::check(&ended)
+}
+
+pub(super) async fn promote(client: &Client, args: PromoteArgs) -> anyhow::Result<()> {
+    let (name, path) = (&args.volume, format!("{VOLUMES_PATH}/{}", escape(&args.volume)));
+    let volume: NamedVolume = client.get(&path).await?;
+    let mut node = match &args.on {
+        Some(node) => Some(client.get::<Node>(&format!("/nodes/{}", escape(node))).await?.id),
+        None => None,
+    };
+    let older = volume.copies.iter().filter(|copy| matches!(copy.state, CopyState::Standby | CopyState::Outdated));
+    let copy = older.filter(|copy| node.as_ref().is_none_or(|id| *id == copy.node_id)).max_by_key(|it| it.data_time);
+    let current = volume.copies_in(CopyState::Current).find(|copy| copy.is_recorded);
+    // In the other cases, the daemon refuses the request and says why.
+    if let Some(copy) = copy.filter(|_| args.force || !current.is_some_and(VolumeCopy::is_on_ready_node)) {
+        print_note(escape_controls(&describe_loss(copy, current, Timestamp::from_system(SystemTime::now()))));
+        if let Some(lost) = current.filter(|copy| !copy.is_on_ready_node() && !volume.is_exclusive) {
+            print_warning(format!(
+                "the service is not exclusive, so it may still run on {}: make sure that this host is off",
+                escape_controls(&lost.node)
+            ));
+        }
+        confirm(args.yes, &format!("This replaces the current data of volume {name}."))?;
+        node = Some(copy.node_id.clone());
+    }
+    let started = client.post_json(&format!("{path}/promote"), &PromoteRequest { node, force: args.force }).await?;
+    let ended = args.wait.watch(client, &started, &cancel_command(name)).await?;
+    for Operation { volumes, node, .. } in operations::succeeded(&ended) {
+        print_escaped(&format!("Promoted the copy of {} on {node}.", volumes.join(", ")))?;
+    }
+    operations::check(&ended)
+}
+
+/// Says which writes are lost if `copy` replaces `current`.
+fn describe_loss(copy: &VolumeCopy, current: Option<&VolumeCopy>, now: Timestamp) -> String {
+    let Some(time) = copy.data_time else {
+        return format!("The age of the copy on {} is unknown. All later writes are lost.", copy.node);
+    };
+    let lost = format_duration(current.and_then(|copy| copy.down_since).unwrap_or(now).since(time));
+    format!("The copy on {} is from {}. Up to {lost} of writes are lost.", copy.node, format_time(time))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loss_ends_when_the_node_went_down() {
+        let at = |seconds: i64| Timestamp::from_nanos(seconds * 1_000_000_000);
+        let copy = VolumeCopy { data_time: Some(at(100)), ..VolumeCopy::default() };
+        for (down_since, want) in [(Some(at(130)), "Up to 30.00s of"), (None, "Up to 15m0s of")] {
+            let text = describe_loss(&copy, Some(&VolumeCopy { down_since, ..VolumeCopy::default() }), at(1000));
+            assert!(text.contains(want), "{text}");
+        }
+    }
+}

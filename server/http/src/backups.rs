@@ -1,0 +1,148 @@
+//! Endpoints for backups and restores.
+
+use axum::Json;
+use skep_api_types::backup::{self as api, BackupLocation, Repository};
+use skep_api_types::operation::Started;
+use skep_manager::named_volumes::{RestoreScope, VolumeCommand, target};
+use skep_membership::{InitRequest, RestoreRequest, RestoreSource, RestoreSummary};
+use skep_model::backup::{Location, S3Location};
+use skep_raft_store::Tables;
+
+use crate::json::{JsonBody, parse};
+use crate::operations::{find_node, start};
+use crate::{ApiError, State, nodes, swarm};
+
+/// Converts a location for a client, without its credentials.
+fn describe(tables: &Tables, location: &Location) -> BackupLocation {
+    match location.clone() {
+        Location::Directory { node, path } => {
+            let node = tables.nodes.get(node).map_or_else(|| node.to_string(), |node| node.display_name());
+            BackupLocation::Directory { node, path }
+        }
+        Location::S3(S3Location { endpoint, region, bucket, prefix, .. }) => {
+            BackupLocation::S3 { endpoint, region, bucket, prefix }
+        }
+    }
+}
+
+/// Validates the location of a repository. Also returns the name of its node, which may be empty.
+fn read_location(repository: &Repository) -> Result<(RestoreSource, String), ApiError> {
+    match repository.location.clone() {
+        BackupLocation::Directory { node, path } => {
+            let trimmed = path.trim_end_matches('/');
+            if !trimmed.starts_with('/') {
+                return Err(ApiError::bad_request(format!("invalid path {path:?}: must be absolute, and not /")));
+            }
+            Ok((RestoreSource::Directory(trimmed.to_owned()), node))
+        }
+        BackupLocation::S3 { endpoint, region, bucket, prefix } => {
+            let endpoint = endpoint.trim_end_matches('/').to_owned();
+            let host = endpoint.strip_prefix("https://").or_else(|| endpoint.strip_prefix("http://"));
+            if host.is_none_or(|host| host.contains(['/', '@', '?', '#'])) {
+                return Err(ApiError::bad_request("invalid endpoint: expected https://HOST[:PORT]"));
+            }
+            let (access_key_id, secret_access_key) =
+                (repository.access_key_id.clone(), repository.secret_access_key.clone());
+            if [&region, &bucket, &access_key_id].iter().any(|it| it.is_empty()) || secret_access_key.is_empty() {
+                return Err(ApiError::bad_request("S3 needs a region, a bucket, an access key and its secret"));
+            }
+            let prefix = prefix.trim_matches('/').to_owned();
+            let location = S3Location { endpoint, region, bucket, prefix, access_key_id, secret_access_key };
+            Ok((RestoreSource::S3(location), String::new()))
+        }
+    }
+}
+
+pub(super) async fn list(state: State) -> Result<Json<api::BackupList>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let Some(target) = target(&tables) else { return Ok(Json(api::BackupList::default())) };
+    let backups = tables.named_volumes.iter().flat_map(|volume| &volume.backups).chain(&target.cluster_backups);
+    let mut backups: Vec<api::Backup> = backups.map(Into::into).collect();
+    backups.sort_by(|a, b| (a.time, &a.volume).cmp(&(b.time, &b.volume)));
+    let location = Some(describe(&tables, &target.location));
+    Ok(Json(api::BackupList { target: location, is_read_only: target.is_read_only, backups }))
+}
+
+pub(super) async fn key(state: State) -> Result<Json<api::BackupKey>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let missing = || ApiError::not_found("the cluster has no backup target: choose one with 'skep backup init TARGET'");
+    Ok(Json(api::BackupKey { key: target(&tables).ok_or_else(missing)?.key.clone() }))
+}
+
+pub(super) async fn set_target(state: State, body: JsonBody) -> Result<Json<Started>, ApiError> {
+    let api::TargetRequest { repository, force } = parse(&body)?;
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let location = match read_location(&repository)? {
+        (RestoreSource::S3(location), _) => Location::S3(location),
+        (RestoreSource::Directory(path), node) if node.is_empty() => Location::Directory { node: manager.node(), path },
+        (RestoreSource::Directory(path), node) => Location::Directory { node: nodes::find(&tables, &node)?.id, path },
+    };
+    // The text has neither the credentials nor the region, which can change without --force.
+    let text = |location: &Location| describe(&tables, location).to_string();
+    if let Some(old) = target(&tables).map(|it| text(&it.location)).filter(|old| !force && *old != text(&location)) {
+        return Err(ApiError::conflict(format!(
+            "the cluster already has the backup target {old}: use --force to replace it. Its backups then stay there, \
+             but are no longer listed"
+        )));
+    }
+    start(&state, VolumeCommand::SetTarget { location, key: repository.key }).await
+}
+
+pub(super) async fn create(state: State, body: JsonBody) -> Result<Json<Started>, ApiError> {
+    let api::BackupRequest { volumes } = parse(&body)?;
+    start(&state, VolumeCommand::BackUp { volumes }).await
+}
+
+pub(super) async fn prune(state: State) -> Result<Json<Started>, ApiError> {
+    start(&state, VolumeCommand::Prune).await
+}
+
+pub(super) async fn verify(state: State) -> Result<Json<Started>, ApiError> {
+    start(&state, VolumeCommand::Verify).await
+}
+
+pub(super) async fn restore(state: State, body: JsonBody) -> Result<Json<Started>, ApiError> {
+    let api::RestoreRequest { volume, application, all, backup, new_name, node } = parse(&body)?;
+    let is_plain = backup.is_empty() && new_name.is_empty();
+    let scope = match (volume, application, all) {
+        (Some(name), None, false) => RestoreScope::Volume { name, backup, new_name },
+        (None, Some(name), false) if is_plain => RestoreScope::Application(name),
+        (None, None, true) if is_plain => RestoreScope::All,
+        _ => return Err(ApiError::bad_request("set one of Volume, Application and All. Backup and NewName need Volume")),
+    };
+    start(&state, VolumeCommand::Restore { scope, node: find_node(&state, node.as_ref()).await? }).await
+}
+
+pub(super) async fn restore_cluster(state: State, body: JsonBody) -> Result<Json<api::ClusterRestoreSummary>, ApiError> {
+    let api::ClusterRestoreRequest { repository, backup, read_only, advertise_addr } = parse(&body)?;
+    let (source, node) = read_location(&repository)?;
+    if !node.is_empty() {
+        return Err(ApiError::bad_request(format!(
+            "cannot read a directory of node {node}: copy it to this host, and restore from /PATH"
+        )));
+    }
+    let init = InitRequest { advertise: swarm::advertised(&state, advertise_addr), ..InitRequest::default() };
+    let request = RestoreRequest { source, key: repository.key, snapshot: backup, is_read_only: read_only, init };
+    // A client that disconnects must not stop the creation of the cluster halfway.
+    let swarm = state.swarm.clone();
+    let restoring = tokio::spawn(async move { swarm.restore(request).await });
+    let RestoreSummary { backup, unusable_backups, missing_images, report, .. } =
+        restoring.await.map_err(ApiError::internal)??;
+    Ok(Json(api::ClusterRestoreSummary {
+        backup: (&backup).into(),
+        batch: report.batch.map(|batch| batch.to_string()).unwrap_or_default(),
+        applications: report.applications,
+        services: report.services,
+        restored_volumes: report.restored_volumes.iter().map(Into::into).collect(),
+        unusable_backups,
+        missing_images,
+        empty_volumes: report.empty_volumes,
+        skipped_volumes: report.skipped_volumes,
+        unplaced_services: report.unplaced_services,
+        bind_mounts: report.bind_mounts,
+        stopped_jobs: report.stopped_jobs,
+        unfinished_updates: report.unfinished_updates,
+        route_constraint: report.route_constraint,
+    }))
+}

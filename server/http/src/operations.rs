@@ -1,0 +1,133 @@
+//! Endpoints for the operations on volumes and backups.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::Method;
+use serde::Deserialize;
+use skep_api_types::operation::{self as api, OperationKind, Started};
+use skep_manager::control::{Command, Outcome};
+use skep_manager::named_volumes::{VolumeCommand, target};
+use skep_model::backup::Backup;
+use skep_model::operation::{Phase, Request};
+use skep_model::work::Progress;
+use skep_model::{NamedVolumeId, NodeId, NodeState, Operation, OperationId};
+use skep_raft_store::Tables;
+
+use crate::query::Query;
+use crate::{ApiError, State, node_calls, nodes};
+
+/// Time in which a node must report the progress of its work. After that, it is left out.
+const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest report of progress that this daemon reads, in bytes.
+const PROGRESS_LEN_MAX: usize = 1024;
+
+/// Executes a command, and returns the batch of its operations.
+pub(crate) async fn start(state: &State, command: VolumeCommand) -> Result<Json<Started>, ApiError> {
+    Ok(started(state.swarm.manager().await?.execute(Command::Volumes { command }).await?))
+}
+
+pub(crate) fn started(outcome: Outcome) -> Json<Started> {
+    Json(match outcome {
+        Outcome::Created(batch) => Started { batch },
+        Outcome::Done => Started::default(),
+    })
+}
+
+/// Finds the node of an optional field of a request.
+pub(crate) async fn find_node(state: &State, name: Option<&String>) -> Result<Option<NodeId>, ApiError> {
+    let Some(name) = name else { return Ok(None) };
+    Ok(Some(nodes::find(&*state.swarm.manager().await?.read().await?, name)?.id))
+}
+
+fn parse_id(text: &str) -> Result<OperationId, ApiError> {
+    text.parse().map_err(ApiError::bad_request)
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct BatchQuery {
+    /// The batch to list. By default, all operations that have not ended are listed.
+    batch: Option<String>,
+}
+
+pub(super) async fn list(state: State, Query(query): Query<BatchQuery>) -> Result<Json<Vec<api::Operation>>, ApiError> {
+    let batch = query.batch.as_deref().map(parse_id).transpose()?;
+    let tables = state.swarm.manager().await?.read().await?;
+    let mut operations: Vec<&Operation> = tables.operations.iter().map(AsRef::as_ref).collect();
+    operations.retain(|it| batch.map_or_else(|| !it.phase.has_ended(), |batch| batch == it.batch));
+    operations.sort_by_key(|operation| (operation.meta.created_at, operation.id));
+    let fetches: Vec<_> = operations.iter().map(|operation| fetch_progress(&state, &tables, operation)).collect();
+    let progress = futures::future::join_all(fetches).await;
+    Ok(Json(operations.into_iter().zip(progress).map(|(it, progress)| describe(&tables, it, progress)).collect()))
+}
+
+fn describe(tables: &Tables, operation: &Operation, progress: Option<Progress>) -> api::Operation {
+    let kind = match operation.request {
+        Request::Move { .. } => OperationKind::Move,
+        Request::Promote { .. } => OperationKind::Promote,
+        Request::UpdateStandby { .. } => OperationKind::UpdateStandby,
+        Request::BackUp { .. } => OperationKind::BackUp,
+        Request::BackUpCluster => OperationKind::BackUpCluster,
+        Request::Restore { .. } => OperationKind::Restore,
+        Request::SetTarget { .. } => OperationKind::SetTarget,
+        Request::Prune { .. } => OperationKind::Prune,
+        Request::Verify => OperationKind::Verify,
+    };
+    let node = operation.node.and_then(|id| tables.nodes.get(id));
+    api::Operation {
+        id: operation.id.to_string(),
+        batch: operation.batch.to_string(),
+        kind,
+        volumes: operation.volumes().into_iter().map(str::to_owned).collect(),
+        phase: operation.phase,
+        message: operation.message.clone(),
+        node: node.map(|node| node.display_name()).unwrap_or_default(),
+        bytes: operation.bytes.0.try_into().unwrap_or_default(),
+        pause: operation.pause,
+        progress,
+        backups: backups_of(tables, operation).into_iter().map(Into::into).collect(),
+    }
+}
+
+/// Returns the backups that an operation has made: the last ones before its end.
+fn backups_of<'a>(tables: &'a Tables, operation: &Operation) -> Vec<&'a Backup> {
+    let last = |backups: &'a [Backup], replica: &str| {
+        let is_own = |backup: &&Backup| backup.replica == replica && backup.time < operation.since;
+        backups.iter().rfind(is_own).filter(|_| operation.phase == Phase::Succeeded)
+    };
+    match &operation.request {
+        Request::BackUp { volumes, replica } => {
+            let volumes = volumes.iter().filter_map(|name| tables.named_volumes.get(NamedVolumeId::of(name)));
+            volumes.filter_map(|volume| last(&volume.backups, replica)).collect()
+        }
+        Request::BackUpCluster => target(tables).and_then(|it| last(&it.cluster_backups, "")).into_iter().collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Asks the node of an operation for its progress. Ignores errors, because it is only for display.
+async fn fetch_progress(state: &State, tables: &Tables, operation: &Operation) -> Option<Progress> {
+    let is_working = matches!(operation.phase, Phase::Copying | Phase::Finishing);
+    let node = tables.nodes.get(operation.node?).filter(|it| is_working && it.status.state == NodeState::Ready)?;
+    let own = state.swarm.active().await?;
+    if own.id() == node.id {
+        return own.work().progress(operation.id);
+    }
+    let fetch = async {
+        let path = format!("/skep/v1/operations/{}/progress", operation.id);
+        let body = node_calls::call(state, node, Method::GET, &path, Body::empty()).await.ok()?;
+        serde_json::from_slice::<Progress>(&axum::body::to_bytes(body, PROGRESS_LEN_MAX).await.ok()?).ok()
+    };
+    tokio::time::timeout(PROGRESS_TIMEOUT, fetch).await.ok()?
+}
+
+pub(super) async fn local_progress(state: State, Path(id): Path<String>) -> Result<Json<Option<Progress>>, ApiError> {
+    Ok(Json(state.swarm.node().await?.work().progress(parse_id(&id)?)))
+}
+
+pub(super) async fn cancel(state: State, Path(batch): Path<String>) -> Result<(), ApiError> {
+    start(&state, VolumeCommand::Cancel { batch: parse_id(&batch)? }).await.map(drop)
+}

@@ -1,0 +1,213 @@
+//! Backups, their target, and restores. Not part of Docker's API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use skep_model::units::Nanos;
+use skep_model::{SecretBytes, Timestamp};
+
+/// The target of the cluster's backups, and the backups in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupList {
+    /// Missing if the cluster has no target.
+    pub target: Option<BackupLocation>,
+    /// Whether the cluster only restores from the target.
+    pub is_read_only: bool,
+    /// The backups, oldest first.
+    pub backups: Vec<Backup>,
+}
+
+/// The place of a restic repository.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all_fields = "PascalCase")]
+pub enum BackupLocation {
+    Directory {
+        /// The name or ID of a node. Empty: the node that receives the request.
+        node: String,
+        /// An absolute path.
+        path: String,
+    },
+    S3 {
+        /// The scheme, host and port, such as `https://s3.eu-central-1.amazonaws.com`.
+        endpoint: String,
+        region: String,
+        bucket: String,
+        /// The path in the bucket. May be empty.
+        prefix: String,
+    },
+}
+
+impl fmt::Display for BackupLocation {
+    /// Formats the location as `skep backup init` accepts it.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory { node, path } if node.is_empty() => f.write_str(path),
+            Self::Directory { node, path } => write!(f, "{node}:{path}"),
+            Self::S3 { endpoint, bucket, prefix, .. } if prefix.is_empty() => write!(f, "s3:{endpoint}/{bucket}"),
+            Self::S3 { endpoint, bucket, prefix, .. } => write!(f, "s3:{endpoint}/{bucket}/{prefix}"),
+        }
+    }
+}
+
+/// A repository, with the secrets that open it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase")]
+pub struct Repository {
+    pub location: BackupLocation,
+    /// Only for S3.
+    #[serde(rename = "AccessKeyID", default)]
+    pub access_key_id: String,
+    /// Only for S3. In Base64.
+    #[serde(default)]
+    pub secret_access_key: SecretBytes,
+    /// The repository's password, in Base64. For a new target, empty means the key of the present
+    /// target, or a random one.
+    #[serde(default)]
+    pub key: SecretBytes,
+}
+
+/// A request to open or create a repository, and to make it the cluster's target.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase")]
+pub struct TargetRequest {
+    pub repository: Repository,
+    /// Whether to replace a target at another location.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// The key of the cluster's backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupKey {
+    /// The repository's password, in Base64.
+    pub key: SecretBytes,
+}
+
+/// A backup of one copy of a volume, or of the cluster's state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Backup {
+    /// The ID of restic's snapshot.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// Empty for the cluster's state.
+    pub volume: String,
+    /// The number of the replica, or the name of the node for a global service.
+    pub replica: String,
+    pub time: Timestamp,
+    /// The total size of the files, in bytes.
+    pub size: u64,
+    /// The number of bytes that the backup added to the repository.
+    pub added: u64,
+    /// The time for which the service was frozen, in nanoseconds.
+    pub pause: Nanos,
+    /// Whether a user requested the backup.
+    pub is_manual: bool,
+}
+
+impl Backup {
+    /// Returns the start of the ID, as restic shows it.
+    #[must_use]
+    pub fn short_id(&self) -> &str {
+        self.id.get(..8).unwrap_or(&self.id)
+    }
+}
+
+impl From<&skep_model::backup::Backup> for Backup {
+    fn from(backup: &skep_model::backup::Backup) -> Self {
+        Self {
+            id: backup.snapshot.clone(),
+            volume: backup.volume.clone(),
+            replica: backup.replica.clone(),
+            time: backup.time,
+            size: backup.size.0.try_into().unwrap_or_default(),
+            added: backup.added.0.try_into().unwrap_or_default(),
+            pause: backup.pause,
+            is_manual: backup.is_manual,
+        }
+    }
+}
+
+/// A request to back up volumes and the cluster's state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupRequest {
+    /// Empty: all volumes with a backup policy.
+    pub volumes: Vec<String>,
+}
+
+/// A request to restore volumes. Exactly one of `Volume`, `Application` and `All` must be set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestoreRequest {
+    pub volume: Option<String>,
+    pub application: Option<String>,
+    pub all: bool,
+    /// With `Volume`: the start of a backup's ID. Empty: the latest backup of each replica.
+    pub backup: String,
+    /// With `Volume`: the name of a new volume. Empty: the volume is replaced.
+    pub new_name: String,
+    /// The node for the restored data. By default, the node of the current copy.
+    pub node: Option<String>,
+}
+
+/// A request to create a cluster from a backup, on a host that is in no cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase")]
+pub struct ClusterRestoreRequest {
+    pub repository: Repository,
+    /// The start of the ID of a backup of the cluster's state. By default, the newest intact one.
+    #[serde(default)]
+    pub backup: Option<String>,
+    /// Whether the new cluster must not write to the repository, as in a drill.
+    #[serde(default)]
+    pub read_only: bool,
+    /// The address at which other nodes reach this host.
+    #[serde(default)]
+    pub advertise_addr: String,
+}
+
+/// The result of creating a cluster from a backup. The leader is still restoring the volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClusterRestoreSummary {
+    /// The backup of the cluster's state that was used.
+    pub backup: Backup,
+    /// The batch of the operations that restore the volumes. Empty if there are none.
+    pub batch: String,
+    pub applications: Vec<String>,
+    pub services: Vec<String>,
+    /// The backups that the operations restore.
+    pub restored_volumes: Vec<Backup>,
+    /// The newer backups that are damaged or forged, each with the reason.
+    pub unusable_backups: Vec<String>,
+    /// The images that could not be restored, each with the reason.
+    pub missing_images: Vec<String>,
+    /// The volumes with a copy that has no backup. Their services start with an empty volume.
+    pub empty_volumes: BTreeSet<String>,
+    /// The volumes of global services that have backups. The user has to choose their nodes.
+    pub skipped_volumes: BTreeSet<String>,
+    /// The services with a constraint that this node does not satisfy, each with that constraint.
+    pub unplaced_services: BTreeMap<String, String>,
+    /// The paths on the host that each service mounts. Backups do not contain them.
+    pub bind_mounts: BTreeMap<String, Vec<String>>,
+    /// The jobs that were stopped, so that they do not run a second time.
+    pub stopped_jobs: BTreeSet<String>,
+    /// The services whose update had not completed. All of their tasks start with the new spec.
+    pub unfinished_updates: BTreeSet<String>,
+    /// A constraint in the settings for routes that keeps this node from serving them.
+    pub route_constraint: Option<String>,
+}
