@@ -34,7 +34,12 @@ pub(crate) struct DetachArg {
 impl DetachArg {
     /// Returns the operations of a batch once all have ended. With `--detach`, prints the ID of the
     /// batch and returns none. `cancel` is the command that cancels them.
-    pub(crate) async fn watch(self, client: &Client, started: &Started, cancel: &str) -> anyhow::Result<Vec<Operation>> {
+    pub(crate) async fn watch(
+        self,
+        client: &Client,
+        started: &Started,
+        cancel: &str,
+    ) -> anyhow::Result<Vec<Operation>> {
         if self.detach {
             return print_line(&started.batch).map(|()| Vec::new());
         }

@@ -78,7 +78,7 @@ fn database_node(host: &Host) -> usize {
 #[test]
 fn database_moves_fails_over_and_is_restored_on_a_new_host() {
     require_root!();
-    let (cluster, started) = (TestCluster::new(4), std::time::Instant::now());
+    let cluster = TestCluster::new(4);
     let (first, spare) = (cluster.host(1), cluster.host(4));
     cluster.hosts().for_each(Host::start_daemon);
     cluster.form_swarm(3);
@@ -104,7 +104,6 @@ fn database_moves_fails_over_and_is_restored_on_a_new_host() {
     assert_eq!(database_node(first), home);
     check_database(first, &acknowledged(first));
     first.ok(&["node", "update", "--availability", "active", &format!("n{other}")]);
-    eprintln!("moved after {:?}", started.elapsed());
 
     let target = format!("s3:{}/backups/shop", spare.start_s3_server());
     let created = skep_with_credentials(first, &["backup", "init", &target]);
@@ -114,25 +113,23 @@ fn database_moves_fails_over_and_is_restored_on_a_new_host() {
 
     up(&SHOP.replace("#x-standby", "x-standby"));
     fail_over(&cluster, home, other);
-    eprintln!("failed over after {:?}", started.elapsed());
 
     let saved = acknowledged(first);
     first.ok(&["backup", "now"]);
     let root = first.ok(&["route", "ca"]);
-    for host in cluster.hosts().take(3) {
+    for host in [first, cluster.host(other)] {
         host.kill_daemon();
         host.power_off();
     }
-    eprintln!("backed up after {:?}", started.elapsed());
     restore(spare, &target, &key);
     check_database(spare, &saved);
     assert_eq!(spare.ok(&["exec", "shop_db", "cat", "/run/secrets/word"]), "honey");
     assert_eq!(spare.ok(&["route", "ca"]), root);
     wait_until("the route is served", LIMIT, || {
-        let page = spare.exec("curl", &["-fsSk", "--noproxy", "*", "--connect-to", "::127.0.0.1:", "https://shop.test"]);
+        let page =
+            spare.exec("curl", &["-fsSk", "--noproxy", "*", "--connect-to", "::127.0.0.1:", "https://shop.test"]);
         (page.success, page.stderr)
     });
-    eprintln!("restored after {:?}", started.elapsed());
 }
 
 /// Turns the database's host off once the standby copy has all rows so far.
@@ -166,7 +163,9 @@ fn restore(host: &Host, target: &str, key: &str) {
     assert_eq!(fs::read_to_string(files.join("volumes/shop_pgdata/pg/PG_VERSION")).unwrap(), "15\n");
     assert!(files.join("volumes/shop_pgdata/hooked").exists());
 
-    let restore = |key| skep_with_credentials(host, &["restore", "--from", target, "--key-file", key, "--advertise-addr", host.addr()]);
+    let restore = |key| {
+        skep_with_credentials(host, &["restore", "--from", target, "--key-file", key, "--advertise-addr", host.addr()])
+    };
     let wrong = host.dir().join("wrong").display().to_string();
     fs::write(&wrong, "wax").unwrap();
     let refused = restore(&wrong);

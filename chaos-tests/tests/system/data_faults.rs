@@ -29,10 +29,14 @@ fn failed_moves_backups_and_restores_lose_nothing() {
     let (manager, home, other) = (cluster.host(1), cluster.host(2), cluster.host(3));
     manager.import_busybox();
     home.ok(&["volume", "create", "data"]);
-    wait_until("the manager knows the volume", LIMIT, || (manager.ok(&["volume", "ls", "-q"]) == "data\n", String::new()));
-    let options = ["--name", "db", "--stop-grace-period", "1s", "--update-monitor", "100ms", "--mount", "src=data,dst=/data"];
+    wait_until("the manager knows the volume", LIMIT, || {
+        (manager.ok(&["volume", "ls"]).contains("data"), String::new())
+    });
+    let options =
+        ["--name", "db", "--stop-grace-period", "1s", "--update-monitor", "100ms", "--mount", "src=data,dst=/data"];
     manager.ok(&[&["service", "create"], &options[..], &["busybox", "sleep", "999"]].concat());
-    let fill = "cd /data; head -c 6000000 /dev/urandom >file; ln file link; mkfifo pipe; ln -s /etc out; chown 7 . file";
+    let fill =
+        "cd /data; head -c 6000000 /dev/urandom >file; ln file link; mkfifo pipe; ln -s /etc out; chown 7 . file";
     manager.ok(&["exec", "db", "sh", "-c", fill]);
     let before = checksum(manager);
 
@@ -122,7 +126,8 @@ fn exclusive_replicas_never_run_twice() {
     let shared = manager.dir().join("shared");
     fs::create_dir(&shared).unwrap();
     let mount = format!("type=bind,src={},dst=/shared", shared.display());
-    let options = ["--exclusive", "--replicas", "2", "--update-monitor", "100ms", "--mount", &mount, "-e", "SLOT={{.Task.Slot}}"];
+    let options =
+        ["--exclusive", "--replicas", "2", "--update-monitor", "100ms", "--mount", &mount, "-e", "SLOT={{.Task.Slot}}"];
     let script = "while true; do hostname >>/shared/$SLOT; sleep 0.1; done";
     manager.ok(&[&["service", "create", "--name", "queue"], &options[..], &["busybox", "sh", "-c", script]].concat());
     manager.ok(&["node", "update", "--availability", "active", "n1"]);

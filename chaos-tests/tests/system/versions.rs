@@ -59,6 +59,16 @@ fn route_of_cluster_version_3_is_served() {
 }
 
 #[test]
+fn volume_of_cluster_version_4_keeps_its_data_and_backups() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = start_stored(&cluster, 4);
+    assert_eq!(host.ok(&["backup", "ls", "--format", "{{.Volume}}", "shop_data"]), "shop_data\n");
+    host.ok(&["start", "shop_db"]);
+    assert_eq!(host.ok(&["exec", "shop_db", "cat", "/data/file"]), "honey\n");
+}
+
+#[test]
 fn cluster_version_rises_with_the_last_node_and_then_excludes_older_binaries() {
     require_root!();
     let cluster = TestCluster::new(3);

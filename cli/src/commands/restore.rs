@@ -150,7 +150,9 @@ fn print_summary(summary: &ClusterRestoreSummary) -> anyhow::Result<()> {
     summary.missing_images.iter().for_each(|text| warn(format!("cannot restore image {text}")));
     summary.empty_volumes.iter().for_each(|name| warn(format!("volume {name} has no backup, and starts empty")));
     for name in &summary.skipped_volumes {
-        warn(format!("volume {name} of a global service is not restored: use 'skep restore {name} --backup ID --on NODE'"));
+        warn(format!(
+            "volume {name} of a global service is not restored: use 'skep restore {name} --backup ID --on NODE'"
+        ));
     }
     for (name, constraint) in &summary.unplaced_services {
         warn(format!("service {name} waits for a node that satisfies {constraint}"));

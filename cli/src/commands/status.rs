@@ -149,8 +149,14 @@ fn print_standby_copies(volumes: &[NamedVolume]) -> anyhow::Result<()> {
     for volume in volumes {
         let time = volume.copies_in(CopyState::Standby).find_map(|copy| copy.data_time);
         if time.is_some() || volume.policies.values().any(|policy| policy.standby.is_some()) {
-            let [current, standby] = [CopyState::Current, CopyState::Standby].map(|it| node_names(volume.copies_in(it)));
-            table.push(vec![escape_controls(&volume.name), current, standby, time.map_or_else(|| "not yet".into(), ago)]);
+            let [current, standby] =
+                [CopyState::Current, CopyState::Standby].map(|it| node_names(volume.copies_in(it)));
+            table.push(vec![
+                escape_controls(&volume.name),
+                current,
+                standby,
+                time.map_or_else(|| "not yet".into(), ago),
+            ]);
         }
     }
     if table.len() == 1 {
@@ -172,7 +178,11 @@ fn problems(nodes: &[Node], services: &[Service], tasks: &[Task]) -> Vec<String>
             ));
         }
         if let Some(skep_api_types::node::Removal::Failed { reason }) = &node.removal {
-            problems.push(format!("the removal of node {} has failed: {}", description.hostname, escape_controls(reason)));
+            problems.push(format!(
+                "the removal of node {} has failed: {}",
+                description.hostname,
+                escape_controls(reason)
+            ));
         }
         if !node.is_ready() || !status.message.is_empty() {
             let message = if status.message.is_empty() { String::new() } else { format!(": {}", status.message) };

@@ -121,7 +121,9 @@ impl ComposeProject {
         check_names(stack, &services)?;
         check_ports(&services, &project.services)?;
         project.share_between_services();
-        volumes.iter().try_for_each(|(key, field)| volume_policies::apply(&scope, key, field, &mut project.services))?;
+        volumes
+            .iter()
+            .try_for_each(|(key, field)| volume_policies::apply(&scope, key, field, &mut project.services))?;
         project.remove_build_secrets();
         project.select_networks(&scope, is_named);
         check_all(&project.networks, &networks, &scope.networks, check_network)?;

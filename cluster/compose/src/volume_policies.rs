@@ -33,7 +33,8 @@ pub(crate) fn apply(
     let is_replicated = |service: &ComposeService| matches!(service.spec.mode, ServiceMode::Replicated { .. });
     let has_replicated = users.iter().any(|service| is_replicated(service));
     for service in &mut users {
-        let (is_holder, runs_hooks) = (is_replicated(service) || !has_replicated, runner.as_ref() == Some(&service.key));
+        let (is_holder, runs_hooks) =
+            (is_replicated(service) || !has_replicated, runner.as_ref() == Some(&service.key));
         if !is_holder && !runs_hooks {
             continue;
         }

@@ -109,12 +109,17 @@ pub(super) async fn restore(state: State, body: JsonBody) -> Result<Json<Started
         (Some(name), None, false) => RestoreScope::Volume { name, backup, new_name },
         (None, Some(name), false) if is_plain => RestoreScope::Application(name),
         (None, None, true) if is_plain => RestoreScope::All,
-        _ => return Err(ApiError::bad_request("set one of Volume, Application and All. Backup and NewName need Volume")),
+        _ => {
+            return Err(ApiError::bad_request("set one of Volume, Application and All. Backup and NewName need Volume"));
+        }
     };
     start(&state, VolumeCommand::Restore { scope, node: find_node(&state, node.as_ref()).await? }).await
 }
 
-pub(super) async fn restore_cluster(state: State, body: JsonBody) -> Result<Json<api::ClusterRestoreSummary>, ApiError> {
+pub(super) async fn restore_cluster(
+    state: State,
+    body: JsonBody,
+) -> Result<Json<api::ClusterRestoreSummary>, ApiError> {
     let api::ClusterRestoreRequest { repository, backup, read_only, advertise_addr } = parse(&body)?;
     let (source, node) = read_location(&repository)?;
     if !node.is_empty() {

@@ -83,7 +83,11 @@ pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Js
     Ok(Json(volume))
 }
 
-pub(super) async fn move_to(state: State, Path(volume): Path<String>, body: JsonBody) -> Result<Json<Started>, ApiError> {
+pub(super) async fn move_to(
+    state: State,
+    Path(volume): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Started>, ApiError> {
     let api::MoveRequest { to, from, rate } = parse(&body)?;
     let to = find_node(&state, Some(&to).filter(|name| !name.is_empty())).await?;
     let to = to.ok_or_else(|| ApiError::bad_request("the new node is missing: set To"))?;
@@ -91,7 +95,11 @@ pub(super) async fn move_to(state: State, Path(volume): Path<String>, body: Json
     start(&state, VolumeCommand::Move { volume, from, to, rate }).await
 }
 
-pub(super) async fn promote(state: State, Path(volume): Path<String>, body: JsonBody) -> Result<Json<Started>, ApiError> {
+pub(super) async fn promote(
+    state: State,
+    Path(volume): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Started>, ApiError> {
     let api::PromoteRequest { node, force } = parse(&body)?;
     start(&state, VolumeCommand::Promote { volume, node: find_node(&state, node.as_ref()).await?, force }).await
 }
@@ -125,9 +133,9 @@ fn check_standalone_users(state: &State, name: &str) -> Result<(), ApiError> {
         state.engine.containers().inspect(id).is_ok_and(|it| !it.config.labels.contains_key(skep_worker::TASK_ID_LABEL))
     };
     match state.engine.volumes().users(name).into_iter().find(is_standalone) {
-        Some(id) => Err(ApiError::conflict(format!(
-            "remove {name}: volume is in use - [{id}]: remove that container first"
-        ))),
+        Some(id) => {
+            Err(ApiError::conflict(format!("remove {name}: volume is in use - [{id}]: remove that container first")))
+        }
         None => Ok(()),
     }
 }

@@ -116,7 +116,11 @@ pub(super) async fn remove(
 }
 
 /// Drains a node and lets the leader remove it. The node's `Removal` shows the progress.
-pub(super) async fn start_removal(state: State, Path(id): Path<String>, body: JsonBody) -> Result<Json<Started>, ApiError> {
+pub(super) async fn start_removal(
+    state: State,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Started>, ApiError> {
     let api::RemovalRequest { force, timeout, move_volumes } = parse(&body)?;
     let manager = state.swarm.manager().await?;
     let id = find(&*manager.read().await?, &id)?.id;

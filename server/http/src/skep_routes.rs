@@ -13,8 +13,8 @@ use axum::Router;
 use skep_api_types as api;
 
 use crate::{
-    DaemonState, applications, backups, build, containers, images, named_volumes, names, networks, node_calls, nodes, operations, payloads, routes,
-    services, task_logs,
+    DaemonState, applications, backups, build, containers, images, named_volumes, names, networks, node_calls, nodes,
+    operations, payloads, routes, services, task_logs,
 };
 
 const PREFIX: &str = "/skep/v1";

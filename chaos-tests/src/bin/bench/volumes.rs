@@ -40,7 +40,8 @@ pub(crate) fn volumes() {
     );
     manager.ok(&["run", "-d", "--name", "load", "--network", "host", "postgres", "sh", "-c", &load]);
     let rsync = rsync(home, other, &files(home));
-    let (time, output) = shell(manager, "$SKEP volume move bench_data n3 2>&1 | while read -r l; do echo \"$(date +%S.%2N) $l\"; done");
+    let (time, output) =
+        shell(manager, "$SKEP volume move bench_data n3 2>&1 | while read -r l; do echo \"$(date +%S.%2N) $l\"; done");
     println!("{output}rsync over SSH {:.1} s; the whole move {:.1} s", rsync.as_secs_f64(), time.as_secs_f64());
 
     shell(other, "echo key >key");
@@ -58,7 +59,13 @@ pub(crate) fn volumes() {
 /// Stops the load, and compares its log with the database.
 fn report_transactions(manager: &Host) {
     manager.ok(&["exec", "load", "touch", "/tmp/stop"]);
-    manager.ok(&["exec", "bench_db", "psql", "-c", "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgbench'"]);
+    manager.ok(&[
+        "exec",
+        "bench_db",
+        "psql",
+        "-c",
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'pgbench'",
+    ]);
     manager.ok(&["wait", "load"]);
     let log = shell(manager, "$SKEP cp load:/tmp logs; cat logs/log.*").1;
     let end_of = |line: &str| {
@@ -77,14 +84,16 @@ fn report_transactions(manager: &Host) {
 fn rsync(from: &Host, to: &Host, files: &str) -> Duration {
     let dir = to.dir().display();
     shell(to, "ssh-keygen -q -t ed25519 -N '' -f key.ssh; mkdir -p /run/sshd");
-    let settings = format!("HostKey {dir}/key.ssh\nAuthorizedKeysFile {dir}/key.ssh.pub\nStrictModes no\nPidFile none\n");
+    let settings =
+        format!("HostKey {dir}/key.ssh\nAuthorizedKeysFile {dir}/key.ssh.pub\nStrictModes no\nPidFile none\n");
     fs::write(to.dir().join("sshd.conf"), settings).expect("the host's directory is writable");
     to.spawn("/usr/sbin/sshd", &["-D", "-f", &format!("{dir}/sshd.conf")]);
     let ssh = format!("ssh -F none -i {dir}/key.ssh -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null");
     let addr = to.addr();
     wait_until("sshd runs", LIMIT, || (from.exec("sh", &["-c", &format!("{ssh} {addr} sync")]).success, String::new()));
     // Exit code 24 means that files have vanished.
-    let (time, _) = shell(from, &format!("rsync -aHAXS -e '{ssh}' {files}/ {addr}:{dir}/rsync || [ $? = 24 ]; sync -f {dir}"));
+    let (time, _) =
+        shell(from, &format!("rsync -aHAXS -e '{ssh}' {files}/ {addr}:{dir}/rsync || [ $? = 24 ]; sync -f {dir}"));
     shell(to, "rm -r rsync; sync");
     time
 }

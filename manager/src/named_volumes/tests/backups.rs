@@ -102,8 +102,7 @@ fn restore_keeps_the_replaced_data_until_the_service_is_healthy() {
 #[test]
 fn service_of_a_removed_node_waits_for_its_backup_unless_the_user_gives_it_up() {
     type Remedy = fn(&mut Lab) -> Result<(), String>;
-    let remedies: [Remedy; 2] =
-        [|lab| lab.restore(""), |lab| lab.remove_volume(CopySelection::On("n2".into()))];
+    let remedies: [Remedy; 2] = [|lab| lab.restore(""), |lab| lab.remove_volume(CopySelection::On("n2".into()))];
     for remedy in remedies {
         let mut lab = with_backups();
         lab.remove_node(2, true).unwrap();
