@@ -63,10 +63,13 @@ fn acknowledged(host: &Host) -> BTreeSet<u32> {
     read()
 }
 
+fn rows(host: &Host) -> BTreeSet<u32> {
+    numbers(&host.ok(&["exec", "shop_db", "psql", "-Atc", "TABLE orders"]))
+}
+
 #[track_caller]
 fn check_database(host: &Host, expected: &BTreeSet<u32>) {
-    let rows = numbers(&host.ok(&["exec", "shop_db", "psql", "-Atc", "TABLE orders"]));
-    assert!(rows.is_superset(expected), "lost rows: {:?}", expected.difference(&rows));
+    assert_eq!(expected - &rows(host), BTreeSet::new(), "rows were lost");
     host.ok(&["exec", "shop_db", "pg_amcheck", "--heapallindexed", "--schema", "public"]);
 }
 
@@ -112,9 +115,9 @@ fn database_moves_fails_over_and_is_restored_on_a_new_host() {
     fs::write(&key, first.ok(&["backup", "key"])).unwrap();
 
     up(&SHOP.replace("#x-standby", "x-standby"));
-    fail_over(&cluster, home, other);
+    let lost = fail_over(&cluster, home, other);
 
-    let saved = acknowledged(first);
+    let saved = &acknowledged(first) - &lost;
     first.ok(&["backup", "now"]);
     let root = first.ok(&["route", "ca"]);
     for host in [first, cluster.host(other)] {
@@ -132,8 +135,9 @@ fn database_moves_fails_over_and_is_restored_on_a_new_host() {
     });
 }
 
-/// Turns the database's host off once the standby copy has all rows so far.
-fn fail_over(cluster: &TestCluster, home: usize, other: usize) {
+/// Turns the database's host off once the standby copy has all rows so far. Returns the later
+/// rows that were lost.
+fn fail_over(cluster: &TestCluster, home: usize, other: usize) -> BTreeSet<u32> {
     let first = cluster.host(1);
     let safe = acknowledged(first);
     let standby_time = || first.ok(&["volume", "inspect", "--format", STANDBY_TIME, VOLUME]);
@@ -145,10 +149,11 @@ fn fail_over(cluster: &TestCluster, home: usize, other: usize) {
     cluster.host(home).kill_daemon();
     cluster.host(home).power_off();
     wait_until("the database fails over", LIMIT, || (database_node(first) == other, first.run(&["status"]).stdout));
-    acknowledged(first);
+    let lost = &acknowledged(first) - &rows(first);
     check_database(first, &safe);
     let status = first.run(&["status"]).stdout;
     assert!(status.split_whitespace().collect::<Vec<_>>().join(" ").contains("has failed over"), "{status}");
+    lost
 }
 
 const STANDBY_TIME: &str = r#"{{range .Copies}}{{if eq .State "standby"}}{{.DataTime}}{{end}}{{end}}"#;

@@ -64,6 +64,9 @@ fn volume_of_cluster_version_4_keeps_its_data_and_backups() {
     let cluster = TestCluster::new(1);
     let host = start_stored(&cluster, 4);
     assert_eq!(host.ok(&["backup", "ls", "--format", "{{.Volume}}", "shop_data"]), "shop_data\n");
+    // The service names the digest of an image that this host does not have.
+    host.ok(&["tag", "busybox", "shell"]);
+    host.ok(&["service", "update", "-d", "--image", "shell", "shop_db"]);
     host.ok(&["start", "shop_db"]);
     assert_eq!(host.ok(&["exec", "shop_db", "cat", "/data/file"]), "honey\n");
 }

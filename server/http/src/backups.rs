@@ -110,7 +110,9 @@ pub(super) async fn restore(state: State, body: JsonBody) -> Result<Json<Started
         (None, Some(name), false) if is_plain => RestoreScope::Application(name),
         (None, None, true) if is_plain => RestoreScope::All,
         _ => {
-            return Err(ApiError::bad_request("set one of Volume, Application and All. Backup and NewName need Volume"));
+            return Err(ApiError::bad_request(
+                "set one of Volume, Application and All. Backup and NewName need Volume",
+            ));
         }
     };
     start(&state, VolumeCommand::Restore { scope, node: find_node(&state, node.as_ref()).await? }).await
