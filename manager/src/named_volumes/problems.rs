@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_model::named_volume::CopyState;
+use skep_model::named_volume::{Attempt, CopyState};
 use skep_model::node::Evacuation;
 use skep_model::operation::{Phase, Request};
 use skep_model::{NamedVolume, NodeState, Timestamp};
@@ -11,7 +11,7 @@ use skep_raft_store::Tables;
 use super::catalog::{is_recoverable, stored, target};
 use super::choice::explain_loss;
 use super::group::{only_copy, standby_policy};
-use super::schedule::{BACKUP_RETRY_DELAY, backup_policy, failover, scheduled_after, standby_owner};
+use super::schedule::{BACKUP_RETRY_DELAY, DAY, backup_policy, failover, scheduled_after, standby_owner};
 use super::steps::unfinished;
 
 /// A standby copy is too old once this time and three intervals have passed.
@@ -67,8 +67,12 @@ fn copy_problems(tables: &Tables, volume: &NamedVolume) -> Vec<String> {
 }
 
 fn backup_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Option<String> {
-    let name = &volume.name;
-    backup_policy(tables, volume)?;
+    let (name, Attempt { at, error }) = (&volume.name, &volume.backup_attempt);
+    let failure = (!error.is_empty()).then(|| format!("the last backup of volume {name:?} has failed: {error}"));
+    if backup_policy(tables, volume).is_none() {
+        // Nothing repeats such a backup, so the problem would never end.
+        return failure.filter(|_| now.since(*at) < DAY);
+    }
     match target(tables) {
         None => {
             return Some(format!("volume {name:?} is not backed up: choose a target with 'skep backup init TARGET'"));
@@ -80,8 +84,8 @@ fn backup_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Opti
         }
         Some(_) => {}
     }
-    if !volume.backup_attempt.error.is_empty() {
-        return Some(format!("the last backup of volume {name:?} has failed: {}", volume.backup_attempt.error));
+    if failure.is_some() {
+        return failure;
     }
     let last = volume.backups.last().map_or(Timestamp::NEVER, |backup| backup.time);
     let is_running = |it: &skep_model::Operation| {
