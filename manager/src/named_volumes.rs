@@ -12,6 +12,7 @@ mod catalog;
 pub(crate) mod choice;
 pub(crate) mod commands;
 pub(crate) mod evacuation;
+mod failed_restore;
 mod group;
 pub(crate) mod holds;
 pub(crate) mod mounts;
@@ -33,7 +34,7 @@ pub use catalog::{Catalog, target};
 pub use commands::{CopySelection, RestoreScope, VolumeCommand};
 pub use evacuation::DrainMode;
 pub use group::policies;
-pub use problems::problems;
+pub use problems::{empty_start_warnings, problems};
 
 /// Returns the next step of an operation, or the operations that are due. The transaction is empty
 /// if everything has to wait.

@@ -88,7 +88,7 @@ async fn request(manager: &Manager, cluster: &Cluster, is_exclusive: bool) {
     let command = match rand::random_range(0..10) {
         0 | 1 => VolumeCommand::BackUp { volumes: vec![volume] },
         // A service that is not exclusive may run twice after these two.
-        2 if is_exclusive => VolumeCommand::Promote { volume, node: None, force: true },
+        2 if is_exclusive => VolumeCommand::Promote { volume, copy: None, force: true },
         3 if is_exclusive => {
             let scope = RestoreScope::Volume { name: volume, backup: String::new(), new_name: String::new() };
             VolumeCommand::Restore { scope, node: None }

@@ -90,23 +90,26 @@ fn move_with_crashes(cluster: &TestCluster) {
 
 fn back_up_and_restore(cluster: &TestCluster, before: &str) {
     let (manager, keeper) = (cluster.host(1), cluster.host(2));
-    let repository = keeper.dir().join("backups");
-    manager.ok(&["backup", "init", &format!("n2:{}", repository.display())]);
+    let disk = keeper.dir().join("disk").display().to_string();
+    assert!(keeper.exec("mount", &["--mkdir", "-t", "tmpfs", "-o", "size=3m", "full", &disk]).success);
+    manager.ok(&["backup", "init", &format!("n2:{disk}/backups")]);
+    assert_fails_with(manager, &["backup", "now", "data"], "space");
+    assert!(keeper.exec("mount", &["-o", "remount,size=100m", &disk]).success);
     manager.ok(&["backup", "now", "data"]);
     manager.ok(&["backup", "verify"]);
     manager.ok(&["exec", "db", "sh", "-c", "echo mistake >/data/file; touch /data/extra"]);
     manager.ok(&["restore", "data"]);
     assert_eq!(checksum(manager), before);
 
-    let away = keeper.dir().join("away");
-    fs::rename(&repository, &away).unwrap();
+    let (repository, away) = (format!("{disk}/backups"), format!("{disk}/away"));
+    assert!(keeper.exec("mv", &[&repository, &away]).success);
     assert_fails_with(manager, &["backup", "now", "data"], "repository");
     assert!(manager.run(&["status"]).stdout.contains("the last backup of volume"));
-    fs::rename(&away, &repository).unwrap();
+    assert!(keeper.exec("mv", &[&away, &repository]).success);
 
     let damage = "for pack in $(find \"$0\"/data -type f -size +1000k); do \
                   chmod u+w $pack; echo damaged | dd of=$pack bs=1 seek=500000 conv=notrunc; done";
-    assert!(keeper.exec("sh", &["-ec", damage, repository.to_str().unwrap()]).success);
+    assert!(keeper.exec("sh", &["-ec", damage, &repository]).success);
     assert_fails_with(manager, &["backup", "verify"], "damaged");
     manager.ok(&["exec", "db", "touch", "/data/latest"]);
     let latest = checksum(manager);

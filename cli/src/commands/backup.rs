@@ -96,6 +96,12 @@ async fn init(client: &Client, request: &TargetRequest) -> anyhow::Result<()> {
     print_note(format!("Backups now go to {location}. This is their key:"));
     print_key(client).await?;
     print_note("Keep the key outside of this cluster, for example in a password manager. A restore needs it.");
+    let mut found = named_volumes(client).await?;
+    found.retain(|volume| volume.backup_count > 0);
+    if !found.is_empty() {
+        let names = escape_controls(&found.into_iter().map(|volume| volume.name).collect::<Vec<_>>().join(", "));
+        print_note(format!("The target already has backups of {names}. 'skep restore' brings them back."));
+    }
     if matches!(location, BackupLocation::Directory { .. }) {
         print_warning("a directory on a node is lost with that node: copy it elsewhere, or use S3");
     }

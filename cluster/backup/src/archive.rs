@@ -27,8 +27,9 @@ use crate::repository::{Repository, explain, path_in_snapshot, to_backup, to_sna
 /// The maximum length of a path in a snapshot, in bytes. A longer one fails the backup, because it
 /// could not be restored.
 pub(crate) const PATH_LEN_MAX: usize = 3500;
-/// The label of a file belongs to the host, not to the volume.
-pub(crate) const SELINUX_LABEL: &str = "security.selinux";
+/// Prefixes of the extended attributes that belong to the host or the file system, not to the volume.
+/// XFS shows each ACL a second time as `trusted.SGI_ACL_*`.
+const HOST_XATTRS: [&str; 5] = ["security.selinux", "security.ima", "security.evm", "trusted.SGI_ACL_", "btrfs."];
 /// The bits of a mode in Linux, and their counterparts in Go's `FileMode`, which restic stores.
 pub(crate) const SPECIAL_MODE_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 const GO_DIRECTORY: u32 = 1 << 31;
@@ -208,6 +209,10 @@ fn open_path(dir: impl AsFd, name: &OsStr) -> io::Result<File> {
     Ok(openat(dir, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?.into())
 }
 
+pub(crate) fn belongs_to_host(xattr: impl AsRef<OsStr>) -> bool {
+    HOST_XATTRS.iter().any(|prefix| xattr.as_ref().as_encoded_bytes().starts_with(prefix.as_bytes()))
+}
+
 /// Reads the extended attributes, which include ACLs.
 fn read_attributes(link: &Path, meta: &mut Metadata) -> io::Result<()> {
     #[derive(serde::Serialize, PartialEq, Eq, PartialOrd, Ord)]
@@ -220,7 +225,7 @@ fn read_attributes(link: &Path, meta: &mut Metadata) -> io::Result<()> {
         names => names?,
     };
     let mut attributes = Vec::new();
-    for name in names.filter(|name| name != SELINUX_LABEL) {
+    for name in names.filter(|name| !belongs_to_host(name)) {
         let Some(value) = xattr::get_deref(link, &name)? else { continue };
         let name = name.into_string().map_err(|name| io::Error::other(format!("attribute {name:?} is not UTF-8")))?;
         attributes.push(Attribute { name, value: BASE64_STANDARD.encode(value) });

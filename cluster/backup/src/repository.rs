@@ -83,9 +83,9 @@ impl Repository<()> {
         }
         match rustic.open(credentials) {
             Ok(rustic) => Ok(Repository { rustic, backend, status }),
-            Err(error) if error.is_incorrect_password() => {
-                Err(permanent(format!("wrong key for the repository in {place}")))
-            }
+            Err(error) if error.is_incorrect_password() => Err(permanent(format!(
+                "wrong key for the repository in {place}: name the file with its key in --key-file"
+            ))),
             Err(_) if status.check().is_ok() && matches!(credentials, Credentials::Masterkey(_)) => Err(permanent(
                 format!("the repository in {place} has another key now, or its file \"config\" is damaged"),
             )),

@@ -18,7 +18,7 @@ use rustic_core::repofile::{BlobType, Node, NodeType};
 use rustic_core::{FileType, Id, IndexedFullStatus, ReadBackend as _};
 use skep_model::Extensible;
 
-use crate::archive::{PATH_LEN_MAX, SELINUX_LABEL, SPECIAL_MODE_BITS};
+use crate::archive::{PATH_LEN_MAX, SPECIAL_MODE_BITS, belongs_to_host};
 use crate::outcome::{Result, cannot, permanent};
 use crate::repository::{Repository, hash, in_parallel, missing_blob, path_in_snapshot, to_backup};
 
@@ -227,7 +227,7 @@ fn empty(dir: &Path) -> io::Result<()> {
         }
     }
     // Not every file system has attributes.
-    let mut names = xattr::list(dir).into_iter().flatten().filter(|name| name != SELINUX_LABEL);
+    let mut names = xattr::list(dir).into_iter().flatten().filter(|name| !belongs_to_host(name));
     names.try_for_each(|name| xattr::remove(dir, name))
 }
 
@@ -266,7 +266,7 @@ fn set_attributes(path: &Path, node: &Node) -> io::Result<()> {
     let meta = &node.meta;
     // The owner comes first, because changing it clears capabilities and the set-user-ID bit.
     lchown(path, meta.uid, meta.gid)?;
-    for attribute in meta.extended_attributes.iter().filter(|attribute| attribute.name != SELINUX_LABEL) {
+    for attribute in meta.extended_attributes.iter().filter(|attribute| !belongs_to_host(&attribute.name)) {
         xattr::set(path, &attribute.name, attribute.value.as_deref().unwrap_or_default())?;
     }
     if !node.is_symlink() {

@@ -68,7 +68,12 @@ impl Swarm {
     /// a backup. Changes nothing if the request, the key or the backup is wrong.
     pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreSummary, SwarmError> {
         let _guard = self.membership_lock.lock().await;
-        self.require_not_member().await?;
+        self.require_not_member().await.map_err(|error| match error {
+            SwarmError::AlreadyMember => SwarmError::Invalid(
+                "--from needs a host that is in no cluster: to restore this cluster's volumes, use --all".to_owned(),
+            ),
+            other => other,
+        })?;
         let RestoreRequest { source, key, snapshot, is_read_only, init } = request;
         let place = match &source {
             RestoreSource::Directory(path) if Path::new(path).is_absolute() => Place::Directory(path.clone()),

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use skep_model::constraint::Constraint;
 use skep_model::named_volume::{CopyState, VolumeCopy, VolumeUser};
 use skep_model::task::Slot;
-use skep_model::{NamedVolume, Node, NodeId, ServiceMode, ServiceSpec};
+use skep_model::{NamedVolume, Node, NodeId, ServiceMode, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
 use super::catalog::{Catalog, is_recoverable, older_copies, rejoined_host};
@@ -95,11 +95,10 @@ pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user
 /// Returns the choice for a volume that is on a network file system, or only has older copies.
 fn without_current_copy(tables: &Tables, volume: &NamedVolume) -> Option<CopyChoice> {
     let name = &volume.name;
-    if let Some(older) = older_copies(volume).next() {
+    if older_copies(volume).next().is_some() {
+        let remedy = remedy(volume, None).unwrap_or_default();
         let reason = format!(
-            "the current copy of volume {name:?} is gone, and only an older one remains, on node {}: use it with \
-             'skep volume promote {name}', or start empty after 'skep volume rm {name}'",
-            older.node_name
+            "the current copy of volume {name:?} is gone: {remedy}, or start empty after 'skep volume rm {name}'"
         );
         return Some(CopyChoice::Unclear { nodes: Vec::new(), reason });
     }
@@ -107,13 +106,27 @@ fn without_current_copy(tables: &Tables, volume: &NamedVolume) -> Option<CopyCho
     Some(mounting.map(|node| node.id).collect::<Vec<_>>()).filter(|nodes| !nodes.is_empty()).map(CopyChoice::OneOf)
 }
 
+/// Names the command that recovers the most data: from a backup, or from an older copy.
+fn remedy(volume: &NamedVolume, lost: Option<&VolumeCopy>) -> Option<String> {
+    let name = &volume.name;
+    let backup = volume.backups.iter().rfind(|backup| lost.is_none_or(|copy| copy.replica() == backup.replica));
+    let copy = older_copies(volume).max_by_key(|copy| copy.data_time);
+    match copy.filter(|copy| backup.is_none_or(|backup| backup.time <= copy.data_time)) {
+        Some(copy) => Some(format!("use the copy on node {} with 'skep volume promote {name}'", copy.node_name)),
+        None => Some(format!("restore the backup from {} with 'skep restore {name}'", minute(backup?.time))),
+    }
+}
+
+/// Formats a time for messages: `2026-12-28 03:41 UTC`.
+pub(super) fn minute(time: Timestamp) -> String {
+    let text = time.to_string();
+    format!("{} UTC", text.get(..16).unwrap_or(&text).replace('T', " "))
+}
+
 /// Explains how to recover the data of a lost copy.
 pub(super) fn explain_loss(volume: &NamedVolume, lost: &VolumeCopy) -> String {
     let (name, node) = (&volume.name, &lost.node_name);
-    let remedy = match older_copies(volume).next() {
-        Some(_) => format!("use an older copy with 'skep volume promote {name}'"),
-        None => format!("restore it with 'skep restore {name}'"),
-    };
+    let remedy = remedy(volume, Some(lost)).unwrap_or_default();
     format!(
         "volume {name:?} was on node {node}, which is no longer in the cluster: {remedy}, or start empty after 'skep \
          volume rm --on {node} {name}'"
@@ -127,10 +140,8 @@ pub(crate) fn outage_hint(tables: &Tables, name: &str, node: NodeId) -> String {
         return format!(". The host has joined again: remove its old entry with 'skep node remove {node}'");
     }
     let is_down = tables.nodes.get(node).is_some_and(|node| node.status.state == skep_model::NodeState::Down);
-    match volume.copies_in(CopyState::Standby).next() {
-        Some(_) if is_down => format!(". To continue with the standby copy, run 'skep volume promote {name}'"),
-        Some(_) | None => String::new(),
-    }
+    let remedy = remedy(volume, volume.current_on(node)).filter(|_| is_down);
+    remedy.map(|remedy| format!(". If the node is lost, {remedy}")).unwrap_or_default()
 }
 
 /// Returns the number of copies that a service can use, at least one.

@@ -7,7 +7,7 @@ use skep_model::named_volume::{CopyState, SINCE, VolumeCopy};
 use skep_model::operation::{Phase, Request, RestoredVolume};
 use skep_model::units::ByteSize;
 use skep_model::{
-    Extensible, NamedVolume, NodeId, NodeState, Operation, OperationId, SecretBytes, TaskState, Timestamp,
+    CopyId, Extensible, NamedVolume, NodeId, NodeState, Operation, OperationId, SecretBytes, TaskState, Timestamp,
 };
 use skep_raft_store::{Tables, Transaction, TransactionError};
 
@@ -15,7 +15,7 @@ use super::catalog::{Catalog, new_copy, older_copies, stored, target};
 use super::evacuation::{self, DrainMode};
 use super::group::only_copy;
 use super::mounts::{names, names_in_spec};
-use super::outcome::{edit, end, is_volume_name};
+use super::outcome::{all_backups, edit, end, is_volume_name};
 use super::schedule::{self, backup_policy};
 use super::start::{self, find, replaced_copy};
 use super::steps::unfinished;
@@ -38,8 +38,8 @@ pub enum VolumeCommand {
     },
     Promote {
         volume: String,
-        /// The node of the copy. `None`: the standby or outdated copy with the latest data.
-        node: Option<NodeId>,
+        /// `None`: the standby or outdated copy with the latest data.
+        copy: Option<CopyId>,
         /// Whether to promote the copy even if the current one is on a node that is ready.
         force: bool,
     },
@@ -125,7 +125,7 @@ pub(crate) fn execute(
             let from = from.map_or_else(|| home(find(tables, &volume)?), Ok)?;
             vec![Request::Move { volume, from, to, rate, is_return: false }]
         }
-        VolumeCommand::Promote { volume, node, force } => vec![promotion(tables, &volume, node, force)?],
+        VolumeCommand::Promote { volume, copy, force } => vec![promotion(tables, &volume, copy, force)?],
         VolumeCommand::SetTarget { location, key } => {
             let known = || target(tables).map_or_else(new_key, |target| target.key.clone());
             vec![Request::SetTarget { location, key: if key.is_empty() { known() } else { key } }]
@@ -163,11 +163,11 @@ fn home(volume: &NamedVolume) -> Result<NodeId, ControlError> {
     })
 }
 
-fn promotion(tables: &Tables, name: &str, node: Option<NodeId>, force: bool) -> Result<Request, ControlError> {
+fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Result<Request, ControlError> {
     let volume = find(tables, name)?;
-    let candidates = older_copies(volume).filter(|copy| node.is_none_or(|node| node == copy.node));
+    let candidates = older_copies(volume).filter(|copy| id.is_none_or(|id| id == copy.id));
     let copy = candidates.max_by_key(|copy| copy.data_time).ok_or_else(|| {
-        let place = if node.is_some() { " on that node" } else { "" };
+        let place = if id.is_some() { " with that ID" } else { "" };
         ControlError::invalid(format!("volume {name} has no standby or outdated copy{place}: see 'skep backup ls'"))
     })?;
     let is_ready =
@@ -299,6 +299,11 @@ fn one_volume(tables: &Tables, name: &str, id: &str, new_name: &str) -> Result<V
     let volume = find(tables, name)?;
     let matching = || volume.backups.iter().filter(|backup| backup.snapshot.starts_with(id)).collect();
     let backups: Vec<&Backup> = if id.is_empty() { latest(volume) } else { matching() };
+    let is_of_other = |backup: &&Backup| backups.is_empty() && !id.is_empty() && backup.snapshot.starts_with(id);
+    if let Some(Backup { volume: other, .. }) = all_backups(tables).find(is_of_other) {
+        let owner = if other.is_empty() { "the cluster's state".to_owned() } else { format!("volume {other}") };
+        return Err(ControlError::invalid(format!("backup {id} is of {owner}: see 'skep backup ls {name}'")));
+    }
     if backups.len() > 1 && !(id.is_empty() && new_name.is_empty()) || backups.is_empty() && !id.is_empty() {
         let count = if backups.is_empty() { "no" } else { "more than one" };
         return Err(ControlError::invalid(format!(

@@ -12,6 +12,7 @@ use skep_model::{BackupTarget, Meta, NamedVolume, NodeState, Operation};
 
 use super::catalog::{stored, target};
 use super::choice::is_replica;
+use super::failed_restore;
 use crate::control::ControlError;
 use crate::draft::Draft;
 
@@ -78,12 +79,15 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(),
             Request::Restore { volumes, .. } => volumes[index].replica.parse().ok().map(Slot::Replica),
             _ => None,
         };
+        let restore = old.and_then(|id| failed_restore::of_copy(&tables, id));
+        let restored_time = restore.map(|restore| failed_restore::backup_time(&tables, restore));
         edit(draft, volume, |volume| {
             let mut users: BTreeSet<_> =
                 slot.map(|slot| VolumeUser { service: String::new(), slot }).into_iter().collect();
             if let Some(old) = old.and_then(|id| volume.copy_mut(id)) {
                 let down = tables.nodes.get(old.node).filter(|node| node.status.state == NodeState::Down);
-                (old.state, old.data_time) = (CopyState::Outdated, down.map_or(now, |node| node.status.since));
+                let data_time = restored_time.or_else(|| down.map(|node| node.status.since)).unwrap_or(now);
+                (old.state, old.data_time) = (CopyState::Outdated, data_time);
                 users = std::mem::take(&mut old.users);
                 users.retain(|user| is_replica(&user.slot));
             }

@@ -5,12 +5,14 @@ use std::time::Duration;
 use skep_model::named_volume::{Attempt, CopyState};
 use skep_model::node::Evacuation;
 use skep_model::operation::{Phase, Request};
-use skep_model::{NamedVolume, NodeState, Timestamp};
+use skep_model::{NamedVolume, NodeState, Operation, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
 use super::catalog::{is_recoverable, stored, target};
-use super::choice::explain_loss;
+use super::choice::{explain_loss, minute};
+use super::failed_restore;
 use super::group::{only_copy, standby_policy};
+use super::mounts::names_in_spec;
 use super::schedule::{BACKUP_RETRY_DELAY, DAY, backup_policy, failover, scheduled_after, standby_owner};
 use super::steps::unfinished;
 
@@ -48,12 +50,29 @@ pub fn problems(tables: &Tables, now: Timestamp) -> Vec<String> {
     problems
 }
 
+/// Returns a warning for each volume of a service that has backups, but will be created empty.
+#[must_use]
+pub fn empty_start_warnings(tables: &Tables, spec: &ServiceSpec) -> Vec<String> {
+    let warn = |name: String| {
+        let volume = stored(tables, &name)?;
+        let has_data = volume.copies.iter().any(|copy| copy.state != CopyState::Deleted)
+            || tables.nodes.iter().any(|node| node.description.volume(&name).is_some_and(|it| it.copy.is_none()));
+        let time = volume.backups.last().filter(|_| !has_data)?.time;
+        Some(format!("volume {name} starts empty, but has a backup from {}: see 'skep restore {name}'", minute(time)))
+    };
+    names_in_spec(spec).into_iter().filter_map(warn).collect()
+}
+
 fn copy_problems(tables: &Tables, volume: &NamedVolume) -> Vec<String> {
     let (name, is_busy) = (&volume.name, unfinished(tables).any(|it| it.volumes().contains(volume.name.as_str())));
     let problems = volume.copies_in(CopyState::Current).filter(|_| !is_busy).filter_map(|copy| {
         let Some(node) = tables.nodes.get(copy.node) else {
             return is_recoverable(volume, copy).then(|| explain_loss(volume, copy));
         };
+        if let Some(restore) = failed_restore::of_copy(tables, copy.id) {
+            let has_service = copy.services().iter().any(|service| tables.services.by_name(service).is_some());
+            return has_service.then(|| format!("the restore of volume {name:?} has failed: {}", restore.message));
+        }
         let is_reported = node.description.copies.iter().any(|report| report.id == copy.id);
         (node.status.state == NodeState::Ready && !copy.is_unconfirmed && !is_reported).then(|| {
             format!(
@@ -68,6 +87,12 @@ fn copy_problems(tables: &Tables, volume: &NamedVolume) -> Vec<String> {
 
 fn backup_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Option<String> {
     let (name, Attempt { at, error }) = (&volume.name, &volume.backup_attempt);
+    let is_retrying = |it: &&Operation| {
+        matches!(it.request, Request::BackUp { .. }) && it.retries > 0 && it.volumes().contains(name.as_str())
+    };
+    if let Some(backup) = unfinished(tables).find(is_retrying) {
+        return Some(format!("the backup of volume {name:?} has failed, and is being retried: {}", backup.message));
+    }
     let failure = (!error.is_empty()).then(|| format!("the last backup of volume {name:?} has failed: {error}"));
     if backup_policy(tables, volume).is_none() {
         // Nothing repeats such a backup, so the problem would never end.
@@ -88,7 +113,7 @@ fn backup_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Opti
         return failure;
     }
     let last = volume.backups.last().map_or(Timestamp::NEVER, |backup| backup.time);
-    let is_running = |it: &skep_model::Operation| {
+    let is_running = |it: &Operation| {
         matches!(it.request, Request::BackUp { .. })
             && it.phase == Phase::Copying
             && it.volumes().contains(name.as_str())
@@ -132,7 +157,9 @@ fn failovers(tables: &Tables) -> impl Iterator<Item = String> {
         Some(format!(
             "volume {name:?} has failed over from node {} to {}, and lacks the writes after {}. The old copy is kept \
              until 'skep volume rm --outdated {name}'",
-            old.node_name, new.node_name, new.data_time
+            old.node_name,
+            new.node_name,
+            minute(new.data_time)
         ))
     })
 }

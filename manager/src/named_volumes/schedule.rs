@@ -14,8 +14,8 @@ use super::catalog::{derive_id, stored, target};
 use super::group::{Group, is_lost, only_copy, policies, standby_policy, tasks_of};
 use super::mounts::named_mounts;
 use super::outcome::{edit, edit_attempts};
-use super::start;
 use super::steps::unfinished;
+use super::{failed_restore, start};
 use crate::control::ControlError;
 use crate::draft::Draft;
 use crate::wakeup::NextWakeup;
@@ -223,7 +223,11 @@ fn delete_ended_operations(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Re
     ended.sort_by_key(|operation| std::cmp::Reverse(operation.meta.version));
     for (index, operation) in ended.into_iter().enumerate() {
         let is_periodic = operation.is_automatic && !matches!(operation.request, Request::Promote { .. });
-        if is_periodic || index >= ENDED_MAX || wakeup.has_passed(operation.since, DAY, now) {
+        let is_over = match failed_restore::is_open(tables, operation) {
+            true => failed_restore::is_repaired(tables, operation, now, wakeup),
+            false => is_periodic || index >= ENDED_MAX || wakeup.has_passed(operation.since, DAY, now),
+        };
+        if is_over {
             draft.delete(ObjectKey::Operation(operation.id))?;
         } else if operation.is_automatic && operation.phase == Phase::Failed {
             // A failed failover is tried again.

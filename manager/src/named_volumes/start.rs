@@ -10,6 +10,7 @@ use skep_model::{CopyId, NamedVolume, Node, NodeId, NodeState, Operation, TaskSt
 use skep_raft_store::Tables;
 
 use super::catalog::{older_copies, stored, target};
+use super::failed_restore;
 use super::group::{Group, check_available, only_copy, policies, tasks_of};
 use crate::authorization::is_manager;
 use crate::control::{ControlError, ControlErrorKind};
@@ -141,11 +142,11 @@ fn prepare_promotion(tables: &Tables, name: &str, id: CopyId) -> Result<Start, C
     // Copies with the same time were made together. Those of older versions have no time.
     let is_twin = |other: &&VolumeCopy| {
         let is_same_time = other.data_time == copy.data_time && copy.data_time != skep_model::Timestamp::NEVER;
-        other.id == id || (other.node, other.state) == (copy.node, copy.state) && is_same_time
+        (other.node, other.state) == (copy.node, copy.state) && is_same_time
     };
     let (mut group, mut parts) = (Group::default(), Vec::new());
     for volume in tables.named_volumes.iter() {
-        let Some(twin) = volume.copies.iter().find(is_twin) else { continue };
+        let Some(twin) = volume.copy(id).or_else(|| volume.copies.iter().find(is_twin)) else { continue };
         let old = only_copy(volume);
         if old.is_none() && volume.copies_in(CopyState::Current).next().is_some() {
             return Err(refuse(format!("volume {} has several current copies", volume.name)));
@@ -178,6 +179,10 @@ fn prepare_backup(tables: &Tables, names: &[String], replica: &str) -> Result<St
         let volume = find(tables, name)?;
         let gone = || ControlError::invalid(format!("volume {name} has no current copy"));
         let copy = copy_of_replica(volume, replica).ok_or_else(gone)?;
+        if failed_restore::of_copy(tables, copy.id).is_some() {
+            // The broken data would become the latest backup.
+            return Err(ControlError::invalid(format!("no service has run on volume {name} since its restore")));
+        }
         nodes.insert(copy.node);
         users.extend(copy.users.iter().cloned());
         parts.push(Part { volume: name.clone(), old: Some(copy.id), new: None });

@@ -435,7 +435,7 @@ impl Step<'_, '_> {
                 self.draft.put(Operation { batch: self.operation.batch, ..Operation::new(id, request, self.now) })?;
                 "The volume moves back".to_owned()
             }
-            None => format!("The old copy is kept: return to it with 'skep volume promote --force {name}'"),
+            None => format!("The earlier data is kept: return to it with 'skep volume promote --force {name}'"),
         };
         let error = format!("the service did not become healthy on the new copy: {cause}. {remedy}");
         end(&mut self.draft, self.operation.clone(), error)

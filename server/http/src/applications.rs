@@ -144,6 +144,7 @@ fn preview(tables: &Tables, node: NodeId, deployment: &Deployment) -> Result<(Pr
             }
         }
         warnings.extend(service.spec.warnings());
+        warnings.extend(skep_manager::named_volumes::empty_start_warnings(tables, &service.spec));
     }
     warnings.sort();
     warnings.dedup();

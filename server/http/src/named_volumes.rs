@@ -36,6 +36,7 @@ fn describe(tables: &Tables, catalog: &Catalog<'_>, name: &str) -> api::NamedVol
     let copies = volume.copies.iter().map(|copy| {
         let node = tables.nodes.get(copy.node);
         api::VolumeCopy {
+            id: copy.id.to_string(),
             node: node.map_or_else(|| copy.node_name.clone(), |node| node.display_name()),
             node_id: copy.node.to_string(),
             state: copy.state,
@@ -100,8 +101,9 @@ pub(super) async fn promote(
     Path(volume): Path<String>,
     body: JsonBody,
 ) -> Result<Json<Started>, ApiError> {
-    let api::PromoteRequest { node, force } = parse(&body)?;
-    start(&state, VolumeCommand::Promote { volume, node: find_node(&state, node.as_ref()).await?, force }).await
+    let api::PromoteRequest { copy, force } = parse(&body)?;
+    let copy = copy.map(|id| id.parse().map_err(|_| ApiError::bad_request(format!("invalid ID {id:?} of a copy"))));
+    start(&state, VolumeCommand::Promote { volume, copy: copy.transpose()?, force }).await
 }
 
 pub(super) async fn remove(state: State, body: JsonBody) -> Result<(), ApiError> {

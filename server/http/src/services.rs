@@ -211,6 +211,8 @@ pub(super) async fn create(
     check_ports(&state, &spec, &[])?;
     let mut warnings = Vec::from_iter(pin_image(&state, &mut spec).await?);
     warnings.extend(warnings::for_spec(&state, &spec, None));
+    let tables = state.swarm.manager().await?.stale_view();
+    warnings.extend(skep_manager::named_volumes::empty_start_warnings(&tables, &spec));
     let outcome = state.swarm.manager().await?.execute(Command::CreateService { spec }).await?;
     Ok((axum::http::StatusCode::CREATED, Json(api::CreateResponse { id: created(outcome), warnings })))
 }

@@ -47,6 +47,9 @@ pub struct NamedVolume {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct VolumeCopy {
+    /// Empty for a volume that no service has used.
+    #[serde(rename = "ID")]
+    pub id: String,
     /// The host name of the node.
     pub node: String,
     #[serde(rename = "NodeID")]
@@ -106,8 +109,8 @@ pub struct MoveRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PromoteRequest {
-    /// The node of the copy. By default, the copy with the latest data is promoted.
-    pub node: Option<String>,
+    /// The ID of the copy. By default, the copy with the latest data is promoted.
+    pub copy: Option<String>,
     /// Whether to give up the current copy even if its node is ready.
     pub force: bool,
 }

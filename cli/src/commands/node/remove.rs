@@ -3,13 +3,16 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use skep_api_types::named_volume::VolumeCopy;
 use skep_api_types::node::{Node, Removal, RemovalRequest};
+use skep_model::named_volume::CopyState;
 use skep_model::units::Nanos;
 
 use super::{drain, roles};
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
-use crate::output::{escape_controls, print_line, print_note};
+use crate::commands::volume::copies::named_volumes;
+use crate::output::{escape_controls, print_line, print_note, print_warning};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the steps that follow the drain.
@@ -35,12 +38,20 @@ pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result
     let request = RemovalRequest { force: args.force, timeout, move_volumes: args.move_volumes };
     let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
     let before: Vec<Node> = client.get("/nodes").await?;
+    let volumes = named_volumes(client).await?;
     let started = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), &request).await?;
     if args.move_volumes {
         drain::wait_for_volumes(client, &node, &started).await?;
     }
     wait_until_removed(client, &node, request.timeout.duration() + DEMOTION_TIMEOUT).await?;
     let name = &node.description.hostname;
+    let is_here = |copy: &VolumeCopy| copy.node_id == node.id;
+    let left = volumes.iter().filter(|it| !it.services.is_empty() && it.copies_in(CopyState::Current).any(is_here));
+    let left: Vec<&str> = left.map(|volume| volume.name.as_str()).collect();
+    if args.force && !args.move_volumes && !left.is_empty() {
+        let names = escape_controls(&left.join(", "));
+        print_warning(format!("these volumes have left the cluster with {name}: {names}. See 'skep status'"));
+    }
     if node.is_manager() && node.is_ready() {
         print_line(&format!("{name} is now a worker."))?;
     }

@@ -41,6 +41,9 @@ pub(crate) struct PromoteArgs {
     /// Node of the copy [default: the node of the copy with the latest data]
     #[arg(long, value_name = "NODE")]
     on: Option<String>,
+    /// ID of the copy, from 'skep volume inspect'
+    #[arg(long, value_name = "ID", conflicts_with = "on")]
+    copy: Option<String>,
     /// Give up the current copy even if its node is up
     #[arg(long)]
     force: bool,
@@ -76,16 +79,31 @@ pub(super) async fn move_volume(client: &Client, args: MoveArgs) -> anyhow::Resu
 pub(super) async fn promote(client: &Client, args: PromoteArgs) -> anyhow::Result<()> {
     let (name, path) = (&args.volume, format!("{VOLUMES_PATH}/{}", escape(&args.volume)));
     let volume: NamedVolume = client.get(&path).await?;
-    let mut node = match &args.on {
+    let node = match &args.on {
         Some(node) => Some(client.get::<Node>(&format!("/nodes/{}", escape(node))).await?.id),
         None => None,
     };
-    let older = volume.copies.iter().filter(|copy| matches!(copy.state, CopyState::Standby | CopyState::Outdated));
-    let copy = older.filter(|copy| node.as_ref().is_none_or(|id| *id == copy.node_id)).max_by_key(|it| it.data_time);
+    let older = || volume.copies.iter().filter(|copy| matches!(copy.state, CopyState::Standby | CopyState::Outdated));
+    let is_wanted = |copy: &&VolumeCopy| {
+        node.as_ref().is_none_or(|id| *id == copy.node_id) && copy.id.starts_with(args.copy.as_deref().unwrap_or(""))
+    };
+    let copy = older().filter(is_wanted).max_by_key(|copy| copy.data_time);
+    let is_chosen = node.is_some() || args.copy.is_some();
+    anyhow::ensure!(copy.is_some() || !is_chosen, "volume {name} has no such copy: see 'skep volume inspect {name}'");
     let current = volume.copies_in(CopyState::Current).find(|copy| copy.is_recorded);
     // In the other cases, the daemon refuses the request and says why.
     if let Some(copy) = copy.filter(|_| args.force || !current.is_some_and(VolumeCopy::is_on_ready_node)) {
         print_note(escape_controls(&describe_loss(copy, current, Timestamp::from_system(SystemTime::now()))));
+        for other in older().filter(|other| other.id != copy.id) {
+            let time = other.data_time.map_or_else(|| "an unknown time".to_owned(), format_time);
+            print_note(escape_controls(&format!(
+                "To use the copy on {} from {time}, add --copy {}",
+                other.node, other.id
+            )));
+        }
+        if let Some(time) = volume.last_backup.filter(|time| Some(*time) > copy.data_time) {
+            print_warning(format!("the backup from {} is newer: see 'skep restore {name}'", format_time(time)));
+        }
         if let Some(lost) = current.filter(|copy| !copy.is_on_ready_node() && !volume.is_exclusive) {
             print_warning(format!(
                 "the service is not exclusive, so it may still run on {}: make sure that this host is off",
@@ -93,9 +111,9 @@ pub(super) async fn promote(client: &Client, args: PromoteArgs) -> anyhow::Resul
             ));
         }
         confirm(args.yes, &format!("This replaces the current data of volume {name}."))?;
-        node = Some(copy.node_id.clone());
     }
-    let started = client.post_json(&format!("{path}/promote"), &PromoteRequest { node, force: args.force }).await?;
+    let request = PromoteRequest { copy: copy.map(|copy| copy.id.clone()), force: args.force };
+    let started = client.post_json(&format!("{path}/promote"), &request).await?;
     let ended = args.wait.watch(client, &started, &cancel_command(name)).await?;
     for Operation { volumes, node, .. } in operations::succeeded(&ended) {
         print_escaped(&format!("Promoted the copy of {} on {node}.", volumes.join(", ")))?;

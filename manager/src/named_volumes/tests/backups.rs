@@ -35,6 +35,11 @@ impl Lab {
         super::super::catalog::stored(&self.world.tables, "data").unwrap().backups.len()
     }
 
+    fn current(&self) -> skep_model::CopyId {
+        let volume = super::super::catalog::stored(&self.world.tables, "data").unwrap();
+        volume.copies_in(CopyState::Current).next().unwrap().id
+    }
+
     fn restore(&mut self, new_name: &str) -> Result<(), String> {
         let scope = RestoreScope::Volume { name: "data".into(), backup: String::new(), new_name: new_name.into() };
         self.run(VolumeCommand::Restore { scope, node: None })
@@ -93,10 +98,69 @@ fn restore_keeps_the_replaced_data_until_the_service_is_healthy() {
     lab.check(&[2], "n2:Current", "");
     lab.restore("yesterday").unwrap();
     assert!(lab.copies("yesterday").ends_with(":Current") && lab.restore("yesterday").is_err());
+}
+
+#[test]
+fn original_data_stays_within_reach_after_several_failed_restores() {
+    let mut lab = with_backups();
+    lab.pass(60);
+    let original = lab.current();
+    lab.world.outcome = |_| TaskState::Failed;
+    for _ in 0..2 {
+        lab.restore("").unwrap();
+        lab.pass(60);
+    }
+    lab.pass_in(48 * HOUR, 12 * HOUR);
+    lab.check(&[], "n2:Current n2:Outdated n2:Outdated", "the restore of volume \"data\" has failed");
+    assert!(lab.messages().contains("skep volume promote --force data"));
+    assert_eq!(lab.backups(), 1, "broken data is not backed up");
+    let broken = lab.current();
+    lab.run(VolumeCommand::Promote { volume: "data".into(), copy: None, force: true }).unwrap();
+    assert_eq!(lab.current(), original);
+    lab.run(VolumeCommand::Promote { volume: "data".into(), copy: Some(broken), force: true }).unwrap();
+    assert_eq!(lab.current(), broken);
+}
+
+#[test]
+fn failed_restore_is_no_longer_a_problem_once_the_service_runs() {
+    let mut lab = with_backups();
     lab.world.outcome = |_| TaskState::Failed;
     lab.restore("").unwrap();
     lab.pass(30);
-    lab.check(&[], "n2:Current n2:Outdated", "skep volume promote --force data");
+    lab.world.outcome = |_| TaskState::Running;
+    lab.pass(300);
+    lab.check(&[2], "n2:Current n2:Outdated", "");
+    lab.pass_in(HOUR, HOUR / 12);
+    assert_eq!(lab.backups(), 2);
+}
+
+#[test]
+fn remedy_for_a_lost_node_is_the_one_with_the_latest_data() {
+    for (has_newer_backup, remedy) in [(false, "'skep volume promote data'"), (true, "'skep restore data'")] {
+        let mut lab = with_backups();
+        lab.pass(60);
+        lab.down("db");
+        let scope = RestoreScope::Volume { name: "data".into(), backup: String::new(), new_name: String::new() };
+        lab.run(VolumeCommand::Restore { scope, node: Some(node(1)) }).unwrap();
+        lab.up("db", 1, None).unwrap();
+        lab.pass(60);
+        if has_newer_backup {
+            lab.run(VolumeCommand::BackUp { volumes: vec!["data".into()] }).unwrap();
+        }
+        lab.set_state(1, NodeState::Down);
+        lab.pass(60);
+        lab.check(&[1], "n1:Current n2:Outdated", remedy);
+    }
+}
+
+#[test]
+fn service_that_would_start_empty_despite_backups_gets_a_warning() {
+    let mut lab = with_backups();
+    let warnings = |lab: &Lab| super::super::empty_start_warnings(&lab.world.tables, &spec("db", 1, None));
+    lab.down("db");
+    assert!(warnings(&lab).is_empty());
+    lab.remove_volume(CopySelection::All).unwrap();
+    assert!(warnings(&lab).concat().starts_with("volume data starts empty, but has a backup from"));
 }
 
 #[test]
@@ -107,7 +171,7 @@ fn service_of_a_removed_node_waits_for_its_backup_unless_the_user_gives_it_up() 
         let mut lab = with_backups();
         lab.remove_node(2, true).unwrap();
         lab.pass(30);
-        lab.check(&[], "n2:Current", "restore it with 'skep restore data'");
+        lab.check(&[], "n2:Current", "UTC with 'skep restore data'");
         remedy(&mut lab).unwrap();
         lab.pass(3);
         lab.check(&[1], "n1:Current", "");

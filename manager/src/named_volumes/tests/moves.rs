@@ -126,7 +126,7 @@ impl Lab {
     }
 
     fn promote(&mut self) -> Result<(), String> {
-        self.run(VolumeCommand::Promote { volume: "data".into(), node: None, force: false })
+        self.run(VolumeCommand::Promote { volume: "data".into(), copy: None, force: false })
     }
 }
 
