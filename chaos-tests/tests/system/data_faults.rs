@@ -46,7 +46,7 @@ fn failed_moves_backups_and_restores_lose_nothing() {
     assert_eq!((node_of(manager, "db").as_str(), checksum(manager)), ("n2", before.clone()));
     wait_until("the incomplete copy is deleted", LIMIT, || {
         let volume = manager.ok(&["volume", "inspect", "data"]);
-        (!volume.contains("n3"), volume)
+        (!volume.contains(r#""n3""#), volume)
     });
     assert!(other.exec("umount", &["-l", &volumes]).success);
 

@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use skep_chaos_tests::{Host, TestCluster, require_root};
+use skep_chaos_tests::{Host, TestCluster, require_root, wait_until};
 
 /// The API has one replica, no health check and no published port, and it takes a second to listen.
 const SHOP: &str = r#"
@@ -91,7 +92,7 @@ fn without_downtime(host: &Host, work: impl FnOnce() + Send) {
         let mut pages = Vec::new();
         while !is_done.load(Ordering::Relaxed) && !worker.is_finished() {
             pages.push(host.curl("http://127.0.0.1:8080/version"));
-            std::thread::sleep(std::time::Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(20));
         }
         let lost = pages.iter().filter(|page| !["one\n", "two\n"].contains(&page.as_str())).count();
         assert_eq!(lost, 0, "of {} requests", pages.len());
@@ -105,7 +106,10 @@ fn team_deploys_through_two_managers_survives_a_bad_release_and_rolls_back() {
     let [first, second] = [1, 2].map(|number| Checkout::new(cluster.host(number)));
     assert!(first.ok("plan").contains("+ api: starts 1 task"));
     first.ok("up");
-    assert!(cluster.hosts().all(|host| host.curl("http://127.0.0.1:8080/version") == "one\n"));
+    // The first task of the API has no predecessor, so nothing tells Skep that it is going to listen.
+    wait_until("the API listens", Duration::from_secs(10), || {
+        (cluster.hosts().all(|host| host.curl("http://127.0.0.1:8080/version") == "one\n"), String::new())
+    });
     let tasks = |service: &str| first.ok(&format!("service ps -q shop_{service}"));
     let (database, api) = (tasks("db"), tasks("api"));
     let unchanged = second.ok("up");
