@@ -5,6 +5,7 @@
 //! them. Dropping a [`TestCluster`] removes all of its hosts.
 
 mod api;
+mod dashboard;
 mod database;
 mod distant_link;
 mod example;
@@ -19,6 +20,7 @@ mod test_cluster;
 mod wait;
 
 pub use api::{ApiClient, ApiResponse};
+pub use dashboard::open_dashboard;
 pub use distant_link::DistantLink;
 pub use example::Example;
 pub use host::{CommandOutput, Host, within_network_of};

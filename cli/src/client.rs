@@ -24,13 +24,17 @@ use crate::pipes::{Body, full_body};
 pub(crate) use skep_model::escape;
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
+/// The socket that any account may open, and on which requests need a token.
+pub(crate) const USERS_SOCKET: &str = "/run/skep/users.sock";
+/// The route that turns a connection into one that belongs to its caller.
+pub(crate) const CONNECTION_PATH: &str = "/skep/v1/connection";
 const API_PREFIX: &str = "/v1.50";
 
 /// Global options that select the daemon. They take precedence over environment variables.
 #[derive(clap::Args)]
 pub(crate) struct ConnectionArgs {
-    /// Daemon socket to connect to: unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST [env:
-    /// SKEP_HOST, DOCKER_HOST]
+    /// Daemon socket to connect to: unix://PATH, tcp://HOST:PORT, ssh://[USER@]HOST, or https://HOST with a
+    /// token in SKEP_TOKEN [env: SKEP_HOST, DOCKER_HOST]
     #[arg(short = 'H', long, value_name = "SOCKET")]
     pub(crate) host: Option<String>,
     /// Name of the context to use to connect to the daemon (see 'skep context') [env: SKEP_CONTEXT,
@@ -77,6 +81,11 @@ pub(crate) fn from_environment(names: &[&str]) -> Option<String> {
     names.iter().find_map(|name| std::env::var(name).ok()).filter(|value| !value.is_empty())
 }
 
+/// Returns the token of a user.
+pub(crate) fn token() -> Option<String> {
+    from_environment(&["SKEP_TOKEN"]).map(|token| token.trim().to_owned())
+}
+
 impl ConnectionArgs {
     /// Returns the name of the selected context.
     pub(crate) fn context(&self) -> anyhow::Result<String> {
@@ -100,7 +109,11 @@ impl ConnectionArgs {
             let context = ContextStore::open()?.find(&name)?;
             return DaemonEndpoint::parse(&context.host, context.tls().as_ref());
         }
-        let host = self.host.clone().or_else(host_from_environment).unwrap_or_else(|| DEFAULT_HOST.to_owned());
+        let default = || token().map_or_else(|| DEFAULT_HOST.to_owned(), |_| format!("unix://{USERS_SOCKET}"));
+        let host = self.host.clone().or_else(host_from_environment).unwrap_or_else(default);
+        if host.starts_with("https://") {
+            return DaemonEndpoint::parse(&host, Some(&TlsFiles { ca: self.tlscacert.clone(), ..TlsFiles::default() }));
+        }
         DaemonEndpoint::parse(&host, self.tls()?.as_ref())
     }
 
@@ -125,16 +138,24 @@ pub(crate) struct Client {
     endpoint: DaemonEndpoint,
     /// The node to which the daemon forwards all requests.
     node: Option<String>,
+    token: Option<String>,
 }
 
 impl Client {
     pub(crate) fn new(target: &ConnectionArgs) -> anyhow::Result<Self> {
-        Ok(Self { endpoint: target.endpoint()?, node: target.node.clone() })
+        let token = token();
+        // The daemon would take any other value for a request without a token, which may be root's.
+        let is_valid = |token: &String| token.starts_with("skep_") && token.bytes().all(|byte| byte.is_ascii_graphic());
+        anyhow::ensure!(
+            token.as_ref().is_none_or(is_valid),
+            "invalid SKEP_TOKEN: expected a token from 'skep user add'"
+        );
+        Ok(Self { endpoint: target.endpoint()?, node: target.node.clone(), token })
     }
 
     /// Returns the path of the daemon's Unix socket, or `None` if it is reached in another way.
     pub(crate) fn socket(&self) -> Option<&Path> {
-        self.endpoint.socket().filter(|_| self.node.is_none())
+        self.endpoint.socket().filter(|_| self.node.is_none() && self.token.is_none())
     }
 
     /// Returns whether the user has selected a node with `--node`.
@@ -145,7 +166,16 @@ impl Client {
     /// Opens a raw connection to the daemon.
     pub(crate) async fn dial(&self) -> anyhow::Result<Box<dyn DaemonStream>> {
         anyhow::ensure!(self.node.is_none(), "this command cannot be used with --node");
-        self.endpoint.connect().await
+        self.connect().await
+    }
+
+    /// Opens a connection on which all requests come from this client's user.
+    async fn connect(&self) -> anyhow::Result<Box<dyn DaemonStream>> {
+        let stream = self.endpoint.connect().await?;
+        let Some(token) = &self.token else { return Ok(stream) };
+        let request = upgrade_request().uri(CONNECTION_PATH).header("host", self.endpoint.authority());
+        let request = request.header("authorization", format!("Bearer {token}")).body(full_body(""))?;
+        Ok(Box::new(TokioIo::new(upgraded(exchange(TokioIo::new(stream), request).await?).await?)))
     }
 
     /// Sends a request without a body. Error responses are returned as errors.
@@ -181,24 +211,24 @@ impl Client {
 
     /// Sends a request that upgrades the connection from HTTP to a raw byte stream.
     pub(crate) async fn upgrade(&self, path: &str, body: &impl Serialize) -> anyhow::Result<Upgraded> {
-        let request = Request::builder()
-            .method(Method::POST)
-            .header("content-type", "application/json")
-            .header("connection", "Upgrade")
-            .header("upgrade", "tcp");
-        let response = self.try_send(request, path, full_body(serde_json::to_vec(body)?)).await?;
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(response_error(response).await?);
-        }
-        Ok(hyper::upgrade::on(response).await?)
+        let request = upgrade_request().header("content-type", "application/json");
+        upgraded(self.try_send(request, path, full_body(serde_json::to_vec(body)?)).await?).await
+    }
+
+    pub(crate) async fn upgrade_without_body(&self, path: &str) -> anyhow::Result<Upgraded> {
+        upgraded(self.try_send(upgrade_request(), path, full_body("")).await?).await
     }
 
     async fn try_send(&self, request: Builder, path: &str, body: Body) -> anyhow::Result<Response<Incoming>> {
         // Unlike a header, this path cannot be ignored by a daemon that does not know it.
         let proxy = self.node.as_ref().map(|node| format!("/skep/v1/nodes/{}/proxy", escape(node))).unwrap_or_default();
-        let request = request.uri(format!("{proxy}{API_PREFIX}{path}")).header("host", "skep").body(body)?;
-        let exchanged = async { exchange(TokioIo::new(self.endpoint.connect().await?), request).await };
+        let request =
+            request.uri(format!("{proxy}{API_PREFIX}{path}")).header("host", self.endpoint.authority()).body(body)?;
+        let exchanged = async { exchange(TokioIo::new(self.connect().await?), request).await };
         let exchanged = exchanged.await;
+        if exchanged.as_ref().is_err_and(anyhow::Error::is::<ErrorResponse>) {
+            return exchanged;
+        }
         if let Err(error) = &exchanged
             && error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_user)
         {
@@ -279,6 +309,17 @@ impl Client {
     pub(crate) async fn delete(&self, path: &str) -> anyhow::Result<()> {
         read_json::<IgnoredAny>(self.send(Method::DELETE, path).await?).await.map(drop)
     }
+}
+
+fn upgrade_request() -> Builder {
+    Request::builder().method(Method::POST).header("connection", "Upgrade").header("upgrade", "tcp")
+}
+
+async fn upgraded(response: Response<Incoming>) -> anyhow::Result<Upgraded> {
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Err(response_error(response).await?);
+    }
+    Ok(hyper::upgrade::on(response).await?)
 }
 
 /// Reads the whole response body as JSON. An empty body is the same as `null`.

@@ -1,11 +1,13 @@
 //! The commands of the client.
 
+pub(crate) mod alert;
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod build;
 mod command_line;
 pub(crate) mod container;
 pub(crate) mod context;
+pub(crate) mod dashboard;
 mod exec;
 pub(crate) mod files;
 pub(crate) mod image;
@@ -31,5 +33,7 @@ pub(crate) mod swarm;
 pub(crate) mod system;
 pub(crate) mod up;
 pub(crate) mod upgrade;
+pub(crate) mod user;
 pub(crate) mod values;
 pub(crate) mod volume;
+pub(crate) mod why;

@@ -16,9 +16,9 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
 use tokio_rustls::TlsConnector;
 
+use crate::client::{USERS_SOCKET, token};
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The command that SSH runs on the remote host.
-const REMOTE_COMMAND: [&str; 3] = ["skep", "system", "dial-stdio"];
 
 /// A bidirectional byte stream.
 pub(crate) trait DaemonStream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -50,7 +50,7 @@ enum DaemonTransport {
 }
 
 impl DaemonEndpoint {
-    /// Parses `unix://PATH`, `tcp://HOST:PORT` or `ssh://[USER@]HOST[:PORT]`.
+    /// Parses `unix://PATH`, `tcp://HOST:PORT`, `https://HOST[:PORT]` or `ssh://[USER@]HOST[:PORT]`.
     pub(crate) fn parse(host: &str, tls: Option<&TlsFiles>) -> anyhow::Result<Self> {
         let transport = if let Some(path) = host.strip_prefix("unix://") {
             DaemonTransport::Socket(path.into())
@@ -58,24 +58,29 @@ impl DaemonEndpoint {
             let address = address.trim_end_matches('/');
             match tls {
                 None => DaemonTransport::Tcp(address.to_owned()),
-                Some(files) => {
-                    let name = address.rsplit_once(':').map_or(address, |(name, _)| name).trim_matches(['[', ']']);
-                    let name =
-                        ServerName::try_from(name.to_owned()).with_context(|| format!("invalid host {host:?}"))?;
-                    let connector = TlsConnector::from(Arc::new(files.config()?));
-                    DaemonTransport::Tls { address: address.to_owned(), name, connector }
-                }
+                Some(files) => DaemonTransport::tls(address.to_owned(), files.config(false)?)?,
             }
+        } else if let Some(address) = host.strip_prefix("https://") {
+            let address = address.trim_end_matches('/');
+            let address = if address.contains(':') { address.to_owned() } else { format!("{address}:443") };
+            DaemonTransport::tls(address, tls.cloned().unwrap_or_default().config(true)?)?
         } else if let Some(target) = host.strip_prefix("ssh://") {
             DaemonTransport::Ssh(ssh_arguments(target).with_context(|| format!("invalid host {host:?}"))?)
         } else {
-            bail!("invalid host {host:?}: expected unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST[:PORT]");
+            bail!(
+                "invalid host {host:?}: expected unix://PATH, tcp://HOST:PORT, ssh://[USER@]HOST[:PORT] or https://HOST"
+            );
         };
         Ok(Self { host: host.to_owned(), transport })
     }
 
     pub(crate) fn host(&self) -> &str {
         &self.host
+    }
+
+    /// Returns the value of the `Host` header.
+    pub(crate) fn authority(&self) -> &str {
+        self.host.strip_prefix("https://").map_or("skep", |rest| rest.trim_end_matches('/'))
     }
 
     pub(crate) fn socket(&self) -> Option<&Path> {
@@ -89,6 +94,12 @@ impl DaemonEndpoint {
 }
 
 impl DaemonTransport {
+    fn tls(address: String, config: ClientConfig) -> anyhow::Result<Self> {
+        let name = address.rsplit_once(':').map_or(address.as_str(), |(name, _)| name).trim_matches(['[', ']']);
+        let name = ServerName::try_from(name.to_owned()).with_context(|| format!("invalid host {address:?}"))?;
+        Ok(Self::Tls { address, name, connector: TlsConnector::from(Arc::new(config)) })
+    }
+
     async fn connect(&self) -> anyhow::Result<Box<dyn DaemonStream>> {
         Ok(match self {
             Self::Socket(path) => Box::new(UnixStream::connect(path).await?),
@@ -133,7 +144,10 @@ fn ssh_arguments(target: &str) -> anyhow::Result<Vec<String>> {
         arguments.extend(["-p".to_owned(), port.to_string()]);
     }
     arguments.extend(["--".to_owned(), host.trim_matches(['[', ']']).to_owned()]);
-    arguments.extend(REMOTE_COMMAND.map(str::to_owned));
+    arguments.push("skep".to_owned());
+    // An account that has a token needs no access to the socket of root.
+    arguments.extend(token().map(|_| format!("--host=unix://{USERS_SOCKET}")));
+    arguments.extend(["system", "dial-stdio"].map(str::to_owned));
     Ok(arguments)
 }
 
@@ -144,12 +158,17 @@ impl TlsFiles {
         Self { ca: existing("ca.pem"), cert: existing("cert.pem"), key: existing("key.pem"), skip_verify: false }
     }
 
-    fn config(&self) -> anyhow::Result<ClientConfig> {
+    /// If `is_public` is set and there is no CA file, the system's CAs are trusted.
+    fn config(&self, is_public: bool) -> anyhow::Result<ClientConfig> {
         #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
         let builder = if self.skip_verify {
             builder.dangerous().with_custom_certificate_verifier(AcceptAnyServerCert::new(provider))
+        } else if is_public && self.ca.is_none() {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            builder.with_root_certificates(roots)
         } else {
             let ca = self.ca.as_ref().context(
                 "the CA certificate to verify the daemon is missing: use --tlscacert, or put ca.pem into \

@@ -7,10 +7,11 @@ use crate::output::{terminal_width, wrap};
 /// The column in which the description of a command starts.
 const INDENT: usize = 16;
 /// The title of each group and its commands, most important first.
-const GROUPS: [(&str, &str); 8] = [
+const GROUPS: [(&str, &str); 9] = [
     ("Application", "up plan releases rollback down route"),
-    ("Everyday", "status logs exec cp port-forward stats top restart stop start"),
+    ("Everyday", "status why dashboard logs exec cp port-forward stats top restart stop start"),
     ("Data", "volume backup restore"),
+    ("Team", "alert user audit-log"),
     ("Cluster", "init join node upgrade service secret config network stack swarm"),
     ("Container", "run ps create attach kill pause unpause update rm rename wait port diff export commit container"),
     ("Image", "build images pull push tag rmi save load history import search login logout image builder"),

@@ -70,6 +70,18 @@ enum Command {
     Join(commands::init::JoinArgs),
     /// Show nodes, services and their problems
     Status,
+    /// Explain what is wrong with a service, a node or an application, and what to do
+    Why(commands::why::WhyArgs),
+    /// Open the dashboard in a browser
+    Dashboard(commands::dashboard::DashboardArgs),
+    /// Manage the receivers of alerts
+    #[command(subcommand)]
+    Alert(commands::alert::AlertCommand),
+    /// Manage users and their tokens
+    #[command(subcommand)]
+    User(commands::user::UserCommand),
+    /// Show who has changed what, when and from where
+    AuditLog(commands::user::AuditLogArgs),
     /// Upgrade all nodes to this version of Skep, one node at a time
     Upgrade(commands::upgrade::UpgradeArgs),
     /// Run a temporary demo cluster of three hosts on this machine
@@ -305,6 +317,11 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Init(args) => commands::init::init(client, args).await,
         Command::Join(args) => commands::init::join(client, args).await,
         Command::Status => commands::status::run(client).await,
+        Command::Why(args) => commands::why::run(client, args).await,
+        Command::Dashboard(args) => commands::dashboard::run(client, args).await,
+        Command::Alert(command) => commands::alert::run(client, command).await,
+        Command::User(command) => commands::user::run(client, command).await,
+        Command::AuditLog(args) => commands::user::print_audit_log(client, args).await,
         Command::Upgrade(args) => commands::upgrade::run(client, args).await,
         Command::Audit(args) => {
             let passed = commands::audit::run(client, &args).await?;

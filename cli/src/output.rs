@@ -326,7 +326,7 @@ pub(crate) fn wrap(text: &str, width: usize) -> Vec<String> {
 }
 
 /// Wraps a text that follows `mark`, and indents its further lines by the length of the mark.
-fn hang(mark: &str, text: &str, width: usize) -> impl Iterator<Item = String> {
+pub(crate) fn hang(mark: &str, text: &str, width: usize) -> impl Iterator<Item = String> {
     let indent = mark.chars().count();
     let marks = std::iter::once(mark).chain(std::iter::repeat(""));
     marks.zip(wrap(text, width.saturating_sub(indent))).map(move |(mark, line)| format!("{mark:indent$}{line}"))
@@ -352,11 +352,6 @@ pub(crate) fn print_text(text: &str) -> anyhow::Result<()> {
 /// Prints one line, with [`print_text`].
 pub(crate) fn print_line(text: &str) -> anyhow::Result<()> {
     print_text(&format!("{text}\n"))
-}
-
-/// Prints an item of a list. On a terminal, it wraps between words.
-pub(crate) fn print_item(text: &str) -> anyhow::Result<()> {
-    lines(hang("- ", text, terminal_width().unwrap_or(usize::MAX)))
 }
 
 fn lines(mut texts: impl Iterator<Item = String>) -> anyhow::Result<()> {

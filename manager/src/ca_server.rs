@@ -5,7 +5,8 @@ mod fuzz;
 
 use std::time::SystemTime;
 
-use skep_model::{Availability, ClusterVersion, NodeId, NodeRole};
+use skep_model::user::TokenDigest;
+use skep_model::{Availability, ClusterVersion, NodeId, NodeRole, SecretBytes, Timestamp};
 use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Subject};
 use skep_raft_store::Tables;
 use skep_rpc::grpc::{CertificateRequest, IssuedCertificate};
@@ -41,7 +42,7 @@ pub(crate) fn decide(
         let subject = Subject { node: node.id, role: node.spec.role, cluster: cluster.id };
         return Ok(CertificateDecision::Renew(subject));
     }
-    let role = role_of_token(&request.join_token, tables)?;
+    let (role, token) = check_token(&request.join_token, tables, Timestamp::from_system(now))?;
     let availability: Availability = request
         .availability
         .parse()
@@ -55,16 +56,17 @@ pub(crate) fn decide(
     // current Raft log index, and the node must already be stored at that index.
     sign(request, subject, tables, now)?;
     Ok(CertificateDecision::Admit {
-        command: Box::new(Command::AdmitNode { id, role, availability, supported }),
+        command: Box::new(Command::AdmitNode { id, role, availability, supported, token }),
         subject,
     })
 }
 
-fn role_of_token(text: &str, tables: &Tables) -> Result<NodeRole, Status> {
+/// Returns the role for a join token, and its digest if it is a temporary one.
+fn check_token(text: &str, tables: &Tables, now: Timestamp) -> Result<(NodeRole, Option<TokenDigest>), Status> {
     let refused = || {
         Status::permission_denied(
-            "a valid join token is necessary to join this cluster: this one is wrong or was rotated; get the \
-             current one with 'swarm join-token'",
+            "a valid join token is necessary to join this cluster: this one is wrong or was rotated, or it has \
+             expired or been used; get the current one with 'swarm join-token'",
         )
     };
     let token: JoinToken = text.parse().map_err(|_| refused())?;
@@ -73,7 +75,9 @@ fn role_of_token(text: &str, tables: &Tables) -> Result<NodeRole, Status> {
     let matching = tokens.into_iter().find(|(ours, _)| {
         String::from_utf8_lossy(ours.expose()).parse::<JoinToken>().is_ok_and(|ours| ours.matches(&token))
     });
-    matching.map(|(_, role)| role).ok_or_else(refused)
+    let digest = TokenDigest::of(&SecretBytes::new(token.expose().into_bytes()));
+    let temporary = cluster.temporary_tokens.iter().find(|it| it.digest == digest && it.expires > now);
+    matching.map(|(_, role)| (role, None)).or_else(|| Some((temporary?.role, Some(digest)))).ok_or_else(refused)
 }
 
 /// Issues a certificate, signed by the swarm's root CA. During a CA rotation, the new root CA signs

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use skep_csi::Drivers;
 use skep_model::node::RaftMember;
-use skep_model::{Node, NodeId, NodeRole, Timestamp};
+use skep_model::{Node, NodeId, NodeRole, Timestamp, UserId};
 use skep_pki::{PeerIdentity, TlsIdentity};
 use skep_raft_store::{AddMemberError, ProposeError, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::control_client::ControlClient;
@@ -117,11 +117,16 @@ impl ManagerContext {
     }
 
     /// Executes a command on this manager, which must be the leader.
-    pub(crate) async fn execute_locally(&self, request: RequestId, command: Command) -> Result<Outcome, ControlError> {
+    pub(crate) async fn execute_locally(
+        &self,
+        request: RequestId,
+        user: Option<UserId>,
+        command: Command,
+    ) -> Result<Outcome, ControlError> {
         if command.needs_space() {
             self.check_space().await?;
         }
-        control::execute(&self.store, request, command, Timestamp::from_system(SystemTime::now())).await
+        control::execute(&self.store, request, user, command, Timestamp::from_system(SystemTime::now())).await
     }
 
     /// Returns a linearizable view of the cluster state. Fails if no leader confirms it in time.

@@ -18,13 +18,16 @@ use skep_model::certificate::RouteSettingsSpec;
 use skep_model::node::RemovalRequest;
 use skep_model::one_off::OneOffSpec;
 use skep_model::units::Nanos;
+use skep_model::user::TokenDigest;
 use skep_model::{
     Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, Extensible, Meta, NetworkId, NetworkSpec, Node,
     NodeId, NodeRole, NodeSpec, ReleaseId, SecretBytes, SecretId, SecretSpec, ServiceId, ServiceSpec, Timestamp,
-    VolumeId, VolumeSpec,
+    UserId, VolumeId, VolumeSpec,
 };
 use skep_raft_store::{ProposeError, Store, Tables, Transaction, TransactionError, UpdateError};
 
+use crate::access::{self, AccessCommand};
+use crate::alerts::{self, AlertCommand};
 use crate::applications::{Deployment, RolloutOptions, deployment, secrets};
 use crate::named_volumes::{self, VolumeCommand};
 use crate::quorum::{self, Quorum};
@@ -108,6 +111,9 @@ pub enum Command {
         availability: Availability,
         /// The highest cluster version that the node supports.
         supported: ClusterVersion,
+        /// The temporary join token that the node has presented, if any.
+        #[added]
+        token: Option<TokenDigest>,
     },
     CreateVolume {
         spec: VolumeSpec,
@@ -191,6 +197,12 @@ pub enum Command {
     Volumes {
         command: VolumeCommand,
     },
+    Access {
+        command: AccessCommand,
+    },
+    Alerts {
+        command: AlertCommand,
+    },
 }
 
 impl Command {
@@ -213,6 +225,8 @@ impl Command {
             | Self::UpdateRouteSettings { .. }
             | Self::RetryCertificate { .. }
             | Self::Volumes { .. }
+            | Self::Access { .. }
+            | Self::Alerts { .. }
             | Self::UpdateNode { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
@@ -235,14 +249,19 @@ impl Command {
 }
 
 /// Validates a command and writes its change. Returns once the change is applied on this manager.
-/// If the state changes in the meantime, the command is validated again.
+/// If the state changes in the meantime, the command is validated again. `user` is `None` for root.
 pub(crate) async fn execute(
     store: &Store,
     request: RequestId,
+    user: Option<UserId>,
     command: Command,
     now: Timestamp,
 ) -> Result<Outcome, ControlError> {
-    let outcome = quorum::update(store, |tables, quorum| change(tables, quorum, request, command.clone(), now)).await?;
+    let checked_change = |tables: &Tables, quorum: &Quorum| {
+        let (transaction, outcome) = change(tables, quorum, request, command.clone(), now)?;
+        user.map_or(Ok(()), |user| access::check(tables, user, &transaction)).map(|()| (transaction, outcome))
+    };
+    let outcome = quorum::update(store, checked_change).await?;
     if let Command::RemoveNode { id, force } = command {
         tracing::info!(node = %id, force, "removed a node from the cluster");
     }
@@ -264,18 +283,10 @@ pub(crate) fn change(
         *tx = all;
         if tx.is_empty() { Outcome::Done } else { Outcome::Created(release.to_string()) }
     };
+    let rotation = cluster::KeyRotation::requested_by(&command, now);
     let outcome = match command {
-        Command::UpdateCluster {
-            version,
-            spec,
-            rotate_worker_token,
-            rotate_manager_token,
-            rotate_unlock_key,
-            root_key,
-        } => {
-            let (worker, manager, unlock_key) = (rotate_worker_token, rotate_manager_token, rotate_unlock_key);
-            let rotation = cluster::KeyRotation { worker, manager, unlock_key, root_key, now };
-            cluster::update(tables, tx, version, spec, &rotation)
+        Command::UpdateCluster { version, spec, root_key, .. } => {
+            cluster::update(tables, tx, version, spec, &cluster::KeyRotation { root_key, ..rotation })
         }
         Command::CreateService { spec } => service::create(tables, tx, ServiceId::from_u128(new), spec),
         Command::UpdateService { id, version, change } => service::update(tables, tx, id, version, change),
@@ -297,7 +308,8 @@ pub(crate) fn change(
             managers::balance(tables, quorum, tx, requested_on, true);
             Ok(Outcome::Done)
         }
-        Command::AdmitNode { id, role, availability, supported } => {
+        Command::AdmitNode { id, role, availability, supported, token } => {
+            token.map_or(Ok(()), |token| access::use_join_token(tables, tx, &token))?;
             node::admit(tables, tx, Node::new(id, NodeSpec { role, availability, ..NodeSpec::default() }), supported)
         }
         Command::CreateSecret { spec } => payload::create_secret(tx, SecretId::from_u128(new), spec),
@@ -323,6 +335,8 @@ pub(crate) fn change(
         }
         Command::UpdateRouteSettings { version, spec } => routes::update_settings(tables, tx, version, *spec),
         Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
+        Command::Access { command } => access::execute(tables, tx, new, command),
+        Command::Alerts { command } => alerts::execute(tables, tx, new, command),
         Command::Volumes { command } => return named_volumes::commands::execute(tables, new, command, now),
     }?;
     routes::check(tables, &transaction).map(|()| (transaction, outcome))
@@ -363,6 +377,8 @@ pub enum ControlErrorKind {
     /// The leader was lost while it worked on the command. It is unknown whether the command took
     /// effect.
     Unknown,
+    /// The user's role does not allow the change.
+    Forbidden,
 }
 
 /// The reason why a command failed, with a message for its user.

@@ -12,6 +12,7 @@ use skep_rpc::grpc::ControlMessage;
 use skep_rpc::grpc::control_client::ControlClient;
 use tonic::{Code, Status};
 
+use crate::access::acting_user;
 use crate::context::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, ManagerContext};
 use crate::control::{self, Command, ControlError, ControlErrorKind, Outcome, RequestId};
 use crate::raft_transport::MESSAGE_LEN_MAX;
@@ -62,7 +63,7 @@ impl ManagerContext {
         let leadership = self.store.leadership().borrow().clone();
         if leadership.is_leader {
             return match self.dispatcher() {
-                Some(_) => self.execute_locally(request, command.clone()).await,
+                Some(_) => self.execute_locally(request, acting_user(), command.clone()).await,
                 // This manager was just elected and is still catching up.
                 None => Err(ControlError::not_leader()),
             };
@@ -71,7 +72,9 @@ impl ManagerContext {
         let channel =
             self.channels.to(&addr).map_err(|error| ControlError::new(ControlErrorKind::Unavailable, error))?;
         let mut client = ControlClient::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX);
-        let message = ControlMessage { body: encoding::encode(command), request_id: request.to_bytes().to_vec() };
+        let user_id = acting_user().map(|user| user.to_bytes().to_vec()).unwrap_or_default();
+        let message =
+            ControlMessage { body: encoding::encode(command), request_id: request.to_bytes().to_vec(), user_id };
         let answer = tokio::select! {
             answer = tokio::time::timeout(FORWARD_TIMEOUT, client.execute(message)) => answer,
             () = async {

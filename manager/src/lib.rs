@@ -6,11 +6,14 @@
 //!
 //! Managers only handle tasks. Workers turn tasks into containers.
 
+pub mod access;
+pub mod alerts;
 pub mod applications;
 pub mod authorization;
 pub mod certificates;
 pub mod control;
 pub mod named_volumes;
+pub mod problems;
 pub mod recovery;
 
 mod allocator;
@@ -45,6 +48,8 @@ mod manager;
 
 pub use allocator::address_usage;
 pub use context::ReadError;
-pub use dispatcher::image_sources::{ImageSource, choose_sources, image_sources, service_images, sources_of_services};
+pub use dispatcher::image_sources::{
+    ImageSource, choose_sources, image_sources, kept_images, service_images, sources_of_services,
+};
 pub use manager::{Manager, ManagerConfig, ManagerError};
 pub use raft_transport::{BulkReply, BulkTransport, Envelope};

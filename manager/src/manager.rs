@@ -449,6 +449,11 @@ impl Manager {
         self.context.dispatcher().is_some()
     }
 
+    /// Waits until [`stop`](Self::stop) is called.
+    pub async fn stopped(&self) {
+        self.context.stop.cancelled().await;
+    }
+
     /// Stops this manager. If it is the leader, it transfers leadership first. The swarm's tasks
     /// keep running.
     pub async fn stop(&self) {

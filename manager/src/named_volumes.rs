@@ -34,7 +34,8 @@ pub use catalog::{Catalog, target};
 pub use commands::{CopySelection, RestoreScope, VolumeCommand};
 pub use evacuation::DrainMode;
 pub use group::policies;
-pub use problems::{empty_start_warnings, problems};
+pub use problems::empty_start_warnings;
+pub(crate) use problems::problems;
 
 /// Returns the next step of an operation, or the operations that are due. The transaction is empty
 /// if everything has to wait.

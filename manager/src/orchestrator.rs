@@ -7,7 +7,7 @@
 
 mod addressing;
 mod colocation;
-mod dependencies;
+pub(crate) mod dependencies;
 pub(crate) mod forecast;
 mod local_volumes;
 mod one_off;

@@ -56,7 +56,10 @@ pub fn backed_up_objects(tables: &Tables) -> impl Iterator<Item = Object> {
         | Object::Release(_)
         | Object::RouteSettings(_)
         | Object::Certificate(_)
+        | Object::AlertReceiver(_)
         | Object::NamedVolume(_) => true,
+        // A backup must not bring back the token of a user who was removed later.
+        Object::User(_) => false,
         Object::Cluster(_)
         | Object::Node(_)
         | Object::Task(_)
@@ -131,6 +134,8 @@ impl Recovery {
                     report.route_constraint = unsatisfied(&settings.spec.constraints, node);
                     first.push(object);
                 }
+                // A drill must not send the heartbeats of the real cluster.
+                Object::AlertReceiver(_) if self.target.is_read_only => {}
                 other => first.push(other),
             }
         }

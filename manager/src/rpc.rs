@@ -95,7 +95,10 @@ impl NodeCa for GrpcServices {
         let (subject, tables) = match ca_server::decide(&request, info.identity.as_ref(), &tables, SystemTime::now())? {
             CertificateDecision::Renew(subject) => (subject, tables),
             CertificateDecision::Admit { command, subject } => {
-                self.0.execute(*command).await.map_err(|error| Status::unavailable(error.message))?;
+                self.0.execute(*command).await.map_err(|error| match error.reason {
+                    ControlErrorKind::Forbidden => Status::permission_denied(error.message),
+                    _ => Status::unavailable(error.message),
+                })?;
                 // Read the cluster state again. The certificate contains the log index of that
                 // state, and the new node must already exist at that index.
                 (subject, self.0.read().await.map_err(unavailable)?)
@@ -134,7 +137,11 @@ impl Control for GrpcServices {
         if self.0.dispatcher().is_none() {
             return Err(Status::failed_precondition("this manager is not the leader"));
         }
-        let result = self.0.execute_locally(id, command).await;
+        let user = skep_model::UserId::from_bytes(&message.user_id);
+        if user.is_none() && !message.user_id.is_empty() {
+            return Err(Status::invalid_argument("invalid user id"));
+        }
+        let result = self.0.execute_locally(id, user, command).await;
         if let Err(error) = &result
             && error.reason == ControlErrorKind::NotLeader
         {

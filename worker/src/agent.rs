@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use skep_engine::{Engine, LocalVolume, RemoveOptions};
 use skep_model::named_volume::CopyId;
-use skep_model::node::{NodeCsiInfo, NodeVolume, TlsInfo};
+use skep_model::node::{DiskUsage, NodeCsiInfo, NodeVolume, TlsInfo};
 use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, with_causes};
 use skep_overlay_net::Overlay;
 use skep_rpc::grpc::{
@@ -23,6 +23,8 @@ use tonic::Status;
 use crate::assignments::{AssignmentsAssembler, AssignmentsUpdate, SecretAndConfigStore};
 use crate::attachments::NetworkAttachments;
 use crate::conversion::TASK_ID_LABEL;
+use crate::exits::TaskExits;
+use crate::host_state;
 use crate::images::{ImagePeerFinder, ImagePuller};
 use crate::leases::Leases;
 use crate::networks::NetworkUpdateAssembler;
@@ -41,7 +43,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from
 /// Interval at which the agent sends digests of this node's network state to the manager. The
 /// manager compares them with the digests of its own state to detect differences.
 const DIGEST_INTERVAL_MILLIS: u64 = 2000;
-/// Interval at which the agent looks for new addresses of the host, such as a floating IP.
+/// Interval at which the agent looks at the disk, the ports and the addresses of the host.
 const ADDRESS_INTERVAL_MILLIS: u64 = 5000;
 const SEND_QUEUE_LEN: usize = 64;
 /// Space in the send queue that is reserved for heartbeats and pings, in messages.
@@ -78,6 +80,7 @@ pub struct AgentConfig {
     pub attachments: NetworkAttachments,
     pub volumes: ClusterVolumeMounter,
     pub work: VolumeWork,
+    pub exits: TaskExits,
     pub connect: Arc<dyn ManagerConnector>,
     pub image_peers: Arc<dyn ImagePeerFinder>,
 }
@@ -364,6 +367,7 @@ impl Agent {
                 reporter: self.reporter.clone(),
                 stopping: self.stopping.clone(),
                 leases: self.leases.clone(),
+                exits: self.config.exits.clone(),
                 desired,
             };
             self.tasks.spawn(runner.run());
@@ -459,6 +463,7 @@ impl NodeUpdates {
         self.description.firewall_problems.clone_from(&self.firewall_problems.borrow_and_update());
         self.description.proxy_problem.clone_from(&self.proxy_problem.borrow_and_update());
         self.description.addresses = (self.host_addresses)();
+        self.update_disk();
         self.local_volumes.mark_unchanged();
         self.description.volumes = reported_volumes(self.engine.volumes().list());
         self.copy_sizes.mark_unchanged();
@@ -467,6 +472,23 @@ impl NodeUpdates {
             path.keys.clone_from(&self.keys.borrow_and_update());
         }
         encoding::encode(&self.description)
+    }
+
+    /// Returns whether the description has changed.
+    fn update_disk(&mut self) -> bool {
+        let (reported, disk) =
+            (self.description.disk, host_state::rounded(host_state::disk_usage(self.engine.data_dir())));
+        let is_new = reported == DiskUsage::default() && disk != reported || host_state::is_noticeable(reported, disk);
+        self.description.disk = if is_new { disk } else { reported };
+        is_new
+    }
+
+    fn has_host_changed(&mut self) -> bool {
+        let conflicts = host_state::port_conflicts(&self.overlay, &self.description.port_conflicts);
+        let before = std::mem::replace(&mut self.description.port_conflicts, conflicts);
+        self.update_disk()
+            || before != self.description.port_conflicts
+            || (self.host_addresses)() != self.description.addresses
     }
 
     /// Waits for the next message to send. Cancelling this call loses no message.
@@ -492,7 +514,7 @@ impl NodeUpdates {
                     let digests = encoding::encode(&digests);
                     return worker_message::Kind::NetworkObjectsApplied(NetworkObjectsApplied { revision, digests });
                 },
-                _ = self.address_checks.tick() => if (self.host_addresses)() != self.description.addresses {
+                _ = self.address_checks.tick() => if self.has_host_changed() {
                     return worker_message::Kind::Description(self.description());
                 },
                 changed = self.keys.changed() => if changed.is_ok() {

@@ -20,7 +20,8 @@ use skep_model::{NodeId, Task};
 /// The container label with the id of the task.
 pub const TASK_ID_LABEL: &str = "com.docker.swarm.task.id";
 pub(crate) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
-pub(crate) const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
+/// The label of a task's container with the name of its service.
+pub const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
 /// Returns the configuration of the container of `task` on `node`.
 pub(crate) fn container_config(

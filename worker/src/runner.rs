@@ -9,13 +9,14 @@ use skep_images::store::ImageConfig;
 use skep_model::container::ContainerSpec;
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::port::{PortConfig, Protocol};
-use skep_model::task::{ContainerStatus, PortStatus};
+use skep_model::task::{ContainerStatus, FailureKind, PortStatus};
 use skep_model::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
 use crate::conversion::container_config;
 use crate::copies::CopyKeeper;
+use crate::exits::TaskExits;
 use crate::images::ImagePuller;
 use crate::leases::Leases;
 use crate::reporter::TaskStatusReporter;
@@ -33,6 +34,8 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLACEMENT_LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delays between the checks for the ports on which a running task listens.
 const PORT_CHECK_DELAYS_MILLIS: [u64; 7] = [50, 450, 1000, 2000, 4000, 12_000, 40_000];
+/// Delay between the later checks of a task that does not listen on all of its published ports.
+const PORT_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// How long to wait for the remaining ports of a starting task once the task listens on one port.
 const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a task that does not listen on its ports yet is reported as started.
@@ -57,6 +60,7 @@ pub(crate) struct TaskRunner {
     pub(crate) reporter: TaskStatusReporter,
     pub(crate) stopping: StoppingContainers,
     pub(crate) leases: Leases,
+    pub(crate) exits: TaskExits,
     pub(crate) desired: watch::Receiver<TaskState>,
 }
 
@@ -156,13 +160,18 @@ impl TaskRunner {
             error: String::new(),
             container_status: self.container_status(),
             port_status: self.port_status(),
-            listening_ports: Vec::new(),
+            ..TaskStatus::default()
         };
         self.reporter.report(self.task.id, self.task.status.clone());
     }
 
-    fn report_error(&mut self, state: TaskState, message: &str, mut error: String) {
+    fn report_error(&mut self, state: TaskState, message: &str, error: String) {
+        self.report_failure(state, message, FailureKind::Other, error);
+    }
+
+    fn report_failure(&mut self, state: TaskState, message: &str, kind: FailureKind, mut error: String) {
         self.report(state, message);
+        self.task.status.failure = kind;
         error.truncate(error.floor_char_boundary(ERROR_LEN_MAX));
         self.task.status.error = error;
         self.reporter.report(self.task.id, self.task.status.clone());
@@ -191,10 +200,11 @@ impl TaskRunner {
         self.report(TaskState::Preparing, "preparing");
         let mut desired = self.desired.clone();
         let preparing = async {
+            let image = self.get_images().await.map_err(|error| (FailureKind::Image, error))?;
             match self.task.spec.network_owner() {
                 // The owner may be replaced before this task starts, so create the container later.
-                Some(_) => self.get_images().await.map(drop),
-                None => self.create_container(None).await,
+                Some(_) => Ok(()),
+                None => self.create_container(&image, None).await.map_err(|error| (FailureKind::Other, error)),
             }
         };
         let prepared = tokio::select! {
@@ -204,7 +214,7 @@ impl TaskRunner {
         };
         match prepared {
             Some(Ok(())) => self.report(TaskState::Ready, "prepared"),
-            Some(Err(error)) => self.report_error(TaskState::Rejected, "preparing", error),
+            Some(Err((kind, error))) => self.report_failure(TaskState::Rejected, "preparing", kind, error),
             None => {}
         }
     }
@@ -221,14 +231,14 @@ impl TaskRunner {
 
     /// Creates the task's container. `network_owner` is the id of the container whose network
     /// namespace it joins.
-    async fn create_container(&self, network_owner: Option<String>) -> Result<(), String> {
-        let (image, volumes) = tokio::try_join!(self.get_images(), self.volumes.ready(&self.task.volumes))?;
+    async fn create_container(&self, image: &ImageConfig, network_owner: Option<String>) -> Result<(), String> {
+        let volumes = self.volumes.ready(&self.task.volumes).await?;
         let payloads = self.payloads.for_task(&self.task, &self.template_node())?;
         let none = BTreeMap::new();
         let (driver, options) =
             self.task.log_driver().map_or(("", &none), |driver| (driver.name.as_str(), &driver.options));
         let log = self.engine.containers().log_config(driver, options).map_err(|error| error.to_string())?;
-        let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, &image, log)?;
+        let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, image, log)?;
         config.runtime = self.engine.containers().default_runtime();
         if let Some(id) = network_owner {
             config.network = NetworkMode::Container(id);
@@ -277,7 +287,7 @@ impl TaskRunner {
             }
         }
         if let Err(error) = self.start_container(owner).await {
-            self.report_error(TaskState::Failed, "starting", error);
+            self.report_error(TaskState::Failed, "starting", error + &self.foreign_platform());
             return;
         }
         if self.engine.containers().inspect(&self.name()).is_ok_and(|inspection| is_starting(&inspection.state)) {
@@ -342,7 +352,7 @@ impl TaskRunner {
         let (name, mut desired) = (self.name(), self.desired.clone());
         let is_ready = async {
             if self.engine.containers().inspect(&name).is_err() {
-                self.create_container(network_owner).await?;
+                self.create_container(&*self.get_images().await?, network_owner).await?;
             }
             self.stopping.wait_for_room(&self.engine, &name).await;
             if self.task.spec.exclusive {
@@ -364,16 +374,24 @@ impl TaskRunner {
         })
     }
 
-    /// Reports the ports on which the task listens during its first minute. Never returns.
+    /// Reports the ports on which the task listens during its first minute, and later as long as it
+    /// lacks a published one. Never returns.
     async fn report_listening_ports(&self) -> ContainerWaitOutcome {
         let mut status = self.task.status.clone();
         let pid = status.container_status.as_ref().map(|container| container.pid);
-        for delay in PORT_CHECK_DELAYS_MILLIS {
-            let Some(pid) = pid.filter(|_| !self.task.networks.is_empty()) else { break };
-            tokio::time::sleep(Duration::from_millis(delay)).await;
-            let ports = listening::reachable_ports(pid);
-            if !ports.is_empty() && ports != status.listening_ports {
-                status.listening_ports = ports;
+        let on_host = self.task.ports.iter().map(|port| (port.protocol, port.target_port));
+        let expected = self.task.mesh_ports.iter().copied().chain(on_host);
+        let expected: BTreeSet<u16> = expected.filter(|port| port.0 == Protocol::Tcp).map(|port| port.1).collect();
+        let mut delays = PORT_CHECK_DELAYS_MILLIS.map(Duration::from_millis).into_iter();
+        while let Some(pid) = pid.filter(|_| !self.task.networks.is_empty() || !expected.is_empty()) {
+            let is_complete = expected.iter().all(|port| status.listening_ports.contains(port));
+            let Some(delay) = delays.next().or_else(|| (!is_complete).then_some(PORT_CHECK_INTERVAL)) else { break };
+            tokio::time::sleep(delay).await;
+            let (ports, mut loopback_ports) = listening::ports(pid, &expected);
+            loopback_ports.retain(|port| expected.contains(port) || ports.is_empty() && !expected.is_empty());
+            let is_same = (&ports, &loopback_ports) == (&status.listening_ports, &status.loopback_ports);
+            if !(is_same || ports.is_empty() && loopback_ports.is_empty()) {
+                (status.listening_ports, status.loopback_ports) = (ports, loopback_ports);
                 self.reporter.report(self.task.id, status.clone());
             }
         }
@@ -424,6 +442,10 @@ impl TaskRunner {
     }
 
     async fn report_end(&mut self, state: &ContainerState) {
+        let is_done = matches!(state, ContainerState::Exited(exit) if exit.code == 0);
+        if !is_done || self.task.job_iteration.is_none() {
+            self.exits.add(&self.task.service_name);
+        }
         match state {
             ContainerState::Exited(_) if self.engine.containers().has_lease_ended(&self.name()) => {
                 self.report(TaskState::Shutdown, LEASE_ENDED);
@@ -432,17 +454,26 @@ impl TaskRunner {
             ContainerState::Exited(exit) => {
                 let killed = if exit.oom_killed { ": killed because it ran out of memory" } else { "" };
                 let detail = if exit.error.is_empty() { String::new() } else { format!(": {}", exit.error) };
-                let error = format!("task: non-zero exit ({}){killed}{detail}", exit.code);
-                self.report_error(TaskState::Failed, "started", error);
+                let error = format!("task: non-zero exit ({}){killed}{detail}{}", exit.code, self.foreign_platform());
+                let kind = if exit.oom_killed { FailureKind::OutOfMemory } else { FailureKind::Other };
+                self.report_failure(TaskState::Failed, "started", kind, error);
             }
             ContainerState::Running(_) => {
                 let stopped = self.engine.containers().stop(&self.name(), None).await;
                 let code = stopped.map_or_else(|error| with_causes(&error), |exit| exit.code.to_string());
                 let error = format!("task: non-zero exit ({code}): unhealthy container{}", self.last_probe());
-                self.report_error(TaskState::Failed, "started", error);
+                self.report_failure(TaskState::Failed, "started", FailureKind::Unhealthy, error);
             }
             ContainerState::Created | ContainerState::Restarting(_) => {}
         }
+    }
+
+    /// Returns a suffix for an error message if the image is for another processor than this node's.
+    fn foreign_platform(&self) -> String {
+        let image = self.engine.images().get(&self.task.spec.container.image).ok();
+        let own = skep_images::architecture();
+        let other = image.map(|image| image.architecture).filter(|found| !found.is_empty() && found != own);
+        other.map(|other| format!(" (the image is for {other}, and the node is {own})")).unwrap_or_default()
     }
 
     /// Returns the output of the last health check as a suffix for an error message (`: OUTPUT`),

@@ -50,7 +50,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
 }
 
 /// Kills the leader, or disconnects any host.
-fn inject_fault(cluster: &Cluster) {
+pub(crate) fn inject_fault(cluster: &Cluster) {
     let is_leader = |manager: &skep_manager::Manager| manager.store().leadership().borrow().is_leader;
     match cluster.hosts.iter().find(|host| host.manager().is_some_and(|(manager, _)| is_leader(&manager))) {
         Some(leader) if rand::random() => {
@@ -70,6 +70,6 @@ fn newest_term(cluster: &Cluster) -> u64 {
     managers.map(|(manager, _)| manager.store().leadership().borrow().term).max().unwrap_or_default()
 }
 
-async fn pause() {
+pub(crate) async fn pause() {
     tokio::time::sleep(Duration::from_millis(rand::random_range(0..PAUSE_MILLIS_MAX))).await;
 }

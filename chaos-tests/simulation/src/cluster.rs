@@ -85,6 +85,7 @@ impl Cluster {
                 role: peer.role(),
                 availability: Availability::Active,
                 supported: skep_model::ClusterVersion::LATEST,
+                token: None,
             };
             first.execute(admission).await.map_err(|error| format!("cannot admit node {}: {error}", host.addr))?;
             if host.is_manager() {

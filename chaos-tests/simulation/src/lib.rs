@@ -7,6 +7,7 @@
 //!
 //! Read [`run`] first, then [`faults`] and [`checks`].
 
+mod alerts;
 mod allocations;
 mod applications;
 mod availability;

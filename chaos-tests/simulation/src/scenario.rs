@@ -9,7 +9,9 @@ use tokio::time::Instant;
 
 use crate::clients::Clients;
 use crate::cluster::Cluster;
-use crate::{Summary, allocations, applications, certificates, data, distance, faults, removal, schedule, services};
+use crate::{
+    Summary, alerts, allocations, applications, certificates, data, distance, faults, removal, schedule, services,
+};
 
 const CLIENTS: usize = 4;
 /// Duration of the phase with faults.
@@ -30,6 +32,8 @@ const RUNS_PER_DISTANT_RUN: u32 = 8;
 const RUNS_PER_SCHEDULED_JOB: u32 = 4;
 /// One in this many runs orders certificates. It does so first, while the clocks of all hosts agree.
 const RUNS_PER_CERTIFICATES: u32 = 16;
+/// One in this many runs sends alerts.
+const RUNS_PER_ALERTS: u32 = 12;
 const ROUND_TRIP_MILLIS: Range<u64> = 40..301;
 /// Duration of the phase in which distant managers must work without any error.
 const DISTANCE_DURATION: Duration = Duration::from_secs(8);
@@ -44,6 +48,9 @@ pub(crate) async fn run() -> Result<Summary, String> {
         distance::check_stable(&cluster, DISTANCE_DURATION).await?;
     }
     let mut faults = if rand::random_ratio(1, RUNS_PER_CERTIFICATES) { certificates::run(&cluster).await? } else { 0 };
+    if rand::random_ratio(1, RUNS_PER_ALERTS) {
+        faults += alerts::run(&cluster).await?;
+    }
     let created = services::create(&cluster.first_manager().await?).await;
     created.map_err(|error| format!("cannot create the services: {error}"))?;
     if rand::random_ratio(1, RUNS_PER_SCHEDULED_JOB) {

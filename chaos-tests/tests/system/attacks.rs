@@ -476,7 +476,8 @@ fn local_users_cannot_read_any_file_of_the_daemon() {
         assert!(list.contains("/payloads/0") && list.contains("/shm/file"), "{flags:?}: {list}");
         for user in ["--reuid 65534", "--reuid 65534 --regid 65534 --clear-groups"] {
             let print_readable = "while read -r path; do [ -r \"$path\" ] && echo \"$path\"; done; true";
-            let script = format!("find {dirs} ! -type l | setpriv {user} sh -c '{print_readable}'");
+            // Anybody may open the socket for users, where each request needs a token.
+            let script = format!("find {dirs} ! -type l ! -name users.sock | setpriv {user} sh -c '{print_readable}'");
             let read = host.exec("sh", &["-c", &script]);
             assert!(read.success && read.stdout.is_empty(), "{flags:?}, {user}: {}{}", read.stdout, read.stderr);
         }

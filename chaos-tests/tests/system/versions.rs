@@ -72,6 +72,15 @@ fn volume_of_cluster_version_4_keeps_its_data_and_backups() {
 }
 
 #[test]
+fn users_and_receivers_of_cluster_version_5_are_kept() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = start_stored(&cluster, 5);
+    assert_eq!(host.ok(&["user", "ls", "--format", "{{.Name}} {{.Role}} {{.Applications}}"]), "ci deployer shop\n");
+    assert_eq!(host.ok(&["alert", "ls", "--format", "{{.Name}} {{.Target}}"]), "hook 127.0.0.1\n");
+}
+
+#[test]
 fn cluster_version_rises_with_the_last_node_and_then_excludes_older_binaries() {
     require_root!();
     let cluster = TestCluster::new(3);

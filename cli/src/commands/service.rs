@@ -1,7 +1,7 @@
 //! `skep service …`
 
 mod one_off;
-mod routes;
+pub(super) mod routes;
 pub(super) mod schedule;
 mod spec;
 pub(super) mod state;
@@ -366,8 +366,11 @@ pub(super) async fn logs(
     name: &str,
 ) -> anyhow::Result<()> {
     let kind = if client.require_exists(&format!("/services/{name}")).await.is_ok() { "services" } else { "tasks" };
-    let path = format!("/{kind}/{name}/logs?details={}&{}", u8::from(!prefix_args.raw), options.query());
-    if prefix_args.raw {
+    // The prefixes come from the details, which only admins may read.
+    let is_limited = crate::client::token().is_some() && client.require_exists("/skep/v1/users").await.is_err();
+    let is_raw = prefix_args.raw || is_limited;
+    let path = format!("/{kind}/{name}/logs?details={}&{}", u8::from(!is_raw), options.query());
+    if is_raw {
         return print_frames(client, &path, |_| None).await;
     }
     let tasks: Vec<Task> = client.get("/tasks").await?;

@@ -3,18 +3,22 @@
 pub(super) mod ca;
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
+use std::time::Duration;
 
 use skep_api_types::node::Node;
 use skep_api_types::swarm::{ExternalCa, InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey};
 use skep_api_types::system::Info;
+use skep_api_types::team::{Credential, JoinTokenRequest};
 use skep_model::cluster::OverlayEncryption;
+use skep_model::units::Nanos;
 
-use super::values::{fields, nanos};
+use super::values::{fields, lifetime, nanos};
 use crate::client::Client;
 use crate::output::{FormatArg, print_line, print_note, print_warning};
 
 /// Maximum number of bytes to read from standard input for an unlock key.
 const KEY_LEN_MAX: u64 = 1024;
+const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 
 #[derive(clap::Subcommand)]
 pub(crate) enum SwarmCommand {
@@ -79,6 +83,12 @@ pub(crate) enum SwarmCommand {
         /// Rotate the join token; the old token becomes invalid
         #[arg(long)]
         rotate: bool,
+        /// Create another token, which ends after this time, such as 30m or 7d
+        #[arg(long, value_name = "TIME", value_parser = lifetime, conflicts_with = "rotate")]
+        expires: Option<Duration>,
+        /// Create another token, with which only one node can join [default lifetime: 1h]
+        #[arg(long, conflicts_with = "rotate")]
+        single_use: bool,
         /// Only display token
         #[arg(short, long)]
         quiet: bool,
@@ -124,6 +134,9 @@ pub(crate) struct SwarmSettingsArgs {
     /// Task history retention limit per slot
     #[arg(long, value_name = "N")]
     task_history_limit: Option<i64>,
+    /// Disk usage above which a node removes unused images and build cache; 100 turns this off [default: 85]
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
+    cleanup_threshold: Option<u8>,
     /// Number of log entries between Raft snapshots
     #[arg(long, value_name = "N")]
     snapshot_interval: Option<u64>,
@@ -152,6 +165,7 @@ impl SwarmSettingsArgs {
         set(&mut spec.dispatcher.heartbeat_period, nanos(self.dispatcher_heartbeat.as_ref())?);
         set(&mut spec.orchestration.node_down_delay, nanos(self.node_down_delay.as_ref())?);
         set(&mut spec.orchestration.task_history_retention_limit, self.task_history_limit);
+        set(&mut spec.orchestration.cleanup_threshold, self.cleanup_threshold);
         set(&mut spec.raft.snapshot_interval, self.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.max_snapshots);
         let encryption = self.overlay_encryption.as_deref().map(|name| match name {
@@ -226,7 +240,12 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
             let is_locked = spec.encryption_config.auto_lock_managers;
             if is_locked && !was_locked { show_unlock_key(client, false).await } else { Ok(()) }
         }
-        SwarmCommand::JoinToken { rotate, quiet, role } => join_token(client, rotate, quiet, &role).await,
+        SwarmCommand::JoinToken { rotate, quiet, role, expires: None, single_use: false } => {
+            join_token(client, rotate, quiet, &role).await
+        }
+        SwarmCommand::JoinToken { quiet, role, expires, single_use, .. } => {
+            print_token(client, &role, &temporary_token(client, &role, expires, single_use).await?, quiet).await
+        }
         SwarmCommand::Unlock => unlock(client).await,
         SwarmCommand::UnlockKey { rotate, quiet } => unlock_key(client, rotate, quiet).await,
         SwarmCommand::Ca(args) => ca::run(client, args).await,
@@ -323,9 +342,24 @@ async fn show_unlock_key(client: &Client, quiet: bool) -> anyhow::Result<()> {
 async fn show_token(client: &Client, role: &str, quiet: bool) -> anyhow::Result<()> {
     let Swarm { join_tokens, .. } = client.get("/swarm").await?;
     let JoinTokens { worker, manager } = join_tokens.unwrap_or_default();
-    let token = if role == "worker" { worker } else { manager };
+    print_token(client, role, if role == "worker" { &worker } else { &manager }, quiet).await
+}
+
+/// Creates a join token that expires, by default after an hour.
+pub(super) async fn temporary_token(
+    client: &Client,
+    role: &str,
+    lifetime: Option<Duration>,
+    single_use: bool,
+) -> anyhow::Result<String> {
+    let lifetime = Nanos(lifetime.unwrap_or(TOKEN_LIFETIME).as_nanos().try_into().unwrap_or(i64::MAX));
+    let request = JoinTokenRequest { manager: role == "manager", lifetime, single_use };
+    Ok(client.post_json::<Credential>("/skep/v1/join-tokens", &request).await?.token)
+}
+
+async fn print_token(client: &Client, role: &str, token: &str, quiet: bool) -> anyhow::Result<()> {
     if quiet {
-        return print_line(&token);
+        return print_line(token);
     }
     let info: Info = client.get("/info").await?;
     let node: Node = client.get(&format!("/nodes/{}", info.swarm.node_id)).await?;

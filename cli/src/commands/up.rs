@@ -17,6 +17,7 @@ use skep_compose::service::PullPolicy;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
+pub(super) use self::addresses::await_certificates;
 use super::init::create_cluster;
 use super::releases::{RolloutArgs, application_path, print_changes, short_name};
 use super::stack::{ComposeProjectArgs, check_name, load_files, remove};
@@ -187,6 +188,10 @@ async fn run(
     let outcome = release::wait(client, &name, number, &args.rollout, interrupts).await?;
     if outcome == WaitOutcome::Succeeded {
         addresses::print(client, &name, interrupts).await?;
+        // The release has succeeded, even if the cluster cannot answer now.
+        let mut problems = super::why::fetch(client, &name).await.unwrap_or_default();
+        problems.retain(|problem| problem.key.starts_with("service/") && problem.key.ends_with("/ports"));
+        super::why::print_list(&problems)?;
     }
     Ok(outcome)
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use skep_api_types::container::{EndpointIpamConfig, EndpointSettings};
 use skep_model::container::{BindOptions, HealthConfig, ImageOptions, Mount, TmpfsOptions, VolumeOptions};
-use skep_model::units::{ByteSize, Nanos};
+use skep_model::units::{ByteSize, Nanos, parse_duration};
 
 pub(crate) use skep_compose::values::{duration, parse_enum, size, words};
 
@@ -41,6 +41,13 @@ pub(crate) fn replace<T>(setting: &mut T, given: Option<T>) {
 /// Parses an optional duration.
 pub(crate) fn nanos(text: Option<&String>) -> anyhow::Result<Option<Nanos>> {
     text.map(|text| duration(text).map(Nanos)).transpose()
+}
+
+/// Parses a positive duration that may also be a number of days, such as `90d`.
+pub(crate) fn lifetime(text: &str) -> Result<std::time::Duration, &'static str> {
+    let days = |number: &str| parse_duration(&format!("{}h", number.parse::<u16>().ok()?)).map(|hours| hours * 24);
+    let duration = text.strip_suffix('d').map_or_else(|| parse_duration(text), days);
+    duration.filter(|it| !it.is_zero()).ok_or("expected a duration such as 30m, 12h or 90d")
 }
 
 /// Parses an optional size in bytes. `-1` means unlimited.

@@ -11,7 +11,8 @@ use tokio::signal::unix::Signal;
 use super::stack::ProgressDisplay;
 use crate::client::Client;
 use crate::commands::releases::{RolloutArgs, application_path, short_name};
-use crate::output::print_line;
+use crate::commands::why;
+use crate::output::{capitalize, escape_controls, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long requests may fail, for example during an election or a restart of the daemon.
@@ -165,5 +166,10 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
     } else {
         "There is no earlier release to return to. Fix the cause, and run 'skep up' again.".to_owned()
     };
-    format!("release {number} of {name} failed: {}\n{state}", failure.cause)
+    let mut lines = vec![format!("release {number} of {name} failed: {}", failure.cause)];
+    if let Some(problem) = &failure.problem {
+        lines.push(format!("{}.", capitalize(&escape_controls(&problem.cause))));
+        lines.extend(why::details(problem));
+    }
+    format!("{}\n{state}", lines.join("\n"))
 }

@@ -2,7 +2,7 @@
 
 mod hosts;
 
-use std::io::{Read as _, Write as _};
+use std::io::{IsTerminal as _, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,7 +57,14 @@ fn run_steps(hosts: &DemoCluster) -> anyhow::Result<()> {
     let (requests, failed) = load.stop()?;
     print_line(&format!("The client sent {requests} requests; {failed} of them failed."))?;
 
-    disconnect_leader(hosts)
+    disconnect_leader(hosts)?;
+    // A script has nobody to look at the dashboard.
+    if std::io::stdin().is_terminal() && std::io::stdout().is_terminal() {
+        print_line("\nThe dashboard shows the lost host, the tasks and their logs:")?;
+        // Ctrl-C ends both this command and the demo.
+        drop(hosts.get(2).skep("dashboard"));
+    }
+    Ok(())
 }
 
 fn form_cluster(hosts: &DemoCluster) -> anyhow::Result<()> {

@@ -73,6 +73,7 @@ pub struct ActiveNode {
     drivers: Drivers,
     volumes: ClusterVolumeMounter,
     work: VolumeWork,
+    exits: skep_worker::TaskExits,
     /// The certificate details that the agent reports to the managers.
     tls_info: watch::Sender<TlsInfo>,
     /// The public key of the CA that should sign the node's certificate. Empty until a manager has
@@ -147,6 +148,7 @@ impl ActiveNode {
             drivers: swarm.drivers.clone(),
             volumes: swarm.volumes.clone(),
             work,
+            exits: skep_worker::TaskExits::default(),
             tls_info: watch::Sender::new(tls_info),
             expected_issuer: watch::Sender::default(),
             rejection_reason: Mutex::default(),
@@ -181,6 +183,10 @@ impl ActiveNode {
 
     pub(super) fn set_failure(&self, failure: Option<String>) {
         *self.failure.lock().expect("no thread panics while holding the lock") = failure;
+    }
+
+    pub fn exits(&self) -> &skep_worker::TaskExits {
+        &self.exits
     }
 
     pub fn overlay(&self) -> &Arc<Overlay> {
@@ -290,6 +296,7 @@ impl ActiveNode {
             attachments: attachments.clone(),
             volumes: self.volumes.clone(),
             work: self.work.clone(),
+            exits: self.exits.clone(),
             connect: Arc::new(SessionConnector(self.channels.clone())),
             image_peers: Arc::new(self.bulk.clone()),
         };

@@ -90,6 +90,7 @@ impl Swarm {
             incarnation: 0,
             next_root: None,
             lost_volumes: Vec::new(),
+            temporary_tokens: Vec::new(),
             version: crate::supported_version(),
             spec,
         };

@@ -539,6 +539,8 @@ impl Swarm {
             firewall_problems: Vec::new(),
             proxy_problem: String::new(),
             copies: Vec::new(),
+            disk: skep_model::node::DiskUsage::default(),
+            port_conflicts: Vec::new(),
         }
     }
 

@@ -148,6 +148,9 @@ pub struct ReleaseFailure {
     pub task: Option<TaskId>,
     /// The reason why the return to the last good release failed, too. Empty if it did not.
     pub rollback_error: String,
+    /// The problem that the failed service had. A rollback usually ends it.
+    #[added]
+    pub problem: Option<Box<crate::problem::Problem>>,
 }
 
 impl ApplicationSpec {

@@ -37,16 +37,23 @@ pub struct OrchestrationConfig {
     /// so Docker's clients omit it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_down_delay: Option<Nanos>,
+    /// The usage of a node's disk, in percent, from which its unused images and its build cache are
+    /// removed. 100: never. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[added]
+    pub cleanup_threshold: Option<u8>,
 }
 
 impl OrchestrationConfig {
     /// Default of `node_down_delay`.
     pub const NODE_DOWN_DELAY: Nanos = Nanos::from_secs(10);
+    /// Default of `cleanup_threshold`.
+    pub const CLEANUP_THRESHOLD: u8 = 85;
 }
 
 impl Default for OrchestrationConfig {
     fn default() -> Self {
-        Self { task_history_retention_limit: 5, node_down_delay: None }
+        Self { task_history_retention_limit: 5, node_down_delay: None, cleanup_threshold: None }
     }
 }
 
@@ -146,6 +153,8 @@ pub enum ClusterSpecError {
     NodeDownDelay(std::time::Duration),
     #[error("invalid heartbeat period {0:?}: must be 100 ms to 1 minute, or 0 for automatic")]
     HeartbeatPeriod(std::time::Duration),
+    #[error("invalid cleanup threshold {0}: must be 1 to 100 percent")]
+    CleanupThreshold(u8),
 }
 
 impl ClusterSpec {
@@ -160,6 +169,9 @@ impl ClusterSpec {
             && !(0..=NODE_DOWN_DELAY_MAX.0).contains(&delay.0)
         {
             return Err(ClusterSpecError::NodeDownDelay(delay.duration()));
+        }
+        if let Some(percent) = self.orchestration.cleanup_threshold.filter(|percent| !(1..=100).contains(percent)) {
+            return Err(ClusterSpecError::CleanupThreshold(percent));
         }
         let period = self.dispatcher.heartbeat_period;
         if !period.is_zero() && !(100_000_000..=60_000_000_000).contains(&period.0) {
@@ -216,6 +228,18 @@ pub struct Cluster {
     pub lost_volumes: Vec<LostVolume>,
     /// The highest version that all nodes have supported at the same time.
     pub version: ClusterVersion,
+    /// The join tokens that expire, in addition to `join_tokens`.
+    #[added]
+    pub temporary_tokens: Vec<TemporaryToken>,
+}
+
+/// A join token that expires, and that may be limited to one node.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct TemporaryToken {
+    pub digest: crate::user::TokenDigest,
+    pub role: crate::NodeRole,
+    pub expires: Timestamp,
+    pub is_single_use: bool,
 }
 
 /// A local volume that had the data of services when its node was removed from the cluster.
@@ -279,6 +303,7 @@ pub mod testing {
             incarnation: 0,
             next_root: None,
             lost_volumes: Vec::new(),
+            temporary_tokens: Vec::new(),
             version: ClusterVersion::LATEST,
         }
     }

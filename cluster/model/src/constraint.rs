@@ -103,6 +103,21 @@ impl Constraint {
         };
         matches == self.equal
     }
+
+    /// Returns the value of `node` that the constraint tests, or `None` if it lacks the label.
+    #[must_use]
+    pub fn value_of(&self, node: &Node) -> Option<String> {
+        match &self.key {
+            Key::Id => Some(node.id.to_string()),
+            Key::Hostname => Some(node.description.hostname.clone()),
+            Key::Ip => Some(node.status.addr.clone()),
+            Key::Role => Some(node.role().as_str().to_owned()),
+            Key::Os => Some(node.description.platform.os.clone()),
+            Key::Arch => Some(node.description.architecture_alias().to_owned()),
+            Key::NodeLabel(name) => node.spec.labels.get(name).cloned(),
+            Key::EngineLabel(name) => node.description.engine.labels.get(name).cloned(),
+        }
+    }
 }
 
 fn network(text: &str) -> Option<(std::net::IpAddr, u32)> {

@@ -27,6 +27,7 @@ pub mod version;
 
 pub mod name;
 
+pub mod alert;
 pub mod anonymous_volumes;
 pub mod application;
 pub mod attachment;
@@ -47,6 +48,7 @@ pub mod one_off;
 pub mod operation;
 pub mod overlay;
 pub mod port;
+pub mod problem;
 pub mod proxy;
 pub mod resources;
 pub mod route;
@@ -56,6 +58,7 @@ pub mod service;
 pub mod spec_error;
 mod spec_limits;
 pub mod task;
+pub mod user;
 pub mod volume;
 pub mod volume_policy;
 pub mod work;
@@ -75,6 +78,7 @@ pub use version::ClusterVersion;
 
 pub use skep_model_derive::Extensible;
 
+pub use alert::{AlertReceiver, AlertReceiverId};
 pub use application::{Application, ApplicationId, Release, ReleaseId};
 pub use attachment::{AttachmentGrant, AttachmentRequest, NetworkAttachment};
 pub use backup::{BackupTarget, BackupTargetId};
@@ -89,4 +93,5 @@ pub use operation::{Operation, OperationId};
 pub use secret::{Secret, SecretSpec};
 pub use service::{Service, ServiceSpec};
 pub use task::{Task, TaskSpec, TaskState, TaskStatus};
+pub use user::{User, UserId};
 pub use volume::{Volume, VolumeSpec};

@@ -13,7 +13,7 @@ use crate::named_volume::{CopyId, CopyReport};
 use crate::resources::{Platform, Resources};
 use crate::task::Slot;
 use crate::timestamp::Timestamp;
-use crate::units::{Nanos, is_zero};
+use crate::units::{ByteSize, Nanos, is_zero};
 use crate::version::ClusterVersion;
 
 /// The node label that allows `skep node add` and `skep node remove` to promote a worker, if it is
@@ -152,6 +152,40 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub copies: Vec<CopyReport>,
+    /// The usage of the file system with the node's data root. Nodes only report noticeable changes.
+    #[serde(skip)]
+    #[added]
+    pub disk: DiskUsage,
+    /// The programs of the host that listen on ports of the routing mesh.
+    #[serde(skip)]
+    #[added]
+    pub port_conflicts: Vec<PortConflict>,
+}
+
+/// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct DiskUsage {
+    pub used: ByteSize,
+    /// The space that is left for users other than root.
+    pub free: ByteSize,
+}
+
+impl DiskUsage {
+    /// Returns the used share in percent, rounded down.
+    #[must_use]
+    pub fn percent(self) -> u8 {
+        let [used, free] = [self.used, self.free].map(|size| i128::from(size.0.max(0)));
+        u8::try_from(used * 100 / (used + free).max(1)).unwrap_or(100)
+    }
+}
+
+/// A program of a host that listens on a published port, and therefore gets no connections.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct PortConflict {
+    pub protocol: crate::port::Protocol,
+    pub port: u16,
+    /// The name and the ID of the process.
+    pub program: String,
 }
 
 /// A local volume of a node.

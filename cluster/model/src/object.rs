@@ -81,6 +81,15 @@ macro_rules! with_object_kinds {
             Operation($crate::Operation, $crate::OperationId) {
                 table: operations, since: 4, name: |_operation| None, spec: |operation| &operation.batch,
             }
+            User($crate::User, $crate::UserId) {
+                table: users, since: 5, name: |user| Some(&user.spec.name), spec: |user| &user.spec,
+            }
+            AlertReceiver($crate::AlertReceiver, $crate::AlertReceiverId) {
+                table: alert_receivers,
+                since: 5,
+                name: |receiver| Some(&receiver.spec.name),
+                spec: |receiver| &receiver.spec,
+            }
         }
     };
 }

@@ -299,6 +299,12 @@ impl Serialize for VirtualIp {
 }
 
 impl ServiceSpec {
+    /// Returns the name of the application or stack to which the service belongs.
+    #[must_use]
+    pub fn application(&self) -> Option<&str> {
+        self.labels.get(crate::anonymous_volumes::NAMESPACE_LABEL).map(String::as_str)
+    }
+
     /// Returns warnings about valid settings that are probably mistakes.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {

@@ -95,6 +95,25 @@ pub struct TaskStatus {
     #[serde(skip)]
     #[added]
     pub listening_ports: Vec<u16>,
+    /// TCP ports on which the running task only accepts connections from its own container.
+    #[serde(skip)]
+    #[added]
+    pub loopback_ports: Vec<u16>,
+    /// The kind of the failure that `error` describes.
+    #[serde(skip)]
+    #[added]
+    pub failure: FailureKind,
+}
+
+/// The reason why a task has failed, as far as its node can tell.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
+pub enum FailureKind {
+    #[default]
+    Other,
+    /// The node could not get the image.
+    Image,
+    OutOfMemory,
+    Unhealthy,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]

@@ -33,6 +33,28 @@ quantities! {
     Nanos,
 }
 
+impl std::fmt::Display for ByteSize {
+    /// Formats the size for people: `512 MiB`, `1.5 GiB`.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
+        let power = (self.0.max(1).ilog2() / 10).min(5);
+        let value = self.0 as f64 / (1_u64 << (10 * power)) as f64;
+        let number = if value < 10.0 { format!("{value:.1}") } else { format!("{value:.0}") };
+        write!(f, "{} {}", number.trim_end_matches(".0"), units[power as usize])
+    }
+}
+
+/// Formats a duration for people, rounded down: `45 s`, `3 min`, `5 h`, `12 days`.
+#[must_use]
+pub fn describe_duration(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds @ 7200..259_200 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
 impl Nanos {
     #[must_use]
     pub const fn from_secs(seconds: i64) -> Self {

@@ -63,7 +63,8 @@ impl ClusterVersion {
     /// 2. Applications and their releases.
     /// 3. Routes and their certificates.
     /// 4. Named volumes, backups and exclusive services.
-    pub const LATEST: Self = Self(4);
+    /// 5. Users, alerts and join tokens with limits.
+    pub const LATEST: Self = Self(5);
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

@@ -64,6 +64,7 @@ fn cluster() -> Cluster {
         incarnation: 0,
         next_root: None,
         lost_volumes: Vec::new(),
+        temporary_tokens: Vec::new(),
         version: skep_model::ClusterVersion(1),
     }
 }
@@ -93,6 +94,8 @@ fn node() -> Node {
             firewall_problems: Vec::new(),
             proxy_problem: String::new(),
             copies: Vec::new(),
+            disk: skep_model::node::DiskUsage::default(),
+            port_conflicts: Vec::new(),
             addresses: Vec::new(),
             data_path: Some(DataPath { keys: vec![[7; 32]], addr: "10.99.0.1".into(), port: 4789 }),
         },
@@ -155,7 +158,7 @@ fn task() -> Task {
             error: "exit 1".into(),
             container_status: Some(ContainerStatus { container_id: "c".into(), pid: 7, exit_code: 1 }),
             port_status: PortStatus { ports },
-            listening_ports: Vec::new(),
+            ..TaskStatus::default()
         },
         desired_state: TaskState::Shutdown,
         job_iteration: Some(2),

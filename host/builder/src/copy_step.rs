@@ -80,6 +80,10 @@ impl StageBuilder {
         let is_add = instruction.name == "ADD";
         let mut inputs = CopyInputs::default();
         for source in sources {
+            let is_remote = source.contains("://") || !matches!(GitSource::parse(source), Ok(None));
+            if is_add && is_remote && self.plan.options.untrusted_client.is_some() {
+                return Err(failed("only admins can use ADD with a URL: download the file with RUN".to_owned()));
+            }
             if let Some(name) = source.strip_prefix("<<").filter(|_| flags.checksum.is_none()) {
                 inputs.files.push(self.heredoc(stage, instruction, name)?);
             } else if let Some(repository) = GitSource::parse(source).map_err(&failed)?.filter(|_| is_add) {

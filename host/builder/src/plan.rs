@@ -322,7 +322,9 @@ const NO_LAYER: &str = "none";
 
 impl BuildPlan {
     pub(super) fn cache_path(&self, key: &str) -> PathBuf {
-        self.engine.images().store().dir().join("cache").join(key)
+        let client = self.options.untrusted_client.as_deref();
+        let name = client.map_or_else(|| key.to_owned(), |client| cache_key(&[client, key]));
+        self.engine.images().store().dir().join("cache").join(name)
     }
 
     /// Returns the cached result of a step: `Some(None)` if the step changed no files, `None` if

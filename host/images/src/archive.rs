@@ -162,7 +162,13 @@ struct VariantFiles {
 
 /// Loads the images of an archive into the store. If `platforms` is not empty, loads only the
 /// variants for these platforms. Returns the images with the names they have in the archive.
-pub fn load(store: &ImageStore, archive: impl Read, platforms: &[Platform]) -> io::Result<Vec<(Image, Vec<String>)>> {
+/// Fails at an image with a tag for which `may_tag` returns false.
+pub fn load(
+    store: &ImageStore,
+    archive: impl Read,
+    platforms: &[Platform],
+    may_tag: &dyn Fn(&str) -> bool,
+) -> io::Result<Vec<(Image, Vec<String>)>> {
     let dir = store.create_staging_dir()?;
     let loaded = unpack::decompress(archive).and_then(|decompressed| {
         let progress = unpack::ReadState::default();
@@ -174,14 +180,19 @@ pub fn load(store: &ImageStore, archive: impl Read, platforms: &[Platform]) -> i
                 return Err(invalid("the archive has an entry with a path outside of it"));
             }
         }
-        load_from(store, &dir, platforms)
+        load_from(store, &dir, platforms, may_tag)
     });
     let removed = skep_host_files::removal::remove_tree(&dir);
     let loaded = loaded?;
     removed.map(|()| loaded)
 }
 
-fn load_from(store: &ImageStore, dir: &Path, platforms: &[Platform]) -> io::Result<Vec<(Image, Vec<String>)>> {
+fn load_from(
+    store: &ImageStore,
+    dir: &Path,
+    platforms: &[Platform],
+    may_tag: &dyn Fn(&str) -> bool,
+) -> io::Result<Vec<(Image, Vec<String>)>> {
     let found = match read_json::<Vec<LegacyEntry>>(dir, "manifest.json") {
         // `manifest.json` lists only one variant per image. For a multi-platform archive, read the
         // OCI layout instead.
@@ -192,6 +203,9 @@ fn load_from(store: &ImageStore, dir: &Path, platforms: &[Platform]) -> io::Resu
     let mut loaded = Vec::new();
     let mut available = BTreeSet::new();
     for ArchivedImage { names, variants } in found {
+        if let Some(name) = names.iter().find(|name| !name.contains('@') && !may_tag(name)) {
+            return Err(invalid(&format!("you may not create the tag {name}")));
+        }
         let variants = variants.into_iter().map(|files| {
             let raw = read_file(dir, &files.config)?;
             Ok((serde_json::from_slice::<ConfigBlob>(&raw)?, raw, files))
@@ -456,13 +470,13 @@ mod tests {
             hostile.push(oci(&good, &layer, set("index", "/manifests/0/digest")));
         }
         for archive in hostile {
-            let error = load(&store, archive.as_slice(), &[]).unwrap_err().to_string();
+            let error = load(&store, archive.as_slice(), &[], &|_| true).unwrap_err().to_string();
             assert!(error.contains("invalid digest"), "{error}");
             assert!(store.list().is_empty());
         }
         assert!(outside.join("secret").exists());
         for archive in [legacy(&good, &layer), oci(&good, &layer, |_, _| ())] {
-            assert_eq!(load(&store, archive.as_slice(), &[]).unwrap().len(), 1);
+            assert_eq!(load(&store, archive.as_slice(), &[], &|_| true).unwrap().len(), 1);
         }
     }
 
@@ -473,7 +487,7 @@ mod tests {
         let mut archive = oci(&config(&Digest::of(&layer)), &layer, |_, _| ());
         let at = archive.windows(5).position(|bytes| bytes == b"amd64").unwrap();
         archive[at..at + 5].copy_from_slice(b"arm64");
-        let error = load(&ImageStore::open(dir.path()), archive.as_slice(), &[]).unwrap_err();
+        let error = load(&ImageStore::open(dir.path()), archive.as_slice(), &[], &|_| true).unwrap_err();
         assert!(error.to_string().contains("does not match its digest"), "{error}");
     }
 }

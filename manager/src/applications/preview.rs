@@ -28,7 +28,9 @@ pub struct Preview {
 /// Checks a deployment as the leader would, without changing anything.
 pub fn preview(tables: &Tables, deployment: Deployment, now: Timestamp) -> Result<Preview, ControlError> {
     let application = deployment.application.clone();
+    crate::access::check_declared(tables, &deployment)?;
     let transaction = deploy(tables, ReleaseId::random(), deployment, now)?;
+    crate::access::acting_user().map_or(Ok(()), |user| crate::access::check(tables, user, &transaction))?;
     crate::routes::check(tables, &transaction)?;
     let (is_needed, before) = (!transaction.is_empty(), services::snapshot(tables, &application, &[]));
     let mut tables = tables.clone();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::{ReleaseFailure, ReleaseState, Rollout};
+use skep_model::problem::Problem;
 use skep_model::service::UpdateState;
 use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
 use skep_raft_store::{Tables, Transaction};
@@ -14,8 +15,8 @@ use super::{release, removal, services_of};
 use crate::control::ControlError;
 use crate::draft::Draft;
 use crate::orchestrator::readiness::{self, Readiness, ServiceProgress};
-use crate::routes;
 use crate::wakeup::NextWakeup;
+use crate::{problems, routes};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,7 +89,7 @@ fn result(
             wakeup.request(at);
             return None;
         }
-        return Some(RolloutResult::Failed(failure(cause, task)));
+        return Some(RolloutResult::Failed(failure(cause, task, problems::of_service(tables, service, now))));
     }
     all.iter().filter_map(|(_, progress)| progress.stable_at).for_each(|at| wakeup.request(at));
     let Some((service, waiting)) = all.iter().find(|(_, progress)| !progress.readiness.is_up()) else {
@@ -108,7 +109,11 @@ fn result(
     }
     let cause = format!("service {} is not ready after {timeout:?}: {}", service.spec.name, waiting.detail);
     let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.created_at);
-    Some(RolloutResult::Failed(failure(cause, waiting.failed.last().or(newest))))
+    Some(RolloutResult::Failed(failure(
+        cause,
+        waiting.failed.last().or(newest),
+        problems::of_service(tables, service, now),
+    )))
 }
 
 /// Returns whether all nodes know the service's tasks and routes, or had enough time to learn them.
@@ -123,8 +128,9 @@ const fn is_rollback(state: UpdateState) -> bool {
     matches!(state, UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted)
 }
 
-fn failure(cause: String, task: Option<&Arc<Task>>) -> ReleaseFailure {
-    ReleaseFailure { cause, task: task.map(|task| task.id), rollback_error: String::new() }
+fn failure(cause: String, task: Option<&Arc<Task>>, problems: Vec<Problem>) -> ReleaseFailure {
+    let problem = problems.into_iter().next().map(Box::new);
+    ReleaseFailure { cause, task: task.map(|task| task.id), rollback_error: String::new(), problem }
 }
 
 /// Returns the time without progress that the settings of a service ask for.
@@ -146,7 +152,9 @@ fn end(
     let (mut failure, fallback) = match result {
         RolloutResult::Succeeded => (None, None),
         RolloutResult::Failed(failure) => (Some(failure), rollout.fallback.as_ref()),
-        RolloutResult::Cancelled(name) => (Some(failure(format!("service {name} was removed"), None)), None),
+        RolloutResult::Cancelled(name) => {
+            (Some(failure(format!("service {name} was removed"), None, Vec::new())), None)
+        }
     };
     if let Some((failure, fallback)) = failure.as_mut().zip(fallback).filter(|_| rollout.undoes.is_none()) {
         let mut attempt = draft.clone();

@@ -3,11 +3,11 @@
 use std::time::SystemTime;
 
 use skep_model::cluster::RootCa;
-use skep_model::{Cluster, ClusterSpec, SecretBytes, Timestamp};
+use skep_model::{Cluster, ClusterSpec, NodeRole, SecretBytes, Timestamp};
 use skep_pki::{CaDigest, CaError, IssuerInfo, JoinToken, RootAuthority, UnlockKey};
 use skep_raft_store::{Tables, Transaction};
 
-use super::{ControlError, Outcome};
+use super::{Command, ControlError, Outcome};
 
 /// The credentials that a swarm update rotates: the join tokens and the unlock key. Also holds the
 /// key of a new root CA, if the user gave one.
@@ -19,6 +19,19 @@ pub(super) struct KeyRotation {
     /// certificate.
     pub(super) root_key: SecretBytes,
     pub(super) now: Timestamp,
+}
+
+impl KeyRotation {
+    /// Returns the tokens and the unlock key that a command rotates, without the key of a root CA.
+    pub(super) fn requested_by(command: &Command, now: Timestamp) -> Self {
+        let (worker, manager, unlock_key) = match *command {
+            Command::UpdateCluster { rotate_worker_token, rotate_manager_token, rotate_unlock_key, .. } => {
+                (rotate_worker_token, rotate_manager_token, rotate_unlock_key)
+            }
+            _ => (false, false, false),
+        };
+        Self { worker, manager, unlock_key, root_key: SecretBytes::default(), now }
+    }
 }
 
 pub(super) fn update(
@@ -38,6 +51,7 @@ pub(super) fn update(
     // value.
     let orchestration = &mut spec.orchestration;
     orchestration.node_down_delay = orchestration.node_down_delay.or(cluster.spec.orchestration.node_down_delay);
+    orchestration.cleanup_threshold = orchestration.cleanup_threshold.or(cluster.spec.orchestration.cleanup_threshold);
     let encryption = &mut spec.encryption_config.overlay_encryption;
     *encryption = encryption.or(cluster.spec.encryption_config.overlay_encryption);
     let mut cluster = (**cluster).clone();
@@ -51,6 +65,7 @@ pub(super) fn update(
     if rotate.manager {
         cluster.join_tokens.manager = token();
     }
+    cluster.temporary_tokens.retain(|it| !if it.role == NodeRole::Manager { rotate.manager } else { rotate.worker });
     cluster.unlock_key = match cluster.spec.encryption_config.auto_lock_managers {
         false => SecretBytes::default(),
         true if rotate.unlock_key || cluster.unlock_key.is_empty() => UnlockKey::generate().expose(),

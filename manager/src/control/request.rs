@@ -5,6 +5,8 @@ use skep_model::{NodeRole, ObjectKey, ServiceId};
 use skep_raft_store::Tables;
 
 use super::{Command, ControlError, ControlErrorKind, Outcome, ServiceChange, network};
+use crate::access::AccessCommand;
+use crate::alerts::AlertCommand;
 
 /// The id of a client's request. It stays the same when the request's command is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +94,8 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
         Command::RemoveNetwork { id } => done(tables.networks.get(*id).is_none()),
         Command::RemoveVolume { id, .. } => done(tables.volumes.get(*id).is_none_or(|volume| volume.pending_delete)),
         Command::RemoveApplication { name } => done(tables.applications.by_name(name).is_none()),
+        Command::Access { command: AccessCommand::RemoveUser { id } } => done(tables.users.get(*id).is_none()),
+        Command::Alerts { command: AlertCommand::Remove { id } } => done(tables.alert_receivers.get(*id).is_none()),
         _ => None,
     }
 }

@@ -53,6 +53,14 @@ pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
     images
 }
 
+/// Returns the images of all services and kept releases, with or without a digest.
+#[must_use]
+pub fn kept_images(tables: &Tables) -> BTreeSet<&str> {
+    let current = tables.services.iter().flat_map(|it| std::iter::once(&it.spec).chain(&it.previous_spec));
+    let released = tables.releases.iter().flat_map(|release| &release.spec.services).map(|service| &service.spec);
+    current.chain(released).flat_map(|spec| spec.task_template.images()).collect()
+}
+
 /// Returns nodes from which `node` may be able to fetch `image`. `services` are the services that
 /// use the image.
 ///

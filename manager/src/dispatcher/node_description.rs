@@ -104,7 +104,9 @@ fn truncate_lists(description: &mut NodeDescription) {
     description.csi.truncate(CSI_DRIVERS_MAX);
     description.addresses.truncate(ADDRESSES_MAX);
     description.firewall_problems.truncate(PROBLEMS_MAX);
-    for problem in &mut description.firewall_problems {
+    description.port_conflicts.truncate(PROBLEMS_MAX);
+    let programs = description.port_conflicts.iter_mut().map(|conflict| &mut conflict.program);
+    for problem in description.firewall_problems.iter_mut().chain(programs) {
         problem.truncate(problem.floor_char_boundary(PROBLEM_LEN_MAX));
     }
 }

@@ -33,7 +33,7 @@ const ERROR_LEN_MAX: usize = 4096;
 /// are truncated.
 const TEXT_LEN_MAX: usize = 256;
 /// Maximum number of listening ports that are stored for a task. Further ones are dropped.
-const LISTENING_PORTS_MAX: usize = 16;
+const LISTENING_PORTS_MAX: usize = 64;
 /// Delay before a failed write is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -101,6 +101,7 @@ fn truncate_texts(mut status: TaskStatus) -> TaskStatus {
     status.error.truncate(status.error.floor_char_boundary(ERROR_LEN_MAX));
     status.message.truncate(status.message.floor_char_boundary(TEXT_LEN_MAX));
     status.listening_ports.truncate(LISTENING_PORTS_MAX);
+    status.loopback_ports.truncate(LISTENING_PORTS_MAX);
     // Clients put this id into URLs, and managers forward requests for it to the node.
     if let Some(container) = status.container_status.as_mut().filter(|status| !is_container_id(&status.container_id)) {
         container.container_id.clear();
@@ -284,7 +285,7 @@ mod tests {
             error: long.clone(),
             container_status: Some(ContainerStatus { container_id: long, ..ContainerStatus::default() }),
             port_status: PortStatus { ports: vec![port; 3] },
-            listening_ports: Vec::new(),
+            ..TaskStatus::default()
         });
         let batch = StatusBatch { updates: vec![TaskStatusUpdate { task_id: task.id.to_bytes().to_vec(), status }] };
         let written = write(&tables, NodeId::from_u128(1), read(batch).unwrap());

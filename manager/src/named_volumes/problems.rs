@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use skep_model::named_volume::{Attempt, CopyState};
+use skep_model::cluster::{LostVolume, describe_volume};
+use skep_model::named_volume::{Attempt, CopyState, VolumeCopy};
 use skep_model::node::Evacuation;
 use skep_model::operation::{Phase, Request};
-use skep_model::{NamedVolume, NodeState, Operation, ServiceSpec, Timestamp};
+use skep_model::problem::Problem;
+use skep_model::units::describe_duration;
+use skep_model::{CopyId, NamedVolume, NodeState, Operation, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
 use super::catalog::{is_recoverable, stored, target};
@@ -20,34 +23,57 @@ use super::steps::unfinished;
 const STANDBY_GRACE: Duration = Duration::from_secs(60);
 /// How long a running backup may take before it counts as overdue.
 const BACKUP_DURATION_MAX: Duration = Duration::from_secs(6 * 3600);
+/// How long a volume that was lost with its node counts as a problem.
+const LOSS_REPORT_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Returns one message for each problem. Messages may contain text from nodes.
-#[must_use]
-pub fn problems(tables: &Tables, now: Timestamp) -> Vec<String> {
+/// Returns the problems of volumes and backups.
+pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut volumes: Vec<&NamedVolume> = tables.named_volumes.iter().map(AsRef::as_ref).collect();
     volumes.sort_by_key(|volume| &volume.name);
     let mut problems = Vec::new();
     for volume in volumes {
-        problems.extend(copy_problems(tables, volume));
-        problems.extend(backup_problem(tables, volume, now));
-        problems.extend(standby_problem(tables, volume, now));
+        let copies = copy_problems(tables, volume).into_iter().map(|(id, cause)| (id.to_string(), cause));
+        let backup = backup_problem(tables, volume, now).map(|cause| ("backup".to_owned(), cause));
+        let standby = standby_problem(tables, volume, now).map(|cause| ("standby".to_owned(), cause));
+        let failovers = failovers(tables, volume).map(|(id, cause)| (id.to_string(), cause));
+        problems.extend(copies.chain(backup).chain(standby).chain(failovers).map(|(kind, cause)| Problem {
+            services: volume.copies.iter().flat_map(VolumeCopy::services).collect(),
+            ..Problem::new(format!("volume/{}/{kind}", volume.name), cause)
+        }));
     }
     if let Some(target) = target(tables) {
         let attempts = [
-            ("the last backup of the cluster's state", &target.cluster_attempt),
-            ("the last pruning of backups", &target.prune_attempt),
-            ("the last check of the backups", &target.verify_attempt),
+            ("cluster", "the last backup of the cluster's state", &target.cluster_attempt),
+            ("prune", "the last pruning of backups", &target.prune_attempt),
+            ("verify", "the last check of the backups", &target.verify_attempt),
         ];
-        let failed = attempts.into_iter().filter(|(_, attempt)| !attempt.error.is_empty());
-        problems.extend(failed.map(|(subject, attempt)| format!("{subject} has failed: {}", attempt.error)));
+        for (kind, subject, Attempt { error, .. }) in attempts.into_iter().filter(|(.., it)| !it.error.is_empty()) {
+            problems.push(Problem::new(format!("backups/{kind}"), format!("{subject} has failed: {error}")));
+        }
     }
     for node in tables.nodes.iter().filter(|node| node.removal.is_none()) {
         if let Some(Evacuation::Failed(reason)) = &node.evacuation {
-            problems.push(format!("node {} was not drained: {reason}", node.display_name()));
+            let (key, node) = (format!("node/{}/drain", node.id), node.display_name());
+            let cause = format!("node {node} was not drained: {reason}");
+            problems.push(Problem { node, ..Problem::new(key, cause) });
         }
     }
-    problems.extend(failovers(tables));
+    let lost = tables.cluster().into_iter().flat_map(|cluster| &cluster.lost_volumes);
+    problems.extend(lost.filter(|lost| now.since(lost.removed_at) < LOSS_REPORT_TIME).map(describe_loss));
     problems
+}
+
+fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume) -> Problem {
+    let cause = format!(
+        "volume {} was lost when node {node} was removed, at {}: unless you have restored it, its tasks start with \
+         an empty volume. The removal has not deleted it from that host",
+        describe_volume(volume, services),
+        minute(*removed_at)
+    );
+    Problem {
+        services: services.iter().cloned().collect(),
+        ..Problem::new(format!("volume/{volume}/lost/{node}"), cause)
+    }
 }
 
 /// Returns a warning for each volume of a service that has backups, but will be created empty.
@@ -63,9 +89,9 @@ pub fn empty_start_warnings(tables: &Tables, spec: &ServiceSpec) -> Vec<String> 
     names_in_spec(spec).into_iter().filter_map(warn).collect()
 }
 
-fn copy_problems(tables: &Tables, volume: &NamedVolume) -> Vec<String> {
+fn copy_problems(tables: &Tables, volume: &NamedVolume) -> Vec<(CopyId, String)> {
     let (name, is_busy) = (&volume.name, unfinished(tables).any(|it| it.volumes().contains(volume.name.as_str())));
-    let problems = volume.copies_in(CopyState::Current).filter(|_| !is_busy).filter_map(|copy| {
+    let problem = |copy: &VolumeCopy| {
         let Some(node) = tables.nodes.get(copy.node) else {
             return is_recoverable(volume, copy).then(|| explain_loss(volume, copy));
         };
@@ -81,8 +107,12 @@ fn copy_problems(tables: &Tables, volume: &NamedVolume) -> Vec<String> {
                 node.display_name()
             )
         })
-    });
-    problems.collect()
+    };
+    volume
+        .copies_in(CopyState::Current)
+        .filter(|_| !is_busy)
+        .filter_map(|copy| Some((copy.id, problem(copy)?)))
+        .collect()
 }
 
 fn backup_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Option<String> {
@@ -120,7 +150,7 @@ fn backup_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Opti
     };
     let grace = if unfinished(tables).any(is_running) { BACKUP_DURATION_MAX } else { BACKUP_RETRY_DELAY };
     let delay = now.since(scheduled_after(tables, volume, last)?);
-    (delay > grace).then(|| format!("the backup of volume {name:?} is overdue by {}", describe(delay)))
+    (delay > grace).then(|| format!("the backup of volume {name:?} is overdue by {}", describe_duration(delay)))
 }
 
 fn standby_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Option<String> {
@@ -136,38 +166,31 @@ fn standby_problem(tables: &Tables, volume: &NamedVolume, now: Timestamp) -> Opt
     let age = volume.copies_in(CopyState::Standby).next().map(|copy| now.since(copy.data_time));
     let is_too_old = |age: &Duration| *age > policy.every.duration().saturating_mul(3).saturating_add(STANDBY_GRACE);
     match (volume.standby_attempt.error.as_str(), age) {
-        ("", age) => {
-            age.filter(is_too_old).map(|age| format!("the standby copy of volume {name:?} is {} old", describe(age)))
-        }
+        ("", age) => age
+            .filter(is_too_old)
+            .map(|age| format!("the standby copy of volume {name:?} is {} old", describe_duration(age))),
         (error, None) => Some(format!("volume {name:?} has no standby copy: {error}")),
-        (error, Some(age)) => {
-            Some(format!("the standby copy of volume {name:?} is {} old, and its update fails: {error}", describe(age)))
-        }
+        (error, Some(age)) => Some(format!(
+            "the standby copy of volume {name:?} is {} old, and its update fails: {error}",
+            describe_duration(age)
+        )),
     }
 }
 
 /// Reports the failovers of the last day, until the user has removed the outdated copy.
-fn failovers(tables: &Tables) -> impl Iterator<Item = String> {
+fn failovers(tables: &Tables, volume: &NamedVolume) -> impl Iterator<Item = (CopyId, String)> {
     let done = tables.operations.iter().filter(|it| it.is_automatic && it.phase == Phase::Succeeded);
     done.filter(|it| matches!(it.request, Request::Promote { .. })).filter_map(|operation| {
-        let part = operation.parts.first()?;
-        let (name, volume) = (&part.volume, stored(tables, &part.volume)?);
+        let (name, part) = (&volume.name, operation.parts.first().filter(|part| part.volume == volume.name)?);
         let old = volume.copy(part.old?).filter(|old| old.state == CopyState::Outdated)?;
         let new = volume.copy(part.new?)?;
-        Some(format!(
+        let cause = format!(
             "volume {name:?} has failed over from node {} to {}, and lacks the writes after {}. The old copy is kept \
              until 'skep volume rm --outdated {name}'",
             old.node_name,
             new.node_name,
             minute(new.data_time)
-        ))
+        );
+        Some((old.id, cause))
     })
-}
-
-fn describe(duration: Duration) -> String {
-    match duration.as_secs() {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3600),
-    }
 }

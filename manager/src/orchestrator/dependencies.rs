@@ -16,6 +16,16 @@ use super::service_plan::is_dirty;
 /// Returns a message that names the dependency for which `service` waits, or `None` if the service
 /// does not wait.
 pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<String> {
+    first_unmet(tables, service).map(|(_, (reason, failure))| reason + &failure)
+}
+
+/// Returns the name of the dependency for which `service` waits, and a text such as "waits until db is
+/// healthy".
+pub(crate) fn awaited<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a str, String)> {
+    first_unmet(tables, service).map(|(dependency, (reason, _))| (dependency.service.as_str(), reason))
+}
+
+fn first_unmet<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a Dependency, (String, String))> {
     if !service.awaits_dependencies {
         return None;
     }
@@ -24,7 +34,7 @@ pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<Strin
         let other = tables.services.by_name(&dependency.service);
         other.is_some_and(|job| job.spec.mode.is_job() && job.stopped && job.meta.version <= service.meta.spec_version)
     };
-    service.spec.depends_on.iter().filter(|it| !is_skipped(it)).find_map(|dependency| unmet(tables, dependency))
+    service.spec.depends_on.iter().filter(|it| !is_skipped(it)).find_map(|it| Some((it, unmet(tables, it)?)))
 }
 
 /// Returns whether any stored task of the service has reached RUNNING. Always returns `false` for
@@ -32,7 +42,7 @@ pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<Strin
 ///
 /// Once a service has run, an unmet dependency delays its updates, but not the restarts of its
 /// tasks.
-pub(super) fn has_run(tables: &Tables, service: &Service) -> bool {
+pub(crate) fn has_run(tables: &Tables, service: &Service) -> bool {
     !service.spec.mode.is_job() && tables.tasks_of_service(service.id).any(|task| task.running_since.is_some())
 }
 
@@ -54,12 +64,13 @@ pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Optio
     Some(Arc::new(service))
 }
 
-/// Checks one dependency of a service. Returns a message such as "waits until db is healthy", or
-/// `None` if the service need not wait for this dependency.
-fn unmet(tables: &Tables, dependency: &Dependency) -> Option<String> {
+/// Checks one dependency of a service. Returns a message such as "waits until db is healthy" and
+/// a suffix with the last failure, or `None` if the service need not wait for this dependency.
+fn unmet(tables: &Tables, dependency: &Dependency) -> Option<(String, String)> {
     let name = &dependency.service;
     let Some(service) = tables.services.by_name(name) else {
-        return (!dependency.optional).then(|| format!("waits for service {name}, which does not exist"));
+        return (!dependency.optional)
+            .then(|| (format!("waits for service {name}, which does not exist"), String::new()));
     };
     // When checking the dependency, ignore its tasks that an update is about to replace.
     let is_updating = service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress());
@@ -69,7 +80,7 @@ fn unmet(tables: &Tables, dependency: &Dependency) -> Option<String> {
         return None;
     }
     if service.stopped {
-        return (!dependency.optional).then(|| format!("waits for service {name}, which is stopped"));
+        return (!dependency.optional).then(|| (format!("waits for service {name}, which is stopped"), String::new()));
     }
     let condition = match dependency.condition {
         DependencyCondition::ServiceStarted => "has started",
@@ -78,7 +89,7 @@ fn unmet(tables: &Tables, dependency: &Dependency) -> Option<String> {
     };
     let last_failed = tasks.iter().filter(|task| has_failed(task)).max_by_key(|task| task.meta.created_at);
     let failure = last_failed.map(|task| format!("; its last task failed: {}", task.status.error));
-    Some(format!("waits until {name} {condition}{}", failure.unwrap_or_default()))
+    Some((format!("waits until {name} {condition}"), failure.unwrap_or_default()))
 }
 
 fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>]) -> bool {

@@ -94,13 +94,17 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     let engine = Engine::open(engine_config(&config, listeners::unix_paths(&sockets))?)?;
     let (calls, accepted_calls) = listeners::ManagerCalls::new();
     let swarm = Swarm::resume(swarm_config(&config, &engine, calls), engine.clone()).await;
-    let daemon = Arc::new(DaemonState::new(daemon_id(&config.data_root)?, config, engine.clone(), swarm.clone()));
+    let (id, (browsers, browser_connections)) = (daemon_id(&config.data_root)?, tokio::sync::mpsc::channel(1));
+    let daemon = Arc::new(DaemonState::new(id, config, engine.clone(), swarm.clone(), browsers));
     // Handle signals before the first client can conclude that the daemon is ready.
     let mut hangup = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let servers = TaskTracker::new();
-    listeners::serve(&daemon, sockets, &servers)?;
+    let dashboard = skep_dashboard::Dashboard::new(daemon.clone());
+    listeners::serve(&daemon, &dashboard, sockets, &servers)?;
+    servers.spawn(dashboard.serve_tunnels(browser_connections));
+    servers.spawn(skep_http::run_background_tasks(daemon.clone()));
     accepted_calls.serve(&daemon, &servers);
     if let Some(addr) = &daemon.config.metrics_addr {
         servers.spawn(metrics::serve(listeners::bind_tcp(addr).await?, daemon.clone()));

@@ -1,5 +1,6 @@
 //! The sockets for the API: those created by the daemon, and those passed by systemd.
 
+use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,7 +8,8 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use listenfd::ListenFd;
 use skep_config::{DaemonConfig, Listener};
-use skep_http::{self, DaemonState};
+use skep_dashboard::Dashboard;
+use skep_http::{self, DaemonState, Peer, Source};
 use skep_transport::{CallSender, CallStream};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::mpsc;
@@ -23,6 +25,12 @@ pub(crate) enum Socket {
     Tcp(TcpListener),
     /// The socket for proxies such as Traefik, which only lists and watches.
     ReadOnly(UnixListener),
+    /// The socket that any account may open. It serves the dashboard, and the API for users with a token.
+    Users(UnixListener),
+}
+
+fn users_path(config: &DaemonConfig) -> PathBuf {
+    config.exec_root.join("users.sock")
 }
 
 fn read_only_path(config: &DaemonConfig) -> PathBuf {
@@ -40,10 +48,14 @@ pub(crate) async fn open(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
             Listener::Passed(_) => continue,
         });
     }
-    // This socket is the last, because containers that mount Docker's socket get the first.
+    // These sockets are the last, because containers that mount Docker's socket get the first.
     match bind_read_only(config) {
         Ok(listener) => sockets.push(Socket::ReadOnly(listener)),
         Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot create the read-only socket"),
+    }
+    match bind_for_users(config) {
+        Ok(listener) => sockets.push(Socket::Users(listener)),
+        Err(error) => tracing::warn!(error = format!("{error:#}"), "cannot create the socket for users"),
     }
     Ok(sockets)
 }
@@ -51,7 +63,7 @@ pub(crate) async fn open(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
 /// Returns the paths of the Unix sockets.
 pub(crate) fn unix_paths(sockets: &[Socket]) -> Vec<PathBuf> {
     let path = |socket: &Socket| match socket {
-        Socket::Unix(listener) | Socket::ReadOnly(listener) => {
+        Socket::Unix(listener) | Socket::ReadOnly(listener) | Socket::Users(listener) => {
             listener.local_addr().ok()?.as_pathname().map(Path::to_owned)
         }
         Socket::Tcp(_) => None,
@@ -101,8 +113,13 @@ fn take_systemd_sockets(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
 }
 
 /// Serves the API on the sockets.
-pub(crate) fn serve(daemon: &Arc<DaemonState>, sockets: Vec<Socket>, servers: &TaskTracker) -> anyhow::Result<()> {
-    sockets.into_iter().try_for_each(|socket| serve_socket(daemon, socket, servers))
+pub(crate) fn serve(
+    daemon: &Arc<DaemonState>,
+    dashboard: &Dashboard,
+    sockets: Vec<Socket>,
+    servers: &TaskTracker,
+) -> anyhow::Result<()> {
+    sockets.into_iter().try_for_each(|socket| serve_socket(daemon, dashboard, socket, servers))
 }
 
 /// The Unix sockets that the daemon has created. Dropping this removes them from the file system.
@@ -114,7 +131,7 @@ impl SocketFiles {
             Listener::Unix(path) => Some(path.clone()),
             Listener::Tcp(_) | Listener::Passed(_) => None,
         };
-        Self(config.listeners.iter().filter_map(path).chain([read_only_path(config)]).collect())
+        Self(config.listeners.iter().filter_map(path).chain([read_only_path(config), users_path(config)]).collect())
     }
 }
 
@@ -136,9 +153,7 @@ impl ManagerCalls {
     }
 
     pub(crate) fn serve(self, daemon: &Arc<DaemonState>, servers: &TaskTracker) {
-        let server = axum::serve(self, skep_http::service(daemon.clone()));
-        let server = server.with_graceful_shutdown(daemon.stop.clone().cancelled_owned());
-        servers.spawn(async move { drop(server.await) });
+        serve_api(daemon, self, servers, |_, ()| Peer::Manager);
     }
 }
 
@@ -158,27 +173,53 @@ impl axum::serve::Listener for ManagerCalls {
     }
 }
 
-fn serve_socket(daemon: &Arc<DaemonState>, socket: Socket, servers: &TaskTracker) -> anyhow::Result<()> {
-    let stop = daemon.stop.clone().cancelled_owned();
-    let service = match socket {
-        Socket::Unix(_) | Socket::Tcp(_) => skep_http::service(daemon.clone()),
-        Socket::ReadOnly(_) => skep_http::read_only_service(daemon.clone()),
-    };
+fn serve_socket(
+    daemon: &Arc<DaemonState>,
+    dashboard: &Dashboard,
+    socket: Socket,
+    servers: &TaskTracker,
+) -> anyhow::Result<()> {
+    let remote = |addr: &SocketAddr| Peer::Root(Source::named(String::new(), addr.ip().to_canonical().to_string()));
     match (socket, &daemon.config.tls) {
-        (Socket::Unix(listener) | Socket::ReadOnly(listener), _) => {
-            let server = axum::serve(listener, service).with_graceful_shutdown(stop);
-            servers.spawn(async move { drop(server.await) });
-        }
-        (Socket::Tcp(listener), None) => {
-            let server = axum::serve(listener, service).with_graceful_shutdown(stop);
-            servers.spawn(async move { drop(server.await) });
-        }
+        (Socket::Unix(listener), _) => serve_api(daemon, listener, servers, |stream, _| {
+            let process = stream.peer_cred().map(|it| Source::process(it.pid().unwrap_or_default(), it.uid()));
+            Peer::Root(process.unwrap_or_default())
+        }),
+        (Socket::Tcp(listener), None) => serve_api(daemon, listener, servers, move |_, addr| remote(addr)),
         (Socket::Tcp(listener), Some(tls)) => {
-            let server = axum::serve(TlsListener::new(listener, tls)?, service).with_graceful_shutdown(stop);
+            serve_api(daemon, TlsListener::new(listener, tls)?, servers, move |_, addr| remote(addr));
+        }
+        (Socket::ReadOnly(listener), _) => {
+            let service = axum::ServiceExt::into_make_service(skep_http::read_only_service(daemon.clone()));
+            let server = axum::serve(listener, service).with_graceful_shutdown(daemon.stop.clone().cancelled_owned());
             servers.spawn(async move { drop(server.await) });
         }
+        (Socket::Users(listener), _) => drop(servers.spawn(dashboard.clone().serve_users(listener))),
     }
     Ok(())
+}
+
+/// Serves the API with the rights of root. `peer_of` describes the other end of a connection.
+fn serve_api<L: axum::serve::Listener<Addr: std::fmt::Debug>>(
+    daemon: &Arc<DaemonState>,
+    listener: L,
+    servers: &TaskTracker,
+    peer_of: impl Fn(&L::Io, &L::Addr) -> Peer + Clone + Send + 'static,
+) {
+    let (daemon, stop) = (daemon.clone(), daemon.stop.clone().cancelled_owned());
+    let services = tower::service_fn(move |incoming: axum::serve::IncomingStream<'_, L>| {
+        let service = skep_http::service(&daemon, peer_of(incoming.io(), incoming.remote_addr()));
+        std::future::ready(Ok::<_, std::convert::Infallible>(service))
+    });
+    let server = axum::serve(listener, services).with_graceful_shutdown(stop);
+    servers.spawn(async move { drop(server.await) });
+}
+
+fn bind_for_users(config: &DaemonConfig) -> anyhow::Result<UnixListener> {
+    let path = users_path(config);
+    let listener = bind_unix(&path, Some("0"))?;
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666))?;
+    Ok(listener)
 }
 
 pub(crate) async fn bind_tcp(addr: &str) -> anyhow::Result<TcpListener> {

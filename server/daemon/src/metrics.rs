@@ -6,6 +6,7 @@
 mod routes;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use axum::Router;
@@ -66,6 +67,7 @@ pub(crate) async fn serve(listener: TcpListener, daemon: Arc<DaemonState>) {
 async fn render_metrics(State(daemon): State<Arc<DaemonState>>) -> impl IntoResponse {
     let mut registry = Registry::default();
     engine(&daemon, &mut registry);
+    usage(&daemon, &mut registry);
     let node = daemon.swarm.active().await;
     let manager = node.as_ref().and_then(|node| node.manager());
     gauge(&mut registry, "swarm_node_manager", "Whether this node is a manager", u64::from(manager.is_some()));
@@ -114,6 +116,42 @@ fn engine(daemon: &DaemonState, registry: &mut Registry) {
     });
     by_state(registry, "engine_daemon_container_states_containers", "Containers of this host", states);
     gauge(registry, "engine_images", "Images of this host", daemon.engine.images().list().len() as u64);
+}
+
+/// Registers the latest sample of the node, and the totals of its services.
+fn usage(daemon: &DaemonState, registry: &mut Registry) {
+    type Labels = [(&'static str, String); 1];
+    let Some([cpus, memory, disk, received, sent, _]) = daemon.metrics.node() else { return };
+    for (name, help, value) in [
+        ("skep_node_busy_cpus", "Number of busy CPUs", cpus),
+        ("skep_node_memory_used_bytes", "Memory that is not available", memory),
+        ("skep_node_disk_used_bytes", "Used space on the disk of the data root", disk),
+        ("skep_node_received_bytes_per_second", "Incoming traffic", received),
+        ("skep_node_sent_bytes_per_second", "Outgoing traffic", sent),
+    ] {
+        let gauge = Gauge::<f64, AtomicU64>::default();
+        gauge.set(value.into());
+        registry.register(name, help, gauge);
+    }
+    let memory = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+    let counters = [
+        ("skep_service_cpu_seconds", "CPU time of a service's tasks"),
+        ("skep_service_disk_bytes", "Bytes that a service's tasks have read and written"),
+        ("skep_service_received_bytes", "Bytes that a service's tasks have received"),
+        ("skep_service_sent_bytes", "Bytes that a service's tasks have sent"),
+        ("skep_service_restarts", "Tasks of a service that have failed or ended by themselves"),
+    ]
+    .map(|(name, help)| (name, help, Family::<Labels, Counter<f64, AtomicU64>>::default()));
+    for (service, it) in daemon.metrics.services() {
+        let labels = [("service", service)];
+        memory.get_or_create(&labels).set(it.memory_bytes);
+        let values = [it.cpu_seconds, it.disk_bytes, it.received_bytes, it.sent_bytes, it.restarts];
+        for ((.., family), value) in counters.iter().zip(values) {
+            family.get_or_create(&labels).inc_by(value);
+        }
+    }
+    registry.register("skep_service_memory_bytes", "Memory that a service's tasks use", memory);
+    counters.into_iter().for_each(|(name, help, family)| registry.register(name, help, family));
 }
 
 fn swarm(manager: &Manager, registry: &mut Registry) {

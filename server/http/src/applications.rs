@@ -5,21 +5,22 @@ mod differences;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use axum::Json;
 use axum::extract::Path;
+use axum::{Extension, Json};
 use serde::Deserialize;
 use skep_api_types::application as api;
 use skep_api_types::payload::PayloadSpec;
 use skep_images::credentials::Credentials;
 use skep_manager::applications::{self, Deployment, Preview, Readiness, RolloutOptions};
 use skep_manager::control::{Command, Outcome};
+use skep_manager::problems::waiting_reason;
 use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, normalize_service, parse};
 use crate::query::Query;
-use crate::{ApiError, State, networks, routes, services, volumes};
+use crate::{ApiError, Caller, State, networks, routes, services, volumes};
 
 /// The label with the name of a service's image in its Compose file.
 const IMAGE_LABEL: &str = "com.docker.stack.image";
@@ -35,9 +36,14 @@ fn find<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Application>, ApiE
 
 pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Json<api::Application>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    let application = find(&tables, &name)?;
+    Ok(Json(describe_application(&tables, find(&tables, &name)?)))
+}
+
+/// Returns an application with its releases and the progress of its services.
+#[must_use]
+pub fn describe_application(tables: &Tables, application: &Application) -> api::Application {
     let mut services = Vec::new();
-    for (service, progress) in applications::progress(&tables, application, now()) {
+    for (service, progress) in applications::progress(tables, application, now()) {
         let state = match progress.readiness {
             Readiness::Starting => api::ServiceState::Starting,
             Readiness::Running => api::ServiceState::Running,
@@ -49,16 +55,20 @@ pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Js
         let failed = progress.failed.iter();
         let failed = failed.map(|task| api::FailedTask { id: task.id.to_string(), error: task.status.error.clone() });
         let (name, failed_tasks) = (service.spec.name.clone(), failed.collect());
-        services.push(api::ServiceStatus { name, state, detail: progress.detail, failed_tasks });
+        let waiting = (state == api::ServiceState::Starting).then(|| waiting_reason(tables, &service)).flatten();
+        let detail = waiting.map_or(progress.detail, |it| {
+            it.cause.strip_prefix("it waits").map_or_else(|| it.cause.clone(), |rest| format!("waits{rest}"))
+        });
+        services.push(api::ServiceStatus { name, state, detail, failed_tasks });
     }
     services.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(Json(api::Application {
+    api::Application {
         name: application.name.clone(),
         current: application.current,
         is_rolling_out: application.rollout.is_some(),
-        releases: applications::releases(&tables, application).into_iter().map(|found| describe(found)).collect(),
+        releases: applications::releases(tables, application).into_iter().map(|found| describe(found)).collect(),
         services,
-    }))
+    }
 }
 
 fn describe(release: &Release) -> api::Release {
@@ -82,7 +92,12 @@ fn options(api::RolloutOptions { origin, timeout, no_rollback }: api::RolloutOpt
 }
 
 /// Converts a request, and checks it against this host: its networks, and the ports of its programs.
-fn read_deployment(state: &State, tables: &Tables, name: String, body: &JsonBody) -> Result<Deployment, ApiError> {
+async fn read_deployment(
+    state: &State,
+    tables: &Tables,
+    name: String,
+    body: &JsonBody,
+) -> Result<Deployment, ApiError> {
     let request: api::DeployRequest = parse(body)?;
     let running: Vec<&ServiceSpec> = applications::services_of(tables, &name).map(|service| &service.spec).collect();
     let mut spec = ApplicationSpec::default();
@@ -91,6 +106,7 @@ fn read_deployment(state: &State, tables: &Tables, name: String, body: &JsonBody
         normalize_service(&mut service)?;
         service.name_anonymous_volumes(&[]).map_err(ApiError::bad_request)?;
         services::check_ports(state, &service, &running)?;
+        services::platforms::restrict(state, tables, &mut service).await;
         Arc::make_mut(&mut service.task_template).container.registry_auth = registry_auth;
         spec.services.push(ApplicationService { spec: service, build_digest });
     }
@@ -160,7 +176,7 @@ pub(super) async fn plan(
 ) -> Result<Json<api::Changes>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let mut deployment = read_deployment(&state, &tables, name, &body)?;
+    let mut deployment = read_deployment(&state, &tables, name, &body).await?;
     // A plan is also useful while another release is being deployed.
     deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
     let (preview, mut changes) = preview(&tables, manager.node(), &deployment)?;
@@ -174,14 +190,23 @@ pub(super) async fn plan(
     Ok(Json(changes))
 }
 
+/// Replaces the author that the client has reported, if the cluster knows the user.
+pub(crate) fn sign(origin: &mut skep_model::application::Origin, caller: &Caller) {
+    if caller.user.is_some() || origin.user.is_empty() {
+        origin.user = caller.name();
+    }
+}
+
 pub(super) async fn deploy(
     state: State,
+    Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
     body: JsonBody,
 ) -> Result<Json<api::Changes>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let deployment = Box::new(read_deployment(&state, &tables, name.clone(), &body)?);
+    let mut deployment = Box::new(read_deployment(&state, &tables, name.clone(), &body).await?);
+    sign(&mut deployment.options.origin, &caller);
     let (_, changes) = preview(&tables, manager.node(), &deployment)?;
     let outcome = if changes.is_new { manager.execute(Command::Deploy { deployment }).await? } else { Outcome::Done };
     let tables = manager.read().await?;
@@ -196,6 +221,7 @@ fn created_release(tables: &Tables, outcome: Outcome) -> Option<&Arc<Release>> {
 
 pub(super) async fn roll_back(
     state: State,
+    Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
     body: JsonBody,
 ) -> Result<Json<api::Changes>, ApiError> {
@@ -204,8 +230,9 @@ pub(super) async fn roll_back(
     let tables = manager.read().await?;
     let application = find(&tables, &name)?;
     let before = applications::release(&tables, application, application.current).map(|found| found.spec.clone());
-    let command =
-        Command::RollBackApplication { name: name.clone(), to: request.to, options: options(request.options) };
+    let mut options = options(request.options);
+    sign(&mut options.origin, &caller);
+    let command = Command::RollBackApplication { name: name.clone(), to: request.to, options };
     let outcome = manager.execute(command).await?;
     let tables = manager.read().await?;
     let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));

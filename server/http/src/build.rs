@@ -264,7 +264,7 @@ pub(super) async fn build(state: State, request: Request) -> Result<Response, Ap
     if query.version == "2" {
         return buildkit::build(&state, request, &query).await;
     }
-    let mut options = read_options(&state, &query, request.uri(), request.headers()).await?;
+    let mut options = read_options(&state, &query, request.uri(), request.headers(), request.extensions()).await?;
     let (context, root) = if query.remote.is_empty() {
         let context = unpack_body(&state.engine, request).await?;
         let root = context.path().to_owned();
@@ -280,8 +280,25 @@ async fn read_options(
     query: &BuildQuery,
     uri: &Uri,
     headers: &HeaderMap,
+    extensions: &axum::http::Extensions,
 ) -> Result<BuildOptions, ApiError> {
     let mut options = query.options(headers)?;
+    if let Some(limit) = crate::images::TagLimit::of(state, extensions).await? {
+        let is_confined = matches!(query.networkmode.as_str(), "" | "default" | "bridge" | "none")
+            && !options.allows_host_network
+            && options.cgroup_parent.is_empty()
+            && options.ulimits.is_empty();
+        if !is_confined {
+            return Err(ApiError::forbidden(
+                "only admins may choose the network, the cgroup or the ulimits of a build",
+            ));
+        } else if let Some(tag) = lists(uri)?.0.iter().find(|tag| !limit.allows(tag)) {
+            return Err(ApiError::forbidden(format!(
+                "a deployer's image must be named APPLICATION-NAME, and {tag} is not: remove 'image' from the service"
+            )));
+        }
+        options.untrusted_client = Some(limit.user.id.to_string());
+    }
     options.network = network(state, &query.networkmode).await?;
     (options.tags, options.hosts) = lists(uri)?;
     for tag in &options.tags {
@@ -296,6 +313,10 @@ async fn fetch_context(
     url: &str,
     options: &mut BuildOptions,
 ) -> Result<(ContextDir, PathBuf), ApiError> {
+    // The daemon would use the Git credentials of root.
+    if options.untrusted_client.is_some() {
+        return Err(ApiError::forbidden("only admins may build from a URL"));
+    }
     let context = ContextDir::new(&state.engine).map_err(ApiError::internal)?;
     let keep_git_dir = remote::keep_git_dir(&options.build_args);
     let fetched = remote::fetch(url, keep_git_dir, context.path()).await.map_err(ApiError::bad_request)?;

@@ -123,6 +123,7 @@ impl From<ControlError> for ApiError {
     fn from(error: ControlError) -> Self {
         let status = match error.reason {
             ControlErrorKind::Invalid => StatusCode::BAD_REQUEST,
+            ControlErrorKind::Forbidden => StatusCode::FORBIDDEN,
             ControlErrorKind::NotFound => StatusCode::NOT_FOUND,
             ControlErrorKind::Conflict | ControlErrorKind::TemporarilyInUse => StatusCode::CONFLICT,
             // For an update with an outdated object version, Docker returns status 500, and clients

@@ -220,9 +220,31 @@ fn save(state: &State, names: &[String], query: &ImageQuery) -> Result<Response,
     Ok(stream_response("application/x-tar", move |to| engine.images().save(&images, to)))
 }
 
+/// The images that a deployer may create.
+pub(crate) struct TagLimit {
+    tables: std::sync::Arc<skep_raft_store::Tables>,
+    pub(crate) user: std::sync::Arc<skep_model::User>,
+}
+
+impl TagLimit {
+    /// Returns `None` if the caller of a request has the rights of root.
+    pub(crate) async fn of(state: &State, extensions: &axum::http::Extensions) -> Result<Option<Self>, ApiError> {
+        let caller = extensions.get::<crate::Caller>().filter(|caller| caller.role() != skep_model::user::Role::Admin);
+        let Some(user) = caller.and_then(|caller| caller.user.clone()) else { return Ok(None) };
+        Ok(Some(Self { tables: state.swarm.manager().await?.stale_view(), user }))
+    }
+
+    pub(crate) fn allows(&self, tag: &str) -> bool {
+        crate::access::may_tag(&self.tables, &self.user.spec, tag)
+    }
+}
+
 pub(super) async fn load(state: State, query: ImageQuery, request: Request) -> Result<Response, ApiError> {
     let (engine, platforms) = (state.engine.clone(), platforms(&query)?);
-    let load = move |archive: &mut dyn std::io::Read| engine.images().load(archive, &platforms);
+    let limit = TagLimit::of(&state, request.extensions()).await?;
+    let load = move |archive: &mut dyn std::io::Read| {
+        engine.images().load(archive, &platforms, &|tag| limit.as_ref().is_none_or(|limit| limit.allows(tag)))
+    };
     let loaded = read_body(request.into_body(), load).await;
     let messages: Vec<_> = match loaded.map_err(ApiError::internal)? {
         Ok(messages) => messages.iter().map(|text| Progress::output(format!("{text}\n"))).collect(),
@@ -528,6 +550,7 @@ pub(super) async fn distribution(
         let (resolved, failure) = state.engine.images().resolve(name, &credentials(&headers)).await?;
         (resolved, failure.map(|reason| format!("using the local image {name}: {reason}")))
     };
+    state.image_platforms.add(&resolved.digest, &resolved.platforms);
     if query.local.is_none() {
         state.image_warnings.replace(&resolved.digest, warning.take());
     }

@@ -2,9 +2,12 @@
 
 #![warn(clippy::disallowed_methods)]
 
+mod access;
+mod alerts;
 mod applications;
 mod backups;
 pub(crate) mod build;
+mod cleanup;
 mod containers;
 mod disk;
 mod error;
@@ -17,6 +20,7 @@ mod hijack;
 mod images;
 mod json;
 mod logs;
+mod metrics;
 mod named_volumes;
 mod names;
 mod networks;
@@ -24,6 +28,7 @@ mod node_calls;
 mod nodes;
 mod operations;
 mod payloads;
+mod problems;
 pub(crate) mod query;
 mod read_only;
 mod routes;
@@ -46,9 +51,17 @@ use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, delete, get, head, post};
 use tower::Layer as _;
-use tower::util::{MapRequest, MapRequestLayer};
+use tower::util::{BoxCloneSyncService, MapRequestLayer};
 
+pub use access::connections::{BrowserConnection, connect};
+pub use access::peer::{Caller, Peer, Source, forwarded_origin, revocation, user_with_token};
+pub use access::sessions::{SESSION_LIFETIME, Session};
+pub use applications::describe_application;
 pub(crate) use error::ApiError;
+pub use metrics::{NodeLoads, node_loads};
+pub use named_volumes::describe_volumes;
+pub use problems::{last_lines, of_services};
+pub use routes::describe_routes;
 pub use state::DaemonState;
 
 /// The newest supported API version. Newer clients downgrade to it.
@@ -78,37 +91,52 @@ impl ForceQuery {
 #[derive(Clone, Copy)]
 pub(crate) struct RequestedVersion(pub(crate) u32);
 
-type UnversionedRouter = MapRequest<Router, fn(Request) -> Request>;
+/// The HTTP service for one connection.
+pub type ApiService = BoxCloneSyncService<Request, Response, std::convert::Infallible>;
 
-/// Returns the HTTP service for one listener.
-pub fn service(daemon: Arc<DaemonState>) -> axum::routing::IntoMakeService<UnversionedRouter> {
-    let router = router()
-        .layer(axum::extract::DefaultBodyLimit::max(BODY_LEN_MAX))
-        .layer(from_fn_with_state(daemon.clone(), node_calls::forward_for_tasks))
-        .layer(map_response(system::add_common_headers))
-        .layer(from_fn(run_to_completion))
-        .layer(map_response(error::as_json))
-        .layer(from_fn(allow_options))
-        .layer(from_fn(log_request))
-        .layer(from_fn(stream::drain_request_body))
-        .with_state(daemon);
-    accept_versions(router)
+/// Returns the API for a connection with this peer.
+pub fn service(daemon: &Arc<DaemonState>, peer: Peer) -> ApiService {
+    let build = || {
+        router()
+            .layer(axum::extract::DefaultBodyLimit::max(BODY_LEN_MAX))
+            .layer(from_fn_with_state(daemon.clone(), node_calls::forward_for_tasks))
+            .layer(from_fn_with_state(daemon.clone(), access::authorize))
+            .layer(map_response(system::add_common_headers))
+            .layer(from_fn(run_to_completion))
+            .layer(map_response(error::as_json))
+            .layer(from_fn(allow_options))
+            .layer(from_fn(log_request))
+            .layer(from_fn(stream::drain_request_body))
+            .with_state(daemon.clone())
+    };
+    accept_versions(daemon.router.get_or_init(build).clone(), peer)
 }
 
 /// Returns the HTTP service for the read-only socket. It never forwards a request to another node.
-pub fn read_only_service(daemon: Arc<DaemonState>) -> axum::routing::IntoMakeService<UnversionedRouter> {
+pub fn read_only_service(daemon: Arc<DaemonState>) -> ApiService {
     let router = read_only::router()
         .layer(map_response(system::add_common_headers))
         .layer(map_response(error::as_json))
         .layer(from_fn(log_request))
         .with_state(daemon);
-    accept_versions(router)
+    accept_versions(router, Peer::Anonymous { uid: None })
 }
 
-/// Makes `router` also serve paths that start with an API version.
-fn accept_versions(router: Router) -> axum::routing::IntoMakeService<UnversionedRouter> {
-    let rewrite: fn(Request) -> Request = strip_version;
-    axum::ServiceExt::<Request>::into_make_service(MapRequestLayer::new(rewrite).layer(router))
+/// Makes `router` also serve paths that start with an API version, and tells it the peer.
+fn accept_versions(router: Router, peer: Peer) -> ApiService {
+    let prepare = move |mut request: Request| {
+        request.extensions_mut().insert(peer.clone());
+        strip_version(request)
+    };
+    BoxCloneSyncService::new(MapRequestLayer::new(prepare).layer(router))
+}
+
+/// Collects metrics, sends alerts and cleans up disks, until the daemon stops.
+pub async fn run_background_tasks(daemon: Arc<DaemonState>) {
+    let tasks = async {
+        tokio::join!(metrics::collect(daemon.clone()), alerts::send(daemon.clone()), cleanup::run(daemon.clone()))
+    };
+    daemon.stop.run_until_cancelled(tasks).await;
 }
 
 fn router() -> Router<Arc<DaemonState>> {

@@ -1,13 +1,12 @@
 //! Endpoints for the local volumes of all nodes.
 
 use std::collections::BTreeSet;
-use std::time::SystemTime;
 
 use axum::Json;
 use axum::extract::Path;
 use skep_api_types::named_volume as api;
 use skep_api_types::operation::Started;
-use skep_manager::named_volumes::{Catalog, CopySelection, VolumeCommand, policies, problems};
+use skep_manager::named_volumes::{Catalog, CopySelection, VolumeCommand, policies};
 use skep_model::units::ByteSize;
 use skep_model::{NamedVolume, Node, NodeState, Timestamp};
 use skep_raft_store::Tables;
@@ -65,14 +64,16 @@ fn describe(tables: &Tables, catalog: &Catalog<'_>, name: &str) -> api::NamedVol
 }
 
 pub(super) async fn list(state: State) -> Result<Json<api::NamedVolumeList>, ApiError> {
-    let tables = state.swarm.manager().await?.read().await?;
-    let catalog = Catalog::new(&tables);
+    Ok(Json(describe_volumes(&*state.swarm.manager().await?.read().await?)))
+}
+
+/// Returns the local volumes of all nodes.
+#[must_use]
+pub fn describe_volumes(tables: &Tables) -> api::NamedVolumeList {
+    let catalog = Catalog::new(tables);
     let reported = tables.nodes.iter().flat_map(|node| &node.description.volumes).filter(|it| !it.has_device);
     let names: BTreeSet<&String> = reported.map(|it| &it.name).chain(catalog.iter().map(|it| &it.name)).collect();
-    Ok(Json(api::NamedVolumeList {
-        volumes: names.into_iter().map(|name| describe(&tables, &catalog, name)).collect(),
-        problems: problems(&tables, Timestamp::from_system(SystemTime::now())),
-    }))
+    api::NamedVolumeList { volumes: names.into_iter().map(|name| describe(tables, &catalog, name)).collect() }
 }
 
 pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Json<api::NamedVolume>, ApiError> {

@@ -71,12 +71,12 @@ pub(crate) fn application_of(service: &Service) -> Option<&str> {
 }
 
 /// Returns the name that a service has in its Compose file.
-fn short_name(service: &Service) -> Option<&str> {
+pub(crate) fn short_name(service: &Service) -> Option<&str> {
     service.spec.name.strip_prefix(application_of(service)?)?.strip_prefix('_')
 }
 
 /// Finds a service of `application` by its short name, or else any service by its full name.
-fn find<'a>(tables: &'a Tables, application: &str, name: &str) -> Option<&'a Arc<Service>> {
+pub(crate) fn find<'a>(tables: &'a Tables, application: &str, name: &str) -> Option<&'a Arc<Service>> {
     let own = tables.services.by_name(&scoped_service_name(application, name));
     own.filter(|service| application_of(service) == Some(application)).or_else(|| tables.services.by_name(name))
 }

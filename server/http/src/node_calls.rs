@@ -28,6 +28,9 @@ use crate::{ApiError, RequestedVersion, State};
 /// Time in which a node must begin its response to a call of this daemon. Requests of clients, such
 /// as `stop`, may take longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time in which a node must answer a question to all nodes, and the number that are asked at once.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
+const QUESTIONS_MAX: usize = 128;
 /// The longest JSON value that this daemon reads from a node, in bytes.
 const JSON_LEN_MAX: usize = 256 << 10;
 const RELAY_BUFFER_LEN: usize = 64 << 10;
@@ -95,6 +98,27 @@ pub(crate) async fn call(
     };
     let late = || format!("node {} did not respond within {RESPONSE_TIMEOUT:?}", node.display_name());
     tokio::time::timeout(RESPONSE_TIMEOUT, calling).await.map_err(|_| ApiError::unavailable(late()))?
+}
+
+/// Sends a GET request to several nodes, and reads up to `count` JSON values from each. A node that is
+/// down or does not answer in time gets `None`.
+pub(crate) async fn ask_all<T: DeserializeOwned + Send>(
+    state: &DaemonState,
+    nodes: Vec<Arc<Node>>,
+    path: &str,
+    count: usize,
+) -> Vec<(Arc<Node>, Option<Vec<T>>)> {
+    let ask = |node: Arc<Node>| async move {
+        let asking = async {
+            let up = Some(&node).filter(|node| node.status.state != skep_model::NodeState::Down)?;
+            let body = call(state, up, Method::GET, path, Body::empty()).await.ok()?;
+            json_lines(body).take(count).try_collect().await.ok()
+        };
+        let values = tokio::time::timeout(QUESTION_TIMEOUT, asking).await.ok().flatten();
+        (node, values)
+    };
+    let asking: Vec<_> = nodes.into_iter().map(ask).collect();
+    futures::stream::iter(asking).buffer_unordered(QUESTIONS_MAX).collect().await
 }
 
 /// Reads a response that has one JSON value per line. A lost connection is an error with status 503.

@@ -9,7 +9,7 @@ use skep_api_types::node as api;
 use skep_api_types::operation::Started;
 use skep_manager::control::Command;
 use skep_manager::named_volumes::{DrainMode, VolumeCommand};
-use skep_model::{Node, NodeSpec, NodeState};
+use skep_model::{Node, NodeSpec};
 use skep_raft_store::Tables;
 
 use super::json::{JsonBody, parse};
@@ -24,9 +24,7 @@ use crate::operations;
 fn describe(tables: &Tables, node: &Node, leader: Option<u64>, reachable: &BTreeSet<u64>) -> api::Node {
     let mut described = api::Node::from(node);
     described.description.engine.plugins = node_plugins();
-    let firewalls = node.description.firewall_problems.iter();
-    let firewalls = firewalls.map(|problem| format!("a firewall may drop the traffic of containers: {problem}"));
-    let problems: Vec<_> = data_path_problem(tables, node).into_iter().chain(firewalls).collect();
+    let problems = skep_manager::problems::network_problems(tables, node);
     if !problems.is_empty() {
         described.status.message = problems.join("; ");
     }
@@ -37,18 +35,6 @@ fn describe(tables: &Tables, node: &Node, leader: Option<u64>, reachable: &BTree
         api::ManagerStatus { leader, reachability, addr: raft.addr.clone() }
     });
     described
-}
-
-/// Returns a warning that lists the nodes that `node` cannot reach on the data path. Ignores nodes
-/// that are down.
-fn data_path_problem(tables: &Tables, node: &Node) -> Option<String> {
-    let is_up = |node: &Node| node.status.state == NodeState::Ready;
-    let unreachable_nodes =
-        node.description.unreachable.iter().filter_map(|id| tables.nodes.get(*id)).filter(|node| is_up(node));
-    let unreachable_nodes: Vec<_> = unreachable_nodes.map(|node| node.description.hostname.as_str()).collect();
-    let port = tables.cluster()?.data_path_port;
-    let problem = || format!("no answer on UDP port {port} from {}: check the firewalls", unreachable_nodes.join(", "));
-    (is_up(node) && !unreachable_nodes.is_empty()).then(problem)
 }
 
 #[derive(Deserialize)]

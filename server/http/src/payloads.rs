@@ -147,10 +147,12 @@ pub(super) async fn update_secret(
 /// Creates the next version of a secret. Returns the names of the services that now use it.
 pub(super) async fn rotate_secret(
     state: State,
+    axum::Extension(caller): axum::Extension<crate::Caller>,
     Path(id): Path<String>,
     body: JsonBody,
 ) -> Result<Json<Vec<String>>, ApiError> {
-    let RotateRequest { data, origin } = parse(&body)?;
+    let RotateRequest { data, mut origin } = parse(&body)?;
+    crate::applications::sign(&mut origin, &caller);
     let manager = state.swarm.manager().await?;
     let id = find(&manager.read().await?.secrets, &id)?.id;
     let new = created(manager.execute(Command::RotateSecret { id, data, origin }).await?).parse().ok();

@@ -3,7 +3,7 @@
 //! Its clients face the internet, and may be compromised. Both the operations and the fields of
 //! their responses are therefore allow lists: anything that is added to the main API stays hidden.
 
-mod fields;
+pub(crate) mod fields;
 
 use std::sync::Arc;
 

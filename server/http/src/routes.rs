@@ -26,13 +26,18 @@ use crate::{ApiError, State, services};
 const PROBLEM_LEN_MAX: usize = 500;
 
 pub(crate) async fn list(state: State) -> Result<Json<api::RouteList>, ApiError> {
-    let tables = state.swarm.manager().await?.read().await?;
+    Ok(Json(describe_routes(&*state.swarm.manager().await?.read().await?)))
+}
+
+/// Returns all routes with the state of their certificates.
+#[must_use]
+pub fn describe_routes(tables: &Tables) -> api::RouteList {
     let now = Timestamp::from_system(SystemTime::now());
     let mut list = api::RouteList::default();
     for service in tables.services.iter().filter(|service| !service.removed && !service.spec.routes.is_empty()) {
-        let tasks = services::status(service, &tables);
+        let tasks = services::status(service, tables);
         for route in &service.spec.routes {
-            let certificate = certificates::status(&tables, route, now);
+            let certificate = certificates::status(tables, route, now);
             list.routes.push(api::RouteStatus {
                 host: route.host.clone(),
                 path: route.path.clone(),
@@ -47,17 +52,17 @@ pub(crate) async fn list(state: State) -> Result<Json<api::RouteList>, ApiError>
                 },
                 expires: certificate.not_after,
                 problem: certificate.problem,
-                port_problem: routes::port_problem(&tables, service, route).unwrap_or_default(),
+                port_problem: routes::port_problem(tables, service, route).unwrap_or_default(),
             });
         }
     }
     list.routes.sort_by(|a, b| (&a.host, &a.path).cmp(&(&b.host, &b.path)));
-    for (id, problem) in routes::proxy_problems(&tables) {
+    for (id, problem) in routes::proxy_problems(tables) {
         let Some(node) = tables.nodes.get(id) else { continue };
         let problem: String = problem.chars().take(PROBLEM_LEN_MAX).collect();
         list.proxy_problems.push(format!("node {} cannot serve routes: {problem}", node.display_name()));
     }
-    Ok(Json(list))
+    list
 }
 
 pub(crate) async fn ca(state: State) -> Result<Json<api::RouteCa>, ApiError> {

@@ -1,10 +1,10 @@
 //! Endpoints for services.
 
 pub(crate) mod one_off;
+pub(crate) mod platforms;
 pub(crate) mod state;
 pub(crate) mod warnings;
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::Arc;
 
@@ -16,14 +16,13 @@ use serde::Deserialize;
 use skep_api_types::service as api;
 use skep_host_net::port_use::{is_in_use, port_owner};
 use skep_manager::control::{Command, Outcome, ServiceChange};
-use skep_model::constraint::Constraint;
+use skep_manager::problems::{TaskCounts, task_counts};
 use skep_model::container::MountKind;
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::service::UpdateConfig;
 use skep_model::task::RestartPolicy;
-use skep_model::task::Slot;
 use skep_model::units::Nanos;
-use skep_model::{SecretBytes, Service, ServiceMode, ServiceSpec, Task, TaskState};
+use skep_model::{SecretBytes, Service, ServiceSpec};
 use skep_raft_store::Tables;
 
 use super::images::{registry_auth, unpublished_warning};
@@ -72,54 +71,8 @@ fn describe(service: &Service) -> api::Service {
 
 /// Returns the numbers of running and desired tasks, and for jobs also of completed tasks.
 pub(super) fn status(service: &Service, tables: &Tables) -> api::ServiceStatus {
-    let iteration = service.job_status.map(|status| status.iteration);
-    let tasks: Vec<_> = tables.tasks_of_service(service.id).filter(|task| task.job_iteration == iteration).collect();
-    let count = |counts: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| counts(task)).count() as u64;
-    // Count slots instead of tasks: during an update, a slot can have both an old and a new task.
-    let slots = |counts: &dyn Fn(&Task) -> bool| {
-        tasks.iter().filter(|task| counts(task)).map(|task| task.slot).collect::<BTreeSet<_>>().len() as u64
-    };
-    let live = |node: Option<skep_model::NodeId>| {
-        node.and_then(|id| tables.nodes.get(id)).is_some_and(|node| node.status.state != skep_model::NodeState::Down)
-    };
-    let runs =
-        |task: &Task| task.status.state == TaskState::Running && task.desired_state.is_wanted() && live(task.node_id);
-    let running = if service.spec.mode.is_job() { count(&runs) } else { slots(&runs) };
-    let desired = match service.spec.mode {
-        _ if service.stopped => 0,
-        ServiceMode::Replicated { replicas } => replicas,
-        ServiceMode::Global => expected_nodes(service, tables).len() as u64,
-        ServiceMode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
-        ServiceMode::GlobalJob => slots(&|_| true) - slots(&Task::is_done),
-    };
-    api::ServiceStatus { running_tasks: running, desired_tasks: desired, completed_tasks: count(&Task::is_done) }
-}
-
-/// Returns the nodes that should run a task of a global service. A node also counts before it gets
-/// its first task, and after that has failed.
-fn expected_nodes(service: &Service, tables: &Tables) -> BTreeSet<skep_model::NodeId> {
-    let constraints = service.spec.task_template.placement.constraints.iter();
-    let constraints: Vec<Constraint> = constraints.filter_map(|text| text.parse().ok()).collect();
-    let suitable = tables
-        .nodes
-        .iter()
-        .filter(|node| node.accepts_tasks() && constraints.iter().all(|rule| rule.is_satisfied_by(node)));
-    let mut nodes: BTreeSet<_> = suitable.map(|node| node.id).collect();
-    let tasks = || tables.tasks_of_service(service.id);
-    let is_done =
-        |task: &&Arc<Task>| task.status.state == TaskState::Complete && task.spec == service.spec.task_template;
-    for node in tasks().filter(is_done).filter_map(|task| task.node_id) {
-        nodes.remove(&node);
-    }
-    // A running task with an error is on a lost node, which is not expected to run it.
-    let is_live = |task: &&Arc<Task>| {
-        task.desired_state.is_wanted() && (task.status.state != TaskState::Running || task.status.error.is_empty())
-    };
-    nodes.extend(tasks().filter(is_live).filter_map(|task| match task.slot {
-        Slot::Node(node) => Some(node),
-        Slot::Replica(_) => None,
-    }));
-    nodes
+    let TaskCounts { running, desired, completed } = task_counts(tables, service);
+    api::ServiceStatus { running_tasks: running, desired_tasks: desired, completed_tasks: completed }
 }
 
 /// Stores the registry credentials from the request in the spec, so that workers can pull the
@@ -213,6 +166,7 @@ pub(super) async fn create(
     warnings.extend(warnings::for_spec(&state, &spec, None));
     let tables = state.swarm.manager().await?.stale_view();
     warnings.extend(skep_manager::named_volumes::empty_start_warnings(&tables, &spec));
+    platforms::restrict(&state, &tables, &mut spec).await;
     let outcome = state.swarm.manager().await?.execute(Command::CreateService { spec }).await?;
     Ok((axum::http::StatusCode::CREATED, Json(api::CreateResponse { id: created(outcome), warnings })))
 }
@@ -361,6 +315,7 @@ pub(super) async fn update(
             // Only add a digest if the update changes the image.
             if spec.task_template.container.image != before.spec.task_template.container.image {
                 warnings.extend(pin_image(&state, &mut spec).await?);
+                platforms::restrict(&state, &tables, &mut spec).await;
             }
             warnings.extend(warnings::for_spec(&state, &spec, Some(&before.spec)));
             ServiceChange::Spec(Box::new(spec))

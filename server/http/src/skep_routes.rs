@@ -12,9 +12,10 @@ use axum::Router;
 #[cfg(test)]
 use skep_api_types as api;
 
+use crate::access::{audit, connections, sessions, users};
 use crate::{
-    DaemonState, applications, backups, build, containers, images, named_volumes, names, networks, node_calls, nodes,
-    operations, payloads, routes, services, task_logs,
+    DaemonState, alerts, applications, backups, build, cleanup, containers, images, metrics, named_volumes, names,
+    networks, node_calls, nodes, operations, payloads, problems, routes, services, task_logs,
 };
 
 const PREFIX: &str = "/skep/v1";
@@ -35,6 +36,14 @@ macro_rules! routes {
 }
 
 routes! {
+    /// Lists the receivers of alerts.
+    get "/alerts" => alerts::list [returns: Vec<api::monitoring::Receiver>];
+    /// Adds a receiver of alerts or heartbeats.
+    post "/alerts" => alerts::add [body: api::monitoring::ReceiverRequest, returns: api::monitoring::Receiver];
+    /// Removes a receiver of alerts.
+    delete "/alerts/{name}" => alerts::remove [];
+    /// Sends a test message from this manager.
+    post "/alerts/{name}/test" => alerts::test [];
     /// Returns an application with its releases and the progress of its services.
     get "/applications/{name}" => applications::inspect [returns: api::application::Application];
     /// Removes an application.
@@ -51,6 +60,10 @@ routes! {
     /// Creates a release with the spec of an earlier one.
     post "/applications/{name}/rollback" => applications::roll_back
         [body: api::application::RollbackRequest, returns: api::application::Changes];
+    /// Returns the latest entries in the audit logs of all nodes.
+    get "/audit-log" => audit::merged [query: audit::AuditQuery, returns: api::team::AuditLog];
+    /// Streams the latest entries in the audit log of this node.
+    get "/audit-log/local" => audit::local [internal];
     /// Lists the backups of volumes and of the cluster's state, and their target.
     get "/backups" => backups::list [returns: api::backup::BackupList];
     /// Starts backups of volumes and of the cluster's state.
@@ -74,15 +87,31 @@ routes! {
     post "/build" => build::inputs::build [query: build::BuildQuery, archive, streams: api::progress::Progress];
     /// Offers an SSH agent to a build.
     post "/build/agents" => build::agents::offer [body: api::build::AgentConnection, upgrades];
+    /// Removes the unused images and the build cache of this node.
+    post "/cleanup" => cleanup::local [internal];
+    /// Opens a connection to the API or the dashboard that belongs to the caller.
+    post "/connection" => connections::open [query: connections::ConnectionQuery, upgrades];
     /// Connects to a TCP port of a container.
     post "/containers/{id}/connect" => containers::connect::connect [query: containers::connect::ConnectQuery, upgrades];
+    /// Creates a one-time code that opens the dashboard as the caller.
+    post "/dashboard/links" => sessions::create_link [body: api::team::LinkRequest, returns: api::team::Credential];
+    /// Uses up a code that this manager has created.
+    post "/dashboard/links/{code}/redemption" => sessions::redeem_local [internal];
     /// Makes this node fetch an image from other nodes.
     post "/images/fetch" => images::distribute::fetch [internal];
+    /// Creates a join token that expires.
+    post "/join-tokens" => users::add_join_token [body: api::team::JoinTokenRequest, returns: api::team::Credential];
     /// Streams the merged logs of an application, or of some services.
     get "/logs" => task_logs::merged::logs
         [query: crate::logs::LogParams, query: task_logs::merged::Selection, streams: api::commands::TaskLogLine];
     /// Promotes or demotes nodes to keep an odd number of managers.
     post "/managers/balance" => nodes::balance_managers [];
+    /// Returns the history of a node, a service or a route.
+    get "/metrics" => metrics::series [query: api::monitoring::MetricQuery, returns: api::monitoring::Series];
+    /// Returns the latest sample of this node.
+    get "/metrics/load" => metrics::local_load [internal];
+    /// Returns this node's share of a history.
+    get "/metrics/local" => metrics::local_series [internal];
     /// Checks the networks of this node, and optionally one network or service.
     get "/networks/diagnose" => networks::diagnose::diagnose
         [query: networks::diagnose::DiagnoseQuery, returns: Vec<api::network::Finding>];
@@ -98,6 +127,8 @@ routes! {
     get "/operations" => operations::list [query: operations::BatchQuery, returns: Vec<api::operation::Operation>];
     /// Returns the progress of this node's work for an operation.
     get "/operations/{id}/progress" => operations::local_progress [internal];
+    /// Explains the problems of the cluster, or of a service, an application or a node.
+    get "/problems" => problems::explain [query: problems::ProblemQuery, returns: api::monitoring::Explanation];
     /// Finds the service and the containers for a name such as `web` or `web.2`.
     get "/resolve" => names::resolve [query: names::ResolveQuery, returns: api::commands::Resolution];
     /// Lists all routes with the state of their certificates, and the problems of the proxies.
@@ -131,9 +162,15 @@ routes! {
     get "/task-containers" => names::task_containers [returns: Vec<api::commands::TaskContainer>];
     /// Streams the log of a task's container on this node.
     get "/tasks/{id}/container-log" => task_logs::read_local [internal];
+    /// Lists the users.
+    get "/users" => users::list [returns: Vec<api::team::User>];
+    /// Adds a user, and returns the token.
+    post "/users" => users::add [body: skep_model::user::UserSpec, returns: api::team::Credential];
+    /// Removes a user, and closes the user's connections.
+    delete "/users/{name}" => users::remove [];
     /// Deletes copies of volumes on any node. A node that is down deletes its copies when it returns.
     post "/volume-removals" => named_volumes::remove [body: api::named_volume::RemoveRequest];
-    /// Lists the local volumes of all nodes, and the problems of volumes and backups.
+    /// Lists the local volumes of all nodes.
     get "/volumes" => named_volumes::list [returns: api::named_volume::NamedVolumeList];
     /// Returns a local volume of any node, with all its copies.
     get "/volumes/{name}" => named_volumes::inspect [returns: api::named_volume::NamedVolume];

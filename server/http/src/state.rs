@@ -1,17 +1,24 @@
 //! The daemon's state that request handlers share.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use skep_buildkit::BuildKit;
 use skep_config::DaemonConfig;
 use skep_engine::{Engine, host_name};
 use skep_images::pull::RegistryConfig;
 use skep_membership::Swarm;
+use skep_monitoring::{AuditFile, Collector, History};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use crate::access::ExecOwners;
+use crate::access::connections::BrowserConnection;
+use crate::access::sessions::Links;
 use crate::build::agents::OfferedAgents;
+use crate::metrics::LoadCache;
 use crate::node_calls::RemoteExecs;
+use crate::services::platforms::ResolvedPlatforms;
 use crate::services::warnings::PendingImageWarnings;
 
 /// The state shared by all request handlers.
@@ -30,6 +37,16 @@ pub struct DaemonState {
     pub(crate) remote_execs: RemoteExecs,
     /// The execs on other nodes whose output was cut off.
     pub(crate) interrupted_execs: RemoteExecs,
+    pub(crate) image_platforms: ResolvedPlatforms,
+    pub(crate) exec_owners: ExecOwners,
+    pub(crate) links: Links,
+    pub(crate) audit: AuditFile,
+    pub metrics: Collector,
+    pub(crate) loads: LoadCache,
+    /// The routes of the API, which all connections share.
+    pub(crate) router: OnceLock<axum::Router>,
+    /// Passes the connections of `skep dashboard` on to the dashboard's server.
+    pub(crate) browsers: mpsc::Sender<BrowserConnection>,
 }
 
 impl std::fmt::Debug for DaemonState {
@@ -60,13 +77,27 @@ impl ReloadableSettings {
 impl DaemonState {
     /// Creates the state for a daemon that runs with `config`.
     #[must_use]
-    pub fn new(id: String, config: DaemonConfig, engine: Arc<Engine>, swarm: Arc<Swarm>) -> Self {
+    pub fn new(
+        id: String,
+        config: DaemonConfig,
+        engine: Arc<Engine>,
+        swarm: Arc<Swarm>,
+        browsers: mpsc::Sender<BrowserConnection>,
+    ) -> Self {
         Self {
             build_kit: Arc::new(BuildKit::new(id.clone(), engine.clone(), &config.data_root)),
             build_agents: OfferedAgents::default(),
             image_warnings: PendingImageWarnings::default(),
             remote_execs: RemoteExecs::default(),
             interrupted_execs: RemoteExecs::default(),
+            image_platforms: ResolvedPlatforms::default(),
+            exec_owners: ExecOwners::default(),
+            links: Links::default(),
+            audit: AuditFile::new(config.data_root.join("audit.log")),
+            metrics: Collector::new(History::new(config.data_root.join("metrics"))),
+            loads: LoadCache::default(),
+            router: OnceLock::new(),
+            browsers,
             id,
             engine,
             swarm,

@@ -13,6 +13,7 @@ pub mod event;
 pub mod exec;
 pub mod image;
 pub mod json;
+pub mod monitoring;
 pub mod named_volume;
 pub mod network;
 pub mod node;
@@ -25,6 +26,7 @@ pub mod stats;
 pub mod swarm;
 pub mod system;
 pub mod task;
+pub mod team;
 pub mod usage;
 pub mod volume;
 

@@ -14,8 +14,6 @@ use skep_model::volume_policy::VolumePolicy;
 pub struct NamedVolumeList {
     /// The volumes, sorted by name.
     pub volumes: Vec<NamedVolume>,
-    /// The problems of volumes and backups. They may contain text from nodes.
-    pub problems: Vec<String>,
 }
 
 /// All local volumes with one name, and their older copies.

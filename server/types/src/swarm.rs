@@ -34,6 +34,9 @@ pub struct Orchestration {
     /// Delay before the tasks of a node that is down are replaced. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_down_delay: Option<Nanos>,
+    /// The usage of a disk, in percent, from which unused images are removed. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cleanup_threshold: Option<u8>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +107,7 @@ impl From<&ClusterSpec> for SwarmSpec {
             orchestration: Orchestration {
                 task_history_retention_limit: Some(spec.orchestration.task_history_retention_limit),
                 node_down_delay: spec.orchestration.node_down_delay,
+                cleanup_threshold: spec.orchestration.cleanup_threshold,
             },
             raft: Raft {
                 snapshot_interval: Some(raft.snapshot_interval),
@@ -142,10 +146,12 @@ impl SwarmSpec {
                 *setting = given;
             }
         }
+        let before_threshold = before.orchestration.cleanup_threshold;
         let mut spec =
             ClusterSpec { name: self.name, labels: self.labels, task_defaults: self.task_defaults, ..before };
         set(&mut spec.orchestration.task_history_retention_limit, self.orchestration.task_history_retention_limit);
         spec.orchestration.node_down_delay = self.orchestration.node_down_delay;
+        spec.orchestration.cleanup_threshold = self.orchestration.cleanup_threshold.or(before_threshold);
         set(&mut spec.raft.snapshot_interval, self.raft.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.raft.keep_old_snapshots);
         set(&mut spec.raft.log_entries_for_slow_followers, self.raft.log_entries_for_slow_followers);

@@ -5,6 +5,7 @@
 
 mod application;
 mod daemon;
+mod dashboard;
 mod engine;
 mod image_sharing;
 mod mesh;
@@ -23,7 +24,7 @@ use skep_chaos_tests::{is_root, program};
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
     println!("binary: {}", program().display());
-    let benchmarks: [(&str, fn()); 19] = [
+    let benchmarks: [(&str, fn()); 21] = [
         ("one-node", swarm::one_node),
         ("leader-killed", swarm::leader_killed),
         ("leader-cut", swarm::leader_cut),
@@ -43,6 +44,8 @@ fn main() {
         ("image-sharing", image_sharing::image_sharing),
         ("application", application::application),
         ("volumes", volumes::volumes),
+        ("dashboard", dashboard::dashboard),
+        ("metrics", dashboard::metrics),
     ];
     let only = std::env::args().nth(1);
     let names = benchmarks.map(|(name, _)| name);

@@ -1,15 +1,18 @@
-//! Measures how much memory a manager needs per connected worker. The simulated workers only keep
-//! their sessions open.
+//! Measures how much memory a manager needs per connected worker. The simulated workers run no
+//! containers.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_chaos_tests::TestCluster;
 use skep_manager::transport::{Channels, channel};
-use skep_model::{NodeDescription, encoding};
+use skep_model::{NodeDescription, Task, TaskState, TaskStatus, encoding};
 use skep_pki::{PendingIdentity, TlsIdentity, pinned_client_config};
 use skep_rpc::grpc::node_ca_client::NodeCaClient;
-use skep_rpc::grpc::{CertificateRequest, Heartbeat, Hello, ManagerMessage, WorkerMessage, worker_message};
+use skep_rpc::grpc::{
+    CertificateRequest, Heartbeat, Hello, ManagerMessage, StatusBatch, TaskStatusUpdate, WorkerMessage,
+    manager_message, worker_message,
+};
 use skep_rpc::session;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -62,12 +65,27 @@ pub(crate) fn workers() {
 type Connection = TlsStream<TcpStream>;
 type Session = (session::Incoming<Connection, ManagerMessage>, session::Outgoing<Connection>);
 
-/// Sends heartbeats and reads the manager's messages.
+/// Starts workers that run as long as the runtime.
+pub(crate) async fn start(token: &str, count: u32) {
+    for number in 0..count {
+        tokio::spawn(keep_session_open(connect(number, join(token).await).await));
+    }
+}
+
+/// Sends heartbeats, and claims that each new task runs.
 async fn keep_session_open((mut from_manager, mut to_manager): Session) {
     loop {
         send(&mut to_manager, worker_message::Kind::Heartbeat(Heartbeat {})).await;
-        while let Ok(message) = tokio::time::timeout(HEARTBEAT_INTERVAL, from_manager.next()).await {
-            message.expect("the session stays open").expect("the session stays open");
+        let next_heartbeat = tokio::time::Instant::now() + HEARTBEAT_INTERVAL;
+        while let Ok(message) = tokio::time::timeout_at(next_heartbeat, from_manager.next()).await {
+            let message = message.expect("the session stays open").expect("the session stays open");
+            let Some(manager_message::Kind::Assignments(assignments)) = message.kind else { continue };
+            let status = encoding::encode(&TaskStatus { state: TaskState::Running, ..TaskStatus::default() });
+            let tasks = assignments.tasks.iter().map(|bytes| encoding::decode::<Task>(bytes).expect("a task"));
+            let new = tasks.filter(|task| task.status.state < TaskState::Running);
+            let updates =
+                new.map(|task| TaskStatusUpdate { task_id: task.id.to_bytes().into(), status: status.clone() });
+            send(&mut to_manager, worker_message::Kind::Statuses(StatusBatch { updates: updates.collect() })).await;
         }
     }
 }

@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
 use skep_api_types::node::Node;
-use skep_api_types::swarm::Swarm;
 use skep_api_types::system::Info;
 use skep_model::NodeRole;
 
@@ -18,6 +17,7 @@ use crate::remote::{RootShell, line_as_input};
 /// Maximum difference between the clocks of two hosts. A host whose clock is behind would reject
 /// new certificates as not yet valid.
 const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(60);
+const TOKEN_LIFETIME: Duration = Duration::from_secs(10 * 60);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -112,8 +112,8 @@ fn joined_id(before: &[Node], after: &[Node], reported: Option<String>) -> anyho
     let is_in = |nodes: &[Node]| nodes.iter().any(|node| node.id == id);
     ensure!(
         is_in(after) && !is_in(before),
-        "the host reports the ID {id:?}, but no such node has just joined. No role was changed. The host knows the \
-         worker token: if you do not trust it, check 'skep node ls' and run 'skep swarm join-token --rotate worker'"
+        "the host reports the ID {id:?}, but no such node has just joined. No role was changed. The host has a \
+         token for one worker, which works for ten minutes: if you do not trust it, check 'skep node ls' after that"
     );
     Ok(id)
 }
@@ -149,8 +149,7 @@ fn check_host(shell: &RootShell, host: &str, has_other_program: bool) -> anyhow:
 async fn join(client: &Client, shell: &RootShell, local: &Info, advertise_addr: Option<&str>) -> anyhow::Result<()> {
     let manager: Node = client.get(&format!("/nodes/{}", local.swarm.node_id)).await?;
     let manager = manager.manager_status.unwrap_or_default().addr;
-    let Swarm { join_tokens, .. } = client.get("/swarm").await?;
-    let token = join_tokens.unwrap_or_default().worker;
+    let token = crate::commands::swarm::temporary_token(client, "worker", Some(TOKEN_LIFETIME), true).await?;
     // Other users of the host can see command lines, so the token is sent as standard input.
     let input = line_as_input(&token)?;
     let mut script = format!("skep join - {}", shlex::try_quote(&manager)?);

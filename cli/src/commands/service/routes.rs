@@ -33,7 +33,7 @@ pub(super) fn remove(spec: &mut ServiceSpec, addresses: &[String]) -> anyhow::Re
 }
 
 /// Parses `HOST[/PATH]:PORT`, or options such as `host=shop.example.com,port=8000,compress`.
-fn parse(text: &str) -> anyhow::Result<Route> {
+pub(crate) fn parse(text: &str) -> anyhow::Result<Route> {
     let Some((_, host)) = pairs(text).find(|(key, _)| *key == "host") else {
         return text.parse().map_err(anyhow::Error::msg);
     };

@@ -87,12 +87,6 @@ async fn wait(client: &Client, quiet: bool) -> anyhow::Result<()> {
     }
 }
 
-/// Describes a root CA rotation that cannot finish because nodes are down.
-pub(crate) fn blocked_rotation(swarm: &Swarm, nodes: &[Node]) -> Option<String> {
-    let CaRotationProgress { in_progress, blocked_by, .. } = CaRotationProgress::new(swarm, nodes);
-    (in_progress && !blocked_by.is_empty()).then(|| format!("the rotation of the root CA is {blocked_by}"))
-}
-
 /// The progress of a root CA rotation.
 struct CaRotationProgress {
     in_progress: bool,

@@ -56,7 +56,7 @@ pub(super) async fn print(client: &Client, stack: &str, interrupts: &mut Signal)
 
 /// Waits until the routes of `services` have their certificates, or one of them has a problem. Prints
 /// the problems as warnings.
-async fn await_certificates(client: &Client, services: &[&str]) -> anyhow::Result<()> {
+pub(crate) async fn await_certificates(client: &Client, services: &[&str]) -> anyhow::Result<()> {
     let (start, mut has_noted) = (Instant::now(), false);
     loop {
         let mut list: RouteList = client.get(ROUTES_PATH).await?;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use skep_host_files::disk;
 
 use crate::container::freezing::CgroupFreezer;
-use crate::container::usage::ResourceUsage;
+use crate::container::usage::{ResourceUsage, UsageTotals};
 use crate::sys;
 
 pub(crate) const ROOT: &str = "/sys/fs/cgroup";
@@ -164,6 +164,14 @@ impl Cgroup {
             return ResourceUsage::read(&self.dir(Path::new(ROOT)));
         }
         self.reader(id)?.stats().map(ResourceUsage::from).map_err(io::Error::other)
+    }
+
+    /// Returns the most important counters. This reads far fewer files than [`usage`](Self::usage).
+    pub(crate) fn totals(&self) -> UsageTotals {
+        if has_cgroups_v2() {
+            return UsageTotals::read_v2(&self.dir(Path::new(ROOT)));
+        }
+        UsageTotals::read_v1(|controller| self.dir(&Path::new(ROOT).join(controller)))
     }
 
     /// Returns a cgroup manager that accesses the cgroup's files directly, without systemd.

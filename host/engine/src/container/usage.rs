@@ -98,6 +98,48 @@ impl ResourceUsage {
     }
 }
 
+/// The counters of a container that are kept as metrics. Missing values are 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UsageTotals {
+    pub cpu_nanos: u64,
+    /// The memory in use, without the inactive page cache, as in `docker stats`.
+    pub memory_bytes: u64,
+    /// The number of bytes read from and written to block devices.
+    pub disk_bytes: u64,
+}
+
+fn text_in(dir: &Path, name: &str) -> String {
+    fs::read_to_string(dir.join(name)).unwrap_or_default()
+}
+
+/// Returns the number in the line that starts with `name` and a space.
+fn count_in(text: &str, name: &str) -> u64 {
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()).unwrap_or(0)
+}
+
+impl UsageTotals {
+    pub(crate) fn read_v2(dir: &Path) -> Self {
+        let memory: u64 = text_in(dir, "memory.current").trim().parse().unwrap_or(0);
+        let blocks = block_counts(&text_in(dir, "io.stat"), [("read", "rbytes"), ("write", "wbytes")]);
+        Self {
+            cpu_nanos: count_in(&text_in(dir, "cpu.stat"), "usage_usec") * 1000,
+            memory_bytes: memory.saturating_sub(count_in(&text_in(dir, "memory.stat"), "inactive_file")),
+            disk_bytes: blocks.iter().map(|counter| counter.value).sum(),
+        }
+    }
+
+    /// `dir_of` returns the cgroup's directory in the hierarchy of a controller.
+    pub(crate) fn read_v1(dir_of: impl Fn(&str) -> std::path::PathBuf) -> Self {
+        let number = |controller, name| text_in(&dir_of(controller), name).trim().parse().unwrap_or(0_u64);
+        let inactive = count_in(&text_in(&dir_of("memory"), "memory.stat"), "total_inactive_file");
+        Self {
+            cpu_nanos: number("cpuacct", "cpuacct.usage"),
+            memory_bytes: number("memory", "memory.usage_in_bytes").saturating_sub(inactive),
+            disk_bytes: count_in(&text_in(&dir_of("blkio"), "blkio.throttle.io_service_bytes"), "Total"),
+        }
+    }
+}
+
 /// Parses lines that consist of a name and a number.
 fn counts(text: &str) -> BTreeMap<String, u64> {
     let pair = |line: &str| line.split_once(' ').and_then(|(name, value)| Some((name.to_owned(), value.parse().ok()?)));

@@ -317,6 +317,12 @@ impl Containers {
         usage.map_err(disk_error(format!("reading the resource usage of container {}", container.id)))
     }
 
+    /// Returns the main counters of a running container, at a fraction of the cost of [`Self::usage`].
+    pub fn usage_totals(&self, name: &str) -> Result<crate::UsageTotals, EngineError> {
+        let container = self.table.find(name)?;
+        Ok(self.runtimes.cgroup(&container).totals())
+    }
+
     /// Parses `NAME[:ALIAS]` and finds the container.
     pub fn link(&self, text: &str) -> Result<ContainerLink, EngineError> {
         let (name, alias) = parse_link(text)?;

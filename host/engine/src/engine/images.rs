@@ -614,10 +614,16 @@ impl Images {
 
     /// Loads images from a tar archive: those for the given platforms, or all if `platforms` is
     /// empty. Returns messages for the user. Performs blocking I/O.
-    pub fn load(&self, archive: impl Read, platforms: &[Platform]) -> Result<Vec<String>, EngineError> {
+    /// Fails at an image with a tag for which `may_tag` returns false.
+    pub fn load(
+        &self,
+        archive: impl Read,
+        platforms: &[Platform],
+        may_tag: &dyn Fn(&str) -> bool,
+    ) -> Result<Vec<String>, EngineError> {
         let _guard = self.unreferenced_layers.blocking_read();
         let before = self.list();
-        let loaded = archive::load(&self.store, archive, platforms)
+        let loaded = archive::load(&self.store, archive, platforms, may_tag)
             .map_err(|error| EngineError::Invalid(format!("cannot load the archive: {}", with_causes(&error))))?;
         let mut messages = Vec::new();
         for (image, tags) in &loaded {

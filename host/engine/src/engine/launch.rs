@@ -3,7 +3,7 @@
 
 mod api_socket;
 
-pub use api_socket::is_docker_socket;
+pub use api_socket::{USERS_SOCKET, is_docker_socket};
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -17,7 +17,7 @@ use crate::{ApiError, State};
 pub(crate) async fn build(state: State, request: Request) -> Result<Response, ApiError> {
     let query: BuildQuery = read_query(request.uri())?;
     let inputs: BuildInputs = map("inputs", &query.inputs)?;
-    let mut options = read_options(&state, &query, request.uri(), request.headers()).await?;
+    let mut options = read_options(&state, &query, request.uri(), request.headers(), request.extensions()).await?;
     let mut secrets = RequestSecrets::read(request.headers())?;
     for (id, key) in inputs.agents {
         secrets.agents.insert(id, state.build_agents.take(&key)?);
@@ -40,7 +40,9 @@ pub(crate) async fn build(state: State, request: Request) -> Result<Response, Ap
             AdditionalContext::Directory(dir) => NamedContext::Files(directory(&top, &dir)?),
             AdditionalContext::Image(image) => NamedContext::Image(image),
             AdditionalContext::Url(url) => {
-                let (dir, root) = fetch_context(&state, &url, &mut BuildOptions::default()).await?;
+                let mut own =
+                    BuildOptions { untrusted_client: options.untrusted_client.clone(), ..BuildOptions::default() };
+                let (dir, root) = fetch_context(&state, &url, &mut own).await?;
                 dirs.push(dir);
                 NamedContext::Files(root)
             }

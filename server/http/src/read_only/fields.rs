@@ -26,7 +26,7 @@ const EVENT_ACTIONS: &str =
 const EVENT_ATTRIBUTES: [&str; 4] = ["container", "image", "name", "type"];
 
 /// A response, or a part of one.
-pub(super) trait PublicFields {
+pub(crate) trait PublicFields {
     /// Returns a value with only the fields that proxies need. The others have their defaults.
     fn public_fields(self) -> Self;
 }

@@ -33,6 +33,8 @@ pub(crate) struct Selection {
     application: String,
     /// Full names of services or replicas, separated by commas.
     services: String,
+    /// If set, only the task with this ID is selected.
+    task: String,
     details: String,
 }
 
@@ -49,7 +51,8 @@ impl Selection {
             let tasks = tables.tasks_of_service(service);
             tasks.filter(move |task| replica.is_none_or(|number| task.slot == Slot::Replica(number)))
         });
-        let mut tasks: Vec<_> = tasks.cloned().collect();
+        let mut tasks: Vec<_> =
+            tasks.filter(|task| self.task.is_empty() || task.id.to_string() == self.task).cloned().collect();
         tasks.sort_by_key(|task| task.id);
         tasks.dedup_by_key(|task| task.id);
         Some(tasks)

@@ -1,0 +1,312 @@
+"""Uses the dashboard in Chromium. dashboard.rs starts the cluster, and runs this on its first host.
+
+Arguments: the skep program, then the directory, the socket and the daemon's PID of each host.
+"""
+
+import contextlib
+import http.server
+import os
+import pathlib
+import signal
+import subprocess
+import sys
+import threading
+import time
+
+from selenium import webdriver
+from selenium.webdriver.chrome.service import Service
+from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
+
+PROGRAM, DIRECTORY = sys.argv[1], pathlib.Path(sys.argv[2])
+SOCKETS, DAEMONS = sys.argv[3::3], [int(pid) for pid in sys.argv[4::3]]
+SCREENSHOTS = os.environ.get("SKEP_SCREENSHOTS")
+MARKUP = "<img src=x id=injected onerror=alert(1)>"
+
+SHOP = """
+name: shop
+x-base: &base {image: busybox, init: true, stop_grace_period: 1s}
+services:
+  web:
+    <<: *base
+    command: sh -c 'httpd -p 8000; while :; do echo "GET /cart/$$RANDOM 200"; echo "POST /orders 201"; sleep 1; done'
+    environment: {VERSION: "%s", PASSWORD: hunter2}
+    x-routes: [shop.test:8000]
+    deploy: {replicas: 3, update_config: {monitor: 1s, delay: 1s}}
+  db:
+    <<: *base
+    command: sleep 999
+    hostname: "{{.Node.Hostname}}"
+    volumes: [data:/data]
+    deploy: {placement: {constraints: [node.hostname==n2]}, update_config: {monitor: 100ms}}
+  report: {<<: *base, command: echo done, x-schedule: "0 3 * * *"}
+volumes: {data: {}}
+"""
+
+
+def skep(*arguments, host=0, token=None):
+    environment = {**os.environ, "SKEP_TOKEN": token or ""}
+    target = ["-H", "https://skep.test", "--tlscacert", "ca.pem"] if token else ["-H", SOCKETS[host]]
+    ran = subprocess.run([PROGRAM, *target, *arguments], cwd=DIRECTORY, env=environment, capture_output=True, text=True, timeout=120)
+    assert ran.returncode == 0, ran
+    return ran.stdout.strip()
+
+
+def link_in(lines):
+    return next(line.strip() for line in lines if "/login#" in line)
+
+
+def open_tunnel(stack):
+    command = [PROGRAM, "-H", SOCKETS[0], "dashboard", "--no-open"]
+    tunnel = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+    stack.callback(tunnel.kill)
+    return link_in(tunnel.stdout)
+
+
+def start_browser(stack):
+    options = webdriver.ChromeOptions()
+    for option in ["headless=new", "no-sandbox", "disable-gpu", "disable-dev-shm-usage", "no-proxy-server", "hide-scrollbars",
+                   "ignore-certificate-errors", "host-resolver-rules=MAP *.test 127.0.0.1", "window-size=1200,900",
+                   f"user-data-dir={DIRECTORY}/browser"]:
+        options.add_argument(f"--{option}")
+    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+    started = webdriver.Chrome(service=Service("/usr/bin/chromedriver"), options=options)
+    stack.callback(started.quit)
+    return started
+
+
+def find(selector):
+    return browser.find_element(By.CSS_SELECTOR, selector)
+
+
+def text(selector="body"):
+    """Returns the visible text of all matching elements."""
+    script = "return [...document.querySelectorAll(arguments[0])].filter(it => it.checkVisibility()).map(it => it.innerText)"
+    return "\n".join(browser.execute_script(script, selector))
+
+
+def wait(condition, check):
+    deadline = time.monotonic() + 60
+    while not check():
+        assert time.monotonic() < deadline, f"timed out waiting until {condition}, at {browser.current_url}:\n{text()}"
+        time.sleep(0.1)
+
+
+def see(expected, selector="body"):
+    wait(f"{selector} shows {expected!r}", lambda: expected in text(selector))
+
+
+def follow(selector):
+    browser.get(find(selector).get_attribute("href"))
+
+
+def confirm(selector):
+    find(selector).click()
+    browser.switch_to.alert.accept()
+
+
+def screenshot(name, scheme="light", width=1200):
+    if not SCREENSHOTS:
+        return
+    browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})
+    size = {"width": width, "height": 300, "deviceScaleFactor": 1, "mobile": False}
+    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+    size["height"] = browser.execute_script("return document.documentElement.scrollHeight")
+    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+    time.sleep(0.5)
+    browser.save_screenshot(f"{SCREENSHOTS}/{name}.png")
+    browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+
+
+def deploy(version, *options):
+    (DIRECTORY / "compose.yaml").write_text(SHOP % version)
+    skep("up", *options)
+
+
+def log_in(link):
+    browser.get(site)
+    see("skep dashboard")
+    browser.get(link)
+    see("No applications yet")
+    screenshot("empty")
+    browser.get(link)
+    see("already used")
+
+
+def follow_an_update_and_roll_back():
+    browser.get(site)
+    deploy("1")
+    see("shop.test")
+    follow("h2 a[href='/applications/shop']")
+    deploy("2", "--detach")
+    see("Rolling out release 2")
+    see("updating")
+    see("succeeded", "#release-2")
+    for number in (2, 1):
+        find(f"#release-{number} summary").send_keys(Keys.ENTER)
+    see("environment.VERSION", "#release-2")
+    see("skep rollback -p shop 1")
+    confirm("#release-1 button")
+    see("Rolling out release 3")
+    screenshot("application")
+    see("succeeded", "#release-3")
+    assert "environment.VERSION" in text("#release-2"), "an update of the page has closed the release"
+    assert skep("exec", "web", "sh", "-c", "echo $VERSION") == "1"
+
+
+def read_the_log_of_a_crashed_task():
+    crash = ["--name", "mailer", "--constraint", "node.hostname==n3", "--restart-max-attempts", "2", "--restart-delay", "1s"]
+    skep("service", "create", "-d", *crash, "busybox", "sh", "-c", "echo starting; echo cannot reach smtp.example.com:587; exit 3")
+    browser.get(site)
+    see("its program exits with code 3")
+    see("cannot reach smtp.example.com:587", ".problem pre")
+    see("failures were within")
+    see("%", ".nodes td:last-child")
+    screenshot("overview")
+    screenshot("phone", "dark", 390)
+    follow(".problem a")
+    wait("the log has several tasks", lambda: text(".lines").count("starting") > 1)
+    follow(".ended a[href$='#log']")
+    see("cannot reach", ".lines")
+    assert text(".lines").count("starting") == 1
+    skep("service", "rm", "mailer")
+
+
+def search_scale_and_restart():
+    browser.get(f"{site}/services/shop_web")
+    for expected in ("GET /cart", " n1", " n2", " n3"):
+        see(expected, ".lines")
+    wait("the chart has the memory", lambda: "iB" in text("figure:nth-child(2) figcaption"))
+    time.sleep(float(os.environ.get("SKEP_CHART_SECONDS", 0)))
+    screenshot("service", "dark")
+    find("body").send_keys("/")
+    browser.switch_to.active_element.send_keys("ORDERS")
+    wait("the log is filtered", lambda: "orders" in text(".lines mark") and "cart" not in text(".lines"))
+    find("#scale input").send_keys(Keys.ARROW_UP, Keys.ENTER)
+    see("skep service scale shop_web=4")
+    see("4/4")
+    browser.get(f"{site}/services/shop_db")
+    confirm("#restart button")
+    see("shutdown", ".tasks")
+    see("running", ".tasks")
+
+
+def type_in_a_terminal_on_another_node():
+    follow("a[href*='/terminal']")
+    see("#", ".xterm-rows")
+    browser.switch_to.active_element.send_keys("echo on-$(hostname) $((6 * 7))", Keys.ENTER)
+    see("on-n2 42", ".xterm-rows")
+    screenshot("terminal", "dark")
+    for path, expected in [("nodes", "leader"), ("volumes", "shop_data"), ("routes", "valid"), ("jobs", "0 3 * * *"),
+                           ("audit-log", "container exec shop_db.1")]:
+        browser.get(f"{site}/{path}")
+        see(expected)
+        screenshot(path)
+    errors = [entry for entry in browser.get_log("browser") if entry["level"] == "SEVERE" and "/login" not in entry["message"]]
+    assert not errors, errors
+
+
+def show_markup_as_text():
+    label = f"--label=com.docker.stack.namespace={MARKUP}"
+    skep("service", "create", "-d", "--name", "markup", label, "busybox", "sh", "-c", f"echo '{MARKUP}'; exit 1")
+    for path, selector in [("", ".problem pre"), ("", "section h2"), ("services/markup", ".lines")]:
+        browser.get(f"{site}/{path}")
+        see(MARKUP, selector)
+        assert not browser.find_elements(By.ID, "injected")
+    # Even markup that does get into a page cannot run.
+    browser.execute_script("document.body.append(Object.assign(document.createElement('script'), {text: 'window.ran = true'}))")
+    assert not browser.execute_script("return window.ran")
+    skep("service", "rm", "markup")
+
+
+class EmptyPage(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.send_header("Content-Type", "text/html")
+        self.end_headers()
+        self.wfile.write(b"<body>another site</body>")
+
+    def log_message(self, *_):
+        pass
+
+
+def resist_another_site():
+    # Another port of the same address is the worst case: the browser sends the cookie.
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), EmptyPage)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    container = skep("service", "ps", "--no-trunc", "-f", "desired-state=running", "--format", "{{.Name}}.{{.ID}}", "shop_db")
+    attack = """
+        const [site, container, done] = arguments;
+        await fetch(`${site}/services/shop_web/scale`, {method: "POST", mode: "no-cors", credentials: "include", body: new URLSearchParams({replicas: 0})}).catch(() => {});
+        const frame = document.body.appendChild(Object.assign(document.createElement("iframe"), {src: site}));
+        await new Promise(loaded => frame.onload = loaded);
+        const socket = new WebSocket(`${site.replace("http", "ws")}/terminal?container=${container}&columns=80&rows=24`);
+        [socket.onopen, socket.onerror] = [() => done("open"), () => done("refused")];
+    """
+    browser.get(f"http://127.0.0.1:{server.server_port}")
+    assert browser.execute_async_script(attack, site, container) == "refused"
+    browser.switch_to.frame(0)
+    assert "Overview" not in text()
+    browser.switch_to.default_content()
+    assert skep("service", "inspect", "-f", "{{.Spec.Mode.Replicated.Replicas}}", "shop_web") == "4"
+    browser.get(site.replace("127.0.0.1", "rebound.test"))
+    see("not served under this name")
+
+
+def log_in_as_a_viewer_through_a_route():
+    browser.get(link_in(skep("dashboard", "--no-open", "--route", "skep.test").splitlines()))
+    see("Audit log")
+    find(".bar button").click()
+    see("Your token")
+    screenshot("login")
+    token = skep("user", "add", "support", "--role", "viewer")
+    find("#token").send_keys(token, Keys.ENTER)
+    see("support")
+    browser.get("https://skep.test/services/shop_web")
+    see("GET /cart", ".lines")
+    assert not any(word in text() for word in ("Terminal", "skep restart", "Audit log")) and "hunter2" not in browser.page_source
+    restart = "fetch('/services/shop_web/restart', {method: 'POST'}).then(response => arguments[0](response.status))"
+    assert browser.execute_async_script(restart) == 403
+    browser.get("https://skep.test/services/shop_web/terminal")
+    see("support", ".xterm-rows")
+
+    (DIRECTORY / "ca.pem").write_text(skep("route", "ca"))
+    (DIRECTORY / "hosts").write_text("127.0.0.1 localhost skep.test\n")
+    subprocess.run(["mount", "--bind", DIRECTORY / "hosts", "/etc/hosts"], check=True)
+    assert "shop_web" in skep("status", token=token)
+
+    browser.get("https://skep.test")
+    see("shop.test")
+    skep("user", "rm", "support")
+    see("Your token")
+
+
+def lose_managers_while_looking():
+    browser.get(site)
+    see("No problems")
+    os.kill(DAEMONS[2], signal.SIGKILL)
+    see("ode n3 is down")
+    os.kill(DAEMONS[1], signal.SIGSTOP)
+    see("cannot reach a leader")
+    screenshot("stale")
+    os.kill(DAEMONS[1], signal.SIGCONT)
+    wait("the notice is gone", lambda: "cannot reach a leader" not in text())
+    os.kill(DAEMONS[0], signal.SIGSTOP)
+    see("No connection to the cluster")
+    assert "shop.test" in text()
+    os.kill(DAEMONS[0], signal.SIGCONT)
+    wait("the notice is gone", lambda: "No connection" not in text())
+
+
+with contextlib.ExitStack() as cleanup:
+    first_link = open_tunnel(cleanup)
+    browser, site = start_browser(cleanup), first_link.split("/login")[0]
+    log_in(first_link)
+    follow_an_update_and_roll_back()
+    read_the_log_of_a_crashed_task()
+    search_scale_and_restart()
+    type_in_a_terminal_on_another_node()
+    show_markup_as_text()
+    resist_another_site()
+    log_in_as_a_viewer_through_a_route()
+    lose_managers_while_looking()

@@ -1,0 +1,248 @@
+//! Tests users and their roles, the audit log, and join tokens that expire.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, require_root, wait_until};
+
+/// The requests that pass for a viewer. `/skep/v1` is left out.
+const FOR_VIEWERS: &str = "GET /_ping, HEAD /_ping, GET /version, GET /info, GET /nodes, GET /nodes/x, GET /services, \
+    GET /services/x, GET /services/x/logs, GET /tasks, GET /tasks/x, GET /tasks/x/logs, GET /networks, GET /networks/x, \
+    GET /volumes, GET /applications/shop, GET /applications/shop/diff, GET /backups, POST /connection, \
+    POST /dashboard/links, GET /logs, GET /metrics, GET /operations, GET /problems, GET /resolve, GET /routes, \
+    GET /routes/ca, GET /routes/logs, GET /services/x/runs";
+
+/// The further requests that pass for a deployer of `shop`, as far as they do not name a task.
+const FOR_DEPLOYERS: &str = "DELETE /applications/shop, POST /applications/shop/deploy, POST /applications/shop/plan, \
+    POST /applications/shop/rollback, POST /services/create, DELETE /services/x, POST /services/x/update, \
+    POST /services/x/run, POST /services/x/runs, POST /services/x/start, POST /services/x/stop, POST /one-offs/x/start, \
+    GET /secrets, GET /secrets/x, DELETE /secrets/x, POST /secrets/create, POST /secrets/x/rotate, GET /configs, \
+    GET /configs/x, DELETE /configs/x, POST /configs/create, GET /distribution/x, POST /images/load, POST /build, \
+    POST /images/create, POST /build/agents";
+
+/// Settings that would make a deployer root, or reach into another application, and the refusal of each.
+const ESCAPES: [(&str, &str); 10] = [
+    ("volumes: ['/:/host']", "mounts / of the host"),
+    ("volumes: ['/var/run/docker.sock:/s']", "of the host"),
+    ("volumes: ['root:/host']", "driver options"),
+    ("volumes: ['theirs:/data']", "not part of shop"),
+    ("secrets: [theirs]", "not part of shop"),
+    ("networks: [theirs]", "not part of shop"),
+    ("privileged: true", "privileged"),
+    ("cap_add: [SYS_ADMIN]", "capabilities"),
+    ("network_mode: host", "host"),
+    ("security_opt: ['seccomp=unconfined']", "seccomp"),
+];
+
+const SHOP_OBJECTS: &str = "
+volumes: {root: {driver_opts: {type: none, o: bind, device: /}}, theirs: {external: true, name: blog_data}}
+secrets: {theirs: {external: true, name: blog_key}}
+networks: {theirs: {external: true, name: blog_default}}";
+
+const BLOG: &str = "
+name: blog
+services:
+  web:
+    image: busybox
+    init: true
+    command: [sh, -c, 'sleep 999 # hunter2']
+    environment: {PASSWORD: hunter2}
+    labels: {note: hunter2}
+    secrets: [key]
+    configs: [settings]
+    volumes: ['data:/data']
+    deploy: {update_config: {monitor: 100ms}, labels: {note: hunter2}}
+secrets: {key: {file: key}}
+configs: {settings: {file: key}}
+volumes: {data: {labels: {note: hunter2}}}";
+
+struct User<'a> {
+    host: &'a Host,
+    token: String,
+}
+
+impl<'a> User<'a> {
+    fn add(host: &'a Host, options: &str) -> Self {
+        let arguments: Vec<_> = ["user", "add"].into_iter().chain(options.split(' ')).collect();
+        Self { host, token: host.ok(&arguments).trim().to_owned() }
+    }
+
+    fn run(&self, line: &str) -> CommandOutput {
+        let (dir, program) = (self.host.dir().display(), skep_chaos_tests::program());
+        let client = format!("SKEP_TOKEN={} {} -H unix://{dir}/run/users.sock", self.token, program.display());
+        self.host.exec("sh", &["-c", &format!("cd {dir} && {client} {line} 2>&1 </dev/null")])
+    }
+
+    #[track_caller]
+    fn ok(&self, line: &str) -> String {
+        let ran = self.run(line);
+        assert!(ran.success, "skep {line}: {}", ran.stdout);
+        ran.stdout
+    }
+
+    #[track_caller]
+    fn is_refused(&self, line: &str, reason: &str) {
+        let ran = self.run(line);
+        assert!(!ran.success && ran.stdout.contains(reason), "skep {line} should fail with {reason:?}: {}", ran.stdout);
+    }
+
+    /// Returns whether a request gets past the check of its role.
+    fn passes(&self, request: &str) -> bool {
+        let mut stream = UnixStream::connect(self.host.dir().join("run/users.sock")).unwrap();
+        let (method, path) = request.split_once(' ').unwrap();
+        let headers = format!("Host: skep\r\nAuthorization: Bearer {}\r\nContent-Length: 1\r\n", self.token);
+        write!(stream, "{method} /v1.50{path} HTTP/1.1\r\n{headers}\r\n!").unwrap();
+        let status = BufReader::new(stream).lines().next().unwrap().unwrap();
+        !status.contains(" 401 ") && !status.contains(" 403 ")
+    }
+}
+
+/// Returns each path in the source of the daemon's routers, with each method.
+fn all_requests() -> BTreeSet<String> {
+    let paths =
+        |source: &'static str| source.split('"').filter(|text| text.starts_with('/') && !text.contains(['\n', ' ']));
+    let docker = paths(include_str!("../../../server/http/src/lib.rs").split("fn run_to_completion").next().unwrap());
+    let own = paths(include_str!("../../../server/http/src/skep_routes.rs")).map(|path| format!("/skep/v1{path}"));
+    let fill = |path: String| {
+        let name = if path.contains("/applications/") { "shop" } else { "x" };
+        path.split('/').map(|part| if part.starts_with('{') { name } else { part }).collect::<Vec<_>>().join("/")
+    };
+    let with_methods = |path| ["GET", "HEAD", "POST", "PUT", "DELETE"].map(|method| format!("{method} {path}"));
+    docker.map(str::to_owned).chain(own).map(fill).flat_map(with_methods).collect()
+}
+
+#[test]
+fn each_role_only_passes_on_its_own_routes() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let (host, requests) = (cluster.host(1), all_requests());
+    assert!(requests.len() > 5 * 130, "{}", requests.len());
+    let passed = |user: User<'_>| -> BTreeSet<String> {
+        requests.iter().filter(|request| user.passes(request)).map(|request| request.replace("/skep/v1", "")).collect()
+    };
+    let assert_passed = |user, lists: &[&str]| {
+        let expected: BTreeSet<String> = lists.iter().flat_map(|list| list.split(", ")).map(str::to_owned).collect();
+        let passed = passed(user);
+        assert_eq!(passed, expected, "these differ: {:?}", passed.symmetric_difference(&expected));
+    };
+    assert_passed(User { host, token: String::new() }, &[]);
+    assert_passed(User { host, token: "skep_wrong".into() }, &[]);
+    assert_passed(User::add(host, "support --role viewer"), &[FOR_VIEWERS]);
+    assert_passed(User::add(host, "ci --role deployer --app shop"), &[FOR_VIEWERS, FOR_DEPLOYERS]);
+    let admin = User::add(host, "ops --role admin");
+    let refused: Vec<_> = requests.iter().filter(|request| !admin.passes(request)).collect();
+    assert!(refused.is_empty(), "{refused:?}");
+}
+
+#[test]
+fn team_shares_a_cluster_without_sharing_root() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 2);
+    let host = cluster.host(2);
+    host.import_busybox();
+    let write = |name: &str, text: &str| fs::write(host.dir().join(name), text).unwrap();
+    write("blog.yaml", BLOG);
+    write("key", "hunter2");
+    let (admin, viewer) = (User::add(host, "ops --role admin"), User::add(host, "support --role viewer --expires 90d"));
+    let deployer = User::add(host, "ci --role deployer --app shop");
+    admin.ok("up -f blog.yaml");
+
+    fs::create_dir(host.dir().join("web")).unwrap();
+    write("web/Dockerfile", "FROM busybox\nRUN echo built >/note");
+    let shop = |settings: &str| {
+        let base = "build: web, init: true, command: sleep 999, deploy: {update_config: {monitor: 100ms}}";
+        write("compose.yaml", &format!("name: shop\nservices: {{web: {{{base}, {settings}}}}}{SHOP_OBJECTS}"));
+    };
+    shop("environment: {VERSION: '1'}");
+    deployer.ok("up");
+    assert_eq!(deployer.ok("exec web cat /note"), "built\n");
+    for (settings, reason) in ESCAPES {
+        shop(settings);
+        deployer.is_refused("up", reason);
+    }
+    shop("ports: ['8080:80'], x-routes: ['shop.test:80'], volumes: ['/data']");
+    ["up", "rollback", "service scale shop_web=2", "logs", "releases", "status"]
+        .iter()
+        .for_each(|line| drop(deployer.ok(line)));
+    for line in ["up -f blog.yaml", "service rm blog_web", "exec blog_web id", "run busybox id", "user ls"] {
+        deployer.is_refused(line, "ci ");
+    }
+    deployer.is_refused("exec --privileged web id", "only admins");
+    refuse_indirect_attacks(host, &deployer);
+
+    for line in [
+        "status",
+        "why",
+        "service inspect blog_web",
+        "service ps --no-trunc blog_web",
+        "logs blog_web",
+        "service logs blog_web",
+        "releases -p blog",
+    ] {
+        assert!([&viewer, &deployer].iter().all(|user| !user.ok(line).contains("hunter2")), "{line}");
+    }
+    assert!(admin.ok("service inspect blog_web").contains("hunter2") && !deployer.ok("config ls").contains("blog"));
+    for line in
+        ["secret ls", "config ls", "exec blog_web id", "restart blog_web", "swarm join-token worker", "audit-log"]
+    {
+        viewer.is_refused(line, "support");
+    }
+
+    revoke_and_read_the_audit_log(&cluster, &admin, &deployer);
+}
+
+fn refuse_indirect_attacks(host: &Host, deployer: &User<'_>) {
+    // The answer must not tell whether a guess of another application's secret is right.
+    let guess =
+        "name: shop\nservices: {web: {image: busybox, secrets: [s]}}\nsecrets: {s: {name: blog_key, file: guess}}";
+    fs::write(host.dir().join("guess.yaml"), guess).unwrap();
+    for content in ["hunter2", "wrong"] {
+        fs::write(host.dir().join("guess"), content).unwrap();
+        deployer.is_refused("plan -f guess.yaml", "secret blog_key is not part of it");
+    }
+    deployer.ok("service update -d --route skep.test/login:80 shop_web");
+    assert!(host.fails(&["dashboard", "--route", "skep.test"]).contains("its own domain"));
+}
+
+fn revoke_and_read_the_audit_log(cluster: &TestCluster, admin: &User<'_>, deployer: &User<'_>) {
+    let start = Instant::now();
+    std::thread::scope(|scope| {
+        scope.spawn(|| deployer.run("exec web sleep 100"));
+        wait_until("the shell runs", LIMIT, || (admin.ok("audit-log").contains("sleep 100"), String::new()));
+        cluster.host(1).ok(&["user", "rm", "ci"]);
+    });
+    assert!(start.elapsed() < Duration::from_secs(90));
+    deployer.is_refused("status", "revoked");
+    let log = cluster.host(1).ok(&["audit-log", "--format", "{{.User}} {{.Node}} {{.Result}} {{.Action}}"]);
+    for entry in [
+        "ci n2 done application deploy shop",
+        "ci n2 refused application deploy shop",
+        "cat /note",
+        "user create support",
+        "n1 done user remove ci",
+    ] {
+        assert!(log.contains(entry), "{entry}:\n{log}");
+    }
+    assert!(!log.contains("hunter2") && !log.contains("skep_"), "{log}");
+}
+
+#[test]
+fn tokens_end_after_their_time_or_their_single_use() {
+    require_root!();
+    let cluster = TestCluster::new(3);
+    cluster.hosts().for_each(Host::start_daemon);
+    let first = cluster.host(1);
+    first.ok(&["swarm", "init", "--advertise-addr", first.addr()]);
+    let token = |option: &str| first.ok(&["swarm", "join-token", "-q", option, "worker"]).trim().to_owned();
+    let (short, single, user) =
+        (token("--expires=1s"), token("--single-use"), User::add(first, "guest --role viewer --expires 1s"));
+    let join = |number: usize, token: &str| cluster.host(number).run(&["join", token, first.addr()]);
+    std::thread::sleep(Duration::from_secs(1));
+    user.is_refused("status", "expired");
+    assert!(!join(2, &short).success && join(2, &single).success);
+    let second_use = join(3, &single);
+    assert!(!second_use.success && second_use.stderr.contains("token"), "{second_use:?}");
+}

@@ -1,0 +1,131 @@
+//! `skep dashboard`: brings a browser to the dashboard, or gives the dashboard a route.
+
+use std::net::Ipv4Addr;
+use std::process::Stdio;
+use std::sync::Arc;
+
+use anyhow::{Context as _, ensure};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use hyper_util::rt::TokioIo;
+use skep_api_types::service::Service;
+use skep_api_types::team::{Credential, DASHBOARD_SERVICE, LinkRequest};
+use skep_model::container::{Mount, MountKind};
+use skep_model::route::Route;
+use skep_model::{ServiceSpec, TaskSpec};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::service::{RegistryAuthUpdate, post_update};
+use crate::client::{CONNECTION_PATH, Client, USERS_SOCKET, escape, from_environment};
+use crate::converge::{self, WaitArgs};
+use crate::output::{print_line, print_warning};
+
+/// The port on which the built-in image passes connections on to a socket.
+const RELAY_PORT: u16 = 8000;
+
+#[derive(clap::Args)]
+pub(crate) struct DashboardArgs {
+    /// Local port to listen on [default: a free one]
+    #[arg(short, long, default_value_t = 0, hide_default_value = true)]
+    port: u16,
+    /// Only print the link, and do not open a browser
+    #[arg(long)]
+    no_open: bool,
+    /// Serve the dashboard, and the API for users with a token, under this domain from now on. Also takes
+    /// options, as in host=HOST,allow=CIDR. 'skep service rm skep-dashboard' ends this
+    #[arg(long, value_name = "HOST", conflicts_with = "port")]
+    route: Option<String>,
+}
+
+pub(crate) async fn run(client: &Client, args: DashboardArgs) -> anyhow::Result<()> {
+    ensure!(!client.has_node(), "this command cannot be used with --node: the dashboard shows all nodes");
+    if let Some(text) = args.route {
+        let options = if text.contains('=') { text } else { format!("host={text}") };
+        let route = super::service::routes::parse(&format!("{options},port={RELAY_PORT}"))?;
+        publish(client, route.clone()).await?;
+        let scheme = if route.http_only { "http" } else { "https" };
+        offer_link(client, scheme, &route.host, args.no_open).await?;
+        return print_line("Others log in with the token from 'skep user add'.");
+    }
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
+    let listener = listener.with_context(|| format!("cannot listen on port {}", args.port))?;
+    let host = listener.local_addr()?.to_string();
+    offer_link(client, "http", &host, args.no_open).await?;
+    if from_environment(&["SSH_CONNECTION"]).is_some() {
+        print_line("Only this host can open it. On your own computer, run 'skep -H ssh://USER@HOST dashboard'.")?;
+    }
+    print_line("Press Ctrl-C to close the dashboard.")?;
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => {
+                connections.push(forward(client, &host, accepted.context("cannot accept a connection")?.0));
+            }
+            Some(result) = connections.next() => result.unwrap_or_else(|error| print_warning(format!("{error:#}"))),
+        }
+    }
+}
+
+async fn forward(client: &Client, host: &str, mut browser: TcpStream) -> anyhow::Result<()> {
+    let mut remote =
+        TokioIo::new(client.upgrade_without_body(&format!("{CONNECTION_PATH}?dashboard={}", escape(host))).await?);
+    browser.set_nodelay(true)?;
+    // Ignore errors: either side may reset its connection.
+    drop(tokio::io::copy_bidirectional(&mut browser, &mut remote).await);
+    Ok(())
+}
+
+async fn offer_link(client: &Client, scheme: &str, host: &str, no_open: bool) -> anyhow::Result<()> {
+    let Credential { token } =
+        client.post_json("/skep/v1/dashboard/links", &LinkRequest { host: host.to_owned() }).await?;
+    let link = format!("{scheme}://{host}/login#{}", escape(&token));
+    print_line(&format!("This link opens the dashboard. It works once, within five minutes:\n\n    {link}\n"))?;
+    if let Some(program) = browser().filter(|_| !no_open) {
+        // If this fails, the user still has the link.
+        drop(
+            tokio::process::Command::new(program)
+                .arg(link)
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn(),
+        );
+    }
+    Ok(())
+}
+
+/// Returns the program that opens links, unless there is no screen, or the browser would run as root.
+fn browser() -> Option<String> {
+    let default = || match from_environment(&["DISPLAY", "WAYLAND_DISPLAY"]) {
+        _ if cfg!(target_os = "macos") => Some("open".to_owned()),
+        screen => screen.map(|_| "xdg-open".to_owned()),
+    };
+    from_environment(&["BROWSER"]).or_else(default).filter(|_| from_environment(&["SUDO_USER"]).is_none())
+}
+
+/// Creates or updates the service that passes the route's requests on to the daemon of a manager.
+async fn publish(client: &Client, route: Route) -> anyhow::Result<()> {
+    ensure!(
+        route.path.is_empty() && !route.host.contains('*'),
+        "the dashboard needs a whole domain, such as skep.example.com"
+    );
+    let mut task = TaskSpec::default();
+    task.container.image = "skep/whoami".into();
+    task.container.args = vec!["relay".into(), "/users.sock".into()];
+    task.container.mounts = vec![Mount {
+        kind: MountKind::Bind,
+        source: USERS_SOCKET.into(),
+        target: "/users.sock".into(),
+        ..Mount::default()
+    }];
+    task.placement.constraints = vec!["node.role==manager".into()];
+    let routes = vec![route];
+    let spec =
+        ServiceSpec { name: DASHBOARD_SERVICE.into(), task_template: Arc::new(task), routes, ..ServiceSpec::default() };
+    match client.find::<Service>(&format!("/services/{DASHBOARD_SERVICE}")).await? {
+        Some(found) => post_update(client, &found, &spec, RegistryAuthUpdate::Keep).await?,
+        None => client.update("/services/create", &spec).await?,
+    }
+    converge::wait(client, DASHBOARD_SERVICE, &WaitArgs { is_brief: true, ..WaitArgs::default() }).await?;
+    super::up::await_certificates(client, &[DASHBOARD_SERVICE]).await
+}

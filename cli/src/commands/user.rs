@@ -1,0 +1,170 @@
+//! `skep user …` and `skep audit-log`
+
+use std::time::{Duration, SystemTime};
+
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use serde::Serialize;
+use skep_api_types::team::{AuditEntry, AuditLog, Credential, User};
+use skep_model::Timestamp;
+use skep_model::user::{Role, UserSpec};
+
+use super::logs::to_timestamp;
+use super::service::schedule::format_time;
+use super::values::lifetime;
+use crate::client::{Client, escape};
+use crate::output::{CollectedErrors, ListArgs, ago, escape_controls, print_line, print_note, print_warning};
+
+const USERS_PATH: &str = "/skep/v1/users";
+
+#[derive(clap::Subcommand)]
+pub(crate) enum UserCommand {
+    /// Add a user, and print the token for the dashboard, the CLI and CI
+    Add {
+        /// A viewer only looks, a deployer changes some applications, and an admin is root on all nodes
+        #[arg(long, value_parser = PossibleValuesParser::new(["viewer", "deployer", "admin"]).try_map(parse_role))]
+        role: Role,
+        /// Application that a deployer may change (repeatable)
+        #[arg(long, value_name = "NAME")]
+        app: Vec<String>,
+        /// Lifetime of the token, such as 90d or 12h [default: unlimited]
+        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        expires: Option<Duration>,
+        /// Name of the user
+        name: String,
+    },
+    /// List users
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Format output: table, json, or a Go template such as '{{.Name}} {{.Role}}'
+        #[arg(long)]
+        format: Option<String>,
+    },
+    /// Remove users, which ends their tokens, sessions and terminals at once
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Names of the users
+        #[arg(required = true)]
+        names: Vec<String>,
+    },
+}
+
+fn parse_role(name: String) -> Result<Role, serde_json::Error> {
+    serde_json::from_value(name.into())
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct UserRow {
+    name: String,
+    role: Role,
+    applications: String,
+    created: String,
+    expires: String,
+}
+
+pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result<()> {
+    let now = Timestamp::from_system(SystemTime::now());
+    match command {
+        UserCommand::Add { role, app, expires, name } => {
+            let spec = UserSpec {
+                name,
+                role,
+                applications: app.into_iter().collect(),
+                expires: expires.map(|time| now.plus(time)),
+            };
+            let Credential { token } = client.post_json(USERS_PATH, &spec).await?;
+            print_note(format!(
+                "This is the token of {}. It is not shown again. Set it as SKEP_TOKEN, or enter it on the dashboard.",
+                spec.name
+            ));
+            print_line(&token)
+        }
+        UserCommand::Ls { format } => {
+            let row = |User { spec, created_at }| UserRow {
+                expires: match spec.expires {
+                    _ if spec.has_expired(now) => "expired".to_owned(),
+                    time => time.map_or_else(|| "never".to_owned(), format_time),
+                },
+                name: spec.name,
+                role: spec.role,
+                applications: Vec::from_iter(spec.applications).join(", "),
+                created: ago(created_at),
+            };
+            let rows: Vec<_> = client.get::<Vec<User>>(USERS_PATH).await?.into_iter().map(row).collect();
+            let columns = [
+                ("Name", "NAME"),
+                ("Role", "ROLE"),
+                ("Applications", "APPLICATIONS"),
+                ("Created", "CREATED"),
+                ("Expires", "EXPIRES"),
+            ];
+            ListArgs::with_format(format).print_sorted("Name", &columns, &rows)
+        }
+        UserCommand::Rm { names } => {
+            let mut errors = CollectedErrors::default();
+            for name in names {
+                let removed = client.delete(&format!("{USERS_PATH}/{}", escape(&name))).await;
+                errors.record(removed.and_then(|()| print_line(&name)));
+            }
+            errors.finish()
+        }
+    }
+}
+
+#[derive(clap::Args)]
+pub(crate) struct AuditLogArgs {
+    /// Number of entries to show, at most 10000
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
+    tail: usize,
+    /// Only show entries since a time: RFC 3339, Unix time, or relative such as 24h
+    #[arg(long, value_name = "TIME", default_value = "", hide_default_value = true)]
+    since: String,
+    /// Only show the entries of this user
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+    user: String,
+    /// Format output: table, json, or a Go template such as '{{.User}} {{.Action}}'
+    #[arg(long)]
+    format: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct AuditRow {
+    time: String,
+    user: String,
+    origin: String,
+    node: String,
+    result: &'static str,
+    action: String,
+}
+
+pub(crate) async fn print_audit_log(client: &Client, args: AuditLogArgs) -> anyhow::Result<()> {
+    let query = format!("count={}&since={}&user={}", args.tail, escape(&to_timestamp(&args.since)), escape(&args.user));
+    let AuditLog { entries, missing_nodes } = client.get(&format!("/skep/v1/audit-log?{query}")).await?;
+    let is_table = args.format.as_deref().is_none_or(|format| format == "table");
+    let row = |entry: AuditEntry| AuditRow {
+        time: if is_table {
+            entry.time.to_string().chars().take(19).chain(['Z']).collect()
+        } else {
+            entry.time.to_string()
+        },
+        result: entry.result(),
+        user: escape_controls(&entry.user),
+        origin: escape_controls(&entry.origin),
+        node: escape_controls(&entry.node),
+        action: escape_controls(&entry.action),
+    };
+    let columns = [
+        ("Time", "TIME"),
+        ("User", "USER"),
+        ("Origin", "FROM"),
+        ("Node", "NODE"),
+        ("Result", "RESULT"),
+        ("Action", "ACTION"),
+    ];
+    ListArgs::with_format(args.format).print(&columns, &entries.into_iter().map(row).collect::<Vec<_>>())?;
+    for node in missing_nodes {
+        print_warning(format!("node {} does not answer: its entries are missing", escape_controls(&node)));
+    }
+    Ok(())
+}

@@ -1,0 +1,61 @@
+//! `skep why`, and the way in which all commands show problems. The manager finds them.
+
+use skep_api_types::monitoring::Explanation;
+use skep_model::problem::Problem;
+
+use crate::client::{Client, escape};
+use crate::names::current_application;
+use crate::output::{FormatArg, Tone, capitalize, escape_controls, hang, print_line, terminal_width};
+
+#[derive(clap::Args)]
+pub(crate) struct WhyArgs {
+    #[command(flatten)]
+    format: FormatArg,
+    /// Name of a service, a node or an application [default: the whole cluster]
+    #[arg(default_value = "", hide_default_value = true)]
+    name: String,
+}
+
+pub(crate) async fn run(client: &Client, args: WhyArgs) -> anyhow::Result<()> {
+    let (subject, application) = (escape(&args.name), escape(&current_application().unwrap_or_default()));
+    let path = format!("/skep/v1/problems?subject={subject}&application={application}&logs=1");
+    let explanation: Explanation = client.get(&path).await?;
+    if args.format.format.is_some() {
+        return args.format.print(&explanation);
+    } else if explanation.problems.is_empty() {
+        return print_line(&format!("{} {}.", Tone::Good.paint("No problems:"), escape_controls(&explanation.summary)));
+    }
+    let mut texts = Vec::new();
+    for problem in &explanation.problems {
+        let cause = wrapped("", &format!("{}.", capitalize(&problem.cause)));
+        let cause = cause.map(|line| Tone::Bad.paint(line).bold().to_string());
+        texts.push(cause.chain(details(problem)).collect::<Vec<_>>().join("\n"));
+    }
+    print_line(&texts.join("\n\n"))
+}
+
+/// Returns the problems of an application, or of the whole cluster if `subject` is empty.
+pub(crate) async fn fetch(client: &Client, subject: &str) -> anyhow::Result<Vec<Problem>> {
+    Ok(client.get::<Explanation>(&format!("/skep/v1/problems?subject={}", escape(subject))).await?.problems)
+}
+
+/// Prints a list of problems with a title. Prints nothing if there are none.
+pub(crate) fn print_list(problems: &[Problem]) -> anyhow::Result<()> {
+    if !problems.is_empty() {
+        print_line(&format!("\n{}", Tone::Bad.paint("Problems:").bold()))?;
+    }
+    problems.iter().flat_map(|it| wrapped("- ", &it.cause).chain(details(it))).try_for_each(|line| print_line(&line))
+}
+
+/// Returns the indented lines that follow the cause: the evidence, the log and the remedy.
+pub(crate) fn details(problem: &Problem) -> Vec<String> {
+    let mut lines: Vec<String> = problem.evidence.iter().flat_map(|text| wrapped("    ", text)).collect();
+    lines.extend((!problem.log.is_empty()).then(|| "    the log ends with:".to_owned()));
+    lines.extend(problem.log.iter().map(|line| format!("    | {}", escape_controls(&line.replace('\t', " ")))));
+    lines.extend(wrapped("  ", &problem.remedy).filter(|_| !problem.remedy.is_empty()));
+    lines
+}
+
+fn wrapped(mark: &'static str, text: &str) -> impl Iterator<Item = String> + use<> {
+    hang(mark, &escape_controls(text), terminal_width().unwrap_or(usize::MAX)).collect::<Vec<_>>().into_iter()
+}

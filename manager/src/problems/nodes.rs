@@ -1,0 +1,128 @@
+//! The problems of nodes.
+
+use std::collections::BTreeSet;
+
+use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
+use skep_model::problem::Problem;
+use skep_model::units::ByteSize;
+use skep_model::{Node, NodeState};
+use skep_pki::IssuerInfo;
+use skep_raft_store::Tables;
+
+use super::shortened;
+use crate::routes;
+
+/// A disk is a problem from this usage in percent, unless it has [`FREE_ENOUGH`].
+const DISK_WARNING: u8 = 90;
+const FREE_ENOUGH: ByteSize = ByteSize(20 << 30);
+
+pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
+    let mut nodes: Vec<_> = tables.nodes.iter().collect();
+    nodes.sort_by_key(|node| &node.description.hostname);
+    let (proxies, mut problems) = (routes::proxy_problems(tables), Vec::new());
+    for node in nodes {
+        let name = node.display_name();
+        let mut found = match node.status.state {
+            NodeState::Ready => of_ready_node(tables, node, reachable),
+            NodeState::Down | NodeState::Unknown => vec![outage(node)],
+        };
+        if let Some(NodeRemoval::Failed(reason)) = &node.removal {
+            found.push(Problem::new("removal", format!("the removal of node {name} has failed: {reason}")));
+        }
+        let proxy = proxies.get(&node.id).filter(|_| node.status.state == NodeState::Ready);
+        found.extend(
+            proxy.map(|reason| Problem::new("proxy", format!("node {name} cannot serve routes: {reason:.500}"))),
+        );
+        let complete = |it: Problem| Problem { key: format!("node/{}/{}", node.id, it.key), node: name.clone(), ..it };
+        problems.extend(found.into_iter().map(complete));
+    }
+    problems.extend(blocked_rotation(tables));
+    problems
+}
+
+fn outage(node: &Node) -> Problem {
+    let (name, message) = (node.display_name(), &node.status.message);
+    let message = if message.is_empty() { String::new() } else { format!(": {message}") };
+    let mut problem = Problem::new("down", format!("node {name} is {}{message}", node.status.state.as_str()));
+    problem.evidence.extend(node.has_connected().then(|| format!("its last address was {}", node.status.addr)));
+    problem.with_remedy(format!(
+        "Check the host, its network and 'journalctl -u skep' there. If it is gone for good, run 'skep node remove {name}'."
+    ))
+}
+
+fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec<Problem> {
+    let (name, description) = (node.display_name(), &node.description);
+    let mut problems = Vec::from_iter(full_disk(node));
+    if node.raft.as_ref().is_some_and(|member| !reachable.contains(&member.raft_id)) {
+        let problem = Problem::new("manager", format!("the managers cannot reach {name}"));
+        problems.push(problem.with_remedy("Run 'skep status' on that node for the reason."));
+    }
+    let network = network_problems(tables, node);
+    let messages = if network.is_empty() { node.status.message.clone() } else { network.join("; ") };
+    if !messages.is_empty() {
+        problems.push(Problem::new("network", format!("node {name} is ready: {messages}")));
+    }
+    problems.extend(description.port_conflicts.iter().filter_map(|conflict| port_conflict(tables, &name, conflict)));
+    problems
+}
+
+/// Returns the reasons why the traffic of a node's containers may not arrive.
+#[must_use]
+pub fn network_problems(tables: &Tables, node: &Node) -> Vec<String> {
+    let is_up = |node: &Node| node.status.state == NodeState::Ready;
+    let silent = node.description.unreachable.iter().filter_map(|id| tables.nodes.get(*id)).filter(|it| is_up(it));
+    let silent: Vec<&str> = silent.map(|node| node.description.hostname.as_str()).collect();
+    let port = tables.cluster().map(|cluster| cluster.data_path_port).filter(|_| is_up(node) && !silent.is_empty());
+    let data_path =
+        port.map(|port| format!("no answer on UDP port {port} from {}: check the firewalls", silent.join(", ")));
+    let firewalls = node.description.firewall_problems.iter();
+    let firewalls = firewalls.map(|problem| format!("a firewall may drop the traffic of containers: {problem}"));
+    data_path.into_iter().chain(firewalls).collect()
+}
+
+/// Returns whether programs probably fail to write to a disk.
+pub(super) fn is_full(disk: DiskUsage) -> bool {
+    disk.percent() >= 99 && disk.free < FREE_ENOUGH
+}
+
+pub(super) fn full_disk(node: &Node) -> Option<Problem> {
+    let (name, disk) = (node.display_name(), node.description.disk);
+    if disk.percent() < DISK_WARNING || disk.free >= FREE_ENOUGH {
+        return None;
+    }
+    let state = if is_full(disk) { "full" } else { "almost full" };
+    let mut problem = Problem::new("disk", format!("the disk of node {name} is {state}"));
+    let total = ByteSize(disk.used.0.saturating_add(disk.free.0));
+    problem.evidence.push(format!("{} % of {total} are in use", disk.percent()));
+    Some(problem.with_remedy(format!(
+        "See what uses the space with 'skep --node {name} system df'. Then delete data, move a volume with 'skep \
+         volume move', or enlarge the disk."
+    )))
+}
+
+fn port_conflict(
+    tables: &Tables,
+    node: &str,
+    PortConflict { protocol, port, program }: &PortConflict,
+) -> Option<Problem> {
+    let publishes = |ports: &[skep_model::port::PortConfig]| {
+        ports.iter().any(|it| (it.protocol, it.published_port) == (*protocol, *port))
+    };
+    let service = tables.services.iter().find(|service| !service.removed && publishes(&service.endpoint.ports))?;
+    let (name, port) = (&service.spec.name, format!("{port}/{}", protocol.as_str()));
+    let cause = format!("the program {program} on node {node} listens on port {port}, which service {name} publishes");
+    Some(Problem {
+        evidence: vec![format!("clients of {node} reach the service on this port, and not the program")],
+        services: vec![name.clone()],
+        ..Problem::new(format!("port/{port}"), cause).with_remedy("Stop that program, or publish another port.")
+    })
+}
+
+fn blocked_rotation(tables: &Tables) -> Option<Problem> {
+    let issuer = IssuerInfo::from_pem(&tables.cluster()?.next_root.as_ref()?.certificate_pem).ok()?;
+    let pending = tables.nodes.iter().filter(|node| node.description.tls.cert_issuer_public_key != issuer.public_key);
+    let down = shortened(pending.filter(|node| node.status.state != NodeState::Ready).map(|node| node.display_name()));
+    let cause = format!("the rotation of the root CA is waiting for nodes that are down: {}", down.join(", "));
+    let remedy = "Start them, or remove them with 'skep node rm'.";
+    (!down.is_empty()).then(|| Problem::new("ca-rotation", cause).with_remedy(remedy))
+}

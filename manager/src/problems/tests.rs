@@ -1,0 +1,192 @@
+//! Tests the explanations with a simulated cluster of two nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::node::{DiskUsage, PortConflict};
+use skep_model::port::{PortConfig, Protocol};
+use skep_model::resources::{Platform, Resources};
+use skep_model::service::{Dependency, DependencyCondition, EndpointSpec};
+use skep_model::task::{ContainerStatus, FailureKind, Limits, TaskAddress};
+use skep_model::units::{ByteSize, NanoCpus};
+use skep_model::{NetworkId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskSpec, TaskState};
+use skep_raft_store::Action;
+
+use super::*;
+use crate::orchestrator::tests::{World, replicated};
+
+fn spec(change: impl FnOnce(&mut TaskSpec)) -> ServiceSpec {
+    let mut spec = ServiceSpec { name: "web".into(), ..replicated(1) };
+    change(Arc::make_mut(&mut spec.task_template));
+    spec
+}
+
+fn world(spec: ServiceSpec) -> World {
+    let mut world = World::new(2, spec);
+    world.settle();
+    world
+}
+
+fn change_task(world: &mut World, change: impl FnOnce(&mut Task)) {
+    let running = world.tables.tasks.iter().find(|task| task.status.state == TaskState::Running);
+    let mut task = Task::clone(running.unwrap());
+    change(&mut task);
+    world.write(vec![Action::Update(task.into())]);
+}
+
+fn pass(world: &mut World, seconds: u64) {
+    world.now = world.now.plus(Duration::from_secs(seconds));
+    world.settle();
+}
+
+fn fail(world: &mut World, kind: FailureKind) {
+    let now = world.now;
+    change_task(world, |task| {
+        (task.status.state, task.status.failure, task.status.timestamp) = (TaskState::Failed, kind, now);
+        task.status.error = "task: non-zero exit (3)".into();
+        task.status.container_status = Some(ContainerStatus { exit_code: 3, ..ContainerStatus::default() });
+    });
+    world.settle();
+}
+
+/// Checks that the problems contain each of `expected`, or that there are none if it is empty.
+#[track_caller]
+fn check(world: &World, expected: &[&str]) {
+    let problems = find(&world.tables, &BTreeSet::new(), world.now).into_iter();
+    let text: String =
+        problems.map(|it| format!("{} | {} | {}\n", it.cause, it.evidence.join(" | "), it.remedy)).collect();
+    assert!(expected.iter().all(|part| text.contains(part)) && text.is_empty() == expected.is_empty(), "{text}");
+}
+
+#[test]
+fn task_without_a_node_is_explained_with_the_values_of_the_nodes() {
+    let mut lab = world(spec(|task| {
+        task.placement.constraints = vec!["node.role==worker".into(), "node.labels.disk==ssd".into()]
+    }));
+    lab.node(2, |node| drop(node.spec.labels.insert("disk".into(), "hdd".into())));
+    let values = "n1: node.labels.disk is not set | n2: node.labels.disk is hdd";
+    check(&lab, &["runs 0 of 1 tasks: no node satisfies node.labels.disk==ssd |", values, "--label-add disk=ssd"]);
+
+    let reserve = |cpus: i64, memory: i64| {
+        let reserved = Resources { nano_cpus: NanoCpus(cpus), memory_bytes: ByteSize(memory), ..Resources::default() };
+        world(spec(|task| task.resources.reservations = Some(reserved)))
+    };
+    check(&reserve(0, 64 << 30), &["reserves 64 GiB of memory, but no node has more than 8 GiB of memory free"]);
+    check(&reserve(4_500_000_000, 1 << 30), &["reserves 4.5 CPUs, but no node has more than 4 CPUs free"]);
+    check(&reserve(4_000_000_000, 8 << 30), &[]);
+
+    let arm = Platform { architecture: "arm64".into(), os: "linux".into() };
+    let lab = world(spec(|task| task.placement.platforms = vec![arm]));
+    check(&lab, &["its image is for linux/arm64, but the nodes are linux/amd64"]);
+}
+
+#[test]
+fn failure_is_explained_by_its_kind() {
+    let limited =
+        spec(|task| task.resources.limits = Some(Limits { memory_bytes: ByteSize(64 << 20), ..Limits::default() }));
+    let with_path = spec(|task| task.container.env = vec!["PASSWORD_FILE=/run/secrets/password".into()]);
+    for (spec, kind, expected) in [
+        (limited.clone(), FailureKind::OutOfMemory, "out of memory at its limit of 64 MiB"),
+        (spec(|_| {}), FailureKind::OutOfMemory, "it has no memory limit, and node n"),
+        (limited.clone(), FailureKind::Unhealthy, "its health check fails"),
+        (limited.clone(), FailureKind::Image, "cannot get its image"),
+        (limited, FailureKind::Other, "its program exits with code 3"),
+        (with_path, FailureKind::Other, "lacks the secret password"),
+    ] {
+        let mut lab = world(spec);
+        fail(&mut lab, kind);
+        check(&lab, &[expected, "task: non-zero exit (3)"]);
+    }
+}
+
+#[test]
+fn crash_loop_is_a_problem_while_its_task_runs_and_ends_after_a_while() {
+    let mut lab = world(spec(|_| {}));
+    for failures in 1..=3 {
+        pass(&mut lab, 290);
+        fail(&mut lab, FailureKind::Other);
+        pass(&mut lab, 10);
+        check(
+            &lab,
+            if failures < 3 { &[] } else { &["web keeps restarting", "its last 3 failures were within 10 min"] },
+        );
+    }
+    pass(&mut lab, 580);
+    check(&lab, &["keeps restarting"]);
+    pass(&mut lab, 20);
+    check(&lab, &[]);
+}
+
+#[test]
+fn waiting_service_gets_the_cause_of_its_dependency() {
+    let mut lab = world(ServiceSpec {
+        name: "db".into(),
+        ..spec(|task| task.placement.constraints = vec!["node.role==manager".into()])
+    });
+    let dependency =
+        Dependency { service: "db".into(), condition: DependencyCondition::ServiceHealthy, optional: false };
+    let spec = ServiceSpec { depends_on: vec![dependency], ..spec(|_| {}) };
+    let db = Service::clone(lab.tables.services.by_name("db").unwrap());
+    lab.write(vec![Action::Create(
+        Service { id: ServiceId::from_u128(2), spec, awaits_dependencies: true, ..db }.into(),
+    )]);
+    lab.settle();
+    check(
+        &lab,
+        &["web runs 0 of 1 tasks: it waits until db is healthy, but db does not run: no node satisfies node.role"],
+    );
+}
+
+#[test]
+fn ports_on_which_a_task_listens_are_compared_with_the_published_ones() {
+    let port = |target_port| PortConfig { target_port, published_port: target_port, ..PortConfig::default() };
+    for (open, loopback, expected) in [
+        (vec![80], vec![], &[][..]),
+        (vec![], vec![80], &["it listens on 127.0.0.1:80", "0.0.0.0:80"]),
+        (vec![3000], vec![], &["it listens on port 3000, but the published port leads to port 80"]),
+        (vec![], vec![], &["it listens on no port"]),
+    ] {
+        let mut lab = world(spec(|_| {}));
+        let mut service = Service::clone(lab.tables.services.by_name("web").unwrap());
+        service.spec.endpoint_spec = Some(EndpointSpec { ports: vec![port(80), port(443)], ..EndpointSpec::default() });
+        service.endpoint.ports = vec![port(80)];
+        lab.write(vec![Action::Update(service.into())]);
+        change_task(&mut lab, |task| {
+            task.networks = vec![TaskAddress { network: NetworkId::from_u128(1), address: [10, 0, 0, 2].into() }];
+            (task.status.listening_ports, task.status.loopback_ports) = (open, loopback);
+        });
+        lab.now = lab.now.plus(Duration::from_secs(200));
+        check(&lab, expected);
+        let conflict = PortConflict { protocol: Protocol::Tcp, port: 80, program: "nginx (process 7)".into() };
+        lab.node(2, |node| node.description.port_conflicts = vec![conflict]);
+        check(&lab, &["nginx (process 7) on node n2 listens on port 80/tcp, which service web publishes"]);
+    }
+}
+
+#[test]
+fn small_disk_is_a_problem_before_it_is_full_and_then_explains_failures() {
+    let mut lab = world(spec(|task| task.placement.constraints = vec!["node.hostname==n1".into()]));
+    let set = |lab: &mut World, used: i64, free: i64| {
+        lab.node(1, |node| {
+            node.description.disk = DiskUsage { used: ByteSize(used << 30), free: ByteSize(free << 30) }
+        });
+    };
+    set(&mut lab, 950, 50);
+    check(&lab, &[]);
+    set(&mut lab, 37, 3);
+    check(&lab, &["the disk of node n1 is almost full | 92 % of 40 GiB"]);
+    set(&mut lab, 40, 0);
+    fail(&mut lab, FailureKind::Other);
+    check(&lab, &["web runs 0 of 1 tasks: the disk of node n1 is full"]);
+}
+
+#[test]
+fn problems_of_services_name_the_node_that_has_caused_them() {
+    let mut lab = world(spec(|task| task.placement.constraints = vec!["node.hostname==n1".into()]));
+    lab.node(1, |node| node.status.state = NodeState::Down);
+    for _ in 0..2 {
+        let problems = find(&lab.tables, &BTreeSet::new(), lab.now);
+        assert_eq!(problems.iter().map(|it| it.node.as_str()).collect::<Vec<_>>(), ["n1", "n1"], "{problems:?}");
+        pass(&mut lab, 60);
+    }
+}

@@ -1,0 +1,165 @@
+//! Checks the host, the origin and the session of each request, and adds the headers that protect pages.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Redirect, Response};
+use skep_api_types::team::DASHBOARD_SERVICE;
+use skep_http::{Caller, DaemonState, Session};
+use skep_model::user::Role;
+use skep_raft_store::Tables;
+
+use crate::State;
+use crate::api::Failure;
+
+/// Allows nothing but files of the dashboard itself: no inline scripts or styles, and no frames.
+pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; img-src 'self'; connect-src 'self'; \
+    form-action 'self'; base-uri 'none'; frame-ancestors 'none'; style-src 'self'";
+
+/// The way in which a connection has reached the dashboard.
+#[derive(Clone)]
+pub(crate) enum Entrance {
+    /// `skep dashboard` has passed it on.
+    Tunnel { caller: Caller, host: String },
+    /// It has come through the socket for users, usually from a route.
+    Users { uid: Option<u32> },
+}
+
+/// The address under which a browser sees the dashboard.
+#[derive(Clone)]
+pub(crate) struct Site {
+    /// The name to which sessions are bound. A tunnel's includes the port.
+    pub(crate) host: String,
+    is_https: bool,
+    /// The place from which the browser connects, for the audit log.
+    pub(crate) client: String,
+    /// The owner of the tunnel. `None` on a route.
+    pub(crate) tunnel: Option<Caller>,
+}
+
+impl Site {
+    /// Returns `None` for a foreign name, under which another site could read the pages (DNS rebinding).
+    fn find(tables: &Tables, entrance: Entrance, headers: &HeaderMap) -> Option<Self> {
+        let named = text(headers, header::HOST);
+        match entrance {
+            Entrance::Tunnel { caller, host } => {
+                let client = caller.source.describe().1.clone();
+                (host == named).then_some(Self { host, is_https: false, client, tunnel: Some(caller) })
+            }
+            Entrance::Users { uid } => {
+                let host = named.split(':').next()?.to_ascii_lowercase();
+                let service =
+                    tables.services.by_name(DASHBOARD_SERVICE).filter(|it| it.spec.application().is_none())?;
+                let is_https = !service.spec.routes.iter().find(|route| route.host == host)?.http_only;
+                Some(Self { host, is_https, client: skep_http::forwarded_origin(headers, uid), tunnel: None })
+            }
+        }
+    }
+
+    /// Browsers send a cookie to all ports of a host, so each tunnel has its own name.
+    fn cookie_name(&self) -> String {
+        match self.host.rsplit_once(':') {
+            Some((_, port)) => format!("skep-{port}"),
+            None if self.is_https => "__Host-skep".to_owned(),
+            None => "skep".to_owned(),
+        }
+    }
+
+    /// Returns the value of `Set-Cookie`.
+    pub(crate) fn cookie(&self, value: &str, seconds: u64) -> String {
+        let secure = if self.is_https { "; Secure" } else { "" };
+        format!("{}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}", self.cookie_name())
+    }
+
+    /// Returns the caller of a session. A tunnel only accepts the sessions of its owner.
+    pub(crate) fn admit(&self, tables: &Tables, session: &Session) -> Option<Caller> {
+        let id = |caller: &Caller| caller.user.as_ref().map(|user| user.id);
+        let caller = session.caller(tables, &self.host, &self.client)?;
+        self.tunnel.as_ref().is_none_or(|owner| id(owner) == id(&caller)).then_some(caller)
+    }
+}
+
+/// Somebody who has logged in.
+#[derive(Clone)]
+pub(crate) struct Visitor {
+    pub(crate) caller: Caller,
+    pub(crate) daemon: Arc<DaemonState>,
+    session: Session,
+}
+
+impl Visitor {
+    /// Returns whether to offer changes to an application. The API decides whether they are allowed.
+    pub(crate) fn may_change(&self, application: Option<&str>) -> bool {
+        let is_own = |name| self.caller.user.as_ref().is_some_and(|user| user.spec.may_change(name));
+        self.caller.role() == Role::Admin || application.is_some_and(is_own)
+    }
+
+    /// Returns once the session or its user has ended, or the daemon stops.
+    pub(crate) fn departure(&self) -> impl Future<Output = ()> + use<> {
+        let revoked = skep_http::revocation(self.daemon.clone(), self.caller.user.as_ref().map(|user| user.id));
+        let revoked = tokio::time::timeout(self.session.time_left(), revoked);
+        async { drop(revoked.await) }
+    }
+}
+
+fn text(headers: &HeaderMap, name: HeaderName) -> &str {
+    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+pub(crate) async fn check_host_and_origin(
+    state: State,
+    Extension(entrance): Extension<Entrance>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Failure> {
+    let (tables, headers) = (crate::snapshot::manager(&state.daemon).await?.stale_view(), request.headers());
+    let misdirected = || Failure::new(StatusCode::MISDIRECTED_REQUEST, "the dashboard is not served under this name");
+    let site = Site::find(&tables, entrance, headers).ok_or_else(misdirected)?;
+    // Browsers name the origin of each change and of each WebSocket (Fetch Standard, section 3.2).
+    let own = format!("{}://{}", if site.is_https { "https" } else { "http" }, text(headers, header::HOST));
+    if (!request.method().is_safe() || headers.contains_key(header::UPGRADE)) && text(headers, header::ORIGIN) != own {
+        return Err(Failure::new(StatusCode::FORBIDDEN, "the request does not come from a page of the dashboard"));
+    }
+    request.extensions_mut().insert(site);
+    Ok(next.run(request).await)
+}
+
+pub(crate) async fn require_session(
+    state: State,
+    Extension(site): Extension<Site>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Failure> {
+    let (tables, name) = (crate::snapshot::manager(&state.daemon).await?.stale_view(), site.cookie_name());
+    let admit = |cookie: &str| {
+        let session = Session::verify(&tables, cookie.trim().strip_prefix(&name)?.strip_prefix('=')?)?;
+        Some(Visitor { caller: site.admit(&tables, &session)?, daemon: state.daemon.clone(), session })
+    };
+    let lists = request.headers().get_all(header::COOKIE).into_iter().filter_map(|value| value.to_str().ok());
+    let Some(visitor) = lists.flat_map(|list| list.split(';')).find_map(admit) else {
+        let is_page = text(request.headers(), header::ACCEPT).starts_with("text/html")
+            && !request.headers().contains_key("hx-request");
+        let ended = || Failure::new(StatusCode::UNAUTHORIZED, "your session has ended: log in again");
+        return is_page.then(|| Redirect::to("/login").into_response()).ok_or_else(ended);
+    };
+    request.extensions_mut().insert(visitor);
+    Ok(next.run(request).await)
+}
+
+pub(crate) async fn add_headers(mut response: Response) -> Response {
+    for (name, value) in [
+        ("content-security-policy", POLICY),
+        ("x-frame-options", "DENY"),
+        ("x-content-type-options", "nosniff"),
+        ("referrer-policy", "same-origin"),
+        ("cross-origin-opener-policy", "same-origin"),
+        ("cross-origin-resource-policy", "same-origin"),
+        ("cache-control", "no-store"),
+    ] {
+        response.headers_mut().entry(name).or_insert_with(|| HeaderValue::from_static(value));
+    }
+    response
+}

@@ -1,0 +1,57 @@
+//! Starts a session with the code of a link or with a user's token, and ends it.
+
+use askama::Template;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse as _, Redirect, Response};
+use axum::{Extension, Form};
+use serde::Deserialize;
+use skep_http::{Caller, SESSION_LIFETIME, Session, Source};
+
+use crate::State;
+use crate::api::{Failure, html};
+use crate::guard::Site;
+
+#[derive(Template)]
+#[template(path = "login.html")]
+struct LoginPage {
+    takes_token: bool,
+    error: &'static str,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Credentials {
+    /// The part of a link after `#`. The page sends it, so that it appears in no log.
+    code: String,
+    token: String,
+}
+
+pub(crate) async fn show(Extension(site): Extension<Site>) -> Result<Response, Failure> {
+    html(&LoginPage { takes_token: site.tunnel.is_none(), error: "" })
+}
+
+pub(crate) async fn log_in(
+    state: State,
+    Extension(site): Extension<Site>,
+    Form(form): Form<Credentials>,
+) -> Result<Response, Failure> {
+    let tables = crate::snapshot::manager(&state.daemon).await?.stale_view();
+    let (session, error) = if form.code.is_empty() {
+        let user = skep_http::user_with_token(&tables, form.token.trim());
+        let caller = user.map(|user| Caller { user: Some(user), source: Source::named(String::new(), String::new()) });
+        (caller.map(|caller| Session::new(&caller, &site.host)), "The token is wrong, was revoked, or has expired.")
+    } else {
+        (Session::redeem(&state.daemon, &form.code).await, "This link was already used, or is older than five minutes.")
+    };
+    let Some((caller, cookie)) = session.and_then(|it| site.admit(&tables, &it).zip(it.sign(&tables))) else {
+        return Ok(
+            (StatusCode::UNAUTHORIZED, html(&LoginPage { takes_token: site.tunnel.is_none(), error })?).into_response()
+        );
+    };
+    Session::record_login(&state.daemon, &caller);
+    Ok(([(header::SET_COOKIE, site.cookie(&cookie, SESSION_LIFETIME.as_secs()))], Redirect::to("/")).into_response())
+}
+
+pub(crate) async fn log_out(Extension(site): Extension<Site>) -> Response {
+    ([(header::SET_COOKIE, site.cookie("", 0))], Redirect::to("/login")).into_response()
+}

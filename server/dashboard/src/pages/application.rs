@@ -1,0 +1,91 @@
+//! The page of an application: its services, the progress of its update, and its releases.
+
+use askama::Template;
+use skep_api_types::application::{ServiceState, ServiceStatus};
+use skep_manager::applications::services_of;
+use skep_model::application::{ReleaseReason, ReleaseState};
+
+use super::parts::{BAD, BUSY, Badge, GOOD, IDLE, Problems, ServiceTable, Time};
+use crate::snapshot::Snapshot;
+
+#[derive(Template)]
+#[template(path = "application.html")]
+pub(super) struct ApplicationPage<'a> {
+    name: &'a str,
+    problems: Problems,
+    services: ServiceTable,
+    rollout: Option<Rollout>,
+    /// The latest first.
+    releases: Vec<ReleaseRow>,
+}
+
+struct Rollout {
+    release: u64,
+    /// The services that are not ready yet.
+    waiting: Vec<ServiceStatus>,
+    total: usize,
+}
+
+struct ReleaseRow {
+    number: u64,
+    state: Badge,
+    is_current: bool,
+    time: Time,
+    user: String,
+    commit: String,
+    /// The command that has created the release, or the cause of its failure.
+    note: String,
+    /// The release with which it is compared.
+    previous: Option<u64>,
+    may_return: bool,
+}
+
+pub(super) const fn release_state(state: &ReleaseState) -> Badge {
+    match state {
+        ReleaseState::Deploying => Badge(BUSY, "deploying"),
+        ReleaseState::Succeeded => Badge(GOOD, "succeeded"),
+        ReleaseState::Failed(_) => Badge(BAD, "failed"),
+        ReleaseState::Replaced => Badge(IDLE, "replaced"),
+    }
+}
+
+impl<'a> ApplicationPage<'a> {
+    pub(super) fn new(snapshot: &Snapshot, name: &'a str, may_change: bool) -> Option<Self> {
+        let tables = &snapshot.tables;
+        let services = ServiceTable::new(snapshot, services_of(tables, name));
+        let stored = tables.applications.by_name(name).map(|it| skep_http::describe_application(tables, it));
+        if services.rows.is_empty() && stored.is_none() {
+            return None;
+        }
+        let (mut stored, mut releases) = (stored.unwrap_or_default(), Vec::<ReleaseRow>::new());
+        for release in stored.releases {
+            let is_current = release.number == stored.current;
+            releases.push(ReleaseRow {
+                number: release.number,
+                state: release_state(&release.state),
+                is_current,
+                time: Time(Some(release.created_at)),
+                user: release.origin.user,
+                commit: release.origin.commit,
+                previous: releases.iter().rfind(|earlier| earlier.state.0 != BAD).map(|earlier| earlier.number),
+                may_return: may_change && !is_current && release.state == ReleaseState::Succeeded,
+                note: match (release.state, release.reason) {
+                    (ReleaseState::Failed(failure), _) => {
+                        failure.problem.map_or(failure.cause, |problem| problem.cause)
+                    }
+                    (_, ReleaseReason::Deployment) => String::new(),
+                    (_, ReleaseReason::Rollback(number)) => format!("rollback to release {number}"),
+                    (_, ReleaseReason::SecretRotation(secret)) => format!("new value of secret {secret}"),
+                },
+            });
+        }
+        releases.reverse();
+        let total = stored.services.len();
+        stored.services.retain(|service| matches!(service.state, ServiceState::Starting | ServiceState::Failed));
+        let rollout =
+            stored.is_rolling_out.then_some(Rollout { release: stored.current, waiting: stored.services, total });
+        let problems =
+            skep_http::of_services(&snapshot.problems, |name| services.rows.iter().any(|row| row.name == name));
+        Some(Self { name, problems: Problems::new(problems), services, rollout, releases })
+    }
+}

@@ -1,0 +1,102 @@
+//! The lists of volumes, routes and scheduled jobs.
+
+use askama::Template;
+use skep_api_types::named_volume::{NamedVolume, VolumeCopy};
+use skep_api_types::route::{RouteCertificateState, RouteStatus};
+use skep_model::Service;
+use skep_model::named_volume::CopyState;
+use skep_model::schedule::{RunState, Schedule};
+use skep_model::units::ByteSize;
+use skep_raft_store::Tables;
+
+use super::parts::{BAD, BUSY, Badge, Charts, GOOD, IDLE, Problems, Time, WARN};
+use crate::snapshot::Snapshot;
+
+#[derive(Template)]
+#[template(path = "volumes.html")]
+pub(super) struct VolumeList {
+    problems: Problems,
+    volumes: Vec<NamedVolume>,
+}
+
+impl VolumeList {
+    pub(super) fn new(snapshot: &Snapshot) -> Self {
+        let mut volumes = skep_http::describe_volumes(&snapshot.tables).volumes;
+        volumes.sort_by_key(|volume| volume.services.is_empty());
+        Self { problems: Problems::with_keys(snapshot, &["volume", "backup"]), volumes }
+    }
+
+    fn state(copy: &VolumeCopy) -> Badge {
+        match copy.state {
+            CopyState::Current if copy.is_on_ready_node() => Badge(GOOD, "current"),
+            CopyState::Standby if copy.is_on_ready_node() => Badge(GOOD, "standby"),
+            CopyState::Current => Badge(BAD, "unreachable"),
+            CopyState::Standby => Badge(WARN, "unreachable standby"),
+            CopyState::Incomplete => Badge(BUSY, "incomplete"),
+            CopyState::Outdated | CopyState::Deleted => Badge(IDLE, "outdated"),
+        }
+    }
+
+    fn size(volume: &NamedVolume) -> String {
+        let bytes = volume.copies_in(CopyState::Current).map(|copy| copy.size).max().filter(|&bytes| bytes > 0);
+        bytes.map(|bytes| ByteSize(bytes.try_into().unwrap_or(i64::MAX)).to_string()).unwrap_or_default()
+    }
+}
+
+#[derive(Template)]
+#[template(path = "routes.html")]
+pub(super) struct RouteList {
+    problems: Problems,
+    routes: Vec<RouteStatus>,
+}
+
+impl RouteList {
+    pub(super) fn new(snapshot: &Snapshot) -> Self {
+        let is_shown = |key: &str| key.starts_with("certificate/") || key.ends_with("/proxy");
+        let problems = Problems::new(snapshot.problems.iter().filter(|problem| is_shown(&problem.key)).cloned());
+        Self { problems, routes: skep_http::describe_routes(&snapshot.tables).routes }
+    }
+
+    const fn certificate(route: &RouteStatus) -> Badge {
+        match route.certificate {
+            RouteCertificateState::None => Badge(IDLE, "HTTP only"),
+            RouteCertificateState::Pending => Badge(BUSY, "pending"),
+            RouteCertificateState::Valid => Badge(GOOD, "valid"),
+            RouteCertificateState::Failed => Badge(BAD, "failed"),
+        }
+    }
+}
+
+pub(super) fn route_charts(tables: &Tables) -> Option<Charts> {
+    let mut names: Vec<_> = skep_manager::routes::all(tables).map(|(_, route)| route.address()).collect();
+    names.sort();
+    (!names.is_empty()).then(|| Charts::new("route", names))
+}
+
+#[derive(Template)]
+#[template(path = "jobs.html")]
+pub(super) struct JobList<'a> {
+    problems: Problems,
+    jobs: Vec<(&'a Service, &'a Schedule)>,
+}
+
+impl<'a> JobList<'a> {
+    pub(super) fn new(snapshot: &'a Snapshot) -> Self {
+        let services = snapshot.tables.services.iter().filter(|service| !service.removed);
+        let mut jobs: Vec<_> =
+            services.filter_map(|service| Some((&**service, service.spec.schedule.as_ref()?))).collect();
+        jobs.sort_by_key(|(service, _)| &service.spec.name);
+        let problems =
+            skep_http::of_services(&snapshot.problems, |name| jobs.iter().any(|job| job.0.spec.name == name));
+        Self { problems: Problems::new(problems), jobs }
+    }
+
+    const fn state(run: &skep_model::schedule::JobRun) -> Badge {
+        match run.state {
+            RunState::Active => Badge(BUSY, "running"),
+            RunState::Succeeded => Badge(GOOD, "succeeded"),
+            RunState::Failed => Badge(BAD, "failed"),
+            RunState::Stopped => Badge(IDLE, "stopped"),
+        }
+    }
+}

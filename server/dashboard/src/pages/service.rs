@@ -1,0 +1,45 @@
+//! The page of a service: its tasks, the actions, the charts and the log.
+
+use askama::Template;
+use skep_model::{Service, ServiceMode};
+
+use super::parts::{Charts, Problems, ServiceRow, TaskTable};
+use crate::snapshot::Snapshot;
+
+#[derive(Template)]
+#[template(path = "service.html")]
+pub(super) struct ServicePage<'a> {
+    application: Option<&'a str>,
+    service: ServiceRow,
+    problems: Problems,
+    tasks: TaskTable<'a>,
+}
+
+impl<'a> ServicePage<'a> {
+    pub(super) fn new(snapshot: &'a Snapshot, name: &str, may_change: bool) -> Option<Self> {
+        let service = snapshot.tables.services.by_name(name).filter(|service| !service.removed)?;
+        Some(Self {
+            application: service.spec.application(),
+            service: ServiceRow::new(snapshot, service),
+            problems: Problems::new(skep_http::of_services(&snapshot.problems, |other| other == name)),
+            tasks: TaskTable::new(&snapshot.tables, snapshot.tables.tasks_of_service(service.id), may_change),
+        })
+    }
+}
+
+#[derive(Template)]
+#[template(path = "service_tools.html")]
+pub(super) struct Tools<'a> {
+    name: &'a str,
+    has_actions: bool,
+    replicas: Option<u64>,
+    charts: Charts,
+}
+
+impl<'a> Tools<'a> {
+    pub(super) fn new(service: &'a Service, may_change: bool) -> Self {
+        let replicas = if let ServiceMode::Replicated { replicas } = service.spec.mode { Some(replicas) } else { None };
+        let (name, has_actions) = (&service.spec.name, may_change && !service.spec.mode.is_job());
+        Self { name, has_actions, replicas, charts: Charts::new("service", vec![name.clone()]) }
+    }
+}

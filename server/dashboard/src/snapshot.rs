@@ -1,0 +1,128 @@
+//! The state of the cluster at one moment, with its problems. All visitors share it, and its pages.
+//!
+//! It comes from this manager's own copy of the store, so the pages also work without a leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant, SystemTime};
+
+use axum::http::StatusCode;
+use skep_http::{DaemonState, NodeLoads};
+use skep_manager::Manager;
+use skep_model::problem::Problem;
+use skep_model::{NodeId, Timestamp};
+use skep_raft_store::Tables;
+
+use crate::Shared;
+use crate::api::Failure;
+use crate::pages::Page;
+
+/// The shortest time between two snapshots.
+pub(crate) const INTERVAL_MIN: Duration = Duration::from_millis(300);
+/// The longest time between two snapshots, and the interval of the questions to other nodes.
+const INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// The data counts as stale if no leader confirms it within this time.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of problems that are shown with a log.
+const LOGS_MAX: usize = 10;
+
+pub(crate) struct Snapshot {
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) problems: Vec<Problem>,
+    pub(crate) loads: NodeLoads,
+    /// The node that serves the dashboard.
+    pub(crate) node: NodeId,
+    /// The Raft ID of the leader.
+    pub(crate) leader: Option<u64>,
+    pub(crate) is_stale: bool,
+    taken: Instant,
+    /// The pages that were rendered, with and without the controls for changes.
+    pages: Mutex<BTreeMap<(Page, bool), Arc<str>>>,
+}
+
+/// The answers of other nodes. They are fetched in the background, so that no page waits for them.
+#[derive(Default)]
+struct Answers {
+    /// The managers that answer the leader.
+    reachable: Option<BTreeSet<u64>>,
+    is_stale: bool,
+    /// The ends of the logs of failed tasks, by the keys of their problems.
+    logs: BTreeMap<String, Vec<String>>,
+    received: Option<Instant>,
+    is_asking: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Snapshots(Mutex<(Option<Arc<Snapshot>>, Answers)>);
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no thread panics while holding the lock")
+}
+
+pub(crate) async fn manager(daemon: &DaemonState) -> Result<Manager, Failure> {
+    let unavailable = |_| Failure::new(StatusCode::SERVICE_UNAVAILABLE, "no manager runs on this node");
+    daemon.swarm.manager().await.map_err(unavailable)
+}
+
+impl Snapshot {
+    /// Returns the part of a page that changes with the cluster.
+    pub(crate) fn render(&self, page: &Page, may_change: bool) -> Result<Arc<str>, Failure> {
+        let (mut pages, key) = (lock(&self.pages), (page.clone(), may_change));
+        if let Some(html) = pages.get(&key) {
+            return Ok(html.clone());
+        }
+        let html: Arc<str> = page.render(self, may_change).map_err(Failure::internal)?.into();
+        pages.insert(key, html.clone());
+        Ok(html)
+    }
+}
+
+impl Shared {
+    pub(crate) async fn snapshot(self: &Arc<Self>) -> Result<Arc<Snapshot>, Failure> {
+        let manager = manager(&self.daemon).await?;
+        let (tables, (latest, answers)) = (manager.stale_view(), &mut *lock(&self.snapshots.0));
+        let lifetime = |it: &Snapshot| if Arc::ptr_eq(&it.tables, &tables) { INTERVAL_MAX } else { INTERVAL_MIN };
+        if let Some(latest) = latest.as_ref().filter(|it| it.taken.elapsed() < lifetime(it)) {
+            return Ok(latest.clone());
+        }
+        // Old answers are from an earlier visit.
+        if answers.received.is_some_and(|time| time.elapsed() > 10 * INTERVAL_MAX) {
+            *answers = Answers { is_asking: answers.is_asking, ..Answers::default() };
+        }
+        let reachable = answers.reachable.clone().unwrap_or_else(|| manager.store().voters());
+        let mut problems = skep_manager::problems::find(&tables, &reachable, Timestamp::from_system(SystemTime::now()));
+        problems.iter_mut().for_each(|it| it.log = answers.logs.get(&it.key).cloned().unwrap_or_default());
+        let (loads, leader) =
+            (skep_http::node_loads(&self.daemon, &tables), manager.store().leadership().borrow().leader);
+        let (node, is_stale, taken) = (manager.node(), answers.is_stale, Instant::now());
+        let snapshot =
+            Arc::new(Snapshot { tables, problems, loads, node, leader, is_stale, taken, pages: Mutex::default() });
+        if !answers.is_asking && answers.received.is_none_or(|time| time.elapsed() >= INTERVAL_MAX) {
+            answers.is_asking = true;
+            tokio::spawn(self.clone().ask(manager, snapshot.clone()));
+        }
+        Ok(latest.insert(snapshot).clone())
+    }
+
+    async fn ask(self: Arc<Self>, manager: Manager, snapshot: Arc<Snapshot>) {
+        let confirm = async { manager.read().await.is_ok().then_some(manager.reachable().await) };
+        let with_task = snapshot.problems.iter().filter(|problem| !problem.task.is_empty()).take(LOGS_MAX);
+        let (keys, logs): (Vec<_>, Vec<_>) = with_task
+            .map(|it| (it.key.clone(), skep_http::last_lines(&self.daemon, &snapshot.tables, &it.task)))
+            .unzip();
+        let (reachable, logs) =
+            tokio::join!(tokio::time::timeout(LEADER_TIMEOUT, confirm), futures::future::join_all(logs));
+        let (reachable, logs) = (reachable.ok().flatten(), keys.into_iter().zip(logs).collect());
+        let (latest, answers) = &mut *lock(&self.snapshots.0);
+        if answers.is_stale != reachable.is_none() || answers.logs != logs {
+            *latest = None;
+        }
+        *answers = Answers {
+            is_stale: reachable.is_none(),
+            reachable,
+            logs,
+            received: Some(Instant::now()),
+            is_asking: false,
+        };
+    }
+}

@@ -1,0 +1,120 @@
+//! Finds out who sends a request, checks it against the user's role, and records it (ADR 55).
+//!
+//! - `peer` identifies the caller.
+//! - `rules` has the table of the routes that viewers and deployers may use, and `redaction` removes
+//!   from responses what they may not see. The leader checks the changes themselves.
+//! - `audit` writes and reads the audit log.
+//! - `connections` and `sessions` bring clients and browsers to the API.
+
+pub(crate) mod audit;
+pub(crate) mod connections;
+pub(crate) mod peer;
+mod redaction;
+mod rules;
+pub(crate) mod sessions;
+pub(crate) mod users;
+
+use axum::body::{Body, Bytes};
+use axum::extract::{FromRequestParts as _, MatchedPath, RawPathParams, Request};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use futures::StreamExt as _;
+use hyper::body::Body as _;
+use skep_model::user::Role;
+
+use crate::{ApiError, BODY_LEN_MAX, State};
+use peer::{Caller, Peer};
+
+pub(crate) use rules::{ExecOwners, may_tag};
+
+/// The parts of a request that decide whether it is allowed, and how it is recorded.
+struct Call {
+    head: Parts,
+    /// The pattern of the route, such as `/services/{id}`. Empty if no route matches.
+    route: String,
+    /// The values of the pattern's parameters, decoded.
+    params: Vec<String>,
+    /// The body, if it describes a command or a new object.
+    body: Option<Bytes>,
+}
+
+impl Call {
+    /// Returns the call, and the body that the handler still has to read.
+    async fn read(request: Request) -> Result<(Self, Body), ApiError> {
+        let (mut head, body) = request.into_parts();
+        let route = head.extensions.get::<MatchedPath>().map(|path| path.as_str().to_owned()).unwrap_or_default();
+        let params = RawPathParams::from_request_parts(&mut head, &()).await;
+        let params = params.iter().flatten().map(|(_, value)| value.to_owned()).collect();
+        let path = head.uri.path();
+        let is_named = ["/create", "/users", "/alerts", "/volume-removals"].iter().any(|end| path.ends_with(end));
+        if !(path.ends_with("/exec") || path.ends_with("/run") || is_named && !path.contains("/images/")) {
+            return Ok((Self { head, route, params, body: None }, body));
+        }
+        let bytes = axum::body::to_bytes(body, BODY_LEN_MAX).await.map_err(ApiError::bad_request)?;
+        Ok((Self { head, route, params, body: Some(bytes.clone()) }, bytes.into()))
+    }
+
+    fn param(&self) -> &str {
+        self.params.first().map_or("", String::as_str)
+    }
+}
+
+/// The middleware around all routes.
+pub(super) async fn authorize(state: State, request: Request, next: Next) -> Response {
+    let peer = request.extensions().get::<Peer>().cloned().unwrap_or(Peer::Anonymous { uid: None });
+    let is_change = !request.method().is_safe();
+    let read = async {
+        let caller = peer.identify(&state, request.headers(), is_change).await?;
+        Ok::<_, ApiError>((caller, Call::read(request).await?))
+    };
+    let (caller, (call, body)) = match read.await {
+        Ok(read) => read,
+        Err(error) => return error.into_response(),
+    };
+    let action = audit::describe(&state, &call).await;
+    let entry = action.map(|action| caller.entry(action));
+    let response = serve(&state, &peer, caller, (call, body), next).await.into_response();
+    match (entry, peer) {
+        // The manager has recorded the request, with its user.
+        (Some(entry), Peer::Manager) => tracing::info!(entry.action, "served a request of a manager"),
+        (Some(entry), _) => audit::record(&state, entry, response.status()),
+        (None, _) => {}
+    }
+    response
+}
+
+async fn serve(
+    state: &State,
+    peer: &Peer,
+    caller: Caller,
+    (call, body): (Call, Body),
+    next: Next,
+) -> Result<Response, ApiError> {
+    let user = caller.user.clone();
+    let limited = user.as_ref().filter(|user| user.spec.role != Role::Admin);
+    let redaction = match limited {
+        Some(user) => Some((user, rules::check(state, user, &call).await?)),
+        None => None,
+    };
+    let is_direct = matches!(peer, Peer::Anonymous { .. });
+    // Only a connection that belongs to one user can be closed when that user is removed.
+    if is_direct && call.head.headers.contains_key(header::UPGRADE) && call.route != connections::ROUTE {
+        return Err(ApiError::bad_request(format!("send this request through POST {}", connections::ROUTE)));
+    }
+    let mut request = Request::from_parts(call.head, body);
+    request.extensions_mut().insert(caller);
+    let Some(id) = user.as_ref().map(|user| user.id) else { return Ok(next.run(request).await) };
+    let mut response = skep_manager::access::act_as(id, next.run(request)).await;
+    if let Some((user, redaction)) = redaction.filter(|_| response.status().is_success()) {
+        response = redaction.apply(state, user, response).await?;
+    }
+    let is_stream =
+        response.body().size_hint().exact().is_none() && response.status() != StatusCode::SWITCHING_PROTOCOLS;
+    if !(is_direct && is_stream) {
+        return Ok(response);
+    }
+    let revoked = peer::revocation(state.0.clone(), Some(id));
+    Ok(response.map(|body| Body::from_stream(body.into_data_stream().take_until(revoked))))
+}

@@ -1,0 +1,177 @@
+//! Identifies the caller of a request by its connection and its token.
+
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use axum::http::{HeaderMap, header};
+use skep_api_types::team::AuditEntry;
+use skep_model::user::{Role, TokenDigest};
+use skep_model::{SecretBytes, Timestamp, User, UserId};
+use skep_raft_store::Tables;
+
+use crate::{ApiError, DaemonState};
+
+/// The start of each user's token. Other values of `Authorization` are meant for somebody else.
+pub(super) const TOKEN_PREFIX: &str = "skep_";
+/// The longest time for which a connection stays open after its user was removed or has expired.
+const REVOCATION_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The other end of a connection. Each request has it as an extension.
+#[derive(Clone, Debug)]
+pub enum Peer {
+    /// A client with the rights of root: on the API's socket, or with a client certificate.
+    Root(Arc<Source>),
+    /// A manager that calls this node.
+    Manager,
+    /// A client of the socket for users, which needs a token.
+    Anonymous { uid: Option<u32> },
+    /// A client that was identified when it opened the connection.
+    Known(Caller),
+}
+
+/// The place from which a request comes.
+#[derive(Debug, Default)]
+pub struct Source {
+    /// The process at the other end of a Unix socket, and its user ID.
+    process: Option<(i32, u32)>,
+    /// The account on the host, which may be empty, and the origin.
+    described: OnceLock<(String, String)>,
+}
+
+impl Source {
+    #[must_use]
+    pub fn process(pid: i32, uid: u32) -> Arc<Self> {
+        Arc::new(Self { process: Some((pid, uid)), described: OnceLock::new() })
+    }
+
+    #[must_use]
+    pub fn named(account: String, origin: String) -> Arc<Self> {
+        Arc::new(Self { process: None, described: (account, origin).into() })
+    }
+
+    /// Returns the account and the origin. For a process, these are the login that has led to it, also
+    /// through `sudo`, and the address in its SSH session.
+    pub fn describe(&self) -> &(String, String) {
+        self.described.get_or_init(|| {
+            let Some((pid, uid)) = self.process else { return Default::default() };
+            let read = |path: String| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
+            let login =
+                read(format!("/proc/{pid}/loginuid")).parse().ok().filter(|&id: &u32| id != u32::MAX && uid == 0);
+            let (id, accounts) = (login.unwrap_or(uid).to_string(), read("/etc/passwd".into()));
+            let account =
+                accounts.lines().find(|line| line.split(':').nth(2) == Some(&id)).and_then(|it| it.split(':').next());
+            let variables = read(format!("/proc/{pid}/environ"));
+            let ssh = variables
+                .split('\0')
+                .find_map(|it| it.strip_prefix("SSH_CONNECTION=")?.split(' ').next()?.parse().ok());
+            let origin = ssh.map_or_else(|| "local".to_owned(), |address: IpAddr| format!("{address} (SSH)"));
+            (account.unwrap_or(&id).to_owned(), origin)
+        })
+    }
+}
+
+/// The sender of a request.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// `None` for root.
+    pub user: Option<Arc<User>>,
+    pub source: Arc<Source>,
+}
+
+impl Caller {
+    /// Returns the name of the user, or `root` with the account on the host.
+    #[must_use]
+    pub fn name(&self) -> String {
+        match (&self.user, self.source.describe().0.as_str()) {
+            (Some(user), _) => user.spec.name.clone(),
+            (None, "" | "root") => "root".to_owned(),
+            (None, account) => format!("root ({account})"),
+        }
+    }
+
+    #[must_use]
+    pub fn role(&self) -> Role {
+        self.user.as_ref().map_or(Role::Admin, |user| user.spec.role)
+    }
+
+    pub(super) fn entry(&self, action: String) -> AuditEntry {
+        let origin = self.source.describe().1.clone();
+        AuditEntry { time: now(), user: self.name(), origin, action, ..AuditEntry::default() }
+    }
+}
+
+pub(crate) fn now() -> Timestamp {
+    Timestamp::from_system(SystemTime::now())
+}
+
+/// Returns the user who has this token, unless it has expired.
+#[must_use]
+pub fn user_with_token(tables: &Tables, token: &str) -> Option<Arc<User>> {
+    let digest = TokenDigest::of(&SecretBytes::new(token.into()));
+    active_user(tables, tables.users.iter().find(|user| user.token == digest)?.id)
+}
+
+pub(super) fn active_user(tables: &Tables, id: UserId) -> Option<Arc<User>> {
+    tables.users.get(id).filter(|user| !user.spec.has_expired(now())).cloned()
+}
+
+/// Returns the origin of a request on the socket for users: the address that the proxy has reported, or
+/// else the local user's ID.
+#[must_use]
+pub fn forwarded_origin(headers: &HeaderMap, uid: Option<u32>) -> String {
+    let list = headers.get("x-forwarded-for").and_then(|value| value.to_str().ok()).unwrap_or_default();
+    match (list.rsplit(',').next().and_then(|last| last.trim().parse::<IpAddr>().ok()), uid) {
+        (Some(address), _) => address.to_string(),
+        (None, Some(uid)) => format!("local (uid {uid})"),
+        (None, None) => "local".to_owned(),
+    }
+}
+
+impl Peer {
+    /// Returns the caller. For a change, makes sure that this manager knows of all removed users.
+    pub(super) async fn identify(
+        &self,
+        state: &DaemonState,
+        headers: &HeaderMap,
+        is_change: bool,
+    ) -> Result<Caller, ApiError> {
+        let bearer = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+        let token = bearer.filter(|token| token.starts_with(TOKEN_PREFIX));
+        let (source, known) = match (self, token) {
+            (Self::Manager, _) => {
+                return Ok(Caller { user: None, source: Source::named(String::new(), "manager".into()) });
+            }
+            (Self::Root(source), None) => return Ok(Caller { user: None, source: source.clone() }),
+            (Self::Known(caller @ Caller { user: None, .. }), _) => return Ok(caller.clone()),
+            (Self::Anonymous { .. }, None) => {
+                return Err(ApiError::unauthorized("this request needs a token: set SKEP_TOKEN"));
+            }
+            (Self::Known(Caller { user: Some(user), source }), _) => (source.clone(), Some(user.id)),
+            (Self::Root(source), Some(_)) => (source.clone(), None),
+            (Self::Anonymous { uid }, Some(_)) => (Source::named(String::new(), forwarded_origin(headers, *uid)), None),
+        };
+        let find = |tables: &Tables| match known {
+            Some(id) => active_user(tables, id),
+            None => user_with_token(tables, token.unwrap_or_default()),
+        };
+        let manager = state.swarm.manager().await?;
+        let mut user = find(&manager.stale_view());
+        if user.is_none() || is_change && known.is_some() || is_change && !headers.contains_key(header::UPGRADE) {
+            user = find(&*manager.read().await?);
+        }
+        let user = user.ok_or_else(|| ApiError::unauthorized("the token is wrong, was revoked, or has expired"))?;
+        Ok(Caller { user: Some(user), source })
+    }
+}
+
+/// Returns once a user was removed or has expired, or the daemon stops. `None` stands for root.
+pub async fn revocation(state: Arc<DaemonState>, user: Option<UserId>) {
+    let watch = async {
+        let Some(id) = user else { return std::future::pending().await };
+        while state.swarm.manager().await.is_ok_and(|manager| active_user(&manager.stale_view(), id).is_some()) {
+            tokio::time::sleep(REVOCATION_INTERVAL).await;
+        }
+    };
+    state.stop.run_until_cancelled(watch).await;
+}

@@ -1,0 +1,23 @@
+//! Tests the table itself. The system test `team` sends each route to a daemon, with each role.
+
+use super::*;
+
+#[test]
+fn viewer_changes_nothing() {
+    let writes = RULES.iter().filter(|rule| rule.2 == Viewer && !rule.0.starts_with("GET")).map(|rule| rule.1);
+    assert_eq!(writes.collect::<Vec<_>>(), ["/skep/v1/connection", "/skep/v1/dashboard/links"]);
+}
+
+#[test]
+fn deployer_only_tags_the_images_of_its_applications() {
+    let user = UserSpec { role: Deployer, applications: ["shop".to_owned()].into(), ..UserSpec::default() };
+    for (tag, expected) in [
+        ("shop-web", true),
+        ("docker.io/library/shop_web:2", true),
+        ("postgres:17", false),
+        ("shopping-web", false),
+        ("shop-registry.example.com/postgres", false),
+    ] {
+        assert_eq!(may_tag(&Tables::default(), &user, tag), expected, "{tag}");
+    }
+}

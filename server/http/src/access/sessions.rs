@@ -1,0 +1,179 @@
+//! The one-time links and the sessions of the dashboard.
+//!
+//! Neither is in the store, so both work while the cluster has no quorum. The manager that has created a
+//! link remembers it. A session is a cookie that each manager can check with a key of the cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::{Method, StatusCode};
+use axum::{Extension, Json};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use futures::StreamExt as _;
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+use skep_api_types::team::{Credential, LinkRequest};
+use skep_model::{NodeId, Timestamp, UserId};
+use skep_raft_store::Tables;
+
+use super::peer::{Caller, Source, active_user, now};
+use crate::json::{JsonBody, parse};
+use crate::{ApiError, DaemonState, State, node_calls};
+
+const LINK_LIFETIME: Duration = Duration::from_secs(5 * 60);
+/// The time after which a browser has to log in again.
+pub const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+/// Maximum number of unused links. Further requests are refused until some have expired.
+const LINKS_MAX: usize = 1000;
+const HOST_LEN_MAX: usize = 260;
+
+/// The right to use the dashboard under one host name, as one caller.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Session {
+    /// `None` for root.
+    user: Option<UserId>,
+    /// The account on a host from which root has asked for the link.
+    account: String,
+    host: String,
+    expires: Timestamp,
+}
+
+impl Session {
+    #[must_use]
+    pub fn new(caller: &Caller, host: &str) -> Self {
+        let (user, account) = (caller.user.as_ref().map(|user| user.id), caller.source.describe().0.clone());
+        Self { user, account, host: host.to_owned(), expires: now().plus(SESSION_LIFETIME) }
+    }
+
+    /// Returns the session for the code of a link. Each code only works once.
+    pub async fn redeem(state: &DaemonState, code: &str) -> Option<Self> {
+        let (node, secret) = code.split_once('-').filter(|(_, it)| it.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+        let (manager, node) = (state.swarm.manager().await.ok()?, node.parse::<NodeId>().ok()?);
+        if node == manager.node() {
+            return state.links.take(secret);
+        }
+        // A worker could answer with any session.
+        let issuer = manager.stale_view().nodes.get(node).filter(|node| node.raft.is_some()).cloned()?;
+        let path = format!("/skep/v1/dashboard/links/{secret}/redemption");
+        let body = node_calls::call(state, &issuer, Method::POST, &path, Body::empty()).await.ok()?;
+        node_calls::json_lines(body).next().await?.ok()
+    }
+
+    /// Returns the value of the cookie.
+    #[must_use]
+    pub fn sign(&self, tables: &Tables) -> Option<String> {
+        let claims = BASE64.encode(serde_json::to_vec(self).ok()?);
+        Some(format!("{claims}.{}", BASE64.encode(hmac::sign(&key(tables)?, claims.as_bytes()))))
+    }
+
+    /// Returns the session of a cookie, if this cluster has signed it.
+    #[must_use]
+    pub fn verify(tables: &Tables, cookie: &str) -> Option<Self> {
+        let (claims, tag) = cookie.split_once('.')?;
+        hmac::verify(&key(tables)?, claims.as_bytes(), &BASE64.decode(tag).ok()?).ok()?;
+        serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()
+    }
+
+    /// Returns the caller, if the session is for this host, and neither it nor its user has ended.
+    #[must_use]
+    pub fn caller(&self, tables: &Tables, host: &str, origin: &str) -> Option<Caller> {
+        let user = self.user.map_or(Some(None), |id| active_user(tables, id).map(Some))?;
+        let source = Source::named(self.account.clone(), format!("{origin}, dashboard"));
+        (self.host == host && now() < self.expires).then_some(Caller { user, source })
+    }
+
+    /// Returns the time until the session ends.
+    #[must_use]
+    pub fn time_left(&self) -> Duration {
+        self.expires.since(now())
+    }
+
+    /// Adds the login to the audit log.
+    pub fn record_login(state: &DaemonState, caller: &Caller) {
+        super::audit::record(state, caller.entry("dashboard login".to_owned()), StatusCode::OK);
+    }
+}
+
+/// Derives the key for cookies from the root CA, whose rotation therefore ends all sessions.
+fn key(tables: &Tables) -> Option<hmac::Key> {
+    let root = hmac::Key::new(hmac::HMAC_SHA256, tables.cluster()?.root_ca.key_pem.expose());
+    Some(hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&root, b"skep dashboard session").as_ref()))
+}
+
+/// The links that this manager has created, by their secrets, each with its end.
+#[derive(Default)]
+pub(crate) struct Links(Mutex<BTreeMap<String, (Session, Timestamp)>>);
+
+impl Links {
+    fn unexpired(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, (Session, Timestamp)>> {
+        let mut links = self.0.lock().expect("no thread panics while holding the lock");
+        links.retain(|_, (_, end)| *end > now());
+        links
+    }
+
+    fn take(&self, secret: &str) -> Option<Session> {
+        self.unexpired().remove(secret).map(|(session, _)| session)
+    }
+}
+
+pub(crate) async fn create_link(
+    state: State,
+    Extension(caller): Extension<Caller>,
+    body: JsonBody,
+) -> Result<Json<Credential>, ApiError> {
+    let (LinkRequest { host }, node) = (parse(&body)?, state.swarm.manager().await?.node());
+    if !(1..=HOST_LEN_MAX).contains(&host.len()) {
+        return Err(ApiError::bad_request("invalid Host"));
+    }
+    let (secret, session) = (format!("{:032x}", rand::random::<u128>()), Session::new(&caller, &host));
+    let mut links = state.links.unexpired();
+    if links.values().filter(|(other, _)| other.user == session.user).count() >= LINKS_MAX {
+        return Err(ApiError::unavailable("you have too many unused links: try again in five minutes"));
+    }
+    links.insert(secret.clone(), (session, now().plus(LINK_LIFETIME)));
+    Ok(Json(Credential { token: format!("{node}-{secret}") }))
+}
+
+pub(crate) async fn redeem_local(state: State, Path(secret): Path<String>) -> Result<Json<Session>, ApiError> {
+    state.links.take(&secret).map(Json).ok_or_else(|| ApiError::not_found("the link was used, or has expired"))
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::{SecretBytes, cluster};
+    use skep_raft_store::Transaction;
+
+    use super::*;
+
+    fn cluster_with_key(key: &str) -> Tables {
+        let (mut tables, mut transaction, mut cluster) =
+            (Tables::default(), Transaction::new(now()), cluster::testing::cluster());
+        cluster.root_ca.key_pem = SecretBytes::new(key.into());
+        transaction.create(cluster);
+        tables.apply_to_copy(transaction).unwrap();
+        tables
+    }
+
+    #[test]
+    fn cookie_only_works_unchanged_for_its_cluster_host_and_time() {
+        let (tables, root) = (cluster_with_key("one"), Caller { user: None, source: Default::default() });
+        let works = |cookie: &str, tables, host| {
+            Session::verify(tables, cookie).and_then(|it| it.caller(tables, host, "")).is_some()
+        };
+        let (session, other) = (Session::new(&root, "a.test"), cluster_with_key("two"));
+        let cookie = session.sign(&tables).unwrap();
+        assert!(
+            works(&cookie, &tables, "a.test")
+                && !works(&cookie, &tables, "b.test")
+                && !works(&cookie, &other, "a.test")
+        );
+        let removed = Session { user: Some(UserId::random()), ..session.clone() }.sign(&tables).unwrap();
+        let forged = format!("{}.{}", cookie.split_once('.').unwrap().0, removed.split_once('.').unwrap().1);
+        let expired = Session { expires: now(), ..session }.sign(&tables).unwrap();
+        assert!([removed, forged, expired].iter().all(|cookie| !works(cookie, &tables, "a.test")));
+    }
+}

@@ -1,0 +1,81 @@
+//! Endpoints for the receivers of alerts, and the task that sends the alerts of this node's manager.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::Path;
+use skep_api_types::monitoring as api;
+use skep_manager::alerts::{self, AlertCommand, AlertSender as _, Message};
+use skep_manager::control::Command;
+use skep_model::AlertReceiver;
+use skep_model::alert::ReceiverSpec;
+use skep_monitoring::alerts::{Sender, describe_target, receiver_spec};
+use skep_raft_store::Tables;
+
+use crate::json::{JsonBody, parse};
+use crate::{ApiError, DaemonState, State};
+
+/// Interval of the checks whether this node has become a manager.
+const ROLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Sends alerts whenever this node is a manager. Never returns.
+pub(crate) async fn send(state: Arc<DaemonState>) {
+    loop {
+        if let Ok(manager) = state.swarm.manager().await {
+            let sender = Sender(manager.clone());
+            tokio::select! {
+                () = alerts::watch(&manager, &sender) => {}
+                () = manager.stopped() => {}
+            }
+        }
+        tokio::time::sleep(ROLE_INTERVAL).await;
+    }
+}
+
+fn find<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<AlertReceiver>, ApiError> {
+    let missing = || ApiError::not_found(format!("there is no receiver of alerts named {name}: see 'skep alert ls'"));
+    tables.alert_receivers.by_name(name).ok_or_else(missing)
+}
+
+fn describe(spec: &ReceiverSpec) -> api::Receiver {
+    let ReceiverSpec { name, format, delay, .. } = spec.clone();
+    api::Receiver { name, format, target: describe_target(spec), delay, ..api::Receiver::default() }
+}
+
+pub(super) async fn list(state: State) -> Result<Json<Vec<api::Receiver>>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let receivers = tables.alert_receivers.iter();
+    Ok(Json(
+        receivers
+            .map(|it| api::Receiver { open: it.open.len(), error: it.error.clone(), ..describe(&it.spec) })
+            .collect(),
+    ))
+}
+
+pub(super) async fn add(state: State, body: JsonBody) -> Result<Json<api::Receiver>, ApiError> {
+    let (mut spec, manager) =
+        (receiver_spec(parse(&body)?).map_err(ApiError::bad_request)?, state.swarm.manager().await?);
+    if spec.name.is_empty() {
+        let (tables, base) = (manager.read().await?, format!("{:?}", spec.format).to_lowercase());
+        let mut names = std::iter::once(base.clone()).chain((2..).map(|number: u32| format!("{base}-{number}")));
+        spec.name = names.find(|name| tables.alert_receivers.by_name(name).is_none()).unwrap_or_default();
+    }
+    let described = describe(&spec);
+    manager.execute(Command::Alerts { command: AlertCommand::Add { spec } }).await?;
+    Ok(Json(described))
+}
+
+pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<(), ApiError> {
+    let manager = state.swarm.manager().await?;
+    let id = find(&*manager.read().await?, &name)?.id;
+    manager.execute(Command::Alerts { command: AlertCommand::Remove { id } }).await?;
+    Ok(())
+}
+
+pub(super) async fn test(state: State, Path(name): Path<String>) -> Result<(), ApiError> {
+    let manager = state.swarm.manager().await?;
+    let receiver = find(&*manager.read().await?, &name)?.clone();
+    let sent = Sender(manager).send(&receiver.spec, &Message::default()).await;
+    sent.map_err(|error| ApiError::unavailable(format!("cannot send an alert to {name}: {error}")))
+}

@@ -1,0 +1,113 @@
+//! Collects the metrics of this node, and adds up those of all nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+
+use axum::Json;
+use serde::Deserialize;
+use skep_api_types::monitoring::{MetricKind, MetricQuery, MetricValues, Series};
+use skep_model::{Node, NodeId, escape, with_causes};
+use skep_monitoring::{INTERVAL, empty_series};
+use skep_raft_store::Tables;
+
+use crate::query::Query;
+use crate::{ApiError, DaemonState, State, node_calls, nodes};
+
+/// Time-out for reading the proxy's counters.
+const PROXY_TIMEOUT: Duration = Duration::from_secs(2);
+/// In a cluster with more nodes, only those that have a task of a service are asked for its history.
+const ASKED_NODES_MAX: usize = 20;
+
+fn seconds_now() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+/// Takes a sample at the start of each interval, as long as this node is in a cluster. Never returns.
+pub(crate) async fn collect(state: Arc<DaemonState>) {
+    let mut has_failed = false;
+    loop {
+        if let Some(node) = state.swarm.active().await {
+            let routes = tokio::time::timeout(PROXY_TIMEOUT, skep_proxy::metrics(&state.swarm.proxy_dir())).await;
+            let (routes, exits, state) = (routes.ok().and_then(Result::ok), node.exits().take(), state.clone());
+            let sample = move || state.metrics.sample(&state.engine, routes.as_deref(), &exits, seconds_now());
+            let error = tokio::task::spawn_blocking(sample).await.ok().and_then(Result::err);
+            if let Some(error) = error.as_ref().filter(|_| !has_failed) {
+                tracing::warn!(error = with_causes(error), "cannot store the metrics of this node");
+            }
+            has_failed = error.is_some();
+        }
+        tokio::time::sleep(INTERVAL - Duration::from_secs(seconds_now() % INTERVAL.as_secs())).await;
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct EndQuery {
+    /// The manager's time, so that the series of all nodes have the same intervals.
+    end: u64,
+}
+
+pub(super) async fn local_series(
+    state: State,
+    Query(query): Query<MetricQuery>,
+    Query(at): Query<EndQuery>,
+) -> Result<Json<Series>, ApiError> {
+    let read = move || state.metrics.history().read(query.kind, &query.name, query.range, at.end);
+    tokio::task::spawn_blocking(read).await.map(Json).map_err(ApiError::internal)
+}
+
+pub(super) async fn local_load(state: State) -> Json<Option<MetricValues>> {
+    Json(state.metrics.node())
+}
+
+pub(super) async fn series(state: State, Query(query): Query<MetricQuery>) -> Result<Json<Series>, ApiError> {
+    let (tables, end) = (state.swarm.manager().await?.stale_view(), seconds_now());
+    let MetricQuery { kind, name, range } = &query;
+    let parameters = format!("kind={kind:?}&range={range:?}").to_lowercase();
+    let path = format!("/skep/v1/metrics/local?{parameters}&name={}&end={end}", escape(name));
+    let mut sum = empty_series(*range, end);
+    for (node, answer) in node_calls::ask_all::<Series>(&state, nodes_with(&tables, &query)?, &path, 1).await {
+        let Some(series) = answer.and_then(|mut lines| lines.pop()) else {
+            sum.missing_nodes.push(node.display_name());
+            continue;
+        };
+        for (total, values) in sum.points.iter_mut().zip(series.points).filter_map(|(total, it)| Some((total, it?))) {
+            total.get_or_insert_default().iter_mut().zip(values).for_each(|(total, value)| *total += value);
+        }
+    }
+    Ok(Json(sum))
+}
+
+fn nodes_with(tables: &Tables, MetricQuery { kind, name, .. }: &MetricQuery) -> Result<Vec<Arc<Node>>, ApiError> {
+    Ok(match (kind, tables.services.by_name(name)) {
+        (MetricKind::Node, _) => vec![nodes::find(tables, name)?.clone()],
+        (MetricKind::Service, Some(service)) if tables.nodes.len() > ASKED_NODES_MAX => {
+            let ids: BTreeSet<NodeId> = tables.tasks_of_service(service.id).filter_map(|task| task.node_id).collect();
+            ids.into_iter().filter_map(|id| tables.nodes.get(id).cloned()).collect()
+        }
+        (MetricKind::Service, _) => tables.nodes.iter().cloned().collect(),
+        (MetricKind::Route, _) => skep_manager::routes::selected_nodes(tables).into_iter().cloned().collect(),
+    })
+}
+
+/// The latest sample of each node.
+pub type NodeLoads = Arc<BTreeMap<NodeId, MetricValues>>;
+
+/// The samples that this manager has fetched, and the time at which it last asked for them.
+#[derive(Default)]
+pub(crate) struct LoadCache(Mutex<(NodeLoads, Option<Instant>)>);
+
+/// Returns the known loads at once, and asks the nodes for new ones if these are old.
+pub fn node_loads(state: &Arc<DaemonState>, tables: &Tables) -> NodeLoads {
+    let mut cache = state.loads.0.lock().expect("no thread panics while holding the lock");
+    if cache.1.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
+        cache.1 = Some(Instant::now());
+        let (state, nodes) = (state.clone(), tables.nodes.iter().cloned().collect());
+        tokio::spawn(async move {
+            let answers = node_calls::ask_all::<Option<MetricValues>>(&state, nodes, "/skep/v1/metrics/load", 1).await;
+            let loads = answers.into_iter().filter_map(|(node, lines)| Some((node.id, lines?.pop()??))).collect();
+            state.loads.0.lock().expect("no thread panics while holding the lock").0 = Arc::new(loads);
+        });
+    }
+    cache.0.clone()
+}

@@ -1,0 +1,136 @@
+//! The endpoint behind `skep status` and `skep why`.
+
+use std::time::Duration;
+
+use axum::Json;
+use serde::Deserialize;
+use skep_api_types::monitoring::Explanation;
+use skep_manager::applications::{self, services_of};
+use skep_manager::problems::{self, TaskCounts, task_counts};
+use skep_model::application::ReleaseState;
+use skep_model::problem::Problem;
+use skep_model::suggestion::suggest;
+use skep_model::{Node, Service};
+use skep_raft_store::Tables;
+
+use crate::access::peer::now;
+use crate::query::{Query, is_on};
+use crate::{ApiError, DaemonState, State, names, node_calls, nodes};
+
+/// Number of lines of a failed task's log that a problem gets.
+const LOG_LINES: usize = 10;
+const LINE_LEN_MAX: usize = 500;
+/// Maximum number of problems that get a log in one response.
+const LOGS_MAX: usize = 10;
+const LOG_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub(super) struct ProblemQuery {
+    /// The name of a service, an application or a node. Empty for the whole cluster.
+    subject: String,
+    /// The application in whose directory the client runs. `subject` may be one of its short names.
+    application: String,
+    /// Whether to add the last lines of the logs of failed tasks.
+    logs: String,
+}
+
+pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> Result<Json<Explanation>, ApiError> {
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let all = problems::find(&tables, &manager.reachable().await, now());
+    let mut explanation = select(&tables, all, &query)?;
+    if is_on(&query.logs) {
+        let with_task = explanation.problems.iter_mut().filter(|problem| !problem.task.is_empty()).take(LOGS_MAX);
+        let read = async |problem: &mut Problem| problem.log = last_lines(&state, &tables, &problem.task).await;
+        futures::future::join_all(with_task.map(read).collect::<Vec<_>>()).await;
+    }
+    Ok(Json(explanation))
+}
+
+/// Returns the end of a task's log. It is empty if the task's node does not answer.
+pub async fn last_lines(state: &DaemonState, tables: &Tables, task: &str) -> Vec<String> {
+    let node = task.parse().ok().and_then(|id| tables.nodes.get(tables.tasks.get(id)?.node_id?));
+    let path = format!("/skep/v1/tasks/{task}/container-log?stdout=1&stderr=1&tail={LOG_LINES}");
+    let asking =
+        node_calls::ask_all::<skep_log_drivers::LogLine>(state, Vec::from_iter(node.cloned()), &path, LOG_LINES);
+    let answers = tokio::time::timeout(LOG_TIMEOUT, asking).await.unwrap_or_default();
+    let lines = answers.into_iter().filter_map(|(_, lines)| lines).flatten();
+    lines.map(|line| format!("{:.LINE_LEN_MAX$}", line.text.trim_end())).collect()
+}
+
+/// Returns the problems of some services, after those of the nodes that have caused them.
+#[must_use]
+pub fn of_services(all: &[Problem], is_selected: impl Fn(&str) -> bool) -> Vec<Problem> {
+    let is_own = |problem: &Problem| problem.services.iter().any(|name| is_selected(name));
+    let is_cause = |cause: &Problem| {
+        cause.key.ends_with("/down") && all.iter().any(|problem| problem.node == cause.node && is_own(problem))
+    };
+    all.iter().filter(|problem| is_own(problem) || is_cause(problem)).cloned().collect()
+}
+
+fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Explanation, ApiError> {
+    let name = names::split_replica(&query.subject).0;
+    if name.is_empty() {
+        let count = tables.services.iter().filter(|service| !service.removed).count();
+        return Ok(Explanation {
+            summary: format!("the cluster has {} nodes and {count} services", tables.nodes.len()),
+            problems: all,
+        });
+    }
+    // A Compose file often has a service with the name of the application.
+    let is_application = services_of(tables, name).next().is_some() || tables.applications.by_name(name).is_some();
+    if let Some(service) = names::find(tables, &query.application, name).filter(|_| !is_application) {
+        let problems = of_services(&all, |name| name == service.spec.name);
+        return Ok(Explanation { summary: describe_service(tables, service), problems });
+    } else if is_application {
+        return Ok(of_application(tables, &all, name));
+    } else if let Ok(node) = nodes::find(tables, &query.subject) {
+        let problems = all.into_iter().filter(|problem| problem.node == node.display_name()).collect();
+        return Ok(Explanation { summary: describe_node(tables, node), problems });
+    }
+    let services = || tables.services.iter().filter(|service| !service.removed);
+    let matching: Vec<_> = services().filter(|service| names::short_name(service) == Some(name)).collect();
+    if let [only] = matching[..] {
+        return select(tables, all, &ProblemQuery { subject: only.spec.name.clone(), ..ProblemQuery::default() });
+    }
+    let known = services().flat_map(|it| [Some(it.spec.name.as_str()), names::short_name(it), it.spec.application()]);
+    let known = known.flatten().chain(tables.nodes.iter().map(|node| node.description.hostname.as_str()));
+    let hint = match matching.first() {
+        Some(first) => format!(": use a full name, such as {}", first.spec.name),
+        None => suggest(name, known),
+    };
+    Err(ApiError::not_found(format!("no service, application or node has the name {name}{hint}")))
+}
+
+fn describe_service(tables: &Tables, service: &Service) -> String {
+    let (name, TaskCounts { running, desired, completed }) = (&service.spec.name, task_counts(tables, service));
+    match service.spec.mode.is_job() {
+        _ if service.stopped => format!("service {name} is stopped: 'skep start {name}' starts it"),
+        true => format!("job {name} has {running} running and {completed} completed tasks"),
+        false => format!("service {name} runs {running} of {desired} tasks"),
+    }
+}
+
+fn describe_node(tables: &Tables, node: &Node) -> String {
+    let count = tables.tasks_of_node(node.id).filter(|task| task.is_runnable()).count();
+    let (name, state, availability) =
+        (node.display_name(), node.status.state.as_str(), node.spec.availability.as_str());
+    format!("node {name} is {state}, has the availability {availability}, and has {count} tasks")
+}
+
+fn of_application(tables: &Tables, all: &[Problem], name: &str) -> Explanation {
+    let is_own = |service: &str| tables.services.by_name(service).is_some_and(|it| it.spec.application() == Some(name));
+    let mut problems = of_services(all, is_own);
+    let mut summary = format!("application {name} has {} services", services_of(tables, name).count());
+    if let Some(application) = tables.applications.by_name(name) {
+        summary += &format!(", at release {}", application.current);
+        let newest = applications::releases(tables, application).pop().filter(|it| it.number != application.current);
+        if let Some((number, ReleaseState::Failed(failure))) = newest.map(|release| (release.number, &release.state)) {
+            let then = failure.problem.as_deref().cloned().unwrap_or_else(|| Problem::new("", &failure.cause));
+            problems.push(Problem { cause: format!("release {number} was rolled back: {}", then.cause), ..then });
+        }
+    }
+    Explanation { summary, problems }
+}

@@ -1,0 +1,132 @@
+//! Formats a message for people, and for each kind of webhook.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+use skep_manager::alerts::Message;
+use skep_model::problem::Problem;
+
+/// Maximum number of problems that a text describes. The others are counted.
+const PROBLEMS_MAX: usize = 10;
+/// The limits of Discord in characters, and of ntfy and Slack in bytes.
+const DISCORD_LEN_MAX: usize = 2000;
+const TEXT_LEN_MAX: usize = 4000;
+const TITLE_LEN_MAX: usize = 150;
+
+pub(super) struct Text {
+    pub(super) title: String,
+    pub(super) body: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct JsonAlert<'a> {
+    cluster: &'a str,
+    title: &'a str,
+    text: &'a str,
+    begun: &'a [Problem],
+    ended: Vec<Problem>,
+}
+
+#[derive(Serialize)]
+pub(super) struct SlackMessage {
+    text: String,
+    mrkdwn: bool,
+}
+
+#[derive(Serialize)]
+pub(super) struct DiscordMessage {
+    content: String,
+    /// An empty list keeps `@everyone` in the text of a container from notifying anybody.
+    allowed_mentions: DiscordMentions,
+}
+
+#[derive(Serialize)]
+struct DiscordMentions {
+    parse: [&'static str; 0],
+}
+
+impl Text {
+    /// An empty message becomes a test.
+    pub(super) fn new(cluster: &str, message: &Message) -> Self {
+        // The problem of a node comes first, and its services are only named.
+        let nodes = message.begun.iter().filter(|it| it.services.is_empty() && !it.node.is_empty());
+        let nodes: BTreeSet<&str> = nodes.map(|problem| problem.node.as_str()).collect();
+        let is_effect =
+            |problem: &&Problem| problem.key.starts_with("service/") && nodes.contains(problem.node.as_str());
+        let mut paragraphs = Vec::new();
+        for problem in message.begun.iter().filter(|problem| !is_effect(problem)) {
+            let effects = message
+                .begun
+                .iter()
+                .filter(|it| is_effect(it) && it.node == problem.node && problem.services.is_empty());
+            let services: Vec<&str> = effects.flat_map(|effect| &effect.services).map(String::as_str).collect();
+            let mut lines = vec![format!("Problem: {}", problem.cause)];
+            lines.extend(problem.evidence.iter().map(|fact| format!("- {fact}")));
+            lines.extend((!services.is_empty()).then(|| format!("- affected services: {:.500}", services.join(", "))));
+            lines.extend((!problem.remedy.is_empty()).then(|| problem.remedy.clone()));
+            paragraphs.push(lines.join("\n"));
+        }
+        paragraphs.extend(message.ended.values().map(|alert| format!("Resolved: {}", alert.cause)));
+        let count = paragraphs.len();
+        let first =
+            paragraphs.first().and_then(|text| text.lines().next()).unwrap_or("Test: alerts reach this receiver");
+        let first: String = first.chars().filter(|c| !c.is_control()).take(TITLE_LEN_MAX).collect();
+        let more = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
+        paragraphs.truncate(PROBLEMS_MAX);
+        paragraphs
+            .extend((count > PROBLEMS_MAX).then(|| format!("'skep status' shows {} more.", count - PROBLEMS_MAX)));
+        paragraphs.extend((count == 0).then(|| first.clone()));
+        Self { title: format!("[Skep {cluster}] {first}{more}"), body: paragraphs.join("\n\n") }
+    }
+
+    pub(super) fn json<'a>(&'a self, cluster: &'a str, message: &'a Message) -> JsonAlert<'a> {
+        let ended =
+            message.ended.iter().map(|(key, it)| Problem { node: it.node.clone(), ..Problem::new(key, &it.cause) });
+        JsonAlert { cluster, title: &self.title, text: &self.body, begun: &message.begun, ended: ended.collect() }
+    }
+
+    /// Returns the body, after the name of the cluster.
+    fn for_chat(&self) -> String {
+        format!("{}]\n{}", self.title.split(']').next().unwrap_or_default(), self.body)
+    }
+
+    pub(super) fn slack(&self) -> SlackMessage {
+        let text = format!("{:.TEXT_LEN_MAX$}", self.for_chat());
+        SlackMessage { text: text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"), mrkdwn: false }
+    }
+
+    pub(super) fn discord(&self) -> DiscordMessage {
+        let content = format!("{:.DISCORD_LEN_MAX$}", self.for_chat());
+        DiscordMessage { content, allowed_mentions: DiscordMentions { parse: [] } }
+    }
+
+    pub(super) fn ntfy(&self) -> String {
+        self.body[..self.body.floor_char_boundary(TEXT_LEN_MAX)].to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn services_of_a_lost_node_are_only_named() {
+        let on_node = |key: &str, cause: &str, services: &[&str]| Problem {
+            node: "n2".into(),
+            services: services.iter().map(|name| (*name).to_owned()).collect(),
+            ..Problem::new(key, cause)
+        };
+        let begun = vec![
+            on_node("node/2/down", "node n2 is down <!channel>", &[]),
+            on_node("service/db/tasks", "db", &["db"]),
+            on_node("service/web/tasks", "web", &["web"]),
+        ];
+        let text = Text::new("shop", &Message { begun, ..Message::default() });
+        assert_eq!(text.title, "[Skep shop] Problem: node n2 is down <!channel>");
+        assert_eq!(
+            text.slack().text,
+            "[Skep shop]\nProblem: node n2 is down &lt;!channel&gt;\n- affected services: db, web"
+        );
+    }
+}

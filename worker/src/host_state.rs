@@ -1,0 +1,63 @@
+//! Observes the properties of the host that change without an event: its disk and its ports.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use skep_host_net::port_use::port_owner;
+use skep_model::node::{DiskUsage, PortConflict};
+use skep_model::overlay::NetworkObject;
+use skep_model::port::Protocol;
+use skep_model::units::ByteSize;
+use skep_overlay_net::Overlay;
+
+use crate::listening;
+
+/// The change of a disk's usage, in percent, that a node reports. Each report is an entry in Raft's log.
+const DISK_STEP: u8 = 2;
+/// Maximum number of conflicts that a node reports. Finding the program of each reads all open files.
+const CONFLICTS_MAX: usize = 8;
+
+/// Returns the usage of the file system that has `dir`.
+#[must_use]
+pub fn disk_usage(dir: &Path) -> DiskUsage {
+    let Ok(found) = nix::sys::statvfs::statvfs(dir) else { return DiskUsage::default() };
+    let size = |blocks: u64| ByteSize(blocks.saturating_mul(found.fragment_size()).try_into().unwrap_or(i64::MAX));
+    DiskUsage { used: size(found.blocks().saturating_sub(found.blocks_free())), free: size(found.blocks_available()) }
+}
+
+/// Rounds the used space down to a whole percent. A new session then rarely changes the stored node.
+pub(crate) fn rounded(usage: DiskUsage) -> DiskUsage {
+    let total = usage.used.0.saturating_add(usage.free.0);
+    let used = (total / 100 + 1).saturating_mul(usage.percent().into()).min(total);
+    DiskUsage { used: ByteSize(used), free: ByteSize(total - used) }
+}
+
+/// Returns whether the managers should learn about a new usage of the disk.
+pub(crate) fn is_noticeable(reported: DiskUsage, now: DiskUsage) -> bool {
+    let is_full = |usage: DiskUsage| usage.percent() >= 99;
+    reported.percent().abs_diff(now.percent()) >= DISK_STEP || is_full(now) && !is_full(reported)
+}
+
+/// Returns the programs of this host that listen on ports of the routing mesh. `known` is the last result.
+pub(crate) fn port_conflicts(overlay: &Overlay, known: &[PortConflict]) -> Vec<PortConflict> {
+    let published: BTreeSet<(Protocol, u16)> = overlay.with_objects(|objects, _| {
+        let ports = objects.values().flat_map(|object| match object {
+            NetworkObject::Service(service) => &service.ports[..],
+            _ => &[],
+        });
+        ports.filter(|port| port.host_ip.is_none()).map(|port| (port.protocol, port.published_port)).collect()
+    });
+    let mut used = Vec::new();
+    for (protocol, read) in
+        [(Protocol::Tcp, listening::host_ports as fn() -> _), (Protocol::Udp, listening::host_udp_ports)]
+    {
+        if published.iter().any(|port| port.0 == protocol) {
+            used.extend(read().into_iter().map(|port| (protocol, port)).filter(|port| published.contains(port)));
+        }
+    }
+    let conflict = |(protocol, port): (Protocol, u16)| {
+        let known = known.iter().find(|it| (it.protocol, it.port) == (protocol, port)).cloned();
+        known.or_else(|| Some(PortConflict { protocol, port, program: port_owner(protocol.as_str(), port)? }))
+    };
+    used.into_iter().take(CONFLICTS_MAX).filter_map(conflict).collect()
+}
