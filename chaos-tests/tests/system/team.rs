@@ -146,6 +146,7 @@ fn team_shares_a_cluster_without_sharing_root() {
     let write = |name: &str, text: &str| fs::write(host.dir().join(name), text).unwrap();
     write("blog.yaml", BLOG);
     write("key", "hunter2");
+    write("key2", "hunter2b");
     let (admin, viewer) = (User::add(host, "ops --role admin"), User::add(host, "support --role viewer --expires 90d"));
     let deployer = User::add(host, "ci --role deployer --app shop");
     admin.ok("up -f blog.yaml");
@@ -184,6 +185,8 @@ fn team_shares_a_cluster_without_sharing_root() {
     ] {
         assert!([&viewer, &deployer].iter().all(|user| !user.ok(line).contains("hunter2")), "{line}");
     }
+    admin.ok("secret rotate -d blog_key key2");
+    assert!(viewer.ok("releases -p blog").lines().filter(|line| line.contains(" ops")).count() == 2);
     assert!(admin.ok("service inspect blog_web").contains("hunter2") && !deployer.ok("config ls").contains("blog"));
     for line in
         ["secret ls", "config ls", "exec blog_web id", "restart blog_web", "swarm join-token worker", "audit-log"]

@@ -14,7 +14,7 @@ const CAUSES: [(&str, &[&str]); 12] = [
     ("loopback", &["it listens on 127.0.0.1:80", "listen on 0.0.0.0:80"]),
     ("port", &["it listens on port 3000, but the published port leads to port 80"]),
     ("constraint", &["no node satisfies node.labels.disk==ssd", "n1: node.labels.disk is hdd", "is not set"]),
-    ("reservation", &["it reserves 900 TiB of memory, but no node has more than", " free, of "]),
+    ("reservation", &["it reserves 900 TiB of memory, but no node has more than", "n2 has "]),
     ("processor", &["its image is for linux/s390x, but the nodes are linux/"]),
     ("memory", &["it runs out of memory at its limit of 16 MiB"]),
     ("crash", &["its program exits with code 3", " failures were within ", "no such table: orders"]),

@@ -16,6 +16,8 @@ use crate::{SecretId, ServiceSpec};
 
 /// The cluster version that introduced routes and certificates.
 pub const SINCE: ClusterVersion = ClusterVersion(3);
+/// The name of the service that gives the dashboard its routes.
+pub const DASHBOARD_SERVICE: &str = "skep-dashboard";
 /// The ports on which the proxy listens: HTTP and HTTPS.
 pub const PROXY_PORTS: [u16; 2] = [80, 443];
 /// The path below which the proxy answers HTTP-01 challenges (RFC 8555, section 8.3).

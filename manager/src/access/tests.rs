@@ -170,3 +170,21 @@ fn deployer_scales_but_cannot_change_a_service_with_the_rights_of_an_admin() {
     let changed = lab.update("shop_web", |spec| Arc::make_mut(&mut spec.task_template).container.privileged = false);
     assert!(changed.unwrap_err().contains("it is privileged"));
 }
+
+#[test]
+fn deployer_cannot_join_the_network_of_an_old_task_with_the_rights_of_an_admin() {
+    let mut lab = Lab::new();
+    lab.as_root(Command::CreateService { spec: spec("", "", "") }).unwrap();
+    let old = skep_model::Task {
+        service_id: lab.0.services.by_name("shop_web").unwrap().id,
+        service_name: "shop_web".into(),
+        spec: spec("", r#","Networks":[{"Target":"host"}]"#, "").task_template,
+        ..crate::fixtures::task(1, 1, 1)
+    };
+    let mut transaction = Transaction::new(NOW);
+    transaction.create(old);
+    lab.0.apply_to_copy(transaction).unwrap();
+    let sidecar = spec("", r#","Networks":[{"Target":"service:shop_web"}]"#, "");
+    let spec = ServiceSpec { name: "shop_sidecar".into(), ..sidecar };
+    assert!(lab.run(Some("ci"), Command::CreateService { spec }).unwrap_err().contains("network host"));
+}

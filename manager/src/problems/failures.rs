@@ -89,6 +89,10 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
             format!("it fails, and lacks the secret {secret} that its settings refer to"),
             format!("Create the secret if necessary, and list {secret} under 'secrets' of the service."),
         ),
+        (FailureKind::Unhealthy, ..) if status.error.contains("not found") => (
+            "its health check fails".to_owned(),
+            "Check that the image has the program that healthcheck.test runs.".to_owned(),
+        ),
         (FailureKind::Unhealthy, ..) => (
             "its health check fails".to_owned(),
             format!("If the program is only slow to start, raise healthcheck.start_period. {read_log}"),

@@ -107,7 +107,7 @@ fn no_room(tables: &Tables, nodes: &[&Node], wanted: &Resources) -> Option<Probl
         if most < amount(wanted) {
             let describe = |node: &&Node| {
                 let (free, total) = (format(free(node, amount)), format(amount(&node.description.resources)));
-                format!("{}: {free} free, of {total}", node.display_name())
+                format!("{} has {total}, and {free} free", node.display_name())
             };
             let cause =
                 format!("it reserves {}, but no node has more than {} free", format(amount(wanted)), format(most));

@@ -145,7 +145,9 @@ fn ports_on_which_a_task_listens_are_compared_with_the_published_ones() {
         (vec![], vec![80], &["it listens on 127.0.0.1:80", "0.0.0.0:80"]),
         (vec![3000], vec![], &["it listens on port 3000, but the published port leads to port 80"]),
         (vec![], vec![], &["it listens on no port"]),
+        (vec![], vec![9229], &["it listens on 127.0.0.1:9229, but"]),
     ] {
+        let is_starting = open.is_empty() && !loopback.contains(&80);
         let mut lab = world(spec(|_| {}));
         let mut service = Service::clone(lab.tables.services.by_name("web").unwrap());
         service.spec.endpoint_spec = Some(EndpointSpec { ports: vec![port(80), port(443)], ..EndpointSpec::default() });
@@ -155,6 +157,7 @@ fn ports_on_which_a_task_listens_are_compared_with_the_published_ones() {
             task.networks = vec![TaskAddress { network: NetworkId::from_u128(1), address: [10, 0, 0, 2].into() }];
             (task.status.listening_ports, task.status.loopback_ports) = (open, loopback);
         });
+        check(&lab, if is_starting { &[] } else { expected });
         lab.now = lab.now.plus(Duration::from_secs(200));
         check(&lab, expected);
         let conflict = PortConflict { protocol: Protocol::Tcp, port: 80, program: "nginx (process 7)".into() };

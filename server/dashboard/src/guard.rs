@@ -7,8 +7,8 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Redirect, Response};
-use skep_api_types::team::DASHBOARD_SERVICE;
 use skep_http::{Caller, DaemonState, Session};
+use skep_model::route::DASHBOARD_SERVICE;
 use skep_model::user::Role;
 use skep_raft_store::Tables;
 

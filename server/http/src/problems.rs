@@ -73,9 +73,9 @@ pub fn of_services(all: &[Problem], is_selected: impl Fn(&str) -> bool) -> Vec<P
 fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Explanation, ApiError> {
     let name = names::split_replica(&query.subject).0;
     if name.is_empty() {
-        let count = tables.services.iter().filter(|service| !service.removed).count();
+        let services = counted(tables.services.iter().filter(|service| !service.removed).count(), "service");
         return Ok(Explanation {
-            summary: format!("the cluster has {} nodes and {count} services", tables.nodes.len()),
+            summary: format!("the cluster has {} and {services}", counted(tables.nodes.len(), "node")),
             problems: all,
         });
     }
@@ -97,11 +97,15 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
     }
     let known = services().flat_map(|it| [Some(it.spec.name.as_str()), names::short_name(it), it.spec.application()]);
     let known = known.flatten().chain(tables.nodes.iter().map(|node| node.description.hostname.as_str()));
-    let hint = match matching.first() {
-        Some(first) => format!(": use a full name, such as {}", first.spec.name),
-        None => suggest(name, known),
-    };
-    Err(ApiError::not_found(format!("no service, application or node has the name {name}{hint}")))
+    Err(ApiError::not_found(match matching.first() {
+        Some(first) => format!("several services have the name {name}: use a full name, such as {}", first.spec.name),
+        None => format!("no service, application or node has the name {name}{}", suggest(name, known)),
+    }))
+}
+
+/// Returns a text such as "1 node" or "3 nodes".
+fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn describe_service(tables: &Tables, service: &Service) -> String {
@@ -114,16 +118,16 @@ fn describe_service(tables: &Tables, service: &Service) -> String {
 }
 
 fn describe_node(tables: &Tables, node: &Node) -> String {
-    let count = tables.tasks_of_node(node.id).filter(|task| task.is_runnable()).count();
+    let tasks = counted(tables.tasks_of_node(node.id).filter(|task| task.is_runnable()).count(), "task");
     let (name, state, availability) =
         (node.display_name(), node.status.state.as_str(), node.spec.availability.as_str());
-    format!("node {name} is {state}, has the availability {availability}, and has {count} tasks")
+    format!("node {name} is {state}, has the availability {availability}, and has {tasks}")
 }
 
 fn of_application(tables: &Tables, all: &[Problem], name: &str) -> Explanation {
     let is_own = |service: &str| tables.services.by_name(service).is_some_and(|it| it.spec.application() == Some(name));
     let mut problems = of_services(all, is_own);
-    let mut summary = format!("application {name} has {} services", services_of(tables, name).count());
+    let mut summary = format!("application {name} has {}", counted(services_of(tables, name).count(), "service"));
     if let Some(application) = tables.applications.by_name(name) {
         summary += &format!(", at release {}", application.current);
         let newest = applications::releases(tables, application).pop().filter(|it| it.number != application.current);

@@ -5,9 +5,6 @@ use skep_model::Timestamp;
 use skep_model::units::Nanos;
 use skep_model::user::UserSpec;
 
-/// The name of the service that gives the dashboard its routes.
-pub const DASHBOARD_SERVICE: &str = "skep-dashboard";
-
 /// A user, without the token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -20,6 +20,8 @@ const TASKS_MAX: usize = 100;
 const STOPPED_TASKS_MAX: usize = 3;
 /// Maximum number of problems on a page.
 const PROBLEMS_MAX: usize = 20;
+/// Number of problems whose details are visible without a click.
+const EXPANDED_PROBLEMS: usize = 2;
 
 /// The colour of a state, as the name of a class in the style sheet.
 pub(super) type Tone = &'static str;
@@ -132,10 +134,11 @@ pub(super) struct ServiceRow {
 impl ServiceRow {
     pub(super) fn new(snapshot: &Snapshot, service: &Service) -> Self {
         let (tables, spec) = (&snapshot.tables, &service.spec);
-        let TaskCounts { running, desired, completed } = task_counts(tables, service);
+        let TaskCounts { running, desired, .. } = task_counts(tables, service);
         let is_updating = service.update_status.as_ref().is_some_and(|update| update.state.is_in_progress());
         let has_problem =
             snapshot.problems.iter().any(|it| it.key.starts_with("service/") && it.services.contains(&spec.name));
+        let has_completed = |task: &Arc<Task>| task.status.state == TaskState::Complete;
         let state = match (spec.mode.is_job(), running) {
             _ if service.stopped => Badge(IDLE, "stopped"),
             _ if is_updating => Badge(BUSY, "updating"),
@@ -144,7 +147,7 @@ impl ServiceRow {
             _ if has_problem => Badge(WARN, "degraded"),
             (_, 1..) => Badge(GOOD, "running"),
             _ if spec.schedule.is_some() => Badge(IDLE, "scheduled"),
-            _ if completed > 0 => Badge(IDLE, "finished"),
+            _ if tables.tasks_of_service(service.id).any(has_completed) => Badge(IDLE, "finished"),
             _ => Badge(IDLE, "no tasks"),
         };
         let is_updated = |task: &&Arc<Task>| {

@@ -174,3 +174,15 @@ pub(crate) async fn merged(state: State, Query(query): Query<AuditQuery>) -> Res
     log.entries.drain(..log.entries.len().saturating_sub(count));
     Ok(Json(log))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_is_recorded_however_its_field_is_spelled() {
+        for body in [r#"{"Cmd":["id","-u"]}"#, r#"{"cmd":["id","-u"]}"#, r#"{"Name":"ls","CMD":["id","-u"]}"#] {
+            assert_eq!(subject("/containers/db/exec", body.as_bytes()).as_deref(), Some("-- id -u"), "{body}");
+        }
+    }
+}
