@@ -55,6 +55,11 @@ pub(crate) fn host_udp_ports() -> BTreeSet<u16> {
     tables.iter().flatten().flat_map(|table| table.lines().filter_map(port)).collect()
 }
 
+/// Returns whether other containers can connect to a TCP port of the container of process `pid`.
+pub(crate) fn is_server(pid: i32) -> bool {
+    listeners(pid).iter().any(|&(_, is_loopback)| !is_loopback)
+}
+
 /// Returns whether the network namespace of process `pid` has TCP connections that no program has
 /// accepted yet.
 pub(crate) fn has_backlog(pid: i32) -> bool {

@@ -41,6 +41,9 @@ const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a task that does not listen on its ports yet is reported as started.
 const LISTEN_REPORT_DELAY: Duration = Duration::from_secs(2);
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a task keeps listening after its endpoint was withdrawn. On a busy host, the first packet of
+/// a connection can wait in the data path for longer than the withdrawal takes.
+const IN_FLIGHT_TIME: Duration = Duration::from_millis(200);
 /// How long a task may take to accept its waiting connections before it is stopped anyway.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// The message of a task that stopped itself. Such a task is replaced regardless of its restart
@@ -495,6 +498,9 @@ impl TaskRunner {
         let state = self.engine.containers().inspect(&self.name()).map(|container| container.state);
         let Ok(ContainerState::Running(running)) = state else { return };
         let deadline = Instant::now() + BACKLOG_TIMEOUT;
+        if listening::is_server(running.pid) {
+            tokio::time::sleep(IN_FLIGHT_TIME).await;
+        }
         while listening::has_backlog(running.pid) && Instant::now() < deadline {
             tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
         }

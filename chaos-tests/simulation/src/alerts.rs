@@ -15,7 +15,8 @@ use crate::cluster::Cluster;
 use crate::host::Host;
 use crate::{faults, services};
 
-const SERVICE: &str = "misplaced";
+/// A service that no node can run.
+pub(crate) const SERVICE: &str = "misplaced";
 const KEY: &str = "service/misplaced/tasks";
 const FAULTS: u64 = 2;
 /// Time in which a message must arrive after the faults have ended.

@@ -127,7 +127,7 @@ pub(crate) fn unmet_condition(tables: &Tables, running: &BTreeSet<TaskId>) -> Op
         return Some(format!("node {} is {:?}", node.description.hostname, node.status));
     }
     let mut expected = BTreeSet::new();
-    for service in tables.services.iter() {
+    for service in tables.services.iter().filter(|service| service.spec.name != crate::alerts::SERVICE) {
         let ServiceMode::Replicated { replicas } = service.spec.mode else { continue };
         let tasks = tables.tasks_of_service(service.id);
         let tasks: Vec<_> = tasks.filter(|task| task.desired_state == TaskState::Running).collect();

@@ -103,7 +103,7 @@ function createChart(parent, [title, format, top, ...lines]) {
   };
   const highest = (max) => 2 ** Math.ceil(Math.log2(Math.max(1, (1.05 * max) / top))) * top;
   const plot = new uPlot({
-    width: 200, height: 118, padding: [10, 8, 0, 0], legend: { show: false }, cursor: { y: false, drag: { x: false } },
+    width: 200, height: 118, padding: [10, 16, 0, 0], legend: { show: false }, cursor: { y: false, drag: { x: false } },
     scales: { y: { range: (_, min, max) => [0, highest(max)] } },
     axes: [
       { ...axis, size: 22, space: 52, grid: { show: false }, values: clock },
