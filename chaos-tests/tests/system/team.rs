@@ -173,6 +173,9 @@ fn team_shares_a_cluster_without_sharing_root() {
     }
     deployer.is_refused("exec --privileged web id", "only admins");
     refuse_indirect_attacks(host, &deployer);
+    assert_eq!(deployer.run("down").stderr, "");
+    shop("environment: {VERSION: '2'}");
+    deployer.ok("up");
 
     for line in [
         "status",

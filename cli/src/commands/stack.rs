@@ -293,7 +293,12 @@ pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow
         match needed_secrets.get(id) {
             Some(volume) => print_line(&format!("Keeping {kind} {name}, which volume {volume} needs"))?,
             None => match remove_object(client, kind, id, name).await {
-                Err(error) if is_application => print_warning(format!("{kind} {name} was kept: {error}")),
+                // A deployer is refused even if the leader has already removed the object.
+                Err(error) if is_application => {
+                    if client.find::<serde::de::IgnoredAny>(&format!("/{kind}s/{id}")).await?.is_some() {
+                        print_warning(format!("{kind} {name} was kept: {error}"));
+                    }
+                }
                 removed => removed?,
             },
         }
