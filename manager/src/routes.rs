@@ -185,8 +185,7 @@ fn check_unique(tables: &Tables, service: &Service, route: &Route) -> Result<(),
         let certificates = route.certificate.as_ref().zip(other.certificate.as_ref());
         let message = if owner.id != service.id && other.path == route.path {
             format!("services {name} and {owner_name} both have the route {}: remove one", route.address())
-        } else if owner.id != service.id && [name.as_str(), owner_name].contains(&route::DASHBOARD_SERVICE)
-        {
+        } else if owner.id != service.id && [name.as_str(), owner_name].contains(&route::DASHBOARD_SERVICE) {
             // Pages of the other service could read the tokens and the links of the dashboard.
             format!("services {name} and {owner_name} cannot share {}: the dashboard needs its own domain", route.host)
         } else if certificates.is_some_and(|(own, other)| own.name != other.name) {
