@@ -21,6 +21,7 @@ pub(crate) mod payload;
 pub(crate) mod plugin;
 pub(crate) mod port_forward;
 pub(crate) mod prune;
+pub(crate) mod rebalance;
 pub(crate) mod releases;
 pub(crate) mod restore;
 pub(crate) mod route;

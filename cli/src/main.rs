@@ -68,6 +68,8 @@ enum Command {
     Init(commands::init::InitArgs),
     /// Add this host to a cluster ('swarm join' with fewer options)
     Join(commands::init::JoinArgs),
+    /// Move tasks away from the nodes that have more than their share
+    Rebalance(commands::rebalance::RebalanceArgs),
     /// Show nodes, services and their problems
     Status,
     /// Explain what is wrong with a service, a node or an application, and what to do
@@ -318,6 +320,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Join(args) => commands::init::join(client, args).await,
         Command::Status => commands::status::run(client).await,
         Command::Why(args) => commands::why::run(client, args).await,
+        Command::Rebalance(args) => commands::rebalance::run(client, args).await,
         Command::Dashboard(args) => commands::dashboard::run(client, args).await,
         Command::Alert(command) => commands::alert::run(client, command).await,
         Command::User(command) => commands::user::run(client, command).await,

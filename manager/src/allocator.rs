@@ -15,9 +15,9 @@ use skep_model::port::{PortConfig, Protocol, PublishMode};
 use skep_model::service::{Endpoint, EndpointMode, VirtualIp};
 use skep_model::{
     Cluster, IpSubnet, Network, NetworkId, NetworkSpec, OverlayIpv6, Service, ServiceId, ServiceSpec, Subnet,
-    SubnetUsage, SubnetV6, Task,
+    SubnetUsage, SubnetV6,
 };
-use skep_raft_store::{Tables, Transaction};
+use skep_raft_store::{Key, Tables, Transaction};
 
 use crate::control::{ControlError, ControlErrorKind};
 
@@ -86,28 +86,28 @@ pub(crate) fn ipv6_config(
     OverlayIpv6::new(requested, spec.ipam.gateway_v6, subnet, gateway).map_err(ControlError::invalid)
 }
 
-/// The addresses in use in each network, including those allocated by the current transaction.
-#[derive(Debug, Default)]
-pub(crate) struct AddressAllocator {
-    used: BTreeMap<NetworkId, BTreeSet<Ipv4Addr>>,
+/// Allocates addresses for one transaction.
+#[derive(Debug)]
+pub(crate) struct AddressAllocator<'a> {
+    tables: &'a Tables,
+    allocated: BTreeSet<(NetworkId, Ipv4Addr)>,
+    /// The networks that have turned out to have no free address.
+    full: BTreeSet<NetworkId>,
     cursors: BTreeMap<NetworkId, u64>,
 }
 
-impl AddressAllocator {
-    /// Collects the addresses of services, tasks and standalone containers.
-    pub(crate) fn read<'a>(tables: &Tables, tasks: impl Iterator<Item = &'a Task>) -> Self {
-        let mut used: BTreeMap<NetworkId, BTreeSet<Ipv4Addr>> =
-            tables.networks.iter().map(|network| (network.id, network.reserved())).collect();
-        for vip in tables.services.iter().flat_map(|service| &service.endpoint.virtual_ips) {
-            used.entry(vip.network).or_default().insert(vip.address);
-        }
-        for attachment in tasks.filter(|task| !task.status.state.is_terminal()).flat_map(|task| &task.networks) {
-            used.entry(attachment.network).or_default().insert(attachment.address);
-        }
-        for attachment in tables.attachments.iter() {
-            used.entry(attachment.network).or_default().insert(attachment.address);
-        }
-        Self { used, cursors: BTreeMap::new() }
+impl<'a> AddressAllocator<'a> {
+    pub(crate) const fn new(tables: &'a Tables) -> Self {
+        Self { tables, allocated: BTreeSet::new(), full: BTreeSet::new(), cursors: BTreeMap::new() }
+    }
+
+    fn is_used(&self, network: &Network, address: Ipv4Addr) -> bool {
+        let (tables, key) = (self.tables, || Key::Address(network.id, address));
+        self.allocated.contains(&(network.id, address))
+            || network.reserved().contains(&address)
+            || tables.tasks.has(key())
+            || tables.services.has(key())
+            || tables.attachments.has(key())
     }
 
     /// Allocates the given address of `network`.
@@ -119,29 +119,34 @@ impl AddressAllocator {
             ));
         }
         self.touch(network);
-        if !self.used.entry(network.id).or_default().insert(address) {
+        if self.is_used(network, address) {
             return Err(format!(
                 "address {address} of network {name} is in use: choose another, or omit it to get a free one"
             ));
         }
+        self.allocated.insert((network.id, address));
         Ok(address)
     }
 
     /// Allocates a free address of `network`. Returns `None` if there is none.
     pub(crate) fn allocate(&mut self, network: &Network) -> Option<Ipv4Addr> {
-        let used = self.used.entry(network.id).or_default();
+        if self.full.contains(&network.id) {
+            return None;
+        }
         let cursor = self.cursors.get(&network.id).copied().unwrap_or(network.cursor);
         let range = network.range();
         let ends = [network.subnet.base(), network.subnet.last()];
         let address = if range == network.subnet {
-            range.free_host(cursor, |addr| used.contains(&addr))?
+            range.free_host(cursor, |addr| self.is_used(network, addr))
         } else {
             // The network allocates from only a part of its subnet (`--ip-range`). All addresses of
             // that part are usable, except the subnet's own first and last address.
             let offsets = (cursor..range.len()).chain(0..cursor.min(range.len()));
-            offsets.filter_map(|n| range.nth(n)).find(|addr| !used.contains(addr) && !ends.contains(addr))?
+            offsets.filter_map(|n| range.nth(n)).find(|&addr| !self.is_used(network, addr) && !ends.contains(&addr))
         };
-        used.insert(address);
+        self.full.extend(address.is_none().then_some(network.id));
+        let address = address?;
+        self.allocated.insert((network.id, address));
         self.cursors.insert(network.id, range.offset(address) + 1);
         Some(address)
     }
@@ -154,9 +159,9 @@ impl AddressAllocator {
 
     /// Adds the allocation cursors (the position of the next address to try) to `tx`, for each
     /// network in which this allocator was used.
-    pub(crate) fn write(self, tables: &Tables, tx: &mut Transaction) {
+    pub(crate) fn write(self, tx: &mut Transaction) {
         for (id, cursor) in self.cursors {
-            if let Some(network) = tables.networks.get(id) {
+            if let Some(network) = self.tables.networks.get(id) {
                 tx.update(Network { cursor, ..(**network).clone() });
             }
         }
@@ -166,8 +171,10 @@ impl AddressAllocator {
 /// Returns the numbers of used and available addresses in each subnet of a network.
 #[must_use]
 pub fn address_usage(tables: &Tables, network: &Network) -> Vec<(IpSubnet, SubnetUsage)> {
-    let mut addresses = AddressAllocator::read(tables, tables.tasks.iter().map(AsRef::as_ref));
-    let taken = addresses.used.remove(&network.id).unwrap_or_default();
+    let mut taken = network.reserved();
+    taken.extend(tables.services.in_network(network.id).map(|(address, _)| address));
+    taken.extend(tables.tasks.in_network(network.id).map(|(address, _)| address));
+    taken.extend(tables.attachments.in_network(network.id).map(|(address, _)| address));
     let range = network.spec.ipam.range.map(IpSubnet::V4);
     let v4 = IpSubnet::V4(network.subnet);
     let usage = v4.usage(range, taken.iter().copied().map(IpAddr::from));
@@ -192,7 +199,7 @@ pub(crate) fn no_free_address_message(network: &Network) -> String {
 
 /// Returns the ingress network, which carries the traffic to published ports.
 pub(crate) fn ingress(tables: &Tables) -> Option<&Arc<Network>> {
-    tables.networks.iter().find(|network| network.spec.ingress)
+    tables.networks.find(Key::Ingress).next()
 }
 
 /// Allocates the published ports of a service. An automatically assigned port keeps the number that
@@ -203,7 +210,10 @@ pub(crate) fn ports(
     before: &[PortConfig],
     requested: &[PortConfig],
 ) -> Result<Vec<PortConfig>, ControlError> {
-    let others = || tables.services.iter().filter(|other| !other.removed && other.id != service);
+    if requested.is_empty() {
+        return Ok(Vec::new());
+    }
+    let others = || tables.services.find(Key::Ports).filter(|other| other.id != service);
     let mut taken: BTreeSet<(Protocol, u16)> = BTreeSet::new();
     let fixed =
         others().flat_map(|other| &other.endpoint.ports).chain(requested).filter(|port| port.published_port != 0);
@@ -260,7 +270,7 @@ pub(crate) fn endpoint(
 ) -> Result<Endpoint, ControlError> {
     let requested = spec.endpoint_spec.clone().unwrap_or_default();
     let ports = ports(tables, id, &before.ports, &requested.ports)?;
-    let mut addresses = AddressAllocator::read(tables, tables.tasks.iter().map(AsRef::as_ref));
+    let mut addresses = AddressAllocator::new(tables);
     if let Some(ingress) = ingress(tables).filter(|_| !ports.is_empty() || !spec.routes.is_empty()) {
         // Two concurrent transactions that claim the same port or route both write the ingress
         // network. The store therefore rejects the second.
@@ -285,7 +295,7 @@ pub(crate) fn endpoint(
             }
         }
     }
-    addresses.write(tables, tx);
+    addresses.write(tx);
     Ok(Endpoint { spec: requested, ports, virtual_ips })
 }
 
@@ -322,8 +332,8 @@ mod tests {
 
     #[track_caller]
     fn check(network: &Network, count: usize, want: &[&str]) {
-        let mut addresses = AddressAllocator::default();
-        addresses.used.insert(network.id, network.reserved());
+        let tables = Tables::default();
+        let mut addresses = AddressAllocator::new(&tables);
         let got: Vec<_> = (0..count).map_while(|_| addresses.allocate(network)).map(|addr| addr.to_string()).collect();
         assert_eq!(got, want);
     }

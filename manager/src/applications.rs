@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::{Application, Release, Service};
-use skep_raft_store::Tables;
+use skep_raft_store::{Key, Tables};
 
 pub use crate::orchestrator::forecast::ServiceForecast;
 pub use crate::orchestrator::readiness::{Readiness, ServiceProgress};
@@ -32,7 +32,7 @@ pub use rollout::progress;
 /// Returns the releases of an application, oldest first.
 #[must_use]
 pub fn releases<'a>(tables: &'a Tables, application: &Application) -> Vec<&'a Arc<Release>> {
-    let mut found: Vec<_> = tables.releases.iter().filter(|release| release.application == application.id).collect();
+    let mut found: Vec<_> = tables.releases.find(Key::Application(application.id)).collect();
     found.sort_by_key(|release| release.number);
     found
 }
@@ -40,12 +40,12 @@ pub fn releases<'a>(tables: &'a Tables, application: &Application) -> Vec<&'a Ar
 /// Returns the release of an application with this number, if it is still kept.
 #[must_use]
 pub fn release<'a>(tables: &'a Tables, application: &Application, number: u64) -> Option<&'a Arc<Release>> {
-    tables.releases.iter().find(|release| release.application == application.id && release.number == number)
+    tables.releases.find(Key::Application(application.id)).find(|release| release.number == number)
 }
 
 /// Returns the services that belong to the application or stack `name`.
 pub fn services_of<'a>(tables: &'a Tables, name: &'a str) -> impl Iterator<Item = &'a Arc<Service>> {
-    tables.services.iter().filter(move |service| !service.removed && application_name(service) == Some(name))
+    tables.services.find(Key::Stack(name.to_owned()))
 }
 
 fn application_name(service: &Service) -> Option<&str> {

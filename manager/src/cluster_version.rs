@@ -7,9 +7,13 @@ use skep_raft_store::{Tables, Transaction};
 /// does not support a higher version.
 pub(crate) fn plan(tables: &Tables, now: Timestamp) -> Transaction {
     let mut transaction = Transaction::new(now);
-    let common = tables.nodes.iter().map(|node| node.description.cluster_version).min();
-    if let Some((cluster, version)) = tables.cluster().zip(common).filter(|(cluster, common)| cluster.version < *common)
-    {
+    let versions = || tables.nodes.iter().map(|node| node.description.cluster_version);
+    // This usually ends at the first node.
+    if tables.cluster().is_none_or(|cluster| versions().any(|version| version <= cluster.version)) {
+        return transaction;
+    }
+    let common = versions().min();
+    if let Some((cluster, version)) = tables.cluster().zip(common) {
         transaction.update(Cluster { version, ..Cluster::clone(cluster) });
     }
     transaction

@@ -45,7 +45,7 @@ pub(crate) struct ManagerContext {
     pub(crate) store: Store,
     pub(crate) tls: Arc<TlsIdentity>,
     pub(crate) channels: Channels,
-    raft_transport: RaftTransport,
+    pub(crate) raft_transport: RaftTransport,
     drivers: Drivers,
     acme: Arc<dyn Acme>,
     /// The address of a manager that has run a disaster recovery without this one.
@@ -53,6 +53,8 @@ pub(crate) struct ManagerContext {
     dispatcher: Mutex<Option<Dispatcher>>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
+    /// Whether the leader compares each incremental result with the complete one. Simulations do.
+    pub(crate) verifies_plans: bool,
 }
 
 impl ManagerContext {
@@ -75,6 +77,7 @@ impl ManagerContext {
             dispatcher: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
+            verifies_plans: false,
         }
     }
 
@@ -105,7 +108,7 @@ impl ManagerContext {
     pub(crate) fn explain_no_leader(&self) -> String {
         let mut contacts = Contacts { recovered: self.recovered.get().cloned(), ..Contacts::default() };
         let voters = self.store.voters();
-        for (id, addr) in self.store.members() {
+        for RaftMember { raft_id: id, addr } in self.located_members() {
             match id {
                 _ if id == self.store.raft_id() => contacts.own_addr = addr,
                 _ if !voters.contains(&id) => {}
@@ -193,6 +196,7 @@ impl ManagerContext {
     /// Adds a node to the Raft group. Fails if this manager is not the leader, or if the node does
     /// not have the manager role.
     pub(crate) async fn join_raft(&self, id: NodeId, raft_id: u64, addr: &str) -> Result<(), Status> {
+        self.accept_new_address(id, raft_id, addr)?;
         let leadership = self.store.leadership().borrow().clone();
         if !leadership.is_leader {
             let leader = leadership.leader_addr.ok_or_else(|| Status::unavailable(control::NO_LEADER))?;
@@ -296,11 +300,18 @@ impl ManagerContext {
                 // that the whole cluster was restarted. Nodes then get more time to reconnect.
                 let is_restart = !has_led && !self.store.has_seen_other_leader();
                 has_led = true;
-                let dispatcher = Dispatcher::new(self.store.clone(), is_restart, stop.clone());
+                let dispatcher = Dispatcher::new(self.store.clone(), is_restart, self.verifies_plans, stop.clone());
                 *self.dispatcher.lock().expect("no thread panics while holding the lock") = Some(dispatcher.clone());
                 tracing::info!(term = term.term, "this manager became the leader");
                 let (drivers, acme) = (self.drivers.clone(), self.acme.clone());
-                let work = tokio::spawn(leader::lead(self.store.clone(), dispatcher, drivers, acme, stop.clone()));
+                let work = tokio::spawn(leader::lead(
+                    self.store.clone(),
+                    dispatcher,
+                    drivers,
+                    acme,
+                    self.verifies_plans,
+                    stop.clone(),
+                ));
                 let over = leadership.wait_for(|now| !now.is_leader || now.term != term.term);
                 tokio::select! {
                     _ = over => {}

@@ -29,7 +29,9 @@ use skep_raft_store::{ProposeError, Store, Tables, Transaction, TransactionError
 use crate::access::{self, AccessCommand};
 use crate::alerts::{self, AlertCommand};
 use crate::applications::{Deployment, RolloutOptions, deployment, secrets};
+use crate::autoscaling::{self, ServiceLoad};
 use crate::named_volumes::{self, VolumeCommand};
+use crate::orchestrator::rebalance;
 use crate::quorum::{self, Quorum};
 use crate::{certificates, routes};
 
@@ -203,6 +205,12 @@ pub enum Command {
     Alerts {
         command: AlertCommand,
     },
+    /// Moves tasks away from the nodes that have more than their share.
+    Rebalance,
+    /// Adjusts the number of replicas to the measured load. Sent by the leader's own daemon.
+    Autoscale {
+        loads: Vec<ServiceLoad>,
+    },
 }
 
 impl Command {
@@ -227,6 +235,8 @@ impl Command {
             | Self::Volumes { .. }
             | Self::Access { .. }
             | Self::Alerts { .. }
+            | Self::Rebalance
+            | Self::Autoscale { .. }
             | Self::UpdateNode { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
@@ -337,6 +347,8 @@ pub(crate) fn change(
         Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
         Command::Access { command } => access::execute(tables, tx, new, command),
         Command::Alerts { command } => alerts::execute(tables, tx, new, command),
+        Command::Rebalance => skep_raft_store::compute(|| rebalance::start(tables, tx)),
+        Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
         Command::Volumes { command } => return named_volumes::commands::execute(tables, new, command, now),
     }?;
     routes::check(tables, &transaction).map(|()| (transaction, outcome))

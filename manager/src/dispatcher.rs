@@ -3,12 +3,13 @@
 //! It detects failed nodes, sends assignments and the state of overlay networks to workers, and
 //! stores the task states that they report.
 
-mod applied_revisions;
 mod assignments;
 mod attachments;
+mod audience;
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod image_sources;
+mod inboxes;
 mod network_objects;
 mod node_description;
 mod proxy_objects;
@@ -24,24 +25,24 @@ use skep_model::node::NodeStatus;
 use skep_model::work::WorkResult;
 use skep_model::{Node, NodeId, NodeState, Task, Timestamp, VolumeId, encoding, with_causes};
 use skep_pki::IssuerInfo;
-use skep_raft_store::{Store, Tables, Transaction, UpdateError};
+use skep_raft_store::{Key, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{
     Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, WorkerMessage,
     manager_message, worker_message,
 };
 use skep_rpc::session;
-use tokio::sync::broadcast;
+
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
-use applied_revisions::AppliedRevisions;
 use assignments::SentAssignments;
+use audience::Announcement;
+use inboxes::Inboxes;
 use network_objects::{NetworkObjectChanges, SentObjects};
 use node_description::{check_keys, read_description};
 pub(crate) use statuses::StatusWriter;
 
-use crate::authorization::is_manager;
 use crate::{leases, named_volumes, volumes};
 
 /// Number of heartbeat periods without a message after which a node counts as down.
@@ -59,6 +60,8 @@ const RESTART_GRACE: Duration = Duration::from_secs(60);
 /// How long the leader waits for a quorum before it ignores a request for leases. The session reads no
 /// other message in the meantime.
 const LEASE_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of nodes that one log entry marks as down. Each can have 256 KiB.
+const DOWN_BATCH_MAX: usize = 50;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader closes a session after this time without a message from the worker, or after
 /// [`GRACE_PERIODS`] heartbeat periods if that is longer.
@@ -74,7 +77,7 @@ pub(crate) fn heartbeat_period(tables: &Tables) -> Duration {
     match requested {
         Some(requested) if !requested.is_zero() => requested,
         _ => {
-            let workers = tables.nodes.iter().filter(|node| node.has_connected()).count();
+            let workers = tables.nodes.len() - tables.nodes.find(Key::Unconnected).count();
             let workers = u32::try_from(workers).unwrap_or(u32::MAX);
             PERIOD_MIN.max(Duration::from_secs(u64::from(workers / HEARTBEATS_PER_SECOND)))
         }
@@ -86,7 +89,9 @@ pub(crate) fn heartbeat_period(tables: &Tables) -> Duration {
 pub(crate) struct Dispatcher {
     store: Store,
     statuses: StatusWriter,
-    applied_revisions: AppliedRevisions,
+    inboxes: Inboxes,
+    /// Whether each incremental update of a node is compared with the complete one.
+    verifies: bool,
     deadlines: Arc<Mutex<BTreeMap<NodeId, Deadline>>>,
     /// The newest session of each node. Replacing an entry ends the older session, so that a node
     /// cannot use up the leader's memory with many sessions.
@@ -121,7 +126,7 @@ impl Deadline {
 impl Dispatcher {
     /// Creates the dispatcher of a new leader. `is_restart` is true if the whole cluster was
     /// restarted just before.
-    pub(crate) fn new(store: Store, is_restart: bool, stop: CancellationToken) -> Self {
+    pub(crate) fn new(store: Store, is_restart: bool, verifies: bool, stop: CancellationToken) -> Self {
         let tables = store.view();
         let grace = heartbeat_period(&tables) * GRACE_PERIODS + TAKEOVER_GRACE;
         let at = Instant::now() + grace;
@@ -129,23 +134,28 @@ impl Dispatcher {
         let statuses = StatusWriter::spawn(store.clone(), stop.clone());
         let restarted_until = is_restart.then(|| Instant::now() + RESTART_GRACE);
         let deadlines = Arc::new(Mutex::new(deadlines));
-        let (applied_revisions, sessions) = (AppliedRevisions::default(), Arc::default());
-        Self { store, statuses, applied_revisions, deadlines, sessions, restarted_until, stop }
+        let (inboxes, sessions) = (Inboxes::new(Announcement::new(tables)), Arc::default());
+        Self { store, statuses, inboxes, verifies, deadlines, sessions, restarted_until, stop }
     }
 
     /// Returns the log index up to which all connected nodes have applied the state of the overlay
     /// networks.
     pub(crate) fn routed(&self) -> u64 {
-        *self.applied_revisions.lowest().borrow()
+        *self.inboxes.lowest().borrow()
     }
 
     /// Returns the log index up to which one node has applied that state, or 0 if it has no session.
     pub(crate) fn applied_revision(&self, node: NodeId) -> u64 {
-        self.applied_revisions.of_node(node)
+        self.inboxes.applied_revision(node)
     }
 
     fn deadlines(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Deadline>> {
         self.deadlines.lock().expect("no thread panics while holding the lock")
+    }
+
+    /// Wakes the sessions that the changes of the store concern. Runs while this manager is the leader.
+    pub(crate) async fn announce_changes(&self) {
+        self.inboxes.follow(&self.store).await;
     }
 
     /// Marks each node that misses its deadline as down. Runs while this manager is the leader.
@@ -155,6 +165,7 @@ impl Dispatcher {
         let mut last = Instant::now();
         loop {
             tick.tick().await;
+            self.inboxes.skip_slow_nodes();
             let now = Instant::now();
             let slept = now.duration_since(last);
             last = now;
@@ -168,46 +179,46 @@ impl Dispatcher {
                 let mut deadlines = self.deadlines();
                 deadlines.extract_if(.., |_, deadline| deadline.at < now).collect()
             };
-            for (node, mut deadline) in overdue {
-                let restarted_until = self.restarted_until.filter(|_| deadline.session == 0);
-                let grace = restarted_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
-                if let Err(error) = self.mark_down(node, grace).await {
+            for batch in Vec::from_iter(overdue).chunks_mut(DOWN_BATCH_MAX) {
+                let Err(error) = self.mark_down(batch).await else { continue };
+                for (node, deadline) in batch {
                     if deadline.record_failure() {
                         tracing::warn!(%node, error = with_causes(&error), "cannot mark a node as down: retrying until the managers have a quorum");
                     }
-                    self.deadlines().entry(node).or_insert(deadline);
+                    self.deadlines().entry(*node).or_insert(*deadline);
                 }
             }
         }
     }
 
-    /// Marks a node as down in the store. Its tasks are replaced after `grace` at the earliest.
-    /// Does nothing if the node was removed or is already down.
-    async fn mark_down(&self, id: NodeId, grace: Duration) -> Result<(), UpdateError<std::convert::Infallible>> {
-        let marked = self
-            .store
-            .update(|tables| {
-                let now = Timestamp::from_system(SystemTime::now());
-                let mut transaction = Transaction::new(now);
-                if let Some(node) = tables.nodes.get(id).filter(|node| node.status.state != NodeState::Down) {
-                    let mut node = (**node).clone();
-                    let delay = tables.cluster().and_then(|cluster| cluster.spec.orchestration.node_down_delay);
-                    let delay = delay.unwrap_or(OrchestrationConfig::NODE_DOWN_DELAY).duration();
-                    node.status = NodeStatus {
-                        state: NodeState::Down,
-                        message: "heartbeat failure".to_owned(),
-                        addr: node.status.addr,
-                        since: now,
-                        keeps_tasks_until: now.plus(delay.max(grace)),
-                    };
-                    transaction.update(node);
-                }
-                let is_changed = !transaction.is_empty();
-                Ok::<_, std::convert::Infallible>((transaction, is_changed))
-            })
-            .await?;
-        if marked {
-            tracing::info!(node = %id, "marked a node as down: it missed its heartbeats");
+    /// Marks nodes as down in the store. Skips those that were removed or are already down.
+    async fn mark_down(&self, overdue: &[(NodeId, Deadline)]) -> Result<(), UpdateError<std::convert::Infallible>> {
+        let marked = self.store.update(|tables| {
+            let now = Timestamp::from_system(SystemTime::now());
+            let delay = tables.cluster().and_then(|cluster| cluster.spec.orchestration.node_down_delay);
+            let delay = delay.unwrap_or(OrchestrationConfig::NODE_DOWN_DELAY).duration();
+            let (mut transaction, mut marked) = (Transaction::new(now), Vec::new());
+            for (id, deadline) in overdue {
+                let Some(node) = tables.nodes.get(*id).filter(|node| node.status.state != NodeState::Down) else {
+                    continue;
+                };
+                let restarted_until = self.restarted_until.filter(|_| deadline.session == 0);
+                let grace =
+                    restarted_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
+                let status = NodeStatus {
+                    state: NodeState::Down,
+                    message: "heartbeat failure".to_owned(),
+                    addr: node.status.addr.clone(),
+                    since: now,
+                    keeps_tasks_until: now.plus(delay.max(grace)),
+                };
+                transaction.update(Node { status, ..Node::clone(node) });
+                marked.push(*id);
+            }
+            Ok::<_, std::convert::Infallible>((transaction, marked))
+        });
+        for node in marked.await? {
+            tracing::info!(%node, "marked a node as down: it missed its heartbeats");
         }
         Ok(())
     }
@@ -236,7 +247,7 @@ impl Dispatcher {
                 self.run_session(id, session, &mut from_worker, to_worker).await
             } => ended,
         };
-        self.applied_revisions.remove_session(id, session);
+        self.inboxes.remove_session(id, session);
         ended
     }
 
@@ -256,7 +267,7 @@ impl Dispatcher {
         };
         Box::pin(self.register(id, addr, hello)).await?;
         self.extend_deadline(id, session, heartbeat_period(&self.store.view()), true);
-        self.applied_revisions.add_session(id, session);
+        self.inboxes.wait_until_announced(self.store.view().index).await;
         Ok(())
     }
 
@@ -268,9 +279,8 @@ impl Dispatcher {
         from_worker: &mut FromWorker,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
-        let mut commits = self.store.watch();
-        let mut lowest = self.applied_revisions.lowest();
-        let period = heartbeat_period(&self.store.view());
+        let (wakeup, mut lowest) = (self.inboxes.add_session(id, session), self.inboxes.lowest());
+        let period = self.inboxes.latest().heartbeat_period;
         let welcome = Welcome {
             session_id: format!("{session:016x}"),
             heartbeat_period: Some(HeartbeatPeriod { milliseconds: millis(period) }),
@@ -278,59 +288,27 @@ impl Dispatcher {
         send(to_worker, manager_message::Kind::Welcome(welcome)).await?;
         let mut sent = SentState { period, ..SentState::default() };
         let mut assigned = SentAssignments::default();
-        let (mut last_message, mut is_turn_of_commits) = (Instant::now(), false);
-        Box::pin(self.send_objects(id, session, &mut sent, &NetworkObjectChanges::everything(), to_worker)).await?;
-        Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
+        let mut last_message = Instant::now();
         loop {
+            // Send changes after each message, so that a busy worker cannot starve them.
+            lowest.mark_unchanged();
+            Box::pin(self.send_pending(id, session, &mut assigned, &mut sent, to_worker)).await?;
             let waiting = assigned.waits_until();
             let silence = IDLE_TIMEOUT_MIN.max(sent.period * GRACE_PERIODS);
             tokio::select! {
                 // Handle received messages before checking the idle timeout.
                 biased;
                 () = self.stop.cancelled() => return Err(Status::unavailable("this manager is no longer the leader")),
-                // Handle pending commits after each message, so that a busy worker cannot starve them.
-                message = next(from_worker), if !is_turn_of_commits => {
+                message = next(from_worker) => {
                     let Some(message) = message? else { return Ok(()) };
                     last_message = Instant::now();
                     Box::pin(self.handle(id, session, message, &mut sent, to_worker)).await?;
-                    is_turn_of_commits = !commits.is_empty();
                 }
-                commit = commits.recv() => {
-                    is_turn_of_commits = false;
-                    let mut changes = NetworkObjectChanges::default();
-                    let mut tasks = false;
-                    let mut next = match commit {
-                        Err(broadcast::error::RecvError::Closed) => return Err(Status::unavailable("shutting down")),
-                        Err(broadcast::error::RecvError::Lagged(_)) => Some(None),
-                        Ok(commit) => Some(Some(commit)),
-                    };
-                    // Collect all pending commits, so that the worker gets one update for all of
-                    // them.
-                    while let Some(commit) = next {
-                        tasks |= commit.as_ref().is_none_or(|commit| assignments::affects_node(commit, id));
-                        changes.add(commit.as_deref());
-                        next = match commits.try_recv() {
-                            Ok(commit) => Some(Some(commit)),
-                            Err(broadcast::error::TryRecvError::Lagged(_)) => Some(None),
-                            Err(_) => None,
-                        };
-                    }
-                    let objects = !changes.is_empty();
-                    if objects {
-                        Box::pin(self.send_objects(id, session, &mut sent, &changes, to_worker)).await?;
-                    }
-                    if tasks || objects {
-                        Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
-                    }
-                }
+                () = wakeup.notified() => {}
                 // The worker is told to stop a task only once all nodes have stopped routing to the
                 // task, or after a timeout. The next two branches wait for these two events.
-                _ = lowest.changed(), if waiting.is_some() => {
-                    Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
-                }
-                () = sleep_until(waiting) => {
-                    Box::pin(self.send_changes(id, &mut assigned, &mut sent, to_worker)).await?;
-                }
+                _ = lowest.changed(), if waiting.is_some() => {}
+                () = sleep_until(waiting) => {}
                 () = tokio::time::sleep_until(last_message + silence) => {
                     return Err(Status::deadline_exceeded("received no message for too long"));
                 }
@@ -338,23 +316,34 @@ impl Dispatcher {
         }
     }
 
-    /// Sends a worker the latest changes in the overlay networks that its node belongs to.
-    async fn send_objects(
+    /// Sends a worker the changes in its inbox, and the stops of tasks that need no longer be delayed.
+    async fn send_pending(
         &self,
         id: NodeId,
         session: u64,
+        assigned: &mut SentAssignments,
         sent: &mut SentState,
-        changes: &NetworkObjectChanges,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
-        let tables = self.store.view();
-        for part in sent.objects.update(&tables, id, changes) {
-            sent.unapplied = Some(part.revision);
-            send(to_worker, manager_message::Kind::NetworkObjects(part)).await?;
+        let (announced, mut pending) = self.inboxes.take(id, session);
+        if std::mem::take(&mut sent.needs_all_objects) {
+            (sent.objects, pending.objects) = (SentObjects::default(), NetworkObjectChanges::everything());
         }
-        if sent.unapplied.is_none() {
-            // The worker needs no update, so record the latest revision as already applied by it.
-            self.applied_revisions.record(id, session, sent.objects.revision());
+        if !pending.objects.is_empty() {
+            for part in sent.objects.update(&announced, id, pending.objects) {
+                sent.unapplied = Some(part.revision);
+                send(to_worker, manager_message::Kind::NetworkObjects(part)).await?;
+            }
+            if sent.unapplied.is_none() {
+                // The worker needs no update, so record the latest revision as already applied by it.
+                self.inboxes.record(id, session, sent.objects.revision());
+            }
+        }
+        if self.verifies && std::mem::replace(&mut sent.verified, announced.tables.index) != announced.tables.index {
+            sent.objects.verify(&announced, id);
+        }
+        if pending.assignments || assigned.waits_until().is_some() {
+            self.send_changes(id, &announced, assigned, sent, to_worker).await?;
         }
         Ok(())
     }
@@ -447,19 +436,19 @@ impl Dispatcher {
                 }
                 // Commits after the last message have changed nothing for this node.
                 let revision = if sent.unapplied.is_none() { sent.objects.revision() } else { applied.revision };
-                self.applied_revisions.record(id, session, revision);
+                self.inboxes.record(id, session, revision);
                 if applied.digests.is_empty() {
                     return Ok(());
                 }
                 let digests =
                     encoding::decode(&applied.digests).map_err(|error| Status::invalid_argument(error.to_string()))?;
-                let different = sent.objects.differences(applied.revision, &digests);
+                let different = sent.objects.differences(&self.store.view(), applied.revision, &digests);
                 if different.is_empty() {
                     return Ok(());
                 }
                 tracing::warn!(node = %id, networks = different.join(", "), "a node's network state differs from the leader's: resending the full state");
-                sent.objects = SentObjects::default();
-                self.send_objects(id, session, sent, &NetworkObjectChanges::everything(), to_worker).await
+                sent.needs_all_objects = true;
+                Ok(())
             }
             Some(worker_message::Kind::VolumesReleased(released)) => self.release_volumes(id, &released.ids).await,
             Some(worker_message::Kind::WorkResult(bytes)) => self.record_result(id, &bytes).await,
@@ -508,29 +497,25 @@ impl Dispatcher {
     async fn send_changes(
         &self,
         id: NodeId,
+        announced: &Announcement,
         assigned: &mut SentAssignments,
         sent: &mut SentState,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
-        let tables = self.store.view();
+        let Announcement { tables, managers, heartbeat_period: period, .. } = announced;
         let node = tables.nodes.get(id).ok_or_else(|| removed(id))?;
-        let lowest = *self.applied_revisions.lowest().borrow();
+        let lowest = *self.inboxes.lowest().borrow();
         let now = Timestamp::from_system(SystemTime::now());
         // The tasks of a removed service stop at once. A service that takes over their volumes only
         // waits for them once the worker knows that they are stopping.
         let is_removed = |task: &Task| tables.services.get(task.service_id).is_none_or(|service| service.removed);
-        let delay =
-            |task: &Task| applied_revisions::stop_delayed_until(task, lowest, now).filter(|_| !is_removed(task));
-        for part in assigned.update(&tables, id, delay) {
+        let delay = |task: &Task| inboxes::stop_delayed_until(task, lowest, now).filter(|_| !is_removed(task));
+        for part in assigned.update(tables, id, delay) {
             send(to_worker, manager_message::Kind::Assignments(part)).await?;
         }
-        let managers = Managers {
-            addrs: tables.nodes.iter().filter_map(|node| node.raft.as_ref()).map(|raft| raft.addr.clone()).collect(),
-            ids: tables.nodes.iter().filter(|node| is_manager(node)).map(|node| node.id.to_bytes().to_vec()).collect(),
-        };
-        if managers != sent.managers {
+        if *managers != sent.managers {
             send(to_worker, manager_message::Kind::Managers(managers.clone())).await?;
-            sent.managers = managers;
+            sent.managers.clone_from(managers);
         }
         // Tell a demoted manager its new role only after it has left the Raft group.
         let role = (node.spec.role == skep_model::NodeRole::Manager || node.raft.is_none()).then_some(node.spec.role);
@@ -548,11 +533,10 @@ impl Dispatcher {
                 sent.trust = (root.clone(), signing.clone());
             }
         }
-        let period = heartbeat_period(&tables);
-        if period != sent.period {
-            let message = HeartbeatPeriod { milliseconds: millis(period) };
+        if *period != sent.period {
+            let message = HeartbeatPeriod { milliseconds: millis(*period) };
             send(to_worker, manager_message::Kind::HeartbeatPeriod(message)).await?;
-            sent.period = period;
+            sent.period = *period;
         }
         Ok(())
     }
@@ -570,6 +554,10 @@ struct SentState {
     /// The revision of the latest network update that was sent to the worker but not yet confirmed.
     /// `None` if the worker has confirmed all updates.
     unapplied: Option<u64>,
+    /// Whether the worker has turned out to have other objects than it was sent.
+    needs_all_objects: bool,
+    /// The log index at which the objects were last compared with the complete ones.
+    verified: u64,
 }
 
 /// Returns the address at which other nodes reach `node`. This is normally `addr`, the source

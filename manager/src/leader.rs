@@ -5,16 +5,18 @@ use std::time::{Duration, SystemTime};
 
 use skep_csi::Drivers;
 use skep_model::{TaskId, Timestamp, encoding};
-use skep_raft_store::{Store, Transaction};
-use tokio::sync::broadcast;
+use skep_raft_store::{Key, Store, Transaction};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::applications::rollout;
 use crate::certificates::{self, Acme};
-use crate::control::ControlError;
+use crate::control::{ControlError, managers};
 use crate::dispatcher::Dispatcher;
 use crate::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
-use crate::{cluster_version, leases, node_removal, orchestrator, quorum, roles, trust, volumes};
+use crate::orchestrator::{Planner, rebalance};
+use crate::{cluster_version, leases, node_removal, quorum, roles, trust, volumes};
 
 /// Delay before the orchestrator runs again after the store rejected its plan.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -23,6 +25,8 @@ const ROLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Delay between a change of the store and the next check of Raft membership and the root CA. One
 /// check then covers all changes made during the delay.
 const DEBOUNCE: Duration = Duration::from_millis(10);
+/// Interval at which the leader looks for managers to replace, and tasks to rebalance.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between plans while nothing changes and nothing is due.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -32,12 +36,17 @@ pub(crate) async fn lead(
     dispatcher: Dispatcher,
     drivers: Drivers,
     acme: Arc<dyn Acme>,
+    verifies_plans: bool,
     stop: CancellationToken,
 ) {
+    // Plans can take long, so they get a task of their own.
+    let planning = AbortOnDropHandle::new(tokio::spawn(orchestrate(store.clone(), verifies_plans)));
     tokio::select! {
         () = stop.cancelled() => {}
-        () = orchestrate(&store) => {}
+        ended = planning => ended.expect("the orchestrator does not panic"),
+        () = look_after_cluster(&store) => {}
         () = dispatcher.watch_deadlines() => {}
+        () = dispatcher.announce_changes() => {}
         () = leases::watch(&store) => {}
         () = reconcile_nodes(&store) => {}
         () = watch_rollouts(&store, &dispatcher) => {}
@@ -90,7 +99,7 @@ async fn watch_rollouts(store: &Store, dispatcher: &Dispatcher) {
         if let Ok(Err(_)) = tokio::time::timeout(next_run, applied.changed()).await {
             return;
         }
-        if store.view().applications.iter().any(|application| application.rollout.is_some()) {
+        if store.view().applications.has(Key::Changing) {
             tokio::time::sleep(DEBOUNCE).await;
         }
     }
@@ -98,15 +107,17 @@ async fn watch_rollouts(store: &Store, dispatcher: &Dispatcher) {
 
 /// Runs the orchestrator after each change of the store, and at the time that the orchestrator
 /// requested in its last plan.
-async fn orchestrate(store: &Store) {
-    let mut commits = store.watch();
+async fn orchestrate(store: Store, verifies_plans: bool) {
+    let (store, mut applied, mut planner) = (&store, store.applied(), Planner::default());
+    let make_plan = if verifies_plans { Planner::plan_and_verify } else { Planner::plan };
     let mut was_rejected = false;
     loop {
         // After a conflict, make the other writers wait. Otherwise, a worker that keeps changing the
         // status of one task could make every plan fail, for all services.
         let paused = if was_rejected { Some(store.pause_updates().await) } else { None };
         let now = Timestamp::from_system(SystemTime::now());
-        let plan = orchestrator::plan(&store.view(), now, &mut TaskId::random);
+        applied.mark_unchanged();
+        let plan = skep_raft_store::compute(|| make_plan(&mut planner, &store.view(), now, &mut TaskId::random));
         let is_empty = plan.transaction.is_empty();
         let written = if is_empty { Ok(()) } else { write(store, plan.transaction).await };
         drop(paused);
@@ -119,16 +130,31 @@ async fn orchestrate(store: &Store) {
             continue;
         }
         let delay = plan.next_run.map_or(IDLE_INTERVAL, |at| at.since(now));
-        tokio::select! {
-            commit = commits.recv() => {
-                if let Err(broadcast::error::RecvError::Closed) = commit {
-                    return;
-                }
-                // Discard the other queued commit notifications: the next plan reads the latest
-                // state, which includes those commits.
-                while commits.try_recv().is_ok() {}
+        if let Ok(Err(_)) = tokio::time::timeout(delay, applied.changed()).await {
+            return;
+        }
+    }
+}
+
+/// Replaces managers that stay down, and rebalances the tasks if the cluster's settings ask for it.
+async fn look_after_cluster(store: &Store) {
+    let (elected, mut last_rebalance) = (Instant::now(), Instant::now());
+    loop {
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
+        let now = Timestamp::from_system(SystemTime::now());
+        let silence = |id| store.time_since_answer(id).min(elected.elapsed());
+        let replaced =
+            quorum::update(store, |tables, quorum| Ok(managers::replace_lost(tables, quorum, &silence, now))).await;
+        if let Ok(Some((lost, promoted))) = replaced {
+            tracing::warn!(lost, promoted, "replaced a manager that has stayed down");
+        }
+        if rebalance::automatic_delay(&store.view()).is_some_and(|delay| last_rebalance.elapsed() >= delay) {
+            last_rebalance = Instant::now();
+            let transaction = skep_raft_store::compute(|| rebalance::plan_automatic(&store.view(), now));
+            // If the store rejects the moves, they are chosen again after the delay.
+            if !transaction.is_empty() && store.propose(&transaction).await.is_ok() {
+                tracing::info!(services = transaction.actions.len(), "began to rebalance the tasks");
             }
-            () = tokio::time::sleep(delay) => {}
         }
     }
 }

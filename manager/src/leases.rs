@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use skep_model::volume_policy::LEASE_WAIT;
 use skep_model::{Node, NodeId, NodeState, Task, TaskId, TaskState, TaskStatus, Timestamp};
-use skep_raft_store::{Store, Tables, Transaction};
+use skep_raft_store::{Key, Store, Tables, Transaction};
 use tokio::time::Instant;
 
 /// Delay between two checks, which cover all changes of the store in between.
@@ -38,7 +38,9 @@ pub(crate) fn grants(tables: &Tables, node: NodeId) -> Vec<TaskId> {
         _ => may_hold_lease(task),
     };
     let is_first = |task: &Task| {
-        let services = tables.services.iter().filter(|service| service.spec.name == task.service_name);
+        let services =
+            tables.services.by_name(&task.service_name).into_iter().chain(tables.services.find(Key::Leaving));
+        let services = services.filter(|service| service.spec.name == task.service_name);
         let mut others = services.flat_map(|service| tables.tasks_of_service(service.id));
         let age = |task: &Task| (task.meta.spec_version, task.id);
         !others.any(|other| other.slot == task.slot && age(other) < age(task) && may_run(other))
@@ -58,7 +60,7 @@ pub(crate) struct LeaseTimers {
 impl LeaseTimers {
     /// Returns the transaction that stops the tasks whose leases have ended.
     pub(crate) fn plan(&mut self, tables: &Tables, instant: Instant, now: Timestamp) -> Transaction {
-        let holders = tables.tasks.iter().filter(|task| may_hold_lease(task)).filter_map(|task| task.node_id);
+        let holders = tables.tasks.find(Key::Exclusive).filter_map(|task| task.node_id);
         let down = holders.filter(|&node| is_down(tables, node)).map(|node| {
             let version = tables.nodes.get(node).map(|node| node.meta.version);
             (node, self.down.get(&node).copied().filter(|&(seen, _)| seen == version).unwrap_or((version, instant)))

@@ -10,12 +10,14 @@ pub mod access;
 pub mod alerts;
 pub mod applications;
 pub mod authorization;
+pub mod autoscaling;
 pub mod certificates;
 pub mod control;
 pub mod named_volumes;
 pub mod problems;
 pub mod recovery;
 
+mod addresses;
 mod allocator;
 mod ca_server;
 mod cluster_version;
@@ -52,4 +54,5 @@ pub use dispatcher::image_sources::{
     ImageSource, choose_sources, image_sources, kept_images, service_images, sources_of_services,
 };
 pub use manager::{Manager, ManagerConfig, ManagerError};
+pub use orchestrator::rebalance::{Move, moves as rebalancing_moves};
 pub use raft_transport::{BulkReply, BulkTransport, Envelope};

@@ -221,7 +221,7 @@ impl Manager {
             store.shutdown().await;
             return Err(error.into());
         }
-        let manager = Self::run(config, store, channels, raft_transport, Arc::new(AcmeClient::default()));
+        let manager = Self::run(config, store, channels, raft_transport, Arc::new(AcmeClient::default()), false);
         manager.listen(listener)?;
         Ok(manager)
     }
@@ -237,7 +237,7 @@ impl Manager {
         let channels = Channels::on(network, config.tls.clone());
         let raft_transport = RaftTransport::new(channels.clone(), config.bulk.clone());
         let store = Store::open_on(config.store(key), disk, Arc::new(raft_transport.clone())).await?;
-        Ok(Self::run(config, store, channels, raft_transport, acme))
+        Ok(Self::run(config, store, channels, raft_transport, acme, true))
     }
 
     fn run(
@@ -246,8 +246,11 @@ impl Manager {
         channels: Channels,
         raft_transport: RaftTransport,
         acme: Arc<dyn Acme>,
+        verifies_plans: bool,
     ) -> Self {
-        let context = Arc::new(ManagerContext::new(store, config.tls, channels, raft_transport, config.drivers, acme));
+        let mut context = ManagerContext::new(store, config.tls, channels, raft_transport, config.drivers, acme);
+        context.verifies_plans = verifies_plans;
+        let context = Arc::new(context);
         context.tasks.spawn(context.clone().follow_leadership());
         context.tasks.spawn(snapshots::take_snapshots(context.store.clone(), context.stop.clone()));
         context.tasks.spawn(snapshots::write_backups(context.store.clone(), context.stop.clone()));
@@ -369,6 +372,15 @@ impl Manager {
             tokio::time::sleep(LEADER_POLL_INTERVAL * 5).await;
         }
         Err(ManagerError::Join { addr: via.join(", "), reason: last })
+    }
+
+    /// Keeps the other managers informed of this one's address `own` until it stops. `hints` are further
+    /// addresses at which managers may be.
+    pub fn follow_addresses(&self, own: String, hints: tokio::sync::watch::Receiver<BTreeSet<String>>) {
+        let context = self.context.clone();
+        self.context
+            .tasks
+            .spawn(async move { context.stop.run_until_cancelled(context.follow_addresses(&own, &hints)).await });
     }
 
     /// Signs a certificate request of this manager's own node. Unlike a renewal over the network,

@@ -36,6 +36,7 @@ pub use evacuation::DrainMode;
 pub use group::policies;
 pub use problems::empty_start_warnings;
 pub(crate) use problems::problems;
+pub(crate) use steps::{needed_nodes, unfinished};
 
 /// Returns the next step of an operation, or the operations that are due. The transaction is empty
 /// if everything has to wait.

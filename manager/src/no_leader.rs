@@ -30,13 +30,14 @@ impl Contacts {
             ),
             None if is_alone && silent.is_empty() => NO_LEADER.to_owned(),
             None if is_alone => format!(
-                "{NO_LEADER} No other manager answers: {silent}. Check these hosts, and this host's network. Only if \
+                "{NO_LEADER} No other manager answers: {silent}. Check these hosts, and this host's network. If \
+                 their addresses have changed, run 'skep swarm reconnect' with the new ones. Only if \
                  they are lost for good, run 'skep swarm init --force-new-cluster' here."
             ),
             None if has_majority => format!(
                 "This manager hears from no leader, although other managers answer it: {answering}. Run the command on \
                  one of them. If it works there, they cannot connect to {own_addr}: check the firewall, and that this \
-                 host still has that address. A manager with a new address must leave with --force and join again. Then remove its old entry."
+                 host still has that address."
             ),
             None => format!("{NO_LEADER} Answering: {answering}. Not answering: {silent}."),
         }

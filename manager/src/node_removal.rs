@@ -5,7 +5,7 @@
 
 use skep_model::node::{NodeRemoval, RemovalRequest};
 use skep_model::{Node, NodeRole, NodeState, TaskState, Timestamp};
-use skep_raft_store::{Tables, Transaction};
+use skep_raft_store::{Key, Tables, Transaction};
 
 use crate::control::{ControlError, managers, node};
 use crate::quorum::Quorum;
@@ -15,7 +15,7 @@ use crate::wakeup::NextWakeup;
 /// The transaction is empty if all removals have to wait.
 pub(crate) fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> (Transaction, NextWakeup) {
     let (mut transaction, mut wakeup) = (Transaction::new(now), NextWakeup::default());
-    for node in tables.nodes.iter() {
+    for node in tables.nodes.find(Key::Leaving) {
         let Some(NodeRemoval::InProgress(request)) = &node.removal else { continue };
         if let Err(error) = step(tables, quorum, &mut transaction, node, request, &mut wakeup) {
             transaction.update(Node { removal: Some(NodeRemoval::Failed(error.message)), ..Node::clone(node) });

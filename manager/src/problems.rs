@@ -19,7 +19,7 @@ use skep_raft_store::Tables;
 
 use crate::{certificates, named_volumes, routes};
 
-pub use nodes::network_problems;
+pub use nodes::{network_problems, single_point_of_failure};
 pub use services::{TaskCounts, of_service, task_counts, waiting_reason};
 
 /// Maximum number of nodes or other items that one problem lists.
@@ -32,7 +32,8 @@ pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<P
     let mut problems = nodes::find(tables, reachable);
     let mut all: Vec<_> = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none()).collect();
     all.sort_by_key(|service| &service.spec.name);
-    problems.extend(all.into_iter().flat_map(|service| of_service(tables, service, now)));
+    let refusals = placement::Refusals::default();
+    problems.extend(all.into_iter().flat_map(|service| services::find(tables, service, &refusals, now)));
     problems.extend(named_volumes::problems(tables, now));
     problems.extend(of_certificates(tables, now));
     for receiver in tables.alert_receivers.iter().filter(|receiver| !receiver.error.is_empty()) {

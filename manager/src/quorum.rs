@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use skep_model::{Node, NodeId, NodeRole};
-use skep_raft_store::{Store, Tables, Transaction};
+use skep_raft_store::{Key, Store, Tables, Transaction};
 use tokio::time::Instant;
 
 use crate::control::ControlError;
@@ -42,8 +42,10 @@ impl Quorum {
         let is_in = |members: &BTreeSet<u64>, node: &Node| {
             node.raft.as_ref().is_some_and(|raft| members.contains(&raft.raft_id))
         };
-        let managers =
-            tables.nodes.iter().filter(|node| is_in(&self.voters, node) && node.spec.role == NodeRole::Manager);
+        let managers = tables
+            .nodes
+            .find(Key::Manager)
+            .filter(|node| is_in(&self.voters, node) && node.spec.role == NodeRole::Manager);
         let rest: Vec<_> = managers.filter(|node| node.id != id).collect();
         let ready = rest.iter().filter(|node| is_in(&self.reachable, node)).count();
         let reason = match rest.len() {

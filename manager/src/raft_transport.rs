@@ -80,6 +80,8 @@ pub(crate) struct RaftTransport {
     /// The highest incarnation with which another manager has rejected a message, and the address
     /// of that manager.
     newest: watch::Sender<(u64, String)>,
+    /// The addresses of members that have moved, by their Raft IDs. They replace those that Raft passes.
+    moved: Arc<Mutex<BTreeMap<u64, String>>>,
 }
 
 /// Information about a manager to which the last Raft call failed.
@@ -101,7 +103,14 @@ struct CallFailure {
 
 impl RaftTransport {
     pub(crate) fn new(channels: Channels, bulk: Arc<dyn BulkTransport>) -> Self {
-        Self { channels, bulk, incarnation: Arc::default(), failing: Arc::default(), newest: watch::Sender::default() }
+        Self {
+            channels,
+            bulk,
+            incarnation: Arc::default(),
+            failing: Arc::default(),
+            newest: watch::Sender::default(),
+            moved: Arc::default(),
+        }
     }
 
     /// Sets the number of disaster recoveries, which is sent with every message.
@@ -121,6 +130,17 @@ impl RaftTransport {
     pub(crate) fn answers(&self, addr: &str) -> bool {
         let failing = self.failing.lock().expect("no thread panics while holding the lock");
         failing.get(addr).is_none_or(|peer| peer.is_refused)
+    }
+
+    /// Sends all further messages for a member to `addr`.
+    pub(crate) fn set_address(&self, raft_id: u64, addr: &str) {
+        self.moved.lock().expect("no thread panics while holding the lock").insert(raft_id, addr.to_owned());
+    }
+
+    /// Returns the member with its current address.
+    pub(crate) fn locate(&self, raft_id: u64, addr: &str) -> RaftMember {
+        let moved = self.moved.lock().expect("no thread panics while holding the lock");
+        RaftMember { raft_id, addr: moved.get(&raft_id).map_or(addr, String::as_str).to_owned() }
     }
 
     fn envelope(&self, to: &RaftMember) -> Envelope {
@@ -204,6 +224,7 @@ impl Peers for RaftTransport {
         body: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, PeerError> {
+        let to = &self.locate(to.raft_id, &to.addr);
         let called = self.try_call(to, kind, body, timeout).await;
         self.log_change(&to.addr, &called);
         called.map_err(|failure| failure.error)
@@ -216,6 +237,7 @@ impl Peers for RaftTransport {
         parts: Vec<Bytes>,
         timeout: Duration,
     ) -> Result<Vec<u8>, PeerError> {
+        let to = &self.locate(to.raft_id, &to.addr);
         let error = |reason: String| PeerError { addr: to.addr.clone(), reason };
         let sent = self.bulk.send_snapshot(&to.addr, self.envelope(to), header, parts);
         match tokio::time::timeout(timeout, sent).await {

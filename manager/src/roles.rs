@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use skep_model::{NodeId, NodeRole, Timestamp, with_causes};
-use skep_raft_store::{ProposeError, Store, Tables, Transaction, UpdateError};
+use skep_raft_store::{Key, ProposeError, Store, Tables, Transaction, UpdateError};
 
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -38,7 +38,7 @@ pub(crate) async fn remove_next_member(store: &Store) -> Result<bool, ProposeErr
 /// A demotion only checks that the managers that stay have a quorum. Until all demoted managers are
 /// removed, the group may need the votes of those that still answer.
 fn next_demoted(tables: &Tables, time_since_answer: impl Fn(u64) -> Duration) -> Option<(NodeId, u64)> {
-    let demoted = tables.nodes.iter().filter(|node| node.spec.role == NodeRole::Worker);
+    let demoted = tables.nodes.find(Key::Manager).filter(|node| node.spec.role == NodeRole::Worker);
     let members = demoted.filter_map(|node| Some((node.id, node.raft.as_ref()?.raft_id)));
     members.max_by_key(|&(_, raft_id)| time_since_answer(raft_id))
 }
@@ -50,7 +50,7 @@ fn unclaimed_member(tables: &Tables, members: &[(u64, String)]) -> Option<u64> {
     // added before its node object.
     tables.cluster()?;
     let is_claimed =
-        |id: u64| tables.nodes.iter().any(|node| node.raft.as_ref().is_some_and(|raft| raft.raft_id == id));
+        |id: u64| tables.nodes.find(Key::Manager).any(|node| node.raft.as_ref().is_some_and(|raft| raft.raft_id == id));
     members.iter().map(|(id, _)| *id).find(|id| !is_claimed(*id))
 }
 

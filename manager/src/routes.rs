@@ -9,7 +9,7 @@ use skep_model::port::{Protocol, PublishMode};
 use skep_model::route::{self, PROXY_PORTS, Route, parse_users};
 use skep_model::{NetworkAttachment, Node, NodeId, Object, Service, ServiceSpec, TaskState, Timestamp};
 use skep_pki::server_certificate;
-use skep_raft_store::{Action, Tables, Transaction};
+use skep_raft_store::{Action, Key, Tables, Transaction};
 
 use crate::control::{ControlError, ControlErrorKind, Outcome};
 
@@ -24,7 +24,7 @@ pub fn settings(tables: &Tables) -> RouteSettingsSpec {
 
 /// Returns all routes, each with its service.
 pub fn all(tables: &Tables) -> impl Iterator<Item = (&Arc<Service>, &Route)> {
-    let services = tables.services.iter().filter(|service| !service.removed);
+    let services = tables.services.find(Key::Routes).filter(|service| !service.removed);
     services.flat_map(|service| service.spec.routes.iter().map(move |route| (service, route)))
 }
 
@@ -40,7 +40,8 @@ pub fn selected_nodes(tables: &Tables) -> Vec<&Arc<Node>> {
 
 /// Returns the addresses of the proxies in the ingress network. Only their nodes get routes and keys.
 pub fn proxies(tables: &Tables) -> impl Iterator<Item = &Arc<NetworkAttachment>> {
-    tables.attachments.iter().filter(|attachment| is_proxy(tables, attachment))
+    let ingress = tables.networks.find(Key::Ingress);
+    ingress.flat_map(|network| tables.attachments.in_network(network.id)).map(|(_, attachment)| attachment)
 }
 
 /// Returns whether an attachment belongs to a proxy. Only the leader creates attachments in the
@@ -167,7 +168,7 @@ fn proxy_port(tables: &Tables, service: &Service) -> Option<u16> {
 
 fn check_ports(tables: &Tables) -> Result<(), ControlError> {
     let Some((_, route)) = all(tables).next() else { return Ok(()) };
-    let mut services = tables.services.iter().filter(|service| !service.removed);
+    let mut services = tables.services.find(Key::Ports);
     let Some((service, port)) = services.find_map(|service| Some((service, proxy_port(tables, service)?))) else {
         return Ok(());
     };

@@ -88,9 +88,9 @@ impl BackendUpdate {
 /// node's whole configuration must be recomputed.
 pub(crate) fn plan_update(input: &DataPlaneInputs<'_>, services: &BTreeSet<ServiceId>) -> Option<BackendUpdate> {
     let backend_ips = input.backends(|service| services.contains(&service));
-    let mut update = BackendUpdate::default();
+    let (listed, mut update) = (input.listed_tasks(|service| services.contains(&service)), BackendUpdate::default());
     for service in input.services().filter(|service| services.contains(&service.id)) {
-        add(input, &mut update, service, &backend_ips)?;
+        add(input, &mut update, service, &backend_ips, &listed)?;
     }
     Some(update)
 }
@@ -100,6 +100,7 @@ fn add(
     update: &mut BackendUpdate,
     service: &OverlayService,
     backend_ips: &Backends,
+    listed: &Backends,
 ) -> Option<()> {
     let families = [Family::V4, Family::V6];
     for joined in &service.networks {
@@ -121,7 +122,7 @@ fn add(
             }
             continue;
         }
-        let tasks: Vec<Ipv4Addr> = backend_ips.iter().copied().collect();
+        let tasks: Vec<Ipv4Addr> = listed.get(&(service.id, network.id))?.iter().copied().collect();
         let records = service_names(service, joined, &tasks);
         let is_taken = |other: &OverlayService| {
             let attachments = other.networks.iter().filter(|attachment| attachment.network == network.id);

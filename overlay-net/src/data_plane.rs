@@ -174,14 +174,14 @@ pub(crate) fn assign_peer_indexes(
     objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
     own: NodeId,
 ) {
+    let taken: BTreeSet<PeerIndex> = indexes.values().copied().collect();
+    let mut free = (1..PeerIndex::MAX / 2).filter(|index| !taken.contains(index));
     for key in objects.keys() {
-        let NetworkObjectKey::Peer(node) = key else { continue };
-        if *node == own || indexes.contains_key(node) {
-            continue;
-        }
-        let taken: BTreeSet<PeerIndex> = indexes.values().copied().collect();
-        if let Some(free) = (1..PeerIndex::MAX / 2).find(|index| !taken.contains(index)) {
-            indexes.insert(*node, free);
+        if let NetworkObjectKey::Peer(node) = key
+            && *node != own
+            && !indexes.contains_key(node)
+        {
+            indexes.extend(free.next().map(|index| (*node, index)));
         }
     }
 }

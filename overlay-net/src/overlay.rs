@@ -206,7 +206,7 @@ impl Overlay {
         self.unreachable.subscribe()
     }
 
-    /// Returns a watch of all nodes of the cluster. It is empty until a manager has sent them.
+    /// Returns a watch of this node's peers. It is empty until a manager has sent them.
     #[must_use]
     pub fn peers(&self) -> watch::Receiver<Vec<Peer>> {
         self.peers.subscribe()

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
 use skep_model::overlay::{
     NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
-    ServiceNetwork,
+    ServiceNetwork, best_ranked,
 };
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::{AttachmentId, IpSubnet, NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
@@ -87,17 +87,43 @@ impl DataPlaneInputs<'_> {
     /// Returns the addresses of the tasks that receive new connections, for the services that
     /// `is_selected` selects.
     pub(crate) fn backends(&self, is_selected: impl Fn(ServiceId) -> bool) -> Backends {
-        let (mut backends, mut silent) = (Backends::new(), Backends::new());
-        for task in self.tasks().filter(|task| task.serving && is_selected(task.service)) {
-            let backends = if self.avoided.contains(&task.node) { &mut silent } else { &mut backends };
-            for &(network, address) in &task.addresses {
-                backends.entry((task.service, network)).or_default().insert(address);
-            }
+        self.best_tasks(is_selected, |task| task.rank(self.objects, self.avoided))
+    }
+
+    /// Like [`backends`](Self::backends), but for DNS, which also lists the tasks that are far away.
+    pub(crate) fn listed_tasks(&self, is_selected: impl Fn(ServiceId) -> bool) -> Backends {
+        self.best_tasks(is_selected, |task| self.avoided.contains(&task.node))
+    }
+
+    fn best_tasks<R: Ord + Copy>(
+        &self,
+        is_selected: impl Fn(ServiceId) -> bool,
+        rank: impl Fn(&OverlayTask) -> R,
+    ) -> Backends {
+        let addresses = self.tasks().filter(|task| task.serving && is_selected(task.service)).flat_map(|task| {
+            let rank = rank(task);
+            task.addresses.iter().map(move |&(network, address)| ((task.service, network), rank, address))
+        });
+        best_ranked(addresses).into_iter().map(|(key, all)| (key, all.into_iter().collect())).collect()
+    }
+
+    /// Returns the services, tasks and containers of each network.
+    fn members(&self) -> BTreeMap<NetworkId, Members<'_>> {
+        let mut all: BTreeMap<NetworkId, Members<'_>> = BTreeMap::new();
+        for service in self.services() {
+            service
+                .networks
+                .iter()
+                .for_each(|joined| all.entry(joined.network).or_default().services.push((service, joined)));
         }
-        for (key, addresses) in silent {
-            backends.entry(key).or_insert(addresses);
+        for task in self.tasks() {
+            task.addresses
+                .iter()
+                .for_each(|&(network, address)| all.entry(network).or_default().tasks.push((task, address)));
         }
-        backends
+        self.attachments()
+            .for_each(|attachment| all.entry(attachment.network).or_default().attachments.push(attachment));
+        all
     }
 
     /// Returns the entries of the network state with keys in `first..=last`. Keys of the same kind
@@ -181,6 +207,14 @@ impl DataPlaneInputs<'_> {
     }
 }
 
+/// The objects in one network.
+#[derive(Default)]
+struct Members<'a> {
+    services: Vec<(&'a OverlayService, &'a ServiceNetwork)>,
+    tasks: Vec<(&'a OverlayTask, Ipv4Addr)>,
+    attachments: Vec<&'a OverlayAttachment>,
+}
+
 /// Returns the address at which other nodes reach the data path of the node `own`.
 pub(crate) fn own_address(objects: &BTreeMap<NetworkObjectKey, NetworkObject>, own: NodeId) -> Option<IpAddr> {
     let NetworkObject::Peer(peer) = objects.get(&NetworkObjectKey::Peer(own))? else { return None };
@@ -227,7 +261,7 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
     let v6 = input.networks().any(|network| network.v6.is_some());
     let vxlan = vxlan_state(input);
     DataPlaneConfig {
-        path: data_path_state(input, &backends),
+        path: data_path_state(input),
         fast_path: fast_path_state(input, &vxlan),
         vxlan,
         overlay_rules: DualStackTables {
@@ -242,7 +276,8 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
     }
 }
 
-fn data_path_state(input: &DataPlaneInputs<'_>, backends: &Backends) -> DataPathState {
+fn data_path_state(input: &DataPlaneInputs<'_>) -> DataPathState {
+    let (listed, mut members) = (input.listed_tasks(|_| true), input.members());
     let path_mtu_bytes_max = u16::try_from(input.mtus.overlay_bytes + OVERHEAD_BYTES).unwrap_or(u16::MAX);
     let peers = input.peers().map(|(index, peer, endpoint)| {
         let allows_aes_gcm = peer.encryption == skep_model::cluster::OverlayEncryption::AesGcm;
@@ -263,7 +298,12 @@ fn data_path_state(input: &DataPlaneInputs<'_>, backends: &Backends) -> DataPath
             .flat_map(|network| for_each_family(network, subnet_in))
             .collect(),
         zones: zones
-            .map(|network| (DnsZoneKey::Network(network.id), zone(input, network, backends)))
+            .map(|network| {
+                (
+                    DnsZoneKey::Network(network.id),
+                    zone(network, &members.remove(&network.id).unwrap_or_default(), &listed),
+                )
+            })
             .chain(input.locals.iter().filter_map(|(id, local)| local_zone(id, local)))
             .collect(),
         dns_servers: input.locals.iter().map(|(id, local)| (id.clone(), container_dns(input, id, local))).collect(),
@@ -323,11 +363,15 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
             rules.insert("proxies", [IpAddr::V4(proxy.address).into()]);
         }
     }
-    let own_tasks: Vec<&OverlayTask> = input.tasks().filter(|task| task.node == input.own).collect();
+    let mut own_tasks: BTreeMap<ServiceId, Vec<&OverlayTask>> = BTreeMap::new();
+    input
+        .tasks()
+        .filter(|task| task.node == input.own)
+        .for_each(|task| own_tasks.entry(task.service).or_default().push(task));
     for service in input.services() {
         for joined in &service.networks {
             add_vip(input, &mut rules, (service, joined), backends);
-            for task in own_tasks.iter().filter(|task| task.service == service.id) {
+            for task in own_tasks.get(&service.id).into_iter().flatten() {
                 add_own_vip(input, &mut rules, task, joined);
             }
         }
@@ -472,7 +516,7 @@ fn fast_path_state(input: &DataPlaneInputs<'_>, vxlan: &VxlanState) -> FastPathS
 }
 
 /// Returns the DNS zone of a network.
-fn zone(input: &DataPlaneInputs<'_>, network: &OverlayNetwork, backends: &Backends) -> Zone {
+fn zone(network: &OverlayNetwork, members: &Members<'_>, backends: &Backends) -> Zone {
     let mut zone = Zone { network: network.name.to_lowercase(), ..Zone::default() };
     let mut add = |name: &str, addresses: &[Ipv4Addr]| {
         let entry = zone.names.entry(name.to_lowercase()).or_default();
@@ -480,35 +524,28 @@ fn zone(input: &DataPlaneInputs<'_>, network: &OverlayNetwork, backends: &Backen
         entry.sort_unstable();
         entry.dedup();
     };
-    for service in input.services() {
-        let Some(joined) = service.networks.iter().find(|joined| joined.network == network.id) else { continue };
+    for &(service, joined) in &members.services {
         let tasks: Vec<Ipv4Addr> = backends.get(&(service.id, network.id)).into_iter().flatten().copied().collect();
         for (name, addresses) in service_names(service, joined, &tasks) {
             add(&name, &addresses);
         }
     }
-    for task in input.tasks() {
-        for &(_, address) in task.addresses.iter().filter(|(id, _)| *id == network.id) {
-            add(&task.name, &[address]);
-        }
+    for &(task, address) in &members.tasks {
+        add(&task.name, &[address]);
     }
     // Aliases of tasks and containers must not override the DNS names of services and tasks.
     let reserved: BTreeSet<String> = zone.names.keys().cloned().collect();
-    for task in input.tasks() {
-        for &(_, address) in task.addresses.iter().filter(|(id, _)| *id == network.id) {
-            for name in task.other_names.iter().map(|name| name.to_lowercase()).filter(|name| !reserved.contains(name))
-            {
-                zone.names.entry(name).or_default().push(address);
-            }
+    for &(task, address) in &members.tasks {
+        for name in task.other_names.iter().map(|name| name.to_lowercase()).filter(|name| !reserved.contains(name)) {
+            zone.names.entry(name).or_default().push(address);
         }
     }
-    for attachment in input.attachments().filter(|attachment| attachment.network == network.id) {
+    for attachment in &members.attachments {
         for name in attachment.names.iter().map(|name| name.to_lowercase()).filter(|name| !reserved.contains(name)) {
             zone.names.entry(name).or_default().push(attachment.address);
         }
     }
-    zone.reverse =
-        reverse_names(input, network.id).map(|(at, name)| (at, format!("{name}.{}", network.name))).collect();
+    zone.reverse = reverse_names(members).map(|(at, name)| (at, format!("{name}.{}", network.name))).collect();
     if let Some(ipv6) = network.v6 {
         let to_v6 = |&at: &Ipv4Addr| ipv6.address(network.subnet, at);
         let record_v6 = |(name, at): (&String, &Vec<Ipv4Addr>)| (name.clone(), at.iter().map(to_v6).collect());
@@ -531,22 +568,12 @@ pub(crate) fn service_names(
 }
 
 /// Returns the name of each address in a network, for reverse lookups.
-fn reverse_names<'a>(
-    input: &'a DataPlaneInputs<'_>,
-    network: NetworkId,
-) -> impl Iterator<Item = (Ipv4Addr, &'a String)> {
-    let tasks = input.tasks().flat_map(move |task| {
-        let own = task.addresses.iter().filter(move |(id, _)| *id == network);
-        own.map(|&(_, address)| (address, &task.name))
-    });
-    let containers = input.attachments().filter(move |attachment| attachment.network == network);
-    let services = input.services().filter_map(move |service| {
-        let vip = service.networks.iter().find(|joined| joined.network == network)?.vip?;
-        Some((vip, &service.name))
-    });
+fn reverse_names<'a>(members: &'a Members<'_>) -> impl Iterator<Item = (Ipv4Addr, &'a String)> {
+    let tasks = members.tasks.iter().map(|&(task, address)| (address, &task.name));
+    let containers = members.attachments.iter().filter_map(|it| Some((it.address, it.names.first()?)));
     tasks
-        .chain(containers.filter_map(|attachment| Some((attachment.address, attachment.names.first()?))))
-        .chain(services)
+        .chain(containers)
+        .chain(members.services.iter().filter_map(|(service, joined)| Some((joined.vip?, &service.name))))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

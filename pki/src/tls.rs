@@ -66,7 +66,10 @@ const NO_TLS12: rustls::Error = rustls::Error::PeerIncompatible(rustls::PeerInco
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
-    Arc::new(rustls::crypto::ring::default_provider())
+    let mut provider = rustls::crypto::ring::default_provider();
+    // X25519 is many times faster than P-384, and thousands of nodes connect to a new leader at once.
+    provider.kx_groups.sort_by_key(|group| group.name() != rustls::NamedGroup::X25519);
+    Arc::new(provider)
 }
 
 fn roots(pem: &str) -> Result<Arc<RootCertStore>, TlsError> {

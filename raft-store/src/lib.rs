@@ -15,6 +15,7 @@ mod disk;
 mod seal;
 mod watermark;
 
+mod index;
 pub mod tables;
 pub mod transaction;
 
@@ -36,6 +37,7 @@ mod store;
 pub use activity::ActivityCounts;
 pub use config::{OpenError, StoreConfig};
 pub use disk::{Disk, KeyRange, PART_LEN, Syncing, Table as DiskTable};
+pub use index::{Indexed, Key};
 pub use leadership::Leadership;
 pub use loading::DataLoss;
 pub use peers::{PeerError, Peers, RpcKind, WrongRecipient};
@@ -59,5 +61,16 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> +
         // The work panicked, as sled does if its files are damaged. The panic message is already in
         // the daemon's log output.
         Err(_) => Err(std::io::Error::new(std::io::ErrorKind::InvalidData, "cannot read the database")),
+    }
+}
+
+/// Runs a long computation on this thread, after moving the thread's other tasks to another one. They
+/// include Raft's heartbeats, so delaying them could cause an election.
+pub fn compute<T>(work: impl FnOnce() -> T) -> T {
+    let flavor = tokio::runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor());
+    if flavor.is_ok_and(|it| it == tokio::runtime::RuntimeFlavor::MultiThread) {
+        tokio::task::block_in_place(work)
+    } else {
+        work()
     }
 }

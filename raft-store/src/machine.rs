@@ -24,6 +24,8 @@ use crate::transaction::{Commit, Transaction, TransactionError};
 const COMMIT_QUEUE_LEN: usize = 4096;
 /// Approximate size of a snapshot part in bytes.
 const PART_LEN: usize = 1 << 20;
+/// Size in bytes from which applying an entry takes more than about a millisecond.
+const LARGE_ENTRY_LEN: usize = 64 << 10;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -80,8 +82,7 @@ impl StateMachine {
     }
 
     pub(crate) fn restore(&mut self, meta: &SnapshotMeta, parts: &[Bytes]) -> io::Result<()> {
-        let mut tables = Tables::default();
-        tables.index = meta.last_log_id.map_or(0, |id| id.index);
+        let mut tables = Tables { index: meta.last_log_id.map_or(0, |id| id.index), ..Tables::default() };
         for part in parts {
             let objects: Vec<Object> = encoding::decode(part).map_err(invalid)?;
             for object in objects {
@@ -133,6 +134,11 @@ impl StateMachine {
         Ok(())
     }
 
+    fn apply_without_delaying_others(&mut self, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
+        let mut apply = || self.apply_entry(index, proposal);
+        if proposal.0.len() < LARGE_ENTRY_LEN { apply() } else { crate::compute(apply) }
+    }
+
     fn apply_entry(&mut self, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
         let transaction: Transaction =
             encoding::decode(&proposal.0).map_err(|error| TransactionError::Unreadable(error.to_string()))?;
@@ -162,7 +168,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let index = entry.log_id.index;
             let (commit, outcome) = match entry.payload {
                 EntryPayload::Blank => (None, Ok(index)),
-                EntryPayload::Normal(proposal) => match self.apply_entry(index, &proposal) {
+                EntryPayload::Normal(proposal) => match self.apply_without_delaying_others(index, &proposal) {
                     Ok(commit) => (Some(commit), Ok(index)),
                     Err(rejection) => (None, Err(rejection)),
                 },
@@ -186,7 +192,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotParts) -> io::Result<()> {
-        self.restore(meta, &snapshot)?;
+        crate::compute(|| self.restore(meta, &snapshot))?;
         self.disk.save_snapshot(meta, &snapshot).await
     }
 

@@ -489,6 +489,22 @@ impl Store {
         })
     }
 
+    /// Stores the new address of a member. Openraft keeps using the old one until the next election, so
+    /// [`Peers`] must translate it.
+    pub fn set_address<'a>(&'a self, id: RaftId, addr: &'a str) -> BoxFuture<'a, Result<(), ProposeError>> {
+        Box::pin(async move {
+            let change = || ChangeMembers::SetNodes(BTreeMap::from([(id, BasicNode::new(addr))]));
+            self.change_members(|| self.raft.change_membership(change(), false)).await.map(drop)
+        })
+    }
+
+    /// Returns whether this manager is the leader, or has heard from one within the given time.
+    #[must_use]
+    pub fn hears_leader(&self, within: Duration) -> bool {
+        self.leadership.borrow().is_leader
+            || self.timers.lock().leader_heard_at().is_some_and(|at| at.elapsed() < within)
+    }
+
     /// Removes a member from the Raft group, whether or not it has a vote.
     pub fn remove_member(&self, id: RaftId) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {

@@ -3,32 +3,52 @@
 //! The state consists of maps whose copies share memory, so copying them costs almost nothing.
 //! Snapshots and slow readers work on such a copy and do not block writes.
 
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use skep_model::object::Record;
 use skep_model::version::UpgradeNeeded;
-use skep_model::{Cluster, ClusterVersion, Meta, NodeId, Object, ObjectKey, ServiceId, Task, TaskId};
+use skep_model::{Cluster, ClusterVersion, Meta, NetworkId, NodeId, Object, ObjectKey, ServiceId, Task};
 
+use crate::index::{Indexed, Key};
 use crate::transaction::{ACTIONS_MAX, Action, Change, Transaction, TransactionError};
 
-/// All objects of one kind, indexed by ID and name.
+/// All objects of one kind, indexed by ID, by name and by their [`Key`]s.
 #[derive(Clone, Debug)]
 pub struct Table<T: Record> {
-    rows: OrdMap<T::Id, Arc<T>>,
+    rows: OrdMap<T::Id, Row<T>>,
     names: OrdMap<String, T::Id>,
+    keys: OrdSet<(Key, T::Id)>,
+}
+
+/// A stored object. Two rows are equal only if they are the same version of it.
+#[derive(Clone, Debug)]
+struct Row<T>(Arc<T>);
+
+impl<T> PartialEq for Row<T> {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
 }
 
 impl<T: Record> Default for Table<T> {
     fn default() -> Self {
-        Self { rows: OrdMap::new(), names: OrdMap::new() }
+        Self { rows: OrdMap::new(), names: OrdMap::new(), keys: OrdSet::new() }
     }
 }
 
-impl<T: Record> Table<T> {
+impl<T: Indexed> Table<T> {
     #[must_use]
     pub fn get(&self, id: T::Id) -> Option<&Arc<T>> {
-        self.rows.get(&id)
+        self.rows.get(&id).map(|row| &row.0)
+    }
+
+    #[must_use]
+    pub fn contains(&self, id: T::Id) -> bool {
+        self.rows.contains_key(&id)
     }
 
     /// Returns the object with this name. Names are case-insensitive.
@@ -39,7 +59,32 @@ impl<T: Record> Table<T> {
 
     /// Iterates over the objects in the order of their IDs.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<T>> {
-        self.rows.values()
+        self.rows.values().map(|row| &row.0)
+    }
+
+    /// Returns the objects that have `key`, in the order of their IDs.
+    pub fn find(&self, key: Key) -> impl Iterator<Item = &Arc<T>> + use<'_, T> {
+        self.entries(key.clone()..=key).filter_map(|&(_, id)| self.get(id))
+    }
+
+    /// Returns whether any object has `key`.
+    #[must_use]
+    pub fn has(&self, key: Key) -> bool {
+        self.entries(key.clone()..=key).next().is_some()
+    }
+
+    /// Returns the objects that have an address in `network`, each with that address.
+    pub fn in_network(&self, network: NetworkId) -> impl Iterator<Item = (Ipv4Addr, &Arc<T>)> {
+        let all = Key::Address(network, Ipv4Addr::UNSPECIFIED)..=Key::Address(network, Ipv4Addr::BROADCAST);
+        self.entries(all).filter_map(|(key, id)| match key {
+            Key::Address(_, address) => Some((*address, self.get(*id)?)),
+            _ => None,
+        })
+    }
+
+    fn entries(&self, keys: RangeInclusive<Key>) -> impl Iterator<Item = &(Key, T::Id)> + use<'_, T> {
+        let (first, last) = keys.into_inner();
+        self.keys.range((first, T::FIRST_ID)..).take_while(move |(key, _)| *key <= last)
     }
 
     #[must_use]
@@ -52,6 +97,18 @@ impl<T: Record> Table<T> {
         self.rows.is_empty()
     }
 
+    fn add_changes(&self, earlier: &Self, wrap: fn(Arc<T>) -> Object, changes: &mut Vec<Change>) {
+        changes.extend(earlier.rows.diff(&self.rows).map(|item| {
+            let (key, before, after) = match item {
+                DiffItem::Add(_, new) => (new.0.key(), None, Some(new)),
+                DiffItem::Update { old: (_, old), new: (_, new) } => (new.0.key(), Some(old), Some(new)),
+                DiffItem::Remove(_, old) => (old.0.key(), Some(old), None),
+            };
+            let [before, after] = [before, after].map(|row| row.map(|row| wrap(row.0.clone())));
+            Change { key, before, after }
+        }));
+    }
+
     /// Adds or replaces an object. Fails if another object has its name.
     fn put(&mut self, object: Arc<T>) -> Result<(), TransactionError> {
         if let Some(name) = object.unique_name()
@@ -59,24 +116,27 @@ impl<T: Record> Table<T> {
         {
             return Err(TransactionError::NameTaken { name: name.to_owned(), key: other.key() });
         }
-        if let Some(old) = self.rows.get(&object.id())
-            && let Some(name) = old.unique_name()
-        {
-            self.names.remove(&name.to_lowercase());
-        }
-        if let Some(name) = object.unique_name() {
-            self.names.insert(name.to_lowercase(), object.id());
-        }
-        self.rows.insert(object.id(), object);
+        let old = self.rows.insert(object.id(), Row(object.clone()));
+        self.reindex(object.id(), old.as_ref().map(|row| &*row.0), Some(&object));
         Ok(())
     }
 
-    fn take(&mut self, id: T::Id) -> Option<Arc<T>> {
-        let object = self.rows.remove(&id)?;
-        if let Some(name) = object.unique_name() {
-            self.names.remove(&name.to_lowercase());
+    fn take(&mut self, id: T::Id) {
+        let old = self.rows.remove(&id);
+        self.reindex(id, old.as_ref().map(|row| &*row.0), None);
+    }
+
+    fn reindex(&mut self, id: T::Id, before: Option<&T>, after: Option<&T>) {
+        let [old_name, name] = [before, after].map(|object| object.and_then(T::unique_name));
+        if old_name != name {
+            old_name.map(|name| self.names.remove(&name.to_lowercase()));
+            self.names.extend(name.map(|name| (name.to_lowercase(), id)));
         }
-        Some(object)
+        let [old_keys, keys] = [before, after].map(|object| object.map(T::keys).unwrap_or_default());
+        for key in old_keys.iter().filter(|key| !keys.contains(key)) {
+            self.keys.remove(&(key.clone(), id));
+        }
+        self.keys.extend(keys.into_iter().filter(|key| !old_keys.contains(key)).map(|key| (key, id)));
     }
 }
 
@@ -89,8 +149,6 @@ macro_rules! tables {
             /// Index of the last log entry included in this state.
             pub index: u64,
             $(pub $table: Table<$type>,)*
-            tasks_by_service: OrdSet<(ServiceId, TaskId)>,
-            tasks_by_node: OrdSet<(NodeId, TaskId)>,
         }
 
         impl Tables {
@@ -108,8 +166,17 @@ macro_rules! tables {
                 match object { $(Object::$kind(object) => self.$table.put(object)),* }
             }
 
-            fn take_from_table(&mut self, key: ObjectKey) -> Option<Object> {
-                match key { $(ObjectKey::$kind(id) => self.$table.take(id).map(Object::$kind)),* }
+            fn take(&mut self, key: ObjectKey) {
+                match key { $(ObjectKey::$kind(id) => self.$table.take(id)),* }
+            }
+
+            /// Returns the objects that differ from those in an earlier state. The time depends on their
+            /// number, because the parts that both states share in memory are skipped.
+            #[must_use]
+            pub fn changes_since(&self, earlier: &Self) -> Vec<Change> {
+                let mut changes = Vec::new();
+                $(self.$table.add_changes(&earlier.$table, Object::$kind, &mut changes);)*
+                changes
             }
         }
     };
@@ -143,14 +210,12 @@ impl Tables {
 
     /// Returns the tasks of a service, in the order of their IDs.
     pub fn tasks_of_service(&self, service: ServiceId) -> impl Iterator<Item = &Arc<Task>> {
-        let (first, last) = (TaskId::from_u128(0), TaskId::from_u128(u128::MAX));
-        self.tasks_by_service.range((service, first)..=(service, last)).filter_map(|&(_, task)| self.tasks.get(task))
+        self.tasks.find(Key::Service(service))
     }
 
     /// Returns the tasks assigned to a node, in the order of their IDs.
     pub fn tasks_of_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Task>> {
-        let (first, last) = (TaskId::from_u128(0), TaskId::from_u128(u128::MAX));
-        self.tasks_by_node.range((node, first)..=(node, last)).filter_map(|&(_, task)| self.tasks.get(task))
+        self.tasks.find(Key::Node(node))
     }
 
     /// Applies the transaction at log index `index`. If the transaction is rejected, no object
@@ -232,14 +297,13 @@ impl Tables {
 
     fn put(&mut self, mut object: Object) -> Result<(), TransactionError> {
         if let Object::Task(task) = &mut object {
-            self.index_task(task);
+            self.share_spec(task);
         }
         self.put_in_table(object)
     }
 
-    /// Updates the indexes for a task that is about to be stored. If its spec equals the service's
-    /// spec, both share one copy in memory.
-    fn index_task(&mut self, task: &mut Arc<Task>) {
+    /// Lets a task share its spec in memory with its service, if both are equal.
+    fn share_spec(&self, task: &mut Arc<Task>) {
         let old = self.tasks.get(task.id).cloned();
         let shared = old.as_ref().map(|old| &old.spec).into_iter().chain(
             self.services.get(task.service_id).into_iter().flat_map(|service| {
@@ -249,22 +313,6 @@ impl Tables {
         );
         if let Some(spec) = shared.into_iter().find(|spec| **spec == task.spec).cloned() {
             Arc::make_mut(task).spec = spec;
-        }
-        self.tasks_by_service.insert((task.service_id, task.id));
-        if let Some(node) = old.and_then(|old| old.node_id) {
-            self.tasks_by_node.remove(&(node, task.id));
-        }
-        if let Some(node) = task.node_id {
-            self.tasks_by_node.insert((node, task.id));
-        }
-    }
-
-    fn take(&mut self, key: ObjectKey) {
-        if let Some(Object::Task(task)) = self.take_from_table(key) {
-            self.tasks_by_service.remove(&(task.service_id, task.id));
-            if let Some(node) = task.node_id {
-                self.tasks_by_node.remove(&(node, task.id));
-            }
         }
     }
 }

@@ -78,6 +78,13 @@ pub struct Change {
     pub after: Option<Object>,
 }
 
+impl Change {
+    /// Returns the object before and after the change, as far as it has existed.
+    pub fn versions(&self) -> impl Iterator<Item = &Object> {
+        self.before.iter().chain(&self.after)
+    }
+}
+
 /// The changes made by one transaction, which watchers receive after it was applied.
 #[derive(Clone, Debug)]
 pub struct Commit {

@@ -17,6 +17,7 @@ pub(crate) struct Rank {
     service_tasks: u32,
     /// Number of tasks of all services on this node.
     load: u32,
+    id: skep_model::NodeId,
     pub(crate) index: NodeIndex,
 }
 
@@ -73,6 +74,7 @@ impl<'a> Candidate<'a> {
             failing: self.node.failing.contains(&self.group.requirements.service),
             service_tasks: self.service_tasks + self.new_tasks,
             load: self.node.tasks + self.new_tasks,
+            id: self.node.node.id,
             index,
         }
     }

@@ -29,9 +29,9 @@ pub(crate) struct NodeView {
     /// Reserved amount of each kind of generic resource.
     generic: BTreeMap<String, i64>,
     /// The named generic resources that tasks have or reserve.
-    names: BTreeSet<GenericResource>,
+    names: BTreeMap<GenericResource, i64>,
     pub(crate) tasks: u32,
-    pub(crate) host_ports: BTreeSet<HostPort>,
+    host_ports: BTreeMap<HostPort, i64>,
     /// Services whose tasks keep failing on this node. Their tasks go to other nodes if possible.
     pub(crate) failing: BTreeSet<ServiceId>,
 }
@@ -44,15 +44,17 @@ impl NodeView {
             let kind = resource.kind();
             let reserved = self.generic.get(kind).copied().unwrap_or(0);
             reserved + count_of(&wanted.generic, kind) <= count_of(&total.generic, kind)
-                && (!resource.is_named() || (total.generic.contains(resource) && !self.names.contains(resource)))
+                && (!resource.is_named() || (total.generic.contains(resource) && !self.names.contains_key(resource)))
         };
-        self.reserved.nano_cpus.0 + wanted.nano_cpus.0 <= total.nano_cpus.0
-            && self.reserved.memory_bytes.0 + wanted.memory_bytes.0 <= total.memory_bytes.0
+        let has = |wanted: i64, reserved: i64, total: i64| wanted == 0 || reserved + wanted <= total;
+        has(wanted.nano_cpus.0, self.reserved.nano_cpus.0, total.nano_cpus.0)
+            && has(wanted.memory_bytes.0, self.reserved.memory_bytes.0, total.memory_bytes.0)
             && wanted.generic.iter().all(is_free)
     }
 
-    /// Reserves the resources of `times` identical tasks, or releases them if `times` is negative.
+    /// Reserves the resources and ports of `times` identical tasks, or releases them if `times` is negative.
     fn reserve(&mut self, requirements: &TaskRequirements, times: i64) {
+        fixed_ports(&requirements.ports).for_each(|port| count(&mut self.host_ports, port, times));
         let Some(reserved) = &requirements.spec.resources.reservations else { return };
         self.reserved.nano_cpus.0 += reserved.nano_cpus.0 * times;
         self.reserved.memory_bytes.0 += reserved.memory_bytes.0 * times;
@@ -60,11 +62,7 @@ impl NodeView {
             *self.generic.entry(resource.kind().to_owned()).or_default() += resource.count() * times;
         }
         for name in reserved.generic.iter().chain(&requirements.assigned).filter(|resource| resource.is_named()) {
-            if times > 0 {
-                self.names.insert(name.clone());
-            } else {
-                self.names.remove(name);
-            }
+            count(&mut self.names, name.clone(), times);
         }
     }
 
@@ -73,8 +71,17 @@ impl NodeView {
             let same_port = (protocol, port, Ipv4Addr::UNSPECIFIED)..=(protocol, port, Ipv4Addr::BROADCAST);
             self.host_ports
                 .range(same_port)
-                .all(|&(_, _, used)| used != ip && !used.is_unspecified() && !ip.is_unspecified())
+                .all(|(&(_, _, used), _)| used != ip && !used.is_unspecified() && !ip.is_unspecified())
         })
+    }
+}
+
+/// Changes the number of users of `key`, and removes it when it has none.
+fn count<K: Ord + Clone>(users: &mut BTreeMap<K, i64>, key: K, change: i64) {
+    let count = users.entry(key.clone()).or_default();
+    *count += change;
+    if *count <= 0 {
+        users.remove(&key);
     }
 }
 
@@ -105,7 +112,8 @@ pub struct ClusterView {
     /// Positions in `nodes` that removed nodes left empty. New nodes reuse them.
     free: Vec<NodeIndex>,
     by_id: BTreeMap<NodeId, NodeIndex>,
-    by_load: BTreeSet<(u32, NodeIndex)>,
+    /// Ties are broken by the ID, so that the order does not depend on the history of the view.
+    by_load: BTreeSet<(u32, NodeId, NodeIndex)>,
     by_service: BTreeMap<ServiceId, BTreeMap<NodeIndex, u32>>,
     pub(crate) volumes: Volumes,
 }
@@ -124,9 +132,9 @@ impl ClusterView {
             node,
             reserved: Resources::default(),
             generic: BTreeMap::new(),
-            names: BTreeSet::new(),
+            names: BTreeMap::new(),
             tasks: 0,
-            host_ports: BTreeSet::new(),
+            host_ports: BTreeMap::new(),
             failing: BTreeSet::new(),
         };
         let index = self.free.pop().unwrap_or_else(|| {
@@ -135,19 +143,24 @@ impl ClusterView {
         });
         self.nodes[index as usize] = Some(view);
         self.by_id.insert(id, index);
-        self.by_load.insert((0, index));
+        self.by_load.insert((0, id, index));
     }
 
     /// Removes a node and its tasks.
     pub fn remove_node(&mut self, id: NodeId) {
         let Some(index) = self.by_id.remove(&id) else { return };
         if let Some(view) = self.nodes[index as usize].take() {
-            self.by_load.remove(&(view.tasks, index));
-        }
-        for counts in self.by_service.values_mut() {
-            counts.remove(&index);
+            self.by_load.remove(&(view.tasks, id, index));
+            if view.tasks > 0 {
+                self.by_service.values_mut().for_each(|counts| _ = counts.remove(&index));
+            }
         }
         self.free.push(index);
+    }
+
+    /// Removes all cluster volumes.
+    pub fn clear_volumes(&mut self) {
+        self.volumes = Volumes::default();
     }
 
     /// Adds a cluster volume that no task uses yet.
@@ -180,7 +193,12 @@ impl ClusterView {
     pub fn add_stopping_task(&mut self, node: NodeId, requirements: &TaskRequirements) {
         let Some(view) = self.by_id.get(&node).and_then(|&index| self.nodes[index as usize].as_mut()) else { return };
         view.reserve(requirements, 1);
-        view.host_ports.extend(fixed_ports(&requirements.ports));
+    }
+
+    /// Removes a task that was added by [`add_stopping_task`](Self::add_stopping_task).
+    pub fn remove_stopping_task(&mut self, node: NodeId, requirements: &TaskRequirements) {
+        let Some(view) = self.by_id.get(&node).and_then(|&index| self.nodes[index as usize].as_mut()) else { return };
+        view.reserve(requirements, -1);
     }
 
     /// Removes a task that was added by [`add_task`](Self::add_task).
@@ -188,14 +206,12 @@ impl ClusterView {
         let Some(&index) = self.by_id.get(&node) else { return };
         let Some(view) = &mut self.nodes[index as usize] else { return };
         view.reserve(requirements, -1);
-        for port in fixed_ports(&requirements.ports) {
-            view.host_ports.remove(&port);
-        }
+
         let before = view.tasks;
         view.tasks = before.saturating_sub(1);
         let after = view.tasks;
-        self.by_load.remove(&(before, index));
-        self.by_load.insert((after, index));
+        self.by_load.remove(&(before, view.node.id, index));
+        self.by_load.insert((after, node, index));
         if let Some(counts) = self.by_service.get_mut(&requirements.service) {
             match counts.get_mut(&index) {
                 Some(count) if *count > 1 => *count -= 1,
@@ -221,11 +237,11 @@ impl ClusterView {
     pub(crate) fn add_tasks(&mut self, index: NodeIndex, requirements: &TaskRequirements, count: u32) {
         let Some(view) = &mut self.nodes[index as usize] else { return };
         view.reserve(requirements, i64::from(count));
-        view.host_ports.extend(fixed_ports(&requirements.ports));
+
         let before = view.tasks;
         view.tasks += count;
-        self.by_load.remove(&(before, index));
-        self.by_load.insert((before + count, index));
+        self.by_load.remove(&(before, view.node.id, index));
+        self.by_load.insert((before + count, view.node.id, index));
         *self.by_service.entry(requirements.service).or_default().entry(index).or_default() += count;
     }
 
@@ -237,9 +253,15 @@ impl ClusterView {
         self.by_id.get(&id).copied()
     }
 
+    /// Returns the number of tasks of `service` on a node, and the number of all tasks there.
+    #[must_use]
+    pub fn task_counts(&self, node: NodeId, service: ServiceId) -> (u32, u32) {
+        self.find(node).map_or((0, 0), |index| (self.replicas_on(index, service), self.node(index).tasks))
+    }
+
     /// Returns the nodes, those with the fewest tasks first.
     pub(crate) fn by_load(&self) -> impl Iterator<Item = NodeIndex> + '_ {
-        self.by_load.iter().map(|&(_, index)| index)
+        self.by_load.iter().map(|&(_, _, index)| index)
     }
 
     /// Returns the number of tasks of `service` on one node.

@@ -40,15 +40,12 @@ use crate::work::VolumeWork;
 /// A new leader waits only a few seconds for its workers before it marks them as down. Delays and
 /// timeouts here must allow several attempts within that time.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
-/// Interval at which the agent sends digests of this node's network state to the manager. The
-/// manager compares them with the digests of its own state to detect differences.
-const DIGEST_INTERVAL_MILLIS: u64 = 2000;
 /// Interval at which the agent looks at the disk, the ports and the addresses of the host.
-const ADDRESS_INTERVAL_MILLIS: u64 = 5000;
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(5);
 const SEND_QUEUE_LEN: usize = 64;
 /// Space in the send queue that is reserved for heartbeats and pings, in messages.
 const SEND_QUEUE_RESERVE: usize = 16;
-const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Maximum size of the list of volumes in a node's description, in bytes. Managers accept
 /// descriptions of up to 256 KiB.
 const VOLUMES_LEN_MAX: usize = 128 << 10;
@@ -74,6 +71,8 @@ pub struct AgentConfig {
     pub tls: watch::Receiver<TlsInfo>,
     pub bulk_port: u16,
     pub managers: Vec<String>,
+    /// The address of a manager that has told this node where it is now.
+    pub moved_manager: watch::Receiver<String>,
     pub engine: Arc<Engine>,
     pub overlay: Arc<Overlay>,
     pub proxy: ProxyStatus,
@@ -118,6 +117,8 @@ pub struct Agent {
     tasks: TaskTracker,
     stopping: StoppingContainers,
     leases: Leases,
+    /// The heartbeat period of the current or the last session.
+    period: Duration,
     events: mpsc::Sender<AgentEvent>,
 }
 
@@ -139,6 +140,7 @@ impl Agent {
             tasks: TaskTracker::new(),
             stopping: StoppingContainers::default(),
             leases: Leases::default(),
+            period: Duration::ZERO,
             events,
         }
     }
@@ -152,6 +154,11 @@ impl Agent {
         let mut next: Option<String> = None;
         let mut attempt = 0;
         while !stop.is_cancelled() {
+            if self.config.moved_manager.has_changed().unwrap_or(false) {
+                let addr = self.config.moved_manager.borrow_and_update().clone();
+                self.config.managers.retain(|known| *known != addr);
+                self.config.managers.push(next.insert(addr).clone());
+            }
             let managers = &self.config.managers;
             if managers.is_empty() {
                 return;
@@ -170,7 +177,11 @@ impl Agent {
                     next = Some(leader);
                     delay = BACKOFF.0;
                 }
-                SessionEndReason::Lost { welcomed: true } => delay = BACKOFF.0,
+                SessionEndReason::Lost { welcomed: true } => {
+                    // The node's ID is random, so it spreads the nodes evenly over this period.
+                    let share = f64::from(self.config.node.to_bytes()[15]) / 256.0;
+                    delay = BACKOFF.0 + self.timers().reconnect_spread.mul_f64(share);
+                }
                 SessionEndReason::Redirect(_) | SessionEndReason::Lost { welcomed: false } => {}
                 SessionEndReason::Refused(reason) => {
                     // Sending fails only if the daemon is shutting down.
@@ -184,6 +195,11 @@ impl Agent {
             }
             delay = (delay * 2).min(BACKOFF.1);
         }
+    }
+
+    /// Returns the timers of a session. A node with leases must find a new leader before they end.
+    fn timers(&self) -> session::Timers {
+        session::Timers::new(if self.leases.are_in_use() { Duration::ZERO } else { self.period })
     }
 
     async fn session(&mut self, addr: &str) -> SessionEndReason {
@@ -221,7 +237,7 @@ impl Agent {
         loop {
             // Check for room in the queue instead of blocking on a send. Blocking could deadlock,
             // because the manager may be waiting for this node to read.
-            let room = *welcomed && to_manager.capacity() > SEND_QUEUE_RESERVE;
+            let (room, timers) = (*welcomed && to_manager.capacity() > SEND_QUEUE_RESERVE, self.timers());
             tokio::select! {
                 // Poll the branches in the order written, so that the session does not time out
                 // while a message from the manager is waiting to be read.
@@ -243,15 +259,15 @@ impl Agent {
                 request = self.leases.next_request(&mut last_lease_request), if room => {
                     send(&to_manager, worker_message::Kind::LeaseRequest(request))?;
                 }
-                kind = updates.next(), if room => send(&to_manager, kind)?,
-                () = tokio::time::sleep_until(last_message + session::PING_AFTER), if *welcomed && ping_sent_at.is_none() => {
+                kind = updates.next(timers.digest_interval), if room => send(&to_manager, kind)?,
+                () = tokio::time::sleep_until(last_message + timers.ping_after), if *welcomed && ping_sent_at.is_none() => {
                     ping_sent_at = Some(tokio::time::Instant::now());
                     send(&to_manager, worker_message::Kind::Ping(Ping {}))?;
                 }
-                () = tokio::time::sleep_until(ping_sent_at.unwrap_or(last_message) + session::REPLY_TIMEOUT), if *welcomed && ping_sent_at.is_some() => {
+                () = tokio::time::sleep_until(ping_sent_at.unwrap_or(last_message) + timers.reply_timeout), if *welcomed && ping_sent_at.is_some() => {
                     return Err(Status::deadline_exceeded("the manager does not respond"));
                 }
-                () = tokio::time::sleep_until(last_message + WELCOME_TIMEOUT), if !*welcomed => {
+                () = tokio::time::sleep_until(last_message + timers.welcome_timeout), if !*welcomed => {
                     return Err(Status::deadline_exceeded("timed out waiting for the manager to accept the session"));
                 }
             }
@@ -275,11 +291,15 @@ impl Agent {
                 self.config.attachments.begin_session();
                 self.config.work.begin_session();
                 if let Some(period) = welcome.heartbeat_period {
-                    *heartbeat = interval(period.milliseconds);
+                    self.period = Duration::from_millis(period.milliseconds);
+                    *heartbeat = interval(self.period);
                 }
                 tracing::info!(session = welcome.session_id, "opened a session with the leader");
             }
-            Some(manager_message::Kind::HeartbeatPeriod(period)) => *heartbeat = interval(period.milliseconds),
+            Some(manager_message::Kind::HeartbeatPeriod(period)) => {
+                self.period = Duration::from_millis(period.milliseconds);
+                *heartbeat = interval(self.period);
+            }
             Some(manager_message::Kind::Managers(managers)) => {
                 self.config.managers.clone_from(&managers.addrs);
                 let ids = managers.ids.iter().filter_map(|id| NodeId::from_bytes(id)).collect();
@@ -424,7 +444,7 @@ struct NodeUpdates {
 impl NodeUpdates {
     fn new(config: &AgentConfig, reporter: TaskStatusReporter) -> Self {
         let (overlay, attachments) = (config.overlay.clone(), config.attachments.clone());
-        let (keys, compare) = (overlay.public_keys(), interval(DIGEST_INTERVAL_MILLIS));
+        let (keys, compare) = (overlay.public_keys(), interval(Duration::ZERO));
         let ProxyStatus { applied_revision: mut held, problem: proxy_problem } = config.proxy.clone();
         held.mark_unchanged();
         let (description, tls) = (config.description.clone(), config.tls.clone());
@@ -448,7 +468,7 @@ impl NodeUpdates {
             held,
             compare,
             host_addresses: config.host_addresses,
-            address_checks: interval(ADDRESS_INTERVAL_MILLIS),
+            address_checks: interval(ADDRESS_INTERVAL),
             reporter,
             attachments,
         }
@@ -492,7 +512,10 @@ impl NodeUpdates {
     }
 
     /// Waits for the next message to send. Cancelling this call loses no message.
-    async fn next(&mut self) -> worker_message::Kind {
+    async fn next(&mut self, digest_interval: Duration) -> worker_message::Kind {
+        if self.compare.period() != digest_interval {
+            self.compare = interval(digest_interval);
+        }
         loop {
             tokio::select! {
                 // Send volume changes before task statuses: the manager must know that a volume is
@@ -562,8 +585,8 @@ fn reported_volumes(volumes: Vec<LocalVolume>) -> Vec<NodeVolume> {
     reported
 }
 
-fn interval(milliseconds: u64) -> tokio::time::Interval {
-    let mut interval = tokio::time::interval(Duration::from_millis(milliseconds.max(100)));
+fn interval(period: Duration) -> tokio::time::Interval {
+    let mut interval = tokio::time::interval(period.max(Duration::from_millis(100)));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     interval
 }

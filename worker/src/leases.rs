@@ -36,6 +36,10 @@ impl Leases {
         LeaseRequest { number: u64::try_from(lease_clock().as_nanos()).unwrap_or(0) }
     }
 
+    pub(crate) fn are_in_use(&self) -> bool {
+        self.0.ends.receiver_count() > 0
+    }
+
     pub(crate) fn handle_grant(&self, grant: &LeaseGrant) {
         let end = Duration::from_nanos(grant.number).min(lease_clock()) + LEASE_PERIOD;
         self.0.ends.send_replace(grant.tasks.iter().filter_map(|id| Some((TaskId::from_bytes(id)?, end))).collect());

@@ -97,7 +97,7 @@ pub(crate) async fn change_permanent(manager: &Manager) {
     let (name, _) = PERMANENT_SERVICES[rand::random_range(0..PERMANENT_SERVICES.len())];
     let service = tables.services.by_name(name).expect("permanent services are not removed while clients run");
     let mut spec = service.spec.clone();
-    let change = match rand::random_range(0..5) {
+    let change = match rand::random_range(0..6) {
         0 => {
             spec.mode = ServiceMode::Replicated { replicas: rand::random_range(0..=REPLICAS_MAX) };
             ServiceChange::Spec(Box::new(spec))
@@ -107,6 +107,7 @@ pub(crate) async fn change_permanent(manager: &Manager) {
             ServiceChange::Spec(Box::new(spec))
         }
         3 => ServiceChange::RollBack,
+        4 => return drop(manager.execute(Command::Rebalance).await),
         _ => return change_node(manager, &tables).await,
     };
     drop(manager.execute(Command::UpdateService { id: service.id, version: service.meta.version, change }).await);

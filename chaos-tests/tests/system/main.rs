@@ -57,6 +57,7 @@ mod requests;
 mod returning_nodes;
 mod routes;
 mod runtimes;
+mod scaling;
 mod sdk;
 mod service_data;
 mod services;

@@ -161,18 +161,73 @@ fn check_former_leader_returns(known_managers: &[usize]) {
     });
 }
 
+/// Stops the daemon of a host, and gives the host the address 10.77.0.`new`.
+fn stop_and_change_address(host: &Host, new: u8) {
+    host.stop_daemon();
+    assert!(
+        host.exec("sh", &["-c", &format!("ip -4 addr flush dev eth0 && ip addr add 10.77.0.{new}/24 dev eth0")])
+            .success
+    );
+}
+
 #[test]
-fn manager_with_a_new_address_does_not_suggest_a_recovery() {
+fn cluster_survives_new_addresses_of_one_manager_and_then_of_all_nodes() {
     require_root!();
-    let cluster = TestCluster::swarm(3, 3);
+    let cluster = TestCluster::swarm(4, 3);
     let (first, moved) = (cluster.host(1), cluster.host(3));
-    moved.stop_daemon();
-    for (change, addr) in [("del", "10.77.0.3/24"), ("add", "10.77.0.33/24")] {
-        assert!(moved.exec("ip", &["addr", change, addr, "dev", "eth0"]).success);
-    }
+    first.ok(&[
+        "service",
+        "create",
+        "--name",
+        "web",
+        "-p",
+        "8080:8000",
+        "--constraint",
+        "node.hostname==n4",
+        "skep/whoami",
+    ]);
+    stop_and_change_address(moved, 33);
     first.ok(&["config", "create", "missed", "/etc/hostname"]);
     moved.start_daemon();
-    let status = moved.run(&["status"]);
-    assert!(status.stdout.contains("cannot connect to 10.77.0.3:2377"), "{status:?}");
-    assert!(!format!("{status:?}").contains("force-new-cluster"), "{status:?}");
+    let await_address = |node: &str, addr: &str| {
+        wait_until(&format!("{node} is a manager at {addr}"), LIMIT, || {
+            let found = moved.run(&["node", "inspect", "-f", "{{.ManagerStatus.Addr}} {{.Status.Addr}}", node]);
+            (found.stdout.trim() == format!("{addr}:2377 {addr}"), format!("{found:?}"))
+        });
+    };
+    await_address("n3", "10.77.0.33");
+    moved.ok(&["config", "inspect", "missed"]);
+
+    (41..).zip(cluster.hosts()).for_each(|(number, host)| stop_and_change_address(host, number));
+    cluster.hosts().for_each(Host::start_daemon);
+    assert!(first.run(&["status"]).stdout.contains("skep swarm reconnect"));
+    first.ok(&["swarm", "reconnect", "10.77.0.42", "10.77.0.43", "10.77.0.44"]);
+    (1..=3).for_each(|number| await_address(&format!("n{number}"), &format!("10.77.0.4{number}")));
+    wait_until("the mesh reaches the task on the worker", LIMIT, || {
+        (first.curl("http://10.77.0.42:8080/").contains("Hostname"), first.log())
+    });
+    // The new addresses are stored: the others go on without the manager that has repaired the cluster.
+    cluster.hosts().for_each(Host::stop_daemon);
+    cluster.hosts().skip(1).for_each(Host::start_daemon);
+    wait_until("two managers have a quorum", LIMIT, || (moved.run(&["config", "rm", "missed"]).success, moved.log()));
+}
+
+#[test]
+fn manager_that_stays_down_is_replaced_by_a_node_that_may_be_promoted() {
+    require_root!();
+    let cluster = TestCluster::swarm(4, 3);
+    let (first, lost) = (cluster.host(1), cluster.host(3));
+    assert!(!first.ok(&["status"]).contains("would not survive"));
+    first.ok(&["swarm", "update", "--manager-down-delay", "3s"]);
+    lost.kill_daemon();
+    await_status(first, "n3", "Unreachable");
+    assert!(first.ok(&["status"]).contains("would not survive the loss of n1 or n2"));
+    first.ok(&["node", "update", "--label-add", "skep.auto-promote=true", "n4"]);
+    await_status(first, "n4", "Reachable");
+    await_status(first, "n3", "");
+    assert!(!first.ok(&["status"]).contains("would not survive"));
+    lost.start_daemon();
+    wait_until("the old manager returns as a worker", LIMIT, || {
+        (lost.run(&["status"]).stdout.contains("is a worker"), lost.log())
+    });
 }

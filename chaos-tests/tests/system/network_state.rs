@@ -72,7 +72,7 @@ async fn report_wrong_state(identity: NodeIdentity, manager: &str) {
     let unexpected = receive_objects(&mut to_manager, Duration::from_secs(3)).await;
     assert_eq!(unexpected, None, "the manager sends nothing if the state is correct");
     let task = objects.iter().find(|object| matches!(object, NetworkObject::Task(_))).unwrap();
-    digests.remove(task);
+    digests.remove(&task.fingerprint());
     to_manager.send(&report(&digests)).await.unwrap();
     let resent = receive_objects(&mut to_manager, LIMIT).await.expect("the manager notices the missing task");
     assert!(resent.complete && resent.objects.len() == first.objects.len(), "{} objects", resent.objects.len());

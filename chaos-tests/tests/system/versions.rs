@@ -81,6 +81,16 @@ fn users_and_receivers_of_cluster_version_5_are_kept() {
 }
 
 #[test]
+fn scaling_settings_of_cluster_version_6_are_kept() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = start_stored(&cluster, 6);
+    assert!(host.ok(&["why", "web"]).contains("scales between 2 and 5 replicas"));
+    let settings = host.api().get("/swarm").unwrap().body["Spec"]["Orchestration"].clone();
+    assert_eq!([&settings["AutoRebalance"], &settings["ManagerDownDelay"]], [600_000_000_000_u64, 3_600_000_000_000]);
+}
+
+#[test]
 fn cluster_version_rises_with_the_last_node_and_then_excludes_older_binaries() {
     require_root!();
     let cluster = TestCluster::new(3);

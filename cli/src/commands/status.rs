@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_api_types::monitoring::{ClusterTotals, Explanation};
 use skep_api_types::named_volume::{NamedVolume, NamedVolumeList};
 use skep_api_types::node::Node;
 use skep_api_types::service::Service;
@@ -14,6 +15,13 @@ use super::service::schedule::format_time;
 use super::volume::copies::{VOLUMES_PATH, node_names};
 use crate::client::Client;
 use crate::output::{ago, escape_controls, print_aligned, print_line};
+
+/// A cluster with more of any of these only gets a summary.
+const NODES_MAX: u64 = 40;
+const SERVICES_MAX: u64 = 100;
+const TASKS_MAX: u64 = 2000;
+/// Maximum number of problems that are shown.
+const PROBLEMS_MAX: usize = 25;
 
 pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     let info: Info = client.get("/info").await?;
@@ -37,22 +45,43 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
             ));
         }
     }
-    let mut nodes: Vec<Node> = match client.get("/nodes").await {
-        Ok(nodes) => nodes,
+    let Explanation { mut problems, notes, totals, .. } = match client.get("/skep/v1/problems").await {
+        Ok(explanation) => explanation,
         Err(error) => return print_without_quorum(&info, &error),
     };
+    match totals.filter(|it| it.nodes > NODES_MAX || it.services > SERVICES_MAX || it.desired_tasks > TASKS_MAX) {
+        Some(totals) => print_totals(totals)?,
+        None => print_tables(client, &info.swarm.node_id).await?,
+    }
+    let rest = problems.split_off(problems.len().min(PROBLEMS_MAX)).len();
+    super::why::print_list(&problems)?;
+    if rest > 0 {
+        print_line(&format!("- and {rest} more: 'skep why' shows all"))?;
+    }
+    super::why::print_notes(&notes)
+}
+
+fn print_totals(totals: ClusterTotals) -> anyhow::Result<()> {
+    let ClusterTotals { nodes, ready_nodes, managers, services, running_tasks, desired_tasks } = totals;
+    print_line(&format!("Nodes:     {ready_nodes} of {nodes} ready, managers: {managers}"))?;
+    print_line(&format!("Services:  {services}"))?;
+    print_line(&format!("Tasks:     {running_tasks} of {desired_tasks} running"))?;
+    print_line("\n'skep node ls' and 'skep service ls' list them.")
+}
+
+async fn print_tables(client: &Client, local_id: &str) -> anyhow::Result<()> {
+    let mut nodes: Vec<Node> = client.get("/nodes").await?;
     let mut services: Vec<Service> = client.get("/services?status=true").await?;
     let tasks: Vec<Task> = client.get("/tasks").await?;
     nodes.sort_by(|a, b| a.description.hostname.cmp(&b.description.hostname));
     services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
-    print_nodes(&nodes, &services, &tasks, &info.swarm.node_id)?;
+    print_nodes(&nodes, &services, &tasks, local_id)?;
     if !services.is_empty() {
         print_line("")?;
         print_services(&services)?;
     }
     let volumes: NamedVolumeList = client.find(VOLUMES_PATH).await?.unwrap_or_default();
-    print_standby_copies(&volumes.volumes)?;
-    super::why::print_list(&super::why::fetch(client, "").await?)
+    print_standby_copies(&volumes.volumes)
 }
 
 /// Prints the daemon's explanation and the managers' addresses when this manager has no leader.

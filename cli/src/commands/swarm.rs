@@ -5,7 +5,7 @@ pub(super) mod ca;
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::time::Duration;
 
-use skep_api_types::node::Node;
+use skep_api_types::node::{Node, ReconnectRequest};
 use skep_api_types::swarm::{ExternalCa, InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey};
 use skep_api_types::system::Info;
 use skep_api_types::team::{Credential, JoinTokenRequest};
@@ -19,6 +19,8 @@ use crate::output::{FormatArg, print_line, print_note, print_warning};
 /// Maximum number of bytes to read from standard input for an unlock key.
 const KEY_LEN_MAX: u64 = 1024;
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+/// How long `swarm reconnect` waits until all nodes are ready.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(clap::Subcommand)]
 pub(crate) enum SwarmCommand {
@@ -78,6 +80,12 @@ pub(crate) enum SwarmCommand {
     },
     /// Update the cluster
     Update(SwarmSettingsArgs),
+    /// Repair the cluster after the addresses of its managers have changed
+    Reconnect {
+        /// Current addresses of the other nodes, both managers and workers
+        #[arg(required = true, value_name = "HOST[:PORT]")]
+        addresses: Vec<String>,
+    },
     /// Manage join tokens
     JoinToken {
         /// Rotate the join token; the old token becomes invalid
@@ -131,6 +139,12 @@ pub(crate) struct SwarmSettingsArgs {
     /// Time before the tasks of a node that is down are rescheduled, such as 10s
     #[arg(long, value_name = "TIME")]
     node_down_delay: Option<String>,
+    /// Time before another node replaces a manager that is down; 0 turns this off [default: 30m]
+    #[arg(long, value_name = "TIME")]
+    manager_down_delay: Option<String>,
+    /// Rebalance tasks once no node has come or gone for this time, such as 10m; 0 turns this off [default: 0]
+    #[arg(long, value_name = "TIME")]
+    auto_rebalance: Option<String>,
     /// Task history retention limit per slot
     #[arg(long, value_name = "N")]
     task_history_limit: Option<i64>,
@@ -166,6 +180,8 @@ impl SwarmSettingsArgs {
         set(&mut spec.orchestration.node_down_delay, nanos(self.node_down_delay.as_ref())?);
         set(&mut spec.orchestration.task_history_retention_limit, self.task_history_limit);
         set(&mut spec.orchestration.cleanup_threshold, self.cleanup_threshold);
+        set(&mut spec.orchestration.manager_down_delay, nanos(self.manager_down_delay.as_ref())?);
+        set(&mut spec.orchestration.auto_rebalance, nanos(self.auto_rebalance.as_ref())?);
         set(&mut spec.raft.snapshot_interval, self.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.max_snapshots);
         let encryption = self.overlay_encryption.as_deref().map(|name| match name {
@@ -246,10 +262,38 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
         SwarmCommand::JoinToken { quiet, role, expires, single_use, .. } => {
             print_token(client, &role, &temporary_token(client, &role, expires, single_use).await?, quiet).await
         }
+        SwarmCommand::Reconnect { addresses } => reconnect(client, addresses).await,
         SwarmCommand::Unlock => unlock(client).await,
         SwarmCommand::UnlockKey { rotate, quiet } => unlock_key(client, rotate, quiet).await,
         SwarmCommand::Ca(args) => ca::run(client, args).await,
         SwarmCommand::Inspect(format) => format.print(&client.get_unparsed("/swarm").await?),
+    }
+}
+
+async fn reconnect(client: &Client, addresses: Vec<String>) -> anyhow::Result<()> {
+    let count = addresses.len();
+    let errors: Vec<String> = client.post_json("/skep/v1/reconnect", &ReconnectRequest { addresses }).await?;
+    errors.iter().for_each(print_warning);
+    anyhow::ensure!(errors.len() < count, "no node has answered");
+    let deadline = tokio::time::Instant::now() + RECONNECT_TIMEOUT;
+    loop {
+        // A new leader takes a few seconds to notice that a node has not come back.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let missing = client.get::<Vec<Node>>("/nodes").await.map(|nodes| {
+            Vec::from_iter(nodes.into_iter().filter(|node| !node.is_ready()).map(|node| node.description.hostname))
+        });
+        match missing {
+            Ok(missing) if missing.is_empty() => {
+                return print_line("The cluster has a leader, and its nodes are ready.");
+            }
+            _ if tokio::time::Instant::now() < deadline => {}
+            Ok(missing) => {
+                anyhow::bail!("the cluster has a leader, but these nodes are not back: {}", missing.join(", "))
+            }
+            Err(error) => {
+                return Err(error.context("the cluster has no leader yet: name the addresses of all managers"));
+            }
+        }
     }
 }
 

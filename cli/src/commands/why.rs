@@ -23,7 +23,8 @@ pub(crate) async fn run(client: &Client, args: WhyArgs) -> anyhow::Result<()> {
     if args.format.format.is_some() {
         return args.format.print(&explanation);
     } else if explanation.problems.is_empty() {
-        return print_line(&format!("{} {}.", Tone::Good.paint("No problems:"), escape_controls(&explanation.summary)));
+        print_line(&format!("{} {}.", Tone::Good.paint("No problems:"), escape_controls(&explanation.summary)))?;
+        return print_notes(&explanation.notes);
     }
     let mut texts = Vec::new();
     for problem in &explanation.problems {
@@ -31,7 +32,16 @@ pub(crate) async fn run(client: &Client, args: WhyArgs) -> anyhow::Result<()> {
         let cause = cause.map(|line| Tone::Bad.paint(line).bold().to_string());
         texts.push(cause.chain(details(problem)).collect::<Vec<_>>().join("\n"));
     }
-    print_line(&texts.join("\n\n"))
+    print_line(&texts.join("\n\n"))?;
+    print_notes(&explanation.notes)
+}
+
+/// Prints facts that are no problems, with a title. Prints nothing if there are none.
+pub(crate) fn print_notes(notes: &[String]) -> anyhow::Result<()> {
+    if !notes.is_empty() {
+        print_line("\nNotes:")?;
+    }
+    notes.iter().flat_map(|note| wrapped("- ", note)).try_for_each(|line| print_line(&line))
 }
 
 /// Returns the problems of an application, or of the whole cluster if `subject` is empty.

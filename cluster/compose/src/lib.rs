@@ -26,6 +26,7 @@ mod start_order;
 mod volume_policies;
 
 // The keys of a service.
+mod autoscale;
 pub mod builds;
 mod container;
 mod dependencies;

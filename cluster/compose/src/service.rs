@@ -16,7 +16,7 @@ use crate::document::{YamlField, YamlMapReader, YamlValue};
 use crate::mounts::LocalBindMount;
 use crate::scope::{ComposeContext, DefaultRestartCondition};
 use crate::sharing::{self, VolumesFrom};
-use crate::{container, networks, ports, routes, schedule, scheduling};
+use crate::{autoscale, container, networks, ports, routes, schedule, scheduling};
 
 /// Keys that have no effect in a cluster, each with the reason.
 const UNSUPPORTED_KEYS: [(&str, &str); 30] = [
@@ -159,6 +159,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     }
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
     spec.labels = scope.with_stack_label(labels);
+    autoscale::apply(&mut spec, &mut keys)?;
     let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
     endpoint.ports = ports::read(scope, &mut keys, mode.as_ref())?;
     spec.routes = routes::read(scope, &mut keys)?;

@@ -1,5 +1,6 @@
 //! A running member of a swarm: its identity, its agent and, on managers, the manager.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -66,6 +67,8 @@ pub struct ActiveNode {
     /// The reason why this node's manager is not running although it should.
     failure: Mutex<Option<String>>,
     bulk: BulkEndpoint,
+    /// Further addresses at which this node's manager looks for the others.
+    pub(super) hints: watch::Sender<BTreeSet<String>>,
     /// The heartbeat interval of this node's manager.
     heartbeat: Duration,
     events: EventLog,
@@ -115,9 +118,11 @@ impl ActiveNode {
     pub(super) fn start(
         swarm: &Swarm,
         identity: NodeIdentity,
-        state: NodeStateFile,
+        mut state: NodeStateFile,
         autolock: Option<AutolockKeys>,
     ) -> anyhow::Result<Arc<Self>> {
+        // This records the interfaces of a new node. They are saved with the list of managers.
+        state.follow_interfaces(&super::reconnection::usable_addrs());
         let overlay = swarm.open_overlay(&state)?;
         let tls_info = tls_info(&identity)?;
         let mut description = swarm.description(tls_info.clone());
@@ -144,6 +149,7 @@ impl ActiveNode {
             manager,
             failure: Mutex::default(),
             bulk,
+            hints: watch::Sender::default(),
             overlay,
             drivers: swarm.drivers.clone(),
             volumes: swarm.volumes.clone(),
@@ -257,6 +263,7 @@ impl ActiveNode {
         })
         .await?;
         self.bulk.set_store(Some(manager.store().clone()));
+        manager.follow_addresses(state.advertise, self.hints.subscribe());
         tokio::spawn(self.events.clone().follow(manager.store().watch()));
         self.manager.send_replace(Some(manager.clone()));
         Ok(manager)
@@ -275,6 +282,7 @@ impl ActiveNode {
         let (events, from_agent) = mpsc::channel(EVENT_QUEUE_LEN);
         let attachments = NetworkAttachments::default();
         self.bulk.set_manager_addrs(self.state().managers);
+        self.bulk.moved_managers().known.send_replace(self.state().manager_ids);
         let proxy = ProxySupervisor::new(ProxySupervisorConfig {
             node: self.id(),
             overlay: self.overlay.clone(),
@@ -290,6 +298,7 @@ impl ActiveNode {
             tls: self.tls_info.subscribe(),
             bulk_port: BULK_PORT,
             managers: self.known_managers(),
+            moved_manager: self.bulk.moved_managers().latest.subscribe(),
             engine: self.engine.clone(),
             overlay: self.overlay.clone(),
             proxy: proxy.status(),
@@ -344,17 +353,23 @@ impl ActiveNode {
 
     /// Handles the events of the agent.
     async fn handle_agent_events(self: Arc<Self>, mut events: mpsc::Receiver<AgentEvent>) {
+        let mut moved = self.bulk.moved_managers().latest.subscribe();
         loop {
             let event = tokio::select! {
                 () = self.stop.cancelled() => return,
+                Ok(()) = moved.changed() => {
+                    self.hints.send_modify(|hints| _ = hints.insert(moved.borrow_and_update().clone()));
+                    continue;
+                }
                 event = events.recv() => event,
             };
             match event {
                 None => return,
                 Some(AgentEvent::Managers { addrs, ids }) => {
-                    self.bulk.set_managers(ids);
+                    self.bulk.set_managers(ids.clone());
+                    self.bulk.moved_managers().known.send_replace(ids.clone());
                     self.bulk.set_manager_addrs(addrs.clone());
-                    self.change_state(|state| state.managers = addrs);
+                    self.change_state(|state| (state.managers, state.manager_ids) = (addrs, ids));
                 }
                 Some(AgentEvent::Role(role)) => {
                     if let Err(error) = self.change_role(role).await {
@@ -591,8 +606,8 @@ impl ActiveNode {
     /// Returns whether the manager runs, but is missing from the leader's list of managers. This
     /// happens if the node was demoted and promoted again while it was down.
     fn has_left_raft(&self) -> bool {
-        let listed = self.state().managers;
-        self.manager().is_some_and(|manager| {
+        let NodeStateFile { managers: listed, advertise, .. } = self.state();
+        self.manager().filter(|_| !listed.contains(&advertise)).is_some_and(|manager| {
             !manager.store().members().iter().any(|(id, addr)| *id == manager.raft_id() && listed.contains(addr))
         })
     }

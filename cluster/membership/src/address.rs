@@ -164,14 +164,18 @@ fn addrs_where(wanted: impl Fn(&InterfaceAddress) -> bool) -> Vec<IpAddr> {
 
 /// Returns the IPv4 and the IPv6 addresses of the interfaces that match `wanted`.
 fn addrs_by_family(wanted: impl Fn(&InterfaceAddress) -> bool) -> (Vec<IpAddr>, Vec<IpAddr>) {
-    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return Default::default() };
-    let addrs = interfaces.filter(wanted).filter_map(|interface| {
+    named_addrs(wanted).into_iter().map(|(_, addr)| addr).partition(IpAddr::is_ipv4)
+}
+
+/// Returns the addresses of the interfaces that match `wanted`, each after the interface's name.
+pub(super) fn named_addrs(wanted: impl Fn(&InterfaceAddress) -> bool) -> Vec<(String, IpAddr)> {
+    let addrs = nix::ifaddrs::getifaddrs().into_iter().flatten().filter(wanted).filter_map(|interface| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         let v6 = || address.as_sockaddr_in6().map(|v6| v6.ip()).filter(|ip| !ip.is_unicast_link_local());
-        v4.or_else(|| v6().map(IpAddr::V6))
+        Some((interface.interface_name, v4.or_else(|| v6().map(IpAddr::V6))?))
     });
-    addrs.partition(IpAddr::is_ipv4)
+    addrs.collect()
 }
 
 #[cfg(test)]

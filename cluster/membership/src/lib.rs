@@ -14,6 +14,7 @@ mod join;
 mod locking;
 #[cfg(test)]
 mod power_loss;
+mod reconnection;
 mod recovery;
 mod restore;
 mod state;
@@ -224,6 +225,7 @@ impl Swarm {
             loop {
                 tokio::time::sleep(RESUME_RETRY_DELAY).await;
                 let Some(swarm) = weak.upgrade() else { return };
+                swarm.follow_own_address().await;
                 if matches!(swarm.inactive(), Some(Inactive::Failed(_))) {
                     let _guard = swarm.membership_lock.lock().await;
                     if matches!(swarm.inactive(), Some(Inactive::Failed(_))) {
@@ -267,10 +269,13 @@ impl Swarm {
     /// node as its only manager, which advertises that address.
     async fn start_node(
         &self,
-        state: NodeStateFile,
+        mut state: NodeStateFile,
         autolock: Option<AutolockKeys>,
         recovery_addr: Option<String>,
     ) -> anyhow::Result<()> {
+        if recovery_addr.is_none() && state.follow_interfaces(&reconnection::usable_addrs()) {
+            tracing::warn!(addr = state.advertise, "this host has a new address: the node uses it from now on");
+        }
         let identity = match self.load_identity(autolock.as_ref()) {
             Ok(identity) => identity,
             // The store has the key of the CA, so a recovery can issue a new certificate.

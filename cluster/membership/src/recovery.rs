@@ -121,7 +121,7 @@ impl NodeStateFile {
 
 /// Waits until the background tasks of a stopped node have ended. They could otherwise overwrite
 /// the files of the new node. After `SHUTDOWN_TIMEOUT`, logs a warning and returns.
-async fn wait_for_shutdown(node: Arc<ActiveNode>) {
+pub(super) async fn wait_for_shutdown(node: Arc<ActiveNode>) {
     let tasks = node.tasks.clone();
     drop(node);
     tasks.close();

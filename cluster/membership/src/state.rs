@@ -1,6 +1,7 @@
 //! The file with a node's swarm settings, next to its certificate.
 
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,12 @@ pub struct NodeStateFile {
     /// the source address of this node's connection as the host.
     pub(crate) advertise: String,
     pub managers: Vec<String>,
+    /// The IDs of the managers. Only they can tell this node a new address.
+    #[serde(default)]
+    pub(crate) manager_ids: BTreeSet<NodeId>,
+    /// The network interfaces that had the addresses in this file, as far as these belong to this host.
+    #[serde(default)]
+    pub(crate) interfaces: BTreeMap<IpAddr, String>,
     /// The node's id in the Raft group. A new one is generated at each promotion.
     pub(crate) raft_id: u64,
     /// Whether the node is a member of the Raft group.
@@ -51,6 +58,8 @@ impl NodeStateFile {
             listen,
             advertise: advertise.to_owned(),
             managers,
+            manager_ids: BTreeSet::new(),
+            interfaces: BTreeMap::new(),
             raft_id: rand::random(),
             in_raft: false,
             data_path_addr,
@@ -67,6 +76,31 @@ impl NodeStateFile {
             return self.data_path_addr.clone();
         }
         self.advertise.parse::<SocketAddr>().map_or_else(|_| String::new(), |addr| addr.ip().to_string())
+    }
+
+    /// Replaces each address that an interface has lost by the one that it has now, and records the interfaces.
+    /// `host` has the addresses of the host. Returns whether an address has changed.
+    ///
+    /// An address that was never the host's own, such as that of a NAT gateway, stays.
+    pub(crate) fn follow_interfaces(&mut self, host: &[(String, IpAddr)]) -> bool {
+        let before = (self.listen, self.advertise.clone(), self.data_path_addr.clone());
+        let known = std::mem::take(&mut self.interfaces);
+        let mut follow = |old: IpAddr| {
+            let successor =
+                || host.iter().find(|(name, addr)| known.get(&old) == Some(name) && addr.is_ipv4() == old.is_ipv4());
+            let found = host.iter().find(|(_, addr)| *addr == old).or_else(successor).cloned();
+            let found = found.or_else(|| Some((known.get(&old)?.clone(), old)));
+            self.interfaces.extend(found.clone().map(|(name, addr)| (addr, name)));
+            found.map_or(old, |(_, addr)| addr)
+        };
+        self.listen.set_ip(follow(self.listen.ip()));
+        if let Ok(addr) = self.advertise.parse::<SocketAddr>() {
+            self.advertise = SocketAddr::new(follow(addr.ip()), addr.port()).to_string();
+        }
+        if let Ok(addr) = self.data_path_addr.parse() {
+            self.data_path_addr = follow(addr).to_string();
+        }
+        before != (self.listen, self.advertise.clone(), self.data_path_addr.clone())
     }
 
     pub(crate) fn load(dir: &Path) -> anyhow::Result<Option<Self>> {
@@ -139,5 +173,36 @@ impl NodeStateFile {
         } else {
             Self::delete_with_node_data(dir)
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advertised_address_follows_its_own_interface() {
+        let host = |all: &[(&str, &str)]| {
+            Vec::from_iter(all.iter().map(|(name, addr)| ((*name).to_owned(), addr.parse().unwrap())))
+        };
+        let new = |advertise| {
+            NodeStateFile::new(
+                NodeId::from_u128(1),
+                "0.0.0.0:2377".parse().unwrap(),
+                advertise,
+                Vec::new(),
+                (String::new(), 4789),
+            )
+        };
+        let (mut state, mut behind_nat) = (new("10.0.0.1:2377"), new("192.0.2.1:2377"));
+        for (addresses, has_changed) in [
+            (&[("eth0", "10.9.0.1"), ("eth1", "10.0.0.1")][..], false),
+            (&[("eth0", "10.9.0.1"), ("eth1", "fd00::1")], false),
+            (&[("eth0", "10.9.0.1"), ("eth1", "10.0.0.7")], true),
+        ] {
+            assert_eq!(state.follow_interfaces(&host(addresses)), has_changed);
+            assert!(!behind_nat.follow_interfaces(&host(addresses)));
+        }
+        assert_eq!(state.advertise, "10.0.0.7:2377");
     }
 }

@@ -42,6 +42,16 @@ pub struct OrchestrationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[added]
     pub cleanup_threshold: Option<u8>,
+    /// Time for which nodes must have been unchanged before tasks are moved to balance them. Zero or
+    /// `None`: never. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[added]
+    pub auto_rebalance: Option<Nanos>,
+    /// Time for which a manager can be down before another node takes its place. Zero: never. Not part of
+    /// Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[added]
+    pub manager_down_delay: Option<Nanos>,
 }
 
 impl OrchestrationConfig {
@@ -49,11 +59,19 @@ impl OrchestrationConfig {
     pub const NODE_DOWN_DELAY: Nanos = Nanos::from_secs(10);
     /// Default of `cleanup_threshold`.
     pub const CLEANUP_THRESHOLD: u8 = 85;
+    /// Default of `manager_down_delay`.
+    pub const MANAGER_DOWN_DELAY: Nanos = Nanos::from_secs(30 * 60);
 }
 
 impl Default for OrchestrationConfig {
     fn default() -> Self {
-        Self { task_history_retention_limit: 5, node_down_delay: None, cleanup_threshold: None }
+        Self {
+            task_history_retention_limit: 5,
+            node_down_delay: None,
+            cleanup_threshold: None,
+            auto_rebalance: None,
+            manager_down_delay: None,
+        }
     }
 }
 
@@ -155,6 +173,8 @@ pub enum ClusterSpecError {
     HeartbeatPeriod(std::time::Duration),
     #[error("invalid cleanup threshold {0}: must be 1 to 100 percent")]
     CleanupThreshold(u8),
+    #[error("invalid delay for {0}: must not be negative")]
+    NegativeDelay(&'static str),
 }
 
 impl ClusterSpec {
@@ -172,6 +192,12 @@ impl ClusterSpec {
         }
         if let Some(percent) = self.orchestration.cleanup_threshold.filter(|percent| !(1..=100).contains(percent)) {
             return Err(ClusterSpecError::CleanupThreshold(percent));
+        }
+        let OrchestrationConfig { auto_rebalance, manager_down_delay, .. } = self.orchestration;
+        for (delay, name) in [(auto_rebalance, "rebalancing"), (manager_down_delay, "replacing a manager")] {
+            if delay.is_some_and(|delay| delay.0 < 0) {
+                return Err(ClusterSpecError::NegativeDelay(name));
+            }
         }
         let period = self.dispatcher.heartbeat_period;
         if !period.is_zero() && !(100_000_000..=60_000_000_000).contains(&period.0) {

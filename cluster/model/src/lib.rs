@@ -52,6 +52,7 @@ pub mod problem;
 pub mod proxy;
 pub mod resources;
 pub mod route;
+pub mod scaling;
 pub mod schedule;
 pub mod secret;
 pub mod service;

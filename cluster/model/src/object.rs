@@ -97,6 +97,10 @@ macro_rules! with_object_kinds {
 /// The interface of the store to each kind of object.
 pub trait Record: Clone + Send + Sync + 'static {
     type Id: Copy + Ord + Send + Sync + 'static;
+
+    /// The lowest possible ID.
+    const FIRST_ID: Self::Id;
+
     fn id(&self) -> Self::Id;
     fn key(&self) -> ObjectKey;
     /// Returns the name if it must be unique among the objects of this kind.
@@ -173,6 +177,7 @@ macro_rules! objects {
 
             impl Record for $type {
                 type Id = $id;
+                const FIRST_ID: $id = <$id>::from_u128(0);
                 fn id(&self) -> $id { self.id }
                 fn key(&self) -> ObjectKey { ObjectKey::$kind(self.id) }
                 fn unique_name(&self) -> Option<&str> { let $named = self; $name }

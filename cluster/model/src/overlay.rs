@@ -3,7 +3,7 @@
 //! It consists of objects, each with its own key, that managers send to the node. A node only gets
 //! the peers, and the objects about networks that it uses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use sha2::{Digest as _, Sha256};
@@ -15,6 +15,7 @@ use crate::id::{AttachmentId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::ipv6::OverlayIpv6;
 use crate::port::PortConfig;
 use crate::proxy::{ProxySettings, ServedCertificate, ServiceRoutes};
+use crate::scaling::Locality;
 use crate::subnet::Subnet;
 
 /// The key of a network object. A new object replaces the previous one with the same key.
@@ -28,6 +29,7 @@ pub enum NetworkObjectKey {
     ProxySettings,
     Routes(ServiceId),
     Certificate(CertificateId),
+    NearTask(TaskId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
@@ -40,6 +42,8 @@ pub enum NetworkObject {
     ProxySettings(ProxySettings),
     Routes(ServiceRoutes),
     Certificate(ServedCertificate),
+    /// Marks a task as near to this node. Only sent for services that prefer such tasks.
+    NearTask(TaskId, Locality),
 }
 
 impl NetworkObject {
@@ -54,6 +58,7 @@ impl NetworkObject {
             Self::ProxySettings(_) => NetworkObjectKey::ProxySettings,
             Self::Routes(routes) => NetworkObjectKey::Routes(routes.id),
             Self::Certificate(certificate) => NetworkObjectKey::Certificate(certificate.id),
+            Self::NearTask(task, _) => NetworkObjectKey::NearTask(*task),
         }
     }
 }
@@ -63,12 +68,19 @@ impl NetworkObject {
     /// proxy belong to no specific network, represented by `None`.
     fn networks(&self) -> Vec<Option<NetworkId>> {
         match self {
-            Self::Peer(_) | Self::ProxySettings(_) | Self::Routes(_) | Self::Certificate(_) => vec![None],
+            Self::Peer(_) | Self::ProxySettings(_) | Self::Routes(_) | Self::Certificate(_) | Self::NearTask(..) => {
+                vec![None]
+            }
             Self::Network(network) => vec![Some(network.id)],
             Self::Service(service) => service.networks.iter().map(|joined| Some(joined.network)).collect(),
             Self::Task(task) => task.addresses.iter().map(|&(network, _)| Some(network)).collect(),
             Self::Attachment(attachment) => vec![Some(attachment.network)],
         }
+    }
+
+    #[must_use]
+    pub fn fingerprint(&self) -> Fingerprint {
+        Fingerprint { digest: self.digest(), networks: self.networks().into() }
     }
 
     fn digest(&self) -> u64 {
@@ -81,6 +93,13 @@ impl NetworkObject {
     }
 }
 
+/// The contribution of one object to [`Digests`]. It is much smaller than the object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fingerprint {
+    digest: u64,
+    networks: Box<[Option<NetworkId>]>,
+}
+
 /// Checksums of a set of objects, one per network.
 ///
 /// Two sets with the same objects have the same checksums, regardless of order. Comparing them
@@ -90,18 +109,17 @@ impl NetworkObject {
 pub struct Digests(BTreeMap<Option<NetworkId>, u64>);
 
 impl Digests {
-    pub fn add(&mut self, object: &NetworkObject) {
+    pub fn add(&mut self, object: &Fingerprint) {
         self.change(object, u64::wrapping_add);
     }
 
     /// Removes a network object that was added before.
-    pub fn remove(&mut self, object: &NetworkObject) {
+    pub fn remove(&mut self, object: &Fingerprint) {
         self.change(object, u64::wrapping_sub);
     }
 
-    fn change(&mut self, object: &NetworkObject, by: fn(u64, u64) -> u64) {
-        let digest = object.digest();
-        for network in object.networks() {
+    fn change(&mut self, &Fingerprint { digest, ref networks }: &Fingerprint, by: fn(u64, u64) -> u64) {
+        for &network in networks {
             let sum = by(self.of(network), digest);
             match sum {
                 0 => drop(self.0.remove(&network)),
@@ -122,7 +140,7 @@ impl Digests {
     /// result means that the peers differ, as peers belong to no network.
     #[must_use]
     pub fn different(&self, other: &Self) -> Vec<Option<NetworkId>> {
-        let all: std::collections::BTreeSet<_> = self.0.keys().chain(other.0.keys()).copied().collect();
+        let all: BTreeSet<_> = self.0.keys().chain(other.0.keys()).copied().collect();
         all.into_iter().filter(|&network| self.of(network) != other.of(network)).collect()
     }
 }
@@ -130,7 +148,7 @@ impl Digests {
 impl<'a> FromIterator<&'a NetworkObject> for Digests {
     fn from_iter<I: IntoIterator<Item = &'a NetworkObject>>(objects: I) -> Self {
         let mut digests = Self::default();
-        objects.into_iter().for_each(|object| digests.add(object));
+        objects.into_iter().for_each(|object| digests.add(&object.fingerprint()));
         digests
     }
 }
@@ -208,6 +226,28 @@ pub struct OverlayTask {
     pub other_names: Vec<String>,
 }
 
+impl OverlayTask {
+    /// Returns the order in which a node uses the tasks of a service: it only sends connections to those
+    /// with the lowest rank. Tasks on the nodes `avoided` come last, and near tasks before the others.
+    #[must_use]
+    pub fn rank(&self, objects: &BTreeMap<NetworkObjectKey, NetworkObject>, avoided: &BTreeSet<NodeId>) -> (bool, u8) {
+        let distance = match objects.get(&NetworkObjectKey::NearTask(self.id)) {
+            Some(NetworkObject::NearTask(_, locality)) => *locality as u8,
+            _ => u8::MAX,
+        };
+        (avoided.contains(&self.node), distance)
+    }
+}
+
+/// Groups values by their keys, and keeps only those with the lowest rank in each group.
+pub fn best_ranked<K: Ord, R: Ord, V>(items: impl Iterator<Item = (K, R, V)>) -> BTreeMap<K, Vec<V>> {
+    let mut groups: BTreeMap<K, BTreeMap<R, Vec<V>>> = BTreeMap::new();
+    for (key, rank, value) in items {
+        groups.entry(key).or_default().entry(rank).or_default().push(value);
+    }
+    groups.into_iter().filter_map(|(key, mut ranks)| Some((key, ranks.pop_first()?.1))).collect()
+}
+
 /// A standalone container with an address in a network.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct OverlayAttachment {
@@ -243,14 +283,14 @@ mod tests {
         let digests: Digests = objects.iter().collect();
         assert_eq!(digests, objects.iter().rev().collect(), "the order does not count");
         let mut other = digests.clone();
-        other.remove(&objects[0]);
-        other.add(&task(1, &[1, 2], false));
+        other.remove(&objects[0].fingerprint());
+        other.add(&task(1, &[1, 2], false).fingerprint());
         let ids = |ids: &[u128]| ids.iter().map(|&id| Some(NetworkId::from_u128(id))).collect::<Vec<_>>();
         assert_eq!(digests.different(&other), ids(&[1, 2]));
-        other.remove(&task(1, &[1, 2], false));
-        other.add(&objects[0]);
+        other.remove(&task(1, &[1, 2], false).fingerprint());
+        other.add(&objects[0].fingerprint());
         assert_eq!(digests, other);
-        objects.iter().for_each(|object| other.remove(object));
+        objects.iter().for_each(|object| other.remove(&object.fingerprint()));
         assert_eq!(other, Digests::default(), "removing all objects leaves no checksums");
     }
 }

@@ -261,6 +261,13 @@ pub struct Service {
     #[serde(skip)]
     #[added]
     pub one_off: Option<OneOff>,
+    /// The tasks that the current update moves to other nodes. Empty unless the cluster is rebalanced.
+    #[serde(skip)]
+    #[added]
+    pub moving: BTreeSet<crate::TaskId>,
+    #[serde(skip)]
+    #[added]
+    pub scaling: crate::scaling::ScalingStatus,
 }
 
 /// The ports and virtual IPs of a service.
@@ -351,6 +358,7 @@ impl ServiceSpec {
         self.validate_addresses()?;
         self.validate_owners()?;
         self.validate_routes()?;
+        self.autoscale().and_then(|_| self.locality()).map_err(ServiceSpecError::Invalid)?;
         self.validate_ports()
     }
 

@@ -64,7 +64,8 @@ impl ClusterVersion {
     /// 3. Routes and their certificates.
     /// 4. Named volumes, backups and exclusive services.
     /// 5. Users, alerts and join tokens with limits.
-    pub const LATEST: Self = Self(5);
+    /// 6. Rebalancing, autoscaling, and the preference for nearby tasks.
+    pub const LATEST: Self = Self(6);
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

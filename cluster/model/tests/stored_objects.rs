@@ -133,6 +133,8 @@ fn service() -> Service {
         stopped: false,
         schedule_status: skep_model::schedule::ScheduleStatus::default(),
         one_off: None,
+        moving: BTreeSet::new(),
+        scaling: skep_model::scaling::ScalingStatus::default(),
     }
 }
 

@@ -31,6 +31,34 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 const INITIAL_BUFFER_LEN: usize = 256;
 const PREFIX_LEN: usize = size_of::<u32>();
 
+/// The timers of a worker. They grow with the heartbeat period, and so with the cluster, to limit the
+/// leader's load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timers {
+    /// Time without a message from the leader after which a ping is sent.
+    pub ping_after: Duration,
+    pub reply_timeout: Duration,
+    pub welcome_timeout: Duration,
+    /// Workers that have lost the leader reconnect at a random time within this period.
+    pub reconnect_spread: Duration,
+    /// Interval at which the worker sends the digests of its network state.
+    pub digest_interval: Duration,
+}
+
+impl Timers {
+    #[must_use]
+    pub fn new(heartbeat_period: Duration) -> Self {
+        let extra = (heartbeat_period / 5).saturating_sub(PING_AFTER).min(4 * PING_AFTER);
+        Self {
+            ping_after: PING_AFTER + extra,
+            reply_timeout: REPLY_TIMEOUT + extra,
+            welcome_timeout: 2 * (PING_AFTER + extra),
+            reconnect_spread: 2 * extra,
+            digest_interval: 2 * PING_AFTER + 6 * extra,
+        }
+    }
+}
+
 /// The transport of a session.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 

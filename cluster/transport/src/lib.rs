@@ -15,6 +15,7 @@ mod copies;
 mod distribution;
 mod images;
 mod limits;
+mod moves;
 mod tickets;
 mod work;
 
@@ -40,6 +41,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub use channel::{CallError, CallSender, CallStream};
 pub use distribution::FetchOrder;
 use images::ImageTraffic;
+pub use moves::MovedManagers;
 use work::WorkTraffic;
 
 /// UDP port for bulk traffic: calls to nodes, Raft snapshots, images and volumes.
@@ -85,6 +87,7 @@ pub struct BulkEndpoint {
     managers: Arc<Mutex<BTreeSet<NodeId>>>,
     /// The control addresses of the managers, as last received from the leader.
     manager_addrs: Arc<Mutex<Vec<String>>>,
+    moved: MovedManagers,
     images: Arc<ImageTraffic>,
     work: Arc<WorkTraffic>,
     /// The background task that copies the images of services to this node. `None` while the node
@@ -110,8 +113,13 @@ impl BulkEndpoint {
         engine: Arc<Engine>,
         calls: CallSender,
     ) -> anyhow::Result<Self> {
-        let config =
-            QuicServerConfig::try_from(tls.members_server_config(&[ALPN, images::ALPN, channel::ALPN, work::ALPN])?)?;
+        let config = QuicServerConfig::try_from(tls.members_server_config(&[
+            ALPN,
+            images::ALPN,
+            channel::ALPN,
+            moves::ALPN,
+            work::ALPN,
+        ])?)?;
         let mut config = ServerConfig::with_crypto(Arc::new(config));
         config.transport_config(Arc::new(transport()));
         let endpoint = bind(config, addr).map_err(|error| anyhow::anyhow!("cannot listen on {addr}/udp: {error}"))?;
@@ -122,6 +130,7 @@ impl BulkEndpoint {
             store: Arc::default(),
             managers: Arc::default(),
             manager_addrs: Arc::default(),
+            moved: MovedManagers::default(),
             images: Arc::default(),
             work: Arc::default(),
             copying: Arc::default(),
@@ -233,6 +242,7 @@ impl BulkEndpoint {
         match protocol(connection).as_deref() {
             Some(images::ALPN) => self.serve_images(peer, connection).await,
             Some(channel::ALPN) => self.serve_call(peer, connection).await,
+            Some(moves::ALPN) => self.serve_announcement(peer, connection).await,
             Some(work::ALPN) => self.serve_work(peer, connection).await,
             _ => self.serve_snapshots(peer, connection).await,
         }

@@ -8,7 +8,7 @@ use skep_model::application::{ReleaseFailure, ReleaseState, Rollout};
 use skep_model::problem::Problem;
 use skep_model::service::UpdateState;
 use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
-use skep_raft_store::{Tables, Transaction};
+use skep_raft_store::{Key, Tables, Transaction};
 
 use super::deployment::return_to;
 use super::{release, removal, services_of};
@@ -35,7 +35,7 @@ pub fn progress(tables: &Tables, application: &Application, now: Timestamp) -> V
 /// overlay networks up to the log index `routed`.
 pub(crate) fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextWakeup) {
     let (mut draft, mut wakeup) = (Draft::new(tables, now), NextWakeup::default());
-    for application in tables.applications.iter() {
+    for application in tables.applications.find(Key::Changing) {
         if application.removed
             && let Err(error) = removal::finish(&mut draft, application)
         {

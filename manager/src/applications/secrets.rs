@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::application::{ApplicationSpec, Origin, ReleaseReason};
-use skep_model::object::Record;
+
 use skep_model::route::Route;
 use skep_model::{
     Config, ConfigId, ConfigSpec, Meta, Object, ReleaseId, Secret, SecretBytes, SecretId, SecretSpec, Service,
@@ -22,7 +22,7 @@ use crate::control::{ControlError, payload};
 use crate::draft::Draft;
 
 /// A secret or config.
-trait Versioned: Record + Into<Object> {
+trait Versioned: skep_raft_store::Indexed + Into<Object> {
     const KIND: &'static str;
     fn table(tables: &Tables) -> &Table<Self>;
     fn name_mut(&mut self) -> &mut String;

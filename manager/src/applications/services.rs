@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::container::MountKind;
 use skep_model::port::PortConfig;
-use skep_model::{NetworkId, SecretBytes, Service, ServiceId, ServiceSpec, TaskState, VolumeId};
+use skep_model::{NetworkId, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, VolumeId};
 use skep_raft_store::Tables;
 
 use super::{application_name, services_of};
@@ -165,6 +165,7 @@ pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
 
 /// Copies the settings that are not part of a release.
 fn keep_from_running_service(spec: &mut ServiceSpec, running: &ServiceSpec, direction: Direction) {
+    spec.keep_scaled_replicas(running.mode);
     let (task, running) = (Arc::make_mut(&mut spec.task_template), &running.task_template);
     task.force_update = running.force_update;
     // Credentials must not reach another registry.
@@ -194,6 +195,8 @@ pub(super) fn snapshot(tables: &Tables, application: &str, known: &[&Application
     let mut snapshot = ApplicationSpec::default();
     for service in services_of(tables, application) {
         let mut spec = service.spec.clone();
+        // The number that the autoscaler has chosen is not part of a release.
+        spec.keep_scaled_replicas(ServiceMode::Replicated { replicas: 0 });
         let task = Arc::make_mut(&mut spec.task_template);
         (task.force_update, task.container.registry_auth) = (0, SecretBytes::default());
         for attachment in &mut task.networks {

@@ -380,3 +380,22 @@ fn only_selected_nodes_have_a_proxy_and_only_while_a_route_exists() {
     up(&mut world, vec![service("a", "1")]);
     assert_eq!(proxies(&world), 0);
 }
+
+#[test]
+fn deployment_keeps_the_number_of_an_autoscaled_service() {
+    let (mut world, mut api) = (cluster(), service("api", "one"));
+    api.labels.insert(skep_model::scaling::AUTOSCALE_LABEL.into(), "min=2,max=9,cpu=50%".into());
+    up(&mut world, vec![api.clone()]);
+    world.pass(Duration::from_secs(30));
+    let stored = |world: &World| world.tables.services.by_name("api").unwrap().clone();
+    assert_eq!(stored(&world).spec.mode, ServiceMode::Replicated { replicas: 2 });
+    let load =
+        crate::autoscaling::ServiceLoad { service: stored(&world).id, cpus: 2.4, requests: 0.0, is_complete: true };
+    execute(&mut world, Command::Autoscale { loads: vec![load] }).unwrap();
+    world.pass(Duration::from_secs(30));
+    assert_eq!(up(&mut world, vec![api.clone()]), Outcome::Done, "the application has not changed");
+    Arc::make_mut(&mut api.task_template).container.image = "two".into();
+    up(&mut world, vec![api]);
+    roll_back(&mut world, None);
+    assert_eq!(stored(&world).spec.mode, ServiceMode::Replicated { replicas: 5 });
+}

@@ -52,6 +52,9 @@ pub(super) fn update(
     let orchestration = &mut spec.orchestration;
     orchestration.node_down_delay = orchestration.node_down_delay.or(cluster.spec.orchestration.node_down_delay);
     orchestration.cleanup_threshold = orchestration.cleanup_threshold.or(cluster.spec.orchestration.cleanup_threshold);
+    orchestration.auto_rebalance = orchestration.auto_rebalance.or(cluster.spec.orchestration.auto_rebalance);
+    orchestration.manager_down_delay =
+        orchestration.manager_down_delay.or(cluster.spec.orchestration.manager_down_delay);
     let encryption = &mut spec.encryption_config.overlay_encryption;
     *encryption = encryption.or(cluster.spec.encryption_config.overlay_encryption);
     let mut cluster = (**cluster).clone();

@@ -1,11 +1,14 @@
-//! Chooses which nodes are managers after a node was added or removed.
+//! Chooses which nodes are managers after a node was added, removed or lost.
 //!
 //! A manager gets the CA's key and all secrets, so only nodes that the user has marked are promoted
 //! (see [`NodeSpec::allows_auto_promotion`]).
 
+use std::time::Duration;
+
+use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeRemoval;
-use skep_model::{Node, NodeId, NodeRole, NodeSpec, NodeState};
-use skep_raft_store::{Tables, Transaction};
+use skep_model::{Node, NodeId, NodeRole, NodeSpec, NodeState, Timestamp};
+use skep_raft_store::{Key, Tables, Transaction};
 
 use crate::quorum::Quorum;
 
@@ -38,6 +41,41 @@ pub(crate) fn balance(tables: &Tables, quorum: &Quorum, tx: &mut Transaction, ke
     if let Some(node) = other.filter(|node| quorum.check_demotion(tables, node.id).is_ok()) {
         set(node, NodeRole::Worker);
     }
+}
+
+/// Demotes a manager that has stayed down, and promotes another node in its place. Also returns the names of
+/// both. `silence` is the time for which a member of the Raft group has not answered this leader.
+///
+/// The lost manager leaves the group first. The quorum then never depends on a node that is still joining.
+pub(crate) fn replace_lost(
+    tables: &Tables,
+    quorum: &Quorum,
+    silence: &dyn Fn(u64) -> Duration,
+    now: Timestamp,
+) -> (Transaction, Option<(String, String)>) {
+    let mut tx = Transaction::new(now);
+    let delay = tables.cluster().and_then(|cluster| cluster.spec.orchestration.manager_down_delay);
+    let delay = delay.unwrap_or(OrchestrationConfig::MANAGER_DOWN_DELAY).duration();
+    let is_lost = |node: &&std::sync::Arc<Node>| {
+        let is_silent = node.raft.as_ref().is_some_and(|raft| silence(raft.raft_id) >= delay);
+        is_silent
+            && node.status.state == NodeState::Down
+            && node.spec.role == NodeRole::Manager
+            && node.removal.is_none()
+    };
+    let mut candidates = tables
+        .nodes
+        .iter()
+        .filter(|node| node.role() == NodeRole::Worker && node.accepts_tasks() && node.spec.allows_auto_promotion());
+    let lost = tables.nodes.find(Key::Manager).find(is_lost).filter(|_| !delay.is_zero());
+    let pair = lost.and_then(|lost| Some((lost, candidates.next()?)));
+    let Some((lost, other)) = pair.filter(|(lost, _)| quorum.check_demotion(tables, lost.id).is_ok()) else {
+        return (tx, None);
+    };
+    for (node, role) in [(lost, NodeRole::Worker), (other, NodeRole::Manager)] {
+        tx.update(Node { spec: NodeSpec { role, ..node.spec.clone() }, ..Node::clone(node) });
+    }
+    (tx, Some((lost.display_name(), other.display_name())))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use skep_model::cluster::{LostVolume, removal_refusal};
 use skep_model::node::{AUTO_PROMOTE_LABEL, NodeRemoval, RemovalRequest};
 use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
-use skep_raft_store::{Tables, Transaction};
+use skep_raft_store::{Key, Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
 use crate::named_volumes::{Catalog, evacuation};
@@ -23,7 +23,7 @@ pub(super) fn admit(
     supported: ClusterVersion,
 ) -> Result<Outcome, ControlError> {
     tables.cluster().map_or(Ok(()), |cluster| cluster.version.admit(supported)).map_err(ControlError::invalid)?;
-    let unconnected = tables.nodes.iter().filter(|node| !node.has_connected()).count();
+    let unconnected = tables.nodes.find(Key::Unconnected).count();
     if unconnected >= UNCONNECTED_NODES_MAX {
         return Err(ControlError::new(
             ControlErrorKind::Conflict,
@@ -136,7 +136,7 @@ pub(crate) fn delete(tables: &Tables, tx: &mut Transaction, node: &Node) -> Resu
     cluster.lost_volumes.drain(..cluster.lost_volumes.len().saturating_sub(LOST_VOLUMES_MAX));
     cluster.removed_nodes.insert(id);
     tx.update(cluster);
-    for attachment in tables.attachments.iter().filter(|attachment| attachment.node == id) {
+    for attachment in tables.attachments.find(Key::Node(id)) {
         tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version);
     }
     tx.delete(ObjectKey::Node(id), node.meta.version);

@@ -50,6 +50,8 @@ pub(super) fn create(
         job_status: Some(JobStatus::first(tx.at)),
         awaits_dependencies: false,
         stopped: false,
+        moving: std::collections::BTreeSet::new(),
+        scaling: skep_model::scaling::ScalingStatus::default(),
         schedule_status: ScheduleStatus::default(),
         one_off: Some(OneOff { origin: origin.id, slot, is_attached: false, renewed_at: tx.at, is_overdue: false }),
         removed: false,

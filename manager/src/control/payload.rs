@@ -246,6 +246,8 @@ mod tests {
                 stopped: false,
                 schedule_status: skep_model::schedule::ScheduleStatus::default(),
                 one_off: None,
+                moving: std::collections::BTreeSet::new(),
+                scaling: skep_model::scaling::ScalingStatus::default(),
             });
             if has_old_task {
                 tx.create(task);

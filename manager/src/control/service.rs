@@ -48,6 +48,7 @@ pub(crate) fn create(
         spec.name = id.to_string().chars().take(GENERATED_NAME_LEN).collect();
     }
     spec.validate()?;
+    spec.keep_scaled_replicas(spec.mode);
     service_state::check_schedule(tables, &spec)?;
     routes::resolve_secrets(tables, &mut spec)?;
     check_references(tables, &spec)?;
@@ -72,6 +73,8 @@ pub(crate) fn create(
         stopped: false,
         schedule_status: skep_model::schedule::ScheduleStatus::default(),
         one_off: None,
+        moving: std::collections::BTreeSet::new(),
+        scaling: skep_model::scaling::ScalingStatus::default(),
         endpoint,
         spec,
         previous_spec: None,
@@ -84,6 +87,11 @@ pub(crate) fn create(
 
 /// Fails if the spec has a setting that some nodes are too old to understand.
 fn check_cluster_version(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
+    if matches!(spec.autoscale(), Ok(Some(_))) || matches!(spec.locality(), Ok(Some(_))) {
+        let required =
+            tables.require_version(skep_model::scaling::SINCE, "autoscaling or a preference for nearby tasks");
+        return required.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error));
+    }
     if spec.protects_data() {
         let required = tables.require_version(named_volume::SINCE, "a backup, a standby copy or an exclusive service");
         return required.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error));
@@ -204,7 +212,8 @@ pub(crate) fn update(
             check_cluster_version(tables, &spec)?;
             service.awaits_dependencies = !spec.depends_on.is_empty();
             keep_default_privileges(&service.spec, &mut spec);
-            replace_spec(&mut service, *spec, only_lacks_nodes(tables, before), tx.at);
+            let is_proven = !before.moving.is_empty() || only_lacks_nodes(tables, before);
+            replace_spec(&mut service, *spec, is_proven, tx.at);
             forget_removed_credentials(&mut service);
         }
     }

@@ -8,45 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::named_volume;
 use skep_model::volume::{PublishState, PublishStatus, VolumeAssignment, VolumeInfo};
 use skep_model::work::VolumeOrders;
-use skep_model::{
-    ConfigId, NodeId, Object, ObjectKey, SecretId, Task, TaskId, TaskState, Timestamp, Volume, VolumeId, encoding,
-};
-use skep_raft_store::{Commit, Tables};
+use skep_model::{ConfigId, NodeId, SecretId, Task, TaskId, TaskState, Timestamp, Volume, VolumeId, encoding};
+use skep_raft_store::{Key, Tables};
 use skep_rpc::grpc::Assignments;
 
 use crate::named_volumes;
 
 /// Approximate maximum size of one message in bytes.
 const PART_LEN: usize = 512 << 10;
-
-/// Returns whether the worker on `node` may need an update after a commit.
-pub(super) fn affects_node(commit: &Commit, node: NodeId) -> bool {
-    commit.changes.iter().any(|change| match change.key {
-        ObjectKey::Task(_) => {
-            let is_on_node = |object: &Option<Object>| match object {
-                Some(Object::Task(task)) => task.node_id == Some(node),
-                _ => false,
-            };
-            is_on_node(&change.before) || is_on_node(&change.after)
-        }
-        ObjectKey::Volume(_) => {
-            let is_on_node = |object: &Option<Object>| match object {
-                Some(Object::Volume(volume)) => volume.status_on(node).is_some(),
-                _ => false,
-            };
-            is_on_node(&change.before) || is_on_node(&change.after)
-        }
-        ObjectKey::NamedVolume(_) => {
-            let is_on_node = |object: &Option<Object>| match object {
-                Some(Object::NamedVolume(volume)) => volume.copies.iter().any(|copy| copy.node == node),
-                _ => false,
-            };
-            is_on_node(&change.before) || is_on_node(&change.after)
-        }
-        ObjectKey::Node(_) | ObjectKey::Cluster(_) | ObjectKey::Operation(_) => true,
-        _ => false,
-    })
-}
 
 /// A record of the tasks, secrets, configs and volumes that the leader has sent to one worker.
 #[derive(Debug, Default)]
@@ -133,7 +102,7 @@ impl SentAssignments {
 
     fn update_volumes(&mut self, tables: &Tables, node: NodeId, parts: &mut MessageBuilder) {
         let mut now = BTreeMap::new();
-        for volume in tables.volumes.iter() {
+        for volume in tables.volumes.find(Key::Node(node)) {
             let Some(status) = volume.status_on(node) else { continue };
             match (status.state, &volume.info) {
                 (PublishState::Published, Some(info)) => {

@@ -10,7 +10,7 @@ use skep_model::{
     AttachmentGrant, AttachmentId, AttachmentRequest, Meta, Network, NetworkAttachment, NodeId, ObjectKey, Timestamp,
     encoding,
 };
-use skep_raft_store::{Store, Tables, Transaction, UpdateError};
+use skep_raft_store::{Key, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{AttachmentReply, AttachmentRequests};
 use tonic::Status;
 
@@ -74,7 +74,7 @@ pub(super) fn plan(
     let mut tx = Transaction::new(now);
     let wanted: BTreeSet<AttachmentId> = requests.iter().map(|request| request.id).collect();
     let is_own = |attachment: &&Arc<NetworkAttachment>| attachment.node == node && !is_proxy(tables, attachment);
-    let of_node = || tables.attachments.iter().filter(is_own);
+    let of_node = || tables.attachments.find(Key::Node(node)).filter(is_own);
     let is_obsolete = |attachment: &NetworkAttachment| {
         released.contains(&attachment.id) || (complete && !wanted.contains(&attachment.id))
     };
@@ -82,7 +82,7 @@ pub(super) fn plan(
         tx.delete(ObjectKey::NetworkAttachment(obsolete.id), obsolete.meta.version);
     }
     let mut existing = of_node().filter(|attachment| !is_obsolete(attachment)).count();
-    let mut addresses = AddressAllocator::read(tables, tables.tasks.iter().map(AsRef::as_ref));
+    let mut addresses = AddressAllocator::new(tables);
     let answers = requests.iter().map(|request| {
         if let Some(attachment) = tables.attachments.get(request.id).filter(is_own) {
             let network = tables.networks.get(attachment.network).ok_or("the network was removed")?;
@@ -99,7 +99,7 @@ pub(super) fn plan(
         Ok(granted)
     });
     let answers = answers.collect();
-    addresses.write(tables, &mut tx);
+    addresses.write(&mut tx);
     (tx, answers)
 }
 
@@ -108,7 +108,7 @@ fn attach<'a>(
     node: NodeId,
     request: &AttachmentRequest,
     existing: usize,
-    addresses: &mut AddressAllocator,
+    addresses: &mut AddressAllocator<'_>,
 ) -> Result<(NetworkAttachment, &'a Network), String> {
     request.validate()?;
     if tables.attachments.get(request.id).is_some() {

@@ -43,7 +43,7 @@ fn fuzz_worker_messages() {
             worker_message::Kind::Attachments(requests) => check_attachments(&requests),
             worker_message::Kind::NetworkObjectsApplied(applied) => {
                 if let Ok(digests) = encoding::decode::<Digests>(&applied.digests) {
-                    SentObjects::default().differences(applied.revision, &digests);
+                    SentObjects::default().differences(&SWARM, applied.revision, &digests);
                 }
             }
             worker_message::Kind::WorkResult(bytes) => drop(encoding::decode::<WorkResult>(&bytes)),

@@ -2,26 +2,28 @@
 //! keep the node's copy up to date.
 //!
 //! Invariant: a node only receives the networks that it takes part in, the services, tasks and
-//! containers in these networks, and its peers. It needs the peers even without a network, to keep
-//! its containers away from their ports. Only nodes with a proxy receive routes and their keys.
+//! containers in these networks, and the peers that it needs. Only nodes with a proxy receive routes and
+//! their keys.
+//!
+//! A node needs the peers that have containers in its networks, and those that all nodes know (see
+//! [`Announcement::common_peers`]). If it has a task in the ingress network, it needs all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::overlay::{
-    Digests, NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
-    ServiceNetwork,
+    Digests, Fingerprint, NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService,
+    OverlayTask, Peer, ServiceNetwork,
 };
 use skep_model::port::PortConfig;
 use skep_model::{
-    Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Object, ObjectKey, Service, Task, TaskState,
-    encoding,
+    Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Service, Task, TaskId, TaskState, encoding, scaling,
 };
-use skep_raft_store::{Change, Commit, Tables};
+use skep_raft_store::{Key, Tables};
 use skep_rpc::grpc;
 
+use super::audience::Announcement;
 use super::proxy_objects;
 use crate::{allocator, routes};
 
@@ -30,19 +32,12 @@ const SHORT_ID_LEN: usize = 12;
 /// Approximate maximum size of one message in bytes.
 const PART_LEN: usize = 512 << 10;
 
-/// The keys of the network objects that a batch of commits may have changed.
-///
-/// The dispatcher recomputes only these objects, so the cost does not depend on the size of the
-/// cluster.
+/// The network objects that may have changed for a node.
 #[derive(Debug, Default)]
 pub(super) struct NetworkObjectChanges {
-    /// True if any network object may have changed, so that the dispatcher must recompute them all.
-    everything: bool,
-    keys: BTreeSet<NetworkObjectKey>,
-    /// Nodes that went down or came back. Their tasks and attachments must be recomputed.
-    nodes: BTreeSet<NodeId>,
-    /// Raft log index of the newest commit whose changes were added to this `NetworkObjectChanges`.
-    index: u64,
+    /// True if any object may have changed.
+    pub(super) everything: bool,
+    pub(super) keys: BTreeSet<NetworkObjectKey>,
 }
 
 impl NetworkObjectChanges {
@@ -50,71 +45,59 @@ impl NetworkObjectChanges {
         Self { everything: true, ..Self::default() }
     }
 
-    /// Adds the changes of a commit. `None` means that commits were missed, so that all objects
-    /// must be recomputed.
-    pub(super) fn add(&mut self, commit: Option<&Commit>) {
-        let Some(commit) = commit else {
-            self.everything = true;
-            return;
-        };
-        self.index = self.index.max(commit.index);
-        for change in &commit.changes {
-            self.add_change(change);
-        }
-    }
-
-    fn add_change(&mut self, change: &Change) {
-        match (change.key, &change.before, &change.after) {
-            (ObjectKey::Task(id), before, after) => {
-                let joins = |object: &Option<Object>| match object {
-                    Some(Object::Task(task)) => !task.networks.is_empty(),
-                    _ => false,
-                };
-                if joins(before) || joins(after) {
-                    self.keys.insert(NetworkObjectKey::Task(id));
-                }
-            }
-            (ObjectKey::Service(id), ..) => {
-                self.keys.extend([NetworkObjectKey::Service(id), NetworkObjectKey::Routes(id)]);
-            }
-            (ObjectKey::Certificate(id), ..) => drop(self.keys.insert(NetworkObjectKey::Certificate(id))),
-            (ObjectKey::RouteSettings(_), ..) => drop(self.keys.insert(NetworkObjectKey::ProxySettings)),
-            (ObjectKey::NetworkAttachment(id), ..) => drop(self.keys.insert(NetworkObjectKey::Attachment(id))),
-            (ObjectKey::Node(id), before, after) => {
-                let is_down = |object: &Option<Object>| match object {
-                    Some(Object::Node(node)) => node.status.state == NodeState::Down,
-                    _ => true,
-                };
-                self.keys.insert(NetworkObjectKey::Peer(id));
-                if is_down(before) != is_down(after) {
-                    self.nodes.insert(id);
-                }
-            }
-            // Ignore changes of a network that are not sent to nodes. For example, its allocation
-            // cursor changes with every allocated address.
-            (ObjectKey::Network(_), Some(Object::Network(before)), Some(Object::Network(after)))
-                if network_object(before) == network_object(after) => {}
-            (ObjectKey::Network(_), ..) => self.everything = true,
-            (_, Some(Object::Cluster(before)), Some(Object::Cluster(after))) => {
-                self.everything |= before.spec.encryption_config != after.spec.encryption_config;
-            }
-            _ => {}
-        }
+    pub(super) fn extend(&mut self, other: &Self) {
+        self.everything |= other.everything;
+        self.keys.extend(&other.keys);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        !self.everything && self.keys.is_empty() && self.nodes.is_empty()
+        !self.everything && self.keys.is_empty()
+    }
+}
+
+/// The facts about a node that decide which objects it gets.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Interests {
+    networks: BTreeSet<NetworkId>,
+    has_proxy: bool,
+    has_all_peers: bool,
+}
+
+impl Interests {
+    fn of(announced: &Announcement, node: NodeId) -> Self {
+        let tables = &*announced.tables;
+        let live = tables.tasks_of_node(node).filter(|task| !task.status.state.is_terminal());
+        let mut networks: BTreeSet<NetworkId> = live.flat_map(|task| &task.networks).map(|it| it.network).collect();
+        let ingress = allocator::ingress(tables).map(|network| network.id);
+        let has_all_peers = announced.common_peers.is_none() || ingress.is_some_and(|id| networks.contains(&id));
+        let attachments = || tables.attachments.find(Key::Node(node));
+        networks.extend(attachments().map(|stored| stored.network).chain(ingress.filter(|_| is_mesh_in_use(tables))));
+        networks.retain(|&id| tables.networks.contains(id));
+        Self { networks, has_proxy: attachments().any(|it| routes::is_proxy(tables, it)), has_all_peers }
     }
 
-    /// Returns `self.keys`, plus the keys of the tasks and attachments on `self.nodes`. Ignores
-    /// `self.everything`, which the caller must check first.
-    fn all_keys(&self, tables: &Tables) -> BTreeSet<NetworkObjectKey> {
-        let of_nodes = self.nodes.iter().flat_map(|&node| {
-            let tasks = tables.tasks_of_node(node).map(|task| NetworkObjectKey::Task(task.id));
-            let attachments = tables.attachments.iter().filter(move |stored| stored.node == node);
-            tasks.chain(attachments.map(|stored| NetworkObjectKey::Attachment(stored.id)))
-        });
-        self.keys.iter().copied().chain(of_nodes).collect()
+    /// Returns the keys of all objects that the node may need, apart from the peers in its networks.
+    fn keys(&self, announced: &Announcement, node: NodeId) -> BTreeSet<NetworkObjectKey> {
+        let tables = &*announced.tables;
+        let mut keys = BTreeSet::from([NetworkObjectKey::Peer(node)]);
+        match announced.common_peers.as_ref().filter(|_| !self.has_all_peers) {
+            Some(common) => keys.extend(common.iter().copied().map(NetworkObjectKey::Peer)),
+            None => keys.extend(tables.nodes.iter().map(|node| NetworkObjectKey::Peer(node.id))),
+        }
+        for network in self.networks.iter().filter_map(|&id| tables.networks.get(id)) {
+            let kinds =
+                if network.spec.ingress { vec![Key::Ingress, Key::Routes] } else { vec![Key::Network(network.id)] };
+            keys.insert(NetworkObjectKey::Network(network.id));
+            keys.extend(
+                kinds.into_iter().flat_map(|key| tables.services.find(key)).map(|it| NetworkObjectKey::Service(it.id)),
+            );
+            keys.extend(tables.tasks.in_network(network.id).map(|(_, it)| NetworkObjectKey::Task(it.id)));
+            keys.extend(tables.attachments.in_network(network.id).map(|(_, it)| NetworkObjectKey::Attachment(it.id)));
+        }
+        if self.has_proxy {
+            keys.extend(proxy_objects::keys(tables));
+        }
+        keys
     }
 }
 
@@ -122,9 +105,11 @@ impl NetworkObjectChanges {
 #[derive(Debug, Default)]
 pub(super) struct SentObjects {
     is_initialized: bool,
-    networks: BTreeSet<NetworkId>,
-    has_proxy: bool,
-    objects: BTreeMap<NetworkObjectKey, NetworkObject>,
+    interests: Interests,
+    /// Each object's fingerprint, and the node of a task or a container.
+    objects: BTreeMap<NetworkObjectKey, (Fingerprint, Option<NodeId>)>,
+    /// The number of tasks and containers in `objects` on each node.
+    neighbours: BTreeMap<NodeId, usize>,
     /// Digests of the network objects sent to the node. The leader compares them with the node's
     /// own digests to detect differences.
     digests: Digests,
@@ -144,73 +129,97 @@ impl SentObjects {
     /// Returns the messages that bring the node up to date, if any are necessary.
     pub(super) fn update(
         &mut self,
-        tables: &Tables,
+        announced: &Announcement,
         node: NodeId,
-        changes: &NetworkObjectChanges,
+        changes: NetworkObjectChanges,
     ) -> Vec<grpc::NetworkObjects> {
-        let networks = networks_of(tables, node);
-        let ids: BTreeSet<NetworkId> = networks.iter().map(|network| network.id).collect();
+        let (tables, interests, mut keys) = (&*announced.tables, Interests::of(announced, node), changes.keys);
         // The first message replaces everything that the node holds. It is sent even if it is
         // empty, as the node may have old objects from a session with another manager.
-        let complete = !self.is_initialized;
-        let has_proxy = routes::proxies(tables).any(|attachment| attachment.node == node);
-        let all = complete || changes.everything || ids != self.networks || has_proxy != self.has_proxy;
-        let now: BTreeMap<NetworkObjectKey, Option<NetworkObject>> = if all {
-            let mut objects = all_objects(tables, networks, &ids);
-            objects.extend(proxy_objects::all(tables).filter(|_| has_proxy).map(|object| (object.key(), object)));
-            let gone = self.objects.keys().filter(|key| !objects.contains_key(key)).map(|&key| (key, None));
-            gone.collect::<Vec<_>>()
-                .into_iter()
-                .chain(objects.into_iter().map(|(key, object)| (key, Some(object))))
-                .collect()
-        } else if ids.is_empty() {
-            let peers = changes.keys.iter().filter(|key| matches!(key, NetworkObjectKey::Peer(_)));
-            peers.map(|&key| (key, object(tables, key, &ids))).collect()
-        } else {
-            let for_proxy = |key| has_proxy.then(|| proxy_objects::get(tables, key)).flatten();
-            let keys = changes.all_keys(tables).into_iter();
-            keys.map(|key| (key, object(tables, key, &ids).or_else(|| for_proxy(key)))).collect()
-        };
-        self.is_initialized = true;
-        (self.networks, self.has_proxy) = (ids, has_proxy);
-        // A full update covers everything up to the log index of `tables`. A partial update covers
-        // only the commits in `changes`, even if `tables` is newer.
-        self.revision = self.revision.max(if all { tables.index } else { changes.index });
+        let complete = !std::mem::replace(&mut self.is_initialized, true);
+        if complete || changes.everything || interests != self.interests {
+            keys = interests.keys(announced, node);
+            keys.extend(self.objects.keys());
+        }
+        (self.interests, self.revision) = (interests, tables.index);
         let mut parts = MessageBuilder::new(complete, self.revision);
-        for (key, object) in now {
-            match object {
-                Some(object) if self.objects.get(&key) != Some(&object) => {
-                    parts.push(&object);
-                    self.digests.add(&object);
-                    if let Some(before) = self.objects.insert(key, object) {
-                        self.digests.remove(&before);
-                    }
-                }
-                None => {
-                    if let Some(before) = self.objects.remove(&key) {
-                        self.digests.remove(&before);
-                        parts.remove(key);
-                    }
-                }
-                Some(_) => {}
+        // The peers come last, because the other objects decide which of them the node needs.
+        let mut peers = BTreeSet::new();
+        for key in keys {
+            match key {
+                NetworkObjectKey::Peer(id) => drop(peers.insert(id)),
+                NetworkObjectKey::NearTask(_) => {}
+                _ => peers.extend(self.set(key, object(tables, key, &self.interests), &mut parts)),
             }
+            if let NetworkObjectKey::Task(id) = key {
+                let near = self.objects.contains_key(&key).then(|| near_task(tables, id, node)).flatten();
+                self.set(NetworkObjectKey::NearTask(id), near, &mut parts);
+            }
+        }
+        for id in peers {
+            let is_common = announced.common_peers.as_ref().is_some_and(|common| common.contains(&id));
+            let is_needed =
+                self.interests.has_all_peers || is_common || id == node || self.neighbours.contains_key(&id);
+            let found = tables.nodes.get(id).filter(|_| is_needed).and_then(|node| peer(tables, node));
+            self.set(NetworkObjectKey::Peer(id), found.map(NetworkObject::Peer), &mut parts);
         }
         let parts = parts.finish();
         self.sent_revision = parts.last().map_or(self.sent_revision, |part| part.revision);
         parts
     }
 
+    /// Sends an object or its removal, unless the node has it so. Returns the nodes that have become
+    /// neighbours, or no longer are.
+    fn set(&mut self, key: NetworkObjectKey, object: Option<NetworkObject>, parts: &mut MessageBuilder) -> Vec<NodeId> {
+        let entry = object.as_ref().map(|object| match object {
+            NetworkObject::Task(OverlayTask { node, .. })
+            | NetworkObject::Attachment(OverlayAttachment { node, .. }) => (object.fingerprint(), Some(*node)),
+            _ => (object.fingerprint(), None),
+        });
+        let mut changed = Vec::new();
+        if self.objects.get(&key) == entry.as_ref() {
+            return changed;
+        }
+        let before = self.objects.remove(&key);
+        match object.zip(entry) {
+            Some((object, (fingerprint, node))) => {
+                parts.push(&object);
+                self.digests.add(&fingerprint);
+                self.objects.insert(key, (fingerprint, node));
+                changed.extend(node.filter(|node| !self.neighbours.contains_key(node)));
+                node.into_iter().for_each(|node| *self.neighbours.entry(node).or_default() += 1);
+            }
+            None => parts.remove(key),
+        }
+        if let Some((fingerprint, node)) = before {
+            self.digests.remove(&fingerprint);
+            if let Some((node, count)) = node.and_then(|node| self.neighbours.remove_entry(&node)) {
+                if count > 1 {
+                    self.neighbours.insert(node, count - 1);
+                } else {
+                    changed.push(node);
+                }
+            }
+        }
+        changed
+    }
+
+    /// Panics if the node does not have the objects that a new session would get.
+    pub(super) fn verify(&self, announced: &Announcement, node: NodeId) {
+        let mut complete = Self::default();
+        complete.update(announced, node, NetworkObjectChanges::everything());
+        assert_eq!(self.objects, complete.objects, "the incremental network objects differ from the complete ones");
+    }
+
     /// Returns the names of the networks whose state on the node differs from the state that was
     /// sent. `digests` are the node's own digests after it applied `revision`.
-    pub(super) fn differences(&self, revision: u64, digests: &Digests) -> Vec<String> {
+    pub(super) fn differences(&self, tables: &Tables, revision: u64, digests: &Digests) -> Vec<String> {
         // Compare the digests only if the node has applied the last message sent to it. Before
         // that, they are expected to differ.
         let ids = if revision == self.sent_revision { self.digests.different(digests) } else { Vec::new() };
-        let name = |network: Option<NetworkId>| match network
-            .map(|id| (id, self.objects.get(&NetworkObjectKey::Network(id))))
-        {
-            Some((_, Some(NetworkObject::Network(network)))) => format!("network {}", network.name),
-            Some((id, _)) => format!("network {id}"),
+        let name = |network: Option<NetworkId>| match network.map(|id| (id, tables.networks.get(id))) {
+            Some((_, Some(network))) => format!("network {}", network.spec.name),
+            Some((id, None)) => format!("network {id}"),
             None => "the nodes and routes".to_owned(),
         };
         ids.into_iter().map(name).collect()
@@ -259,34 +268,19 @@ impl MessageBuilder {
     }
 }
 
-/// Returns all objects for a node that takes part in `networks`. `ids` are the ids of these
-/// networks.
-fn all_objects(
+/// Returns the object with the given key, other than a peer. Returns `None` if the object does not exist,
+/// or if the node does not need it.
+fn object(
     tables: &Tables,
-    networks: Vec<OverlayNetwork>,
-    ids: &BTreeSet<NetworkId>,
-) -> BTreeMap<NetworkObjectKey, NetworkObject> {
-    let peers = tables.nodes.iter().filter_map(|node| peer(tables, node)).map(NetworkObject::Peer);
-    let mut objects: BTreeMap<_, _> = peers.map(|object| (object.key(), object)).collect();
-    if networks.is_empty() {
-        return objects;
-    }
-    let services = tables.services.iter().map(|service| NetworkObjectKey::Service(service.id));
-    let tasks = tables.tasks.iter().map(|task| NetworkObjectKey::Task(task.id));
-    let attachments = tables.attachments.iter().map(|stored| NetworkObjectKey::Attachment(stored.id));
-    let others = services.chain(tasks).chain(attachments).filter_map(|key| object(tables, key, ids));
-    objects.extend(networks.into_iter().map(NetworkObject::Network).chain(others).map(|object| (object.key(), object)));
-    objects
-}
-
-/// Returns the object with the given key. Returns `None` if the object does not exist, or if a node
-/// that takes part in `networks` does not need it.
-fn object(tables: &Tables, key: NetworkObjectKey, networks: &BTreeSet<NetworkId>) -> Option<NetworkObject> {
+    key: NetworkObjectKey,
+    Interests { networks, has_proxy, .. }: &Interests,
+) -> Option<NetworkObject> {
     match key {
-        NetworkObjectKey::Peer(id) => peer(tables, tables.nodes.get(id)?).map(NetworkObject::Peer),
-        NetworkObjectKey::Network(id) => {
-            tables.networks.get(id).map(|network| NetworkObject::Network(network_object(network)))
-        }
+        NetworkObjectKey::Network(id) => tables
+            .networks
+            .get(id)
+            .filter(|_| networks.contains(&id))
+            .map(|it| NetworkObject::Network(network_object(it))),
         NetworkObjectKey::Service(id) => {
             service_object(tables, tables.services.get(id)?, networks).map(NetworkObject::Service)
         }
@@ -295,24 +289,31 @@ fn object(tables: &Tables, key: NetworkObjectKey, networks: &BTreeSet<NetworkId>
             let stored = tables.attachments.get(id).filter(|stored| networks.contains(&stored.network))?;
             Some(NetworkObject::Attachment(attachment_object(tables, stored)))
         }
-        NetworkObjectKey::ProxySettings | NetworkObjectKey::Routes(_) | NetworkObjectKey::Certificate(_) => None,
+        _ => has_proxy.then(|| proxy_objects::get(tables, key)).flatten(),
     }
 }
 
-/// Returns the networks that a node takes part in: those of its tasks and standalone containers.
-/// Adds the ingress network if any service publishes a port through the routing mesh.
-fn networks_of(tables: &Tables, node: NodeId) -> Vec<OverlayNetwork> {
-    let live = tables.tasks_of_node(node).filter(|task| !task.status.state.is_terminal());
-    let mut ids: BTreeSet<NetworkId> = live.flat_map(|task| &task.networks).map(|joined| joined.network).collect();
-    ids.extend(tables.attachments.iter().filter(|attachment| attachment.node == node).map(|stored| stored.network));
-    let has_ingress_ports = |service: &Arc<Service>| !service.removed && service.spec.ingress_ports().next().is_some();
-    if tables.services.iter().any(has_ingress_ports) {
-        ids.extend(allocator::ingress(tables).map(|network| network.id));
-    }
-    ids.into_iter().filter_map(|id| tables.networks.get(id)).map(|network| network_object(network)).collect()
+/// Returns the mark for a task that `node` should prefer to the other tasks of its service.
+fn near_task(tables: &Tables, id: TaskId, node: NodeId) -> Option<NetworkObject> {
+    let task = tables.tasks.get(id)?;
+    let preferred = tables.services.get(task.service_id)?.spec.locality().ok()??;
+    let locality = preferred.between(tables.nodes.get(node)?, tables.nodes.get(task.node_id?)?)?;
+    tables.cluster().filter(|cluster| cluster.version >= scaling::SINCE).map(|_| NetworkObject::NearTask(id, locality))
 }
 
-fn network_object(network: &Network) -> OverlayNetwork {
+/// Returns whether a service publishes a port through the routing mesh. All nodes are then in the ingress
+/// network.
+pub(super) fn is_mesh_in_use(tables: &Tables) -> bool {
+    tables.services.has(Key::Ingress)
+}
+
+/// Returns the node of each task and container in a network.
+pub(super) fn members(tables: &Tables, network: NetworkId) -> impl Iterator<Item = NodeId> {
+    let tasks = tables.tasks.in_network(network).filter_map(|(_, task)| task.node_id);
+    tasks.chain(tables.attachments.in_network(network).map(|(_, attachment)| attachment.node))
+}
+
+pub(super) fn network_object(network: &Network) -> OverlayNetwork {
     OverlayNetwork {
         id: network.id,
         name: network.spec.name.clone(),
@@ -326,7 +327,7 @@ fn network_object(network: &Network) -> OverlayNetwork {
     }
 }
 
-fn peer(tables: &Tables, node: &Node) -> Option<Peer> {
+pub(super) fn peer(tables: &Tables, node: &Node) -> Option<Peer> {
     let path = node.description.data_path.as_ref()?;
     let addr = if path.addr.is_empty() { &node.status.addr } else { &path.addr };
     let addr: IpAddr = addr.parse().ok()?;
@@ -427,140 +428,4 @@ fn attachment_object(tables: &Tables, attachment: &NetworkAttachment) -> Overlay
 }
 
 #[cfg(test)]
-mod tests {
-    use skep_model::{Meta, NetworkSpec, Subnet, TaskId, TaskStatus, Timestamp};
-    use skep_raft_store::Transaction;
-
-    use super::*;
-    use crate::fixtures::task;
-
-    /// Applies a change and returns the commit that watchers of the store receive.
-    fn commit(tables: &mut Tables, change: impl FnOnce(&Tables, &mut Transaction)) -> Commit {
-        let mut tx = Transaction::new(Timestamp::NEVER);
-        change(tables, &mut tx);
-        let before = tables.clone();
-        let index = tables.index + 1;
-        let keys: Vec<ObjectKey> = tx
-            .actions
-            .iter()
-            .map(|action| match action {
-                skep_raft_store::Action::Create(object) | skep_raft_store::Action::Update(object) => object.key(),
-                skep_raft_store::Action::Delete(key, _) => *key,
-            })
-            .collect();
-        tables.apply_for_test(index, tx).unwrap();
-        let change = |key: ObjectKey| Change { key, before: before.get(key), after: tables.get(key) };
-        Commit { index, at: Timestamp::NEVER, changes: keys.into_iter().map(change).collect() }
-    }
-
-    fn network(id: u128) -> Network {
-        let subnet: Subnet = format!("10.0.{id}.0/24").parse().unwrap();
-        let spec = NetworkSpec { name: format!("n{id}"), ..NetworkSpec::default() };
-        let (id, gateway) = (NetworkId::from_u128(id), subnet.nth(1).unwrap());
-        Network { id, meta: Meta::default(), spec, subnet, gateway, v6: None, cursor: 0 }
-    }
-
-    /// A test helper that updates a node's network objects incrementally, and checks that a full
-    /// recomputation gives the same result.
-    #[derive(Default)]
-    struct Comparison {
-        tables: Tables,
-        incremental: SentObjects,
-    }
-
-    impl Comparison {
-        fn apply(&mut self, change: impl FnOnce(&Tables, &mut Transaction)) -> (usize, usize) {
-            let commit = commit(&mut self.tables, change);
-            let mut changes = NetworkObjectChanges::default();
-            changes.add(Some(&commit));
-            let node = NodeId::from_u128(1);
-            let parts = self.incremental.update(&self.tables, node, &changes);
-            let mut whole = SentObjects::default();
-            whole.update(&self.tables, node, &NetworkObjectChanges::everything());
-            assert_eq!(self.incremental.objects, whole.objects, "both results are the same");
-            assert_eq!(self.incremental.digests, self.incremental.objects.values().collect());
-            (parts.iter().map(|part| part.objects.len()).sum(), parts.iter().map(|part| part.removed.len()).sum())
-        }
-    }
-
-    #[test]
-    fn node_receives_only_what_a_commit_changed() {
-        let mut comparison = Comparison::default();
-        comparison.apply(|_, tx| {
-            tx.create(network(1));
-            tx.create(network(2));
-        });
-        assert_eq!(comparison.apply(|_, tx| tx.create(task(5, 2, 1))), (0, 0), "the node is in no network yet");
-        assert_eq!(comparison.apply(|_, tx| tx.create(task(6, 1, 1))), (3, 0), "the network and both tasks");
-        assert_eq!(comparison.apply(|_, tx| tx.create(task(7, 2, 1))), (1, 0));
-        assert_eq!(comparison.apply(|_, tx| tx.create(task(8, 2, 2))), (0, 0), "the task is in another network");
-        let hint = |tables: &Tables, tx: &mut Transaction| {
-            let network = tables.networks.get(NetworkId::from_u128(1)).unwrap();
-            tx.update(Network { cursor: 9, ..(**network).clone() });
-        };
-        assert_eq!(comparison.apply(hint), (0, 0));
-        let ended = |tables: &Tables, tx: &mut Transaction| {
-            let task = tables.tasks.get(TaskId::from_u128(7)).unwrap();
-            let status = TaskStatus { state: TaskState::Failed, ..TaskStatus::default() };
-            tx.update(Task { status, ..(**task).clone() });
-        };
-        assert_eq!(comparison.apply(ended), (0, 1));
-        let last = |tables: &Tables, tx: &mut Transaction| {
-            let task = tables.tasks.get(TaskId::from_u128(6)).unwrap();
-            tx.delete(ObjectKey::Task(task.id), task.meta.version);
-        };
-        assert_eq!(comparison.apply(last), (0, 3), "the node is in no network any more");
-    }
-
-    #[test]
-    fn node_without_networks_learns_all_addresses_of_its_peers() {
-        let mut node = skep_model::node::testing::node(2);
-        let path = skep_model::node::DataPath { keys: Vec::new(), addr: "10.0.0.2".into(), port: 4789 };
-        node.description.data_path = Some(path);
-        node.description.addresses = vec!["fd00::2".parse().unwrap()];
-        node.status.addr = "10.1.0.2".into();
-        node.raft = Some(skep_model::node::RaftMember { raft_id: 1, addr: "10.2.0.2:3377".into() });
-        let mut comparison = Comparison::default();
-        comparison.apply(|_, tx| tx.create(network(1)));
-        assert_eq!(comparison.apply(|_, tx| tx.create(node)), (1, 0));
-        let Some(NetworkObject::Peer(peer)) = comparison.incremental.objects.values().next() else { panic!("no peer") };
-        assert_eq!(format!("{:?}", peer.addresses), "[10.0.0.2, 10.1.0.2, 10.2.0.2, fd00::2]");
-        assert_eq!(peer.control_port, Some(3377));
-    }
-
-    #[test]
-    fn revision_excludes_commits_that_were_not_processed() {
-        let mut comparison = Comparison::default();
-        comparison.apply(|_, tx| {
-            tx.create(network(1));
-            tx.create(task(6, 1, 1));
-        });
-        let stored = comparison.incremental.revision();
-        let seen = commit(&mut comparison.tables, |_, tx| tx.create(task(7, 2, 1)));
-        commit(&mut comparison.tables, |_, tx| tx.create(task(8, 2, 1)));
-        let mut changes = NetworkObjectChanges::default();
-        changes.add(Some(&seen));
-        let parts = comparison.incremental.update(&comparison.tables, NodeId::from_u128(1), &changes);
-        assert_eq!((parts[0].revision, parts[0].objects.len()), (stored + 1, 1));
-    }
-
-    #[test]
-    fn node_with_wrong_objects_is_detected() {
-        let mut comparison = Comparison::default();
-        comparison.apply(|_, tx| {
-            tx.create(network(1));
-            tx.create(task(6, 1, 1));
-        });
-        let sent = &comparison.incremental;
-        let mut stored = sent.digests.clone();
-        assert!(sent.differences(sent.sent_revision, &stored).is_empty());
-        let wrong =
-            OverlayTask { serving: false, ..task_object(&comparison.tables, &task(6, 1, 1), &sent.networks).unwrap() };
-        stored.add(&NetworkObject::Task(wrong));
-        assert_eq!(sent.differences(sent.sent_revision, &stored), ["network n1"]);
-        assert!(
-            sent.differences(sent.sent_revision - 1, &stored).is_empty(),
-            "the node has not applied the last message yet"
-        );
-    }
-}
+mod tests;

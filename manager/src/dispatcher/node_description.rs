@@ -19,7 +19,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use skep_model::generic_resource::validate_node_resources;
 use skep_model::node::DataPath;
 use skep_model::{Node, NodeDescription, encoding};
-use skep_raft_store::Tables;
+use skep_raft_store::{Key, Tables};
 
 /// Maximum number of tunnel keys that a node may have at the same time.
 const KEYS_MAX: usize = 2;
@@ -119,7 +119,9 @@ fn is_unicast(addr: IpAddr) -> bool {
 pub(super) fn check_keys(tables: &Tables, node: &Node) -> Result<(), DescriptionError> {
     let keys_of = |node: &Node| node.description.data_path.clone().map_or_else(Vec::new, |path| path.keys);
     let keys = keys_of(node);
-    let mut others = tables.nodes.iter().filter(|other| other.id != node.id);
+    let similar =
+        keys.iter().filter_map(|key| key.first_chunk()).flat_map(|start| tables.nodes.find(Key::TunnelKey(*start)));
+    let mut others = similar.filter(|other| other.id != node.id);
     let is_taken = others.any(|other| keys_of(other).iter().any(|key| keys.contains(key)));
     if is_taken { Err(DescriptionError::KeyTaken) } else { Ok(()) }
 }

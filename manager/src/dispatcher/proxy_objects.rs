@@ -5,15 +5,15 @@ use skep_model::overlay::{NetworkObject, NetworkObjectKey};
 use skep_model::proxy::{ProxySettings, ServedCertificate, ServedRoute, ServiceRoutes};
 use skep_model::route::{Route, RouteSecret};
 use skep_model::{SecretBytes, Service};
-use skep_raft_store::Tables;
+use skep_raft_store::{Key, Tables};
 
 use crate::routes;
 
-/// Returns all objects that a proxy needs.
-pub(super) fn all(tables: &Tables) -> impl Iterator<Item = NetworkObject> {
-    let services = tables.services.iter().map(|service| NetworkObjectKey::Routes(service.id));
+/// Returns the keys of all objects that a proxy needs.
+pub(super) fn keys(tables: &Tables) -> impl Iterator<Item = NetworkObjectKey> {
+    let services = tables.services.find(Key::Routes).map(|service| NetworkObjectKey::Routes(service.id));
     let certificates = tables.certificates.iter().map(|certificate| NetworkObjectKey::Certificate(certificate.id));
-    services.chain(certificates).chain([NetworkObjectKey::ProxySettings]).filter_map(|key| get(tables, key))
+    services.chain(certificates).chain([NetworkObjectKey::ProxySettings])
 }
 
 /// Returns the object with this key, if it exists and is one for proxies.
@@ -29,6 +29,7 @@ pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObjec
         | NetworkObjectKey::Network(_)
         | NetworkObjectKey::Service(_)
         | NetworkObjectKey::Task(_)
+        | NetworkObjectKey::NearTask(_)
         | NetworkObjectKey::Attachment(_) => None,
     }
 }

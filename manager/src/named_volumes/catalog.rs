@@ -10,7 +10,7 @@ use skep_model::task::Slot;
 use skep_model::{
     BackupTarget, CopyId, NamedVolume, NamedVolumeId, Node, NodeId, NodeState, Object, ObjectKey, Task, TaskState,
 };
-use skep_raft_store::{Tables, Transaction};
+use skep_raft_store::{Key, Tables, Transaction};
 
 use super::mounts::{named_mounts, names_in_spec};
 
@@ -54,7 +54,7 @@ pub(super) fn rejoined_host<'a>(tables: &'a Tables, copy: &VolumeCopy) -> Option
     if tables.nodes.get(copy.node).is_some_and(|node| node.status.state != NodeState::Down) {
         return None;
     }
-    tables.nodes.iter().map(AsRef::as_ref).find(|other| {
+    tables.nodes.find(Key::Volumes).map(AsRef::as_ref).find(|other| {
         other.status.state == NodeState::Ready
             && other.description.hostname == copy.node_name
             && other.description.copies.iter().any(|report| report.id == copy.id && !report.is_deleted)
@@ -77,12 +77,17 @@ impl<'a> Catalog<'a> {
         let volumes = tables.named_volumes.iter().map(|volume| (volume.name.clone(), volume.clone())).collect();
         let mut catalog = Self { tables, volumes };
         catalog.convert_old_records();
-        let mut tasks: Vec<&Task> = tables.tasks.iter().map(AsRef::as_ref).collect();
-        tasks.retain(|task| task.status.state >= TaskState::Assigned && !task.spec.container.mounts.is_empty());
+        let mut tasks: Vec<&Task> = tables.tasks.find(Key::Volumes).map(AsRef::as_ref).collect();
+        tasks.retain(|task| task.status.state >= TaskState::Assigned);
         tasks.sort_by_key(|task| (task.is_runnable(), task.meta.spec_version));
         let in_use = catalog.record_tasks(&tasks);
         catalog.apply_reports(&in_use);
         catalog
+    }
+
+    /// Returns a catalog for a plan that concerns no volumes.
+    pub(crate) const fn empty(tables: &'a Tables) -> Self {
+        Self { tables, volumes: BTreeMap::new() }
     }
 
     #[must_use]
@@ -100,7 +105,7 @@ impl<'a> Catalog<'a> {
     #[must_use]
     pub fn unrecorded(&self, name: &str) -> Vec<&'a Node> {
         let copies = self.get(name).map_or(&[][..], |volume| &volume.copies);
-        let found = self.tables.nodes.iter().filter_map(|node| {
+        let found = self.tables.nodes.find(Key::Volumes).filter_map(|node| {
             let found = node.description.volume(name).filter(|found| !found.has_device)?;
             let is_it = |copy: &VolumeCopy| found.copy == Some(copy.id) || copy.node == node.id && copy.is_unconfirmed;
             (!copies.iter().any(is_it)).then_some((found.created, &**node))
@@ -151,7 +156,7 @@ impl<'a> Catalog<'a> {
 
     fn convert_old_records(&mut self) {
         let tables = self.tables;
-        for node in tables.nodes.iter() {
+        for node in tables.nodes.find(Key::Volumes) {
             let uses = node.volume_uses.iter().filter(|used| stored(tables, &used.volume).is_none());
             for used in uses.filter(|used| node.description.volume(&used.volume).is_some()) {
                 let volume = self.edit(&used.volume);
@@ -240,8 +245,10 @@ impl<'a> Catalog<'a> {
 
     fn apply_reports(&mut self, in_use: &BTreeSet<(String, NodeId)>) {
         let tables = self.tables;
-        let reports =
-            tables.nodes.iter().flat_map(|node| node.description.copies.iter().map(|it| ((node.id, it.id), it)));
+        let reports = tables
+            .nodes
+            .find(Key::Volumes)
+            .flat_map(|node| node.description.copies.iter().map(|it| ((node.id, it.id), it)));
         let reports: BTreeMap<(NodeId, CopyId), &CopyReport> = reports.collect();
         for volume in self.volumes.values_mut() {
             let mut copies = volume.copies.clone();
@@ -280,7 +287,7 @@ impl<'a> Catalog<'a> {
                 Some(_) => transaction.update(Object::NamedVolume(volume)),
             }
         }
-        for node in self.tables.nodes.iter().filter(|node| !node.volume_uses.is_empty()) {
+        for node in self.tables.nodes.find(Key::Volumes).filter(|node| !node.volume_uses.is_empty()) {
             transaction.update(Node { volume_uses: BTreeSet::new(), ..Node::clone(node) });
         }
     }

@@ -7,7 +7,7 @@ use skep_model::node::{Evacuation, NodeRemoval, RemovalRequest};
 use skep_model::operation::{Phase, Request};
 use skep_model::units::ByteSize;
 use skep_model::{Availability, Extensible, Node, NodeId, Operation, OperationId, Timestamp};
-use skep_raft_store::{Tables, Transaction, TransactionError};
+use skep_raft_store::{Key, Tables, Transaction, TransactionError};
 
 use super::catalog::{Catalog, derive_id, stored};
 use super::choice::is_replica;
@@ -100,7 +100,7 @@ fn drained(node: &Node) -> Node {
 /// Returns the next step of one evacuation.
 pub(super) fn plan(tables: &Tables, now: Timestamp, _: &mut NextWakeup) -> Result<Transaction, ControlError> {
     let mut transaction = Transaction::new(now);
-    for node in tables.nodes.iter() {
+    for node in tables.nodes.find(Key::Leaving) {
         let Some(Evacuation::InProgress { batch, removal }) = &node.evacuation else { continue };
         let moves = || tables.operations.iter().filter(|operation| operation.batch == *batch);
         if moves().any(|operation| !operation.phase.has_ended()) {

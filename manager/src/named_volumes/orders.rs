@@ -15,7 +15,7 @@ use skep_model::work::{
     WorkResult,
 };
 use skep_model::{NodeId, NodeState, Operation, Service, TaskState, Timestamp};
-use skep_raft_store::{Tables, Transaction};
+use skep_raft_store::{Key, Tables, Transaction};
 
 use super::catalog::{stored, target};
 use super::group::{Group, policies, standby_policy, tasks_of};
@@ -30,7 +30,7 @@ const MESSAGE_LEN_MAX: usize = 2048;
 
 /// Returns all orders for a node.
 pub(crate) fn of_node(tables: &Tables, node: NodeId) -> VolumeOrders {
-    let copies = tables.named_volumes.iter().flat_map(|volume| {
+    let copies = tables.named_volumes.find(Key::Node(node)).flat_map(|volume| {
         volume.copies.iter().filter(|copy| copy.node == node).map(|copy| CopyOrder {
             id: copy.id,
             volume: volume.name.clone(),

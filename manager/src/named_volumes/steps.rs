@@ -69,12 +69,12 @@ pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> 
     Ok(Transaction::new(now))
 }
 
-pub(super) fn unfinished(tables: &Tables) -> impl Iterator<Item = &Operation> {
+pub(crate) fn unfinished(tables: &Tables) -> impl Iterator<Item = &Operation> {
     tables.operations.iter().map(AsRef::as_ref).filter(|operation| !operation.phase.has_ended())
 }
 
 /// Returns the nodes that the current phase of an operation needs.
-pub(super) fn needed_nodes(tables: &Tables, operation: &Operation) -> BTreeSet<NodeId> {
+pub(crate) fn needed_nodes(tables: &Tables, operation: &Operation) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<NodeId> = operation.node.into_iter().collect();
     if matches!(operation.request, Request::Move { .. } | Request::UpdateStandby { .. }) {
         nodes.extend(operation.parts.iter().filter_map(|part| old_node(tables, part)));

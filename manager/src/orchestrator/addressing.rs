@@ -10,21 +10,21 @@ use skep_model::task::{TaskAddress, TaskStatus};
 use skep_model::{AttachmentId, Meta, NetworkAttachment, NodeId, ObjectKey, Task, TaskState};
 use skep_raft_store::Transaction;
 
-use super::{ClusterSnapshot, StoreOperation, TaskChange};
+use super::{ClusterSnapshot, TaskChange, TaskIdGenerator};
 use crate::allocator::{self, AddressAllocator};
 use crate::routes;
 
 /// Gives each new task an address in each of its networks, and moves it to PENDING. If that fails,
-/// the task stays NEW, with the reason in its status. Also gives addresses to new proxies.
-pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange], tx: &mut Transaction) {
+/// the task stays NEW, with the reason in its status. Also gives addresses to the proxies on `new_proxies`.
+pub(super) fn assign_addresses(
+    cluster: &ClusterSnapshot<'_>,
+    changes: &mut [TaskChange],
+    new_proxies: Vec<NodeId>,
+    ids: TaskIdGenerator<'_>,
+    tx: &mut Transaction,
+) {
     let is_new = |change: &TaskChange| change.is_live() && change.task.status.state == TaskState::New;
-    let new_proxies = plan_proxies(cluster, tx);
-    if new_proxies.is_empty() && !changes.iter().any(is_new) {
-        return;
-    }
-    let taken =
-        changes.iter().filter(|change| change.operation != StoreOperation::Delete).map(|change| change.task.as_ref());
-    let mut addresses = AddressAllocator::read(cluster.tables, taken);
+    let mut addresses = AddressAllocator::new(cluster.tables);
     for change in changes.iter_mut().filter(|change| is_new(change)) {
         match attachments(cluster, &change.task, &mut addresses) {
             Ok(networks) => change.modify(|task| {
@@ -47,20 +47,21 @@ pub(super) fn assign_addresses(cluster: &ClusterSnapshot<'_>, changes: &mut [Tas
     }
     if let Some(ingress) = allocator::ingress(cluster.tables) {
         for (node, address) in new_proxies.into_iter().map_while(|node| Some((node, addresses.allocate(ingress)?))) {
-            let (id, meta, container) = (AttachmentId::random(), Meta::default(), ATTACHMENT_NAME.to_owned());
+            let id = AttachmentId::from_u128(u128::from_be_bytes(ids().to_bytes()));
+            let (meta, container) = (Meta::default(), ATTACHMENT_NAME.to_owned());
             tx.create(NetworkAttachment { id, meta, node, container, network: ingress.id, address, names: Vec::new() });
         }
     }
-    addresses.write(cluster.tables, tx);
+    addresses.write(tx);
 }
 
 /// Frees the addresses of the proxies that should stop, and returns the nodes that need a proxy.
 /// Proxies get at most half of the ingress network, so that tasks can still start.
-fn plan_proxies(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) -> Vec<NodeId> {
+pub(super) fn plan_proxies(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) -> Vec<NodeId> {
     let tables = cluster.tables;
     let mut missing: BTreeSet<NodeId> = routes::selected_nodes(tables).into_iter().map(|node| node.id).collect();
     let mut room = allocator::ingress(tables).map_or(0, |ingress| ingress.range().len() / 2);
-    for attachment in routes::proxies(tables).filter(|attachment| cluster.nodes.contains_key(&attachment.node)) {
+    for attachment in routes::proxies(tables).filter(|attachment| cluster.tables.nodes.contains(attachment.node)) {
         match missing.remove(&attachment.node) {
             true => room = room.saturating_sub(1),
             false => tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version),
@@ -73,7 +74,7 @@ fn plan_proxies(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) -> Vec<Node
 /// of them, but misses those that the node requests while it is being removed.
 pub(super) fn delete_orphaned_attachments(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) {
     for attachment in cluster.tables.attachments.iter() {
-        if !cluster.nodes.contains_key(&attachment.node) {
+        if !cluster.tables.nodes.contains(attachment.node) {
             tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version);
         }
     }
@@ -83,7 +84,7 @@ pub(super) fn delete_orphaned_attachments(cluster: &ClusterSnapshot<'_>, tx: &mu
 fn attachments(
     cluster: &ClusterSnapshot<'_>,
     task: &Task,
-    addresses: &mut AddressAllocator,
+    addresses: &mut AddressAllocator<'_>,
 ) -> Result<Vec<TaskAddress>, String> {
     let mut networks = Vec::new();
     if !task.mesh_ports.is_empty() {

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::named_volume::CopyState;
 use skep_model::task::Slot;
 use skep_model::{NodeId, Service, Task, TaskState};
+use skep_raft_store::Key;
 
 use super::ClusterSnapshot;
 use super::service_plan::ServicePlan;
@@ -28,19 +29,11 @@ pub(super) struct RequiredNodes {
 /// The owners and guests in a cluster.
 pub(super) struct Colocation<'a> {
     cluster: &'a ClusterSnapshot<'a>,
-    /// The guests of each owner, by the owner's name.
-    guests: BTreeMap<&'a str, Vec<&'a Service>>,
 }
 
 impl<'a> Colocation<'a> {
-    pub(super) fn new(cluster: &'a ClusterSnapshot<'a>) -> Self {
-        let mut guests: BTreeMap<&str, Vec<&Service>> = BTreeMap::new();
-        for service in cluster.tables.services.iter().filter(|service| !service.removed) {
-            for owner in service.spec.task_template.owners() {
-                guests.entry(owner).or_default().push(service);
-            }
-        }
-        Self { cluster, guests }
+    pub(super) const fn new(cluster: &'a ClusterSnapshot<'a>) -> Self {
+        Self { cluster }
     }
 
     /// Returns the nodes to which other services tie a task, or `None` if they do not restrict it.
@@ -53,12 +46,12 @@ impl<'a> Colocation<'a> {
 
     /// Returns the nodes that have the local volumes of all guests of a task's service.
     fn nodes_with_data_of_guests(&self, catalog: &Catalog<'_>, task: &Task) -> Option<RequiredNodes> {
-        let guests = self.guests.get(task.service_name.as_str())?;
-        let guests = guests.iter().filter(|guest| !allows_fresh_volumes(&guest.spec));
+        let guests = self.cluster.tables.services.find(Key::Owner(task.service_name.clone()));
+        let guests = guests.filter(|guest| !allows_fresh_volumes(&guest.spec));
         let volumes = guests.flat_map(|guest| names_in_spec(&guest.spec));
         let holders = volumes.map(|volume| {
             let current = catalog.get(&volume).into_iter().flat_map(|found| found.copies_in(CopyState::Current));
-            let nodes = current.map(|copy| copy.node).filter(|node| self.cluster.nodes.contains_key(node));
+            let nodes = current.map(|copy| copy.node).filter(|node| self.cluster.tables.nodes.contains(*node));
             nodes.chain(catalog.unrecorded(&volume).into_iter().map(|node| node.id)).collect::<BTreeSet<_>>()
         });
         let common = holders.filter(|nodes| !nodes.is_empty()).reduce(|all, nodes| &all & &nodes)?;
@@ -85,7 +78,7 @@ pub(super) fn stop_separated_tasks(plan: &mut ServicePlan, cluster: &ClusterSnap
 
 /// Returns whether a service joins the network namespace of another one, or the reverse.
 pub(super) fn shares_network(cluster: &ClusterSnapshot<'_>, service: &Service) -> bool {
-    let mut others = cluster.tables.services.iter().filter(|other| !other.removed);
+    let mut others = cluster.tables.services.find(Key::Owner(service.spec.name.clone()));
     service.spec.task_template.network_owner().is_some()
         || others.any(|other| other.spec.task_template.network_owner() == Some(&service.spec.name))
 }

@@ -6,7 +6,7 @@ use skep_model::container::MountKind;
 use skep_model::{Service, ServiceId, Task, TaskId, TaskState, Timestamp};
 use skep_raft_store::{Tables, Transaction};
 
-use super::plan;
+use super::Planner;
 
 /// Maximum number of orchestrator runs. An update needs about four for each batch of tasks.
 const ROUNDS_MAX: usize = 2000;
@@ -29,9 +29,9 @@ pub(crate) fn forecast(
     mut now: Timestamp,
 ) -> BTreeMap<String, ServiceForecast> {
     let mut tables = before.clone();
-    let mut is_complete = false;
+    let (mut planner, mut is_complete) = (Planner::default(), false);
     for _ in 0..ROUNDS_MAX {
-        let planned = plan(&tables, now, &mut TaskId::random);
+        let planned = planner.plan(&tables, now, &mut TaskId::random);
         let is_idle = planned.transaction.is_empty();
         if tables.apply_to_copy(planned.transaction).is_err() {
             break;

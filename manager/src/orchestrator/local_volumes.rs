@@ -120,7 +120,7 @@ impl VolumeAffinity {
         wakeup: &mut NextWakeup,
     ) -> String {
         let describe = |(volume, nodes): &(String, Vec<NodeId>)| {
-            let nodes = nodes.iter().filter_map(|id| cluster.nodes.get(id));
+            let nodes = nodes.iter().filter_map(|id| cluster.tables.nodes.get(*id));
             let nodes = nodes.map(|node| {
                 let host = node.display_name();
                 match (unavailability_reason(node, cluster.now, wakeup), refusals.get(&node.id)) {
@@ -147,7 +147,7 @@ impl VolumeAffinity {
 /// Explains why a task on a lost node has to wait for that node to return. Returns `None` if the
 /// task need not wait: it uses no local volume, or the node is drained or was removed.
 pub(super) fn outage(cluster: &ClusterSnapshot<'_>, task: &Task, wakeup: &mut NextWakeup) -> Option<String> {
-    let node = cluster.nodes.get(&task.node_id?).filter(|node| node.spec.availability != Availability::Drain)?;
+    let node = cluster.tables.nodes.get(task.node_id?).filter(|node| node.spec.availability != Availability::Drain)?;
     let has_device = |name: &String| node.description.volume(name).is_some_and(|found| found.has_device);
     let volume = names(task).into_iter().find(|name| !has_device(name))?;
     let outage = describe_outage(node.status.since, cluster.now, wakeup);

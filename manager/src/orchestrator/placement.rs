@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_model::container::MountKind;
 use skep_model::generic_resource::{self, GenericResource};
 use skep_model::task::{Slot, TaskStatus, VolumeAttachment};
-use skep_model::{NodeId, Service, ServiceId, Task, TaskId, TaskState};
+use skep_model::{NodeId, Service, ServiceId, Task, TaskId, TaskSpec, TaskState};
+use skep_raft_store::Key;
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
 
 use super::colocation::{Colocation, RequiredNodes};
@@ -40,9 +42,10 @@ enum Priority {
 }
 
 /// Assigns a node to every task that waits for one. If that is not possible, stores the reason in
-/// the task's status.
+/// the task's status. `view` has all tasks, and `changes` all that use cluster volumes, if any.
 pub(super) fn place(
     cluster: &ClusterSnapshot<'_>,
+    view: &mut ClusterView,
     volumes: &mut Catalog<'_>,
     changes: &mut [TaskChange],
     wakeup: &mut NextWakeup,
@@ -52,7 +55,7 @@ pub(super) fn place(
         return;
     }
     let waiting = || changes.iter().filter(|change| waits(change)).map(|change| &*change.task);
-    let mut view = cluster_view(cluster, changes);
+    let failing = prepare_view(cluster, view, changes);
     let mut groups: BTreeMap<(Priority, ServiceId, usize), Group> = BTreeMap::new();
     let mut decisions: BTreeMap<TaskId, Result<NodeAssignment, String>> = BTreeMap::new();
     let priorities = slot_priorities(cluster, changes);
@@ -60,7 +63,7 @@ pub(super) fn place(
     let mut tasks: Vec<&Task> = waiting().collect();
     tasks.sort_by_cached_key(|task| priority(task));
     // Cache the result per service, because checking dependencies reads all of the service's tasks.
-    let mut unmet_dependencies = BTreeMap::new();
+    let (mut unmet_dependencies, mut specs) = (BTreeMap::new(), BTreeMap::new());
     let colocation = Colocation::new(cluster);
     for task in tasks {
         let service = cluster.tables.services.get(task.service_id);
@@ -75,42 +78,53 @@ pub(super) fn place(
         let unplaced = service.filter(|_| task.node_id.is_none());
         let affinity = unplaced.map(|service| locate_volumes(cluster, volumes, service, task)).unwrap_or_default();
         if let Some(required) = colocation.required_nodes(volumes, task, affinity.is_required()) {
-            let decision = place_on_one_of(&mut view, task, required, &affinity);
+            let decision = place_on_one_of(view, task, required, &affinity);
             decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
             continue;
         }
         if let Some(node) = task.node_id {
-            decisions.insert(task.id, place_on(&mut view, node, task));
+            decisions.insert(task.id, place_on(view, node, task));
             continue;
         }
         let mut refusals = BTreeMap::new();
         let found = affinity
             .nodes
             .iter()
-            .find_map(|&node| place_on(&mut view, node, task).map_err(|reason| refusals.insert(node, reason)).ok());
+            .find_map(|&node| place_on(view, node, task).map_err(|reason| refusals.insert(node, reason)).ok());
         if let Some(place) = found {
             volumes.record_placement(task, place.node);
             decisions.insert(task.id, Ok(place));
         } else if affinity.is_required() {
             decisions.insert(task.id, Err(affinity.explain(cluster, &refusals, wakeup)));
         } else if let Some(lost) = &affinity.lost_volume {
-            let decision = place_without_sharing(&mut view, task, lost);
+            let decision = place_without_sharing(view, task, lost);
             decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
         } else {
-            let key = (priority(task), task.service_id, Arc::as_ptr(&task.spec) as usize);
+            let key =
+                (priority(task), task.service_id, position(specs.entry(task.service_id).or_default(), &task.spec));
             let group = groups.entry(key).or_insert_with(|| group_of(task));
             group.tasks.push(task.id);
             group.avoided.extend(affinity.avoided);
         }
     }
-    decisions.extend(place_groups(&mut view, &Vec::from_iter(groups.into_values())));
+    decisions.extend(place_groups(view, &Vec::from_iter(groups.into_values())));
     for change in changes.iter_mut() {
         if let Some(decision) = decisions.remove(&change.task.id) {
             decision.iter().for_each(|place| volumes.record_placement(&change.task, place.node));
             write_decision(cluster, change, decision);
         }
     }
+    failing.into_iter().for_each(|(node, service)| view.set_failing(node, service, false));
+    view.clear_volumes();
     assign_resources(cluster, changes);
+}
+
+/// Returns the position of `spec` in `known`, after adding it if it is new.
+fn position<'a>(known: &mut Vec<&'a Arc<TaskSpec>>, spec: &'a Arc<TaskSpec>) -> usize {
+    known.iter().position(|other| Arc::ptr_eq(other, spec) || *other == spec).unwrap_or_else(|| {
+        known.push(spec);
+        known.len() - 1
+    })
 }
 
 /// Lets the scheduler choose the nodes for tasks that are not tied to particular ones.
@@ -207,7 +221,7 @@ fn place_without_sharing(view: &mut ClusterView, task: &Task, lost: &LostVolume)
 
 /// Returns a `Group`, the scheduler's input for tasks that have the same requirements. The group
 /// has the requirements of `task`, but contains no tasks yet.
-fn group_of(task: &Task) -> Group {
+pub(super) fn group_of(task: &Task) -> Group {
     Group { requirements: requirements(task), tasks: Vec::new(), avoided: BTreeSet::new() }
 }
 
@@ -221,15 +235,22 @@ fn assign_resources(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
         return;
     }
     let mut taken: BTreeMap<NodeId, Vec<GenericResource>> = BTreeMap::new();
-    for change in changes.iter().filter(|change| uses_node_resources(change)) {
-        if let Some(node) = change.task.node_id {
+    let planned: BTreeSet<ServiceId> = changes.iter().map(|change| change.task.service_id).collect();
+    let nodes: BTreeSet<NodeId> =
+        changes.iter().filter(|it| waits(&it.task)).filter_map(|it| it.task.node_id).collect();
+    let stored = nodes.into_iter().flat_map(|node| cluster.tables.tasks.find(Key::Reserving(node)));
+    let using = changes.iter().filter(|change| uses_node_resources(change)).map(|change| &change.task);
+    for task in stored.filter(|task| !planned.contains(&task.service_id)).chain(using) {
+        if let Some(node) = task.node_id {
             // Include the reservations, so that no task gets a name that another new task asks for.
-            let reserved = change.task.spec.resources.reserved().generic;
-            taken.entry(node).or_default().extend(change.task.assigned.iter().cloned().chain(reserved));
+            taken
+                .entry(node)
+                .or_default()
+                .extend(task.assigned.iter().cloned().chain(task.spec.resources.reserved().generic));
         }
     }
     for change in changes {
-        let node = change.task.node_id.filter(|_| waits(&change.task)).and_then(|node| cluster.nodes.get(&node));
+        let node = change.task.node_id.filter(|_| waits(&change.task)).and_then(|node| cluster.tables.nodes.get(node));
         let Some(node) = node else { continue };
         let (has, reserved) = (&node.description.resources.generic, change.task.spec.resources.reserved().generic);
         let taken = taken.entry(node.id).or_default();
@@ -282,45 +303,32 @@ pub(super) fn requirements(task: &Task) -> TaskRequirements {
     }
 }
 
-fn cluster_view(cluster: &ClusterSnapshot<'_>, changes: &[TaskChange]) -> ClusterView {
-    let mut view = ClusterView::default();
-    for node in cluster.nodes.values() {
-        view.set_node(Arc::clone(node));
-    }
-    for volume in cluster.tables.volumes.iter() {
-        view.set_volume(Arc::clone(volume));
+/// Adds the cluster volumes to `view`, and marks the nodes on which services keep failing. Returns the marks.
+fn prepare_view(
+    cluster: &ClusterSnapshot<'_>,
+    view: &mut ClusterView,
+    changes: &[TaskChange],
+) -> Vec<(NodeId, ServiceId)> {
+    if changes
+        .iter()
+        .any(|change| change.task.spec.container.mounts.iter().any(|mount| mount.kind == MountKind::Cluster))
+    {
+        cluster.tables.volumes.iter().for_each(|volume| view.set_volume(Arc::clone(volume)));
     }
     let mut failures: BTreeMap<(NodeId, ServiceId), usize> = BTreeMap::new();
-    // Only the newest live task of each slot will keep running. The scheduler counts the slot's
-    // other tasks as stopping.
-    let live = changes.iter().filter(|change| change.is_live());
-    let staying: BTreeMap<(ServiceId, Slot), TaskId> =
-        live.map(|change| ((change.task.service_id, change.task.slot), change.task.id)).collect();
     for change in changes {
-        let task = &change.task;
+        let (task, status) = (&change.task, &change.task.status);
         let Some(node) = task.node_id else { continue };
-        let status = &task.status;
         if uses_node_resources(change) {
-            if staying.get(&(task.service_id, task.slot)) == Some(&task.id) {
-                view.add_task(node, &requirements(task));
-            } else {
-                view.add_stopping_task(node, &requirements(task));
-            }
-            let held = task
-                .volumes
-                .iter()
-                .filter(|attached| may_still_use(cluster, node, attached))
-                .cloned()
-                .collect::<Vec<_>>();
-            view.reserve_volumes(node, &task.spec, &held);
+            let held = task.volumes.iter().filter(|attached| may_still_use(cluster, node, attached));
+            view.reserve_volumes(node, &task.spec, &held.cloned().collect::<Vec<_>>());
         }
         let failed = matches!(status.state, TaskState::Failed | TaskState::Rejected);
         if failed && cluster.now.end_of_wait(status.timestamp, FAILING_WINDOW).is_some() {
             *failures.entry((node, task.service_id)).or_default() += 1;
         }
     }
-    for ((node, service), _) in failures.into_iter().filter(|&(_, count)| count >= FAILING_COUNT) {
-        view.set_failing(node, service, true);
-    }
-    view
+    failures.retain(|_, count| *count >= FAILING_COUNT);
+    failures.keys().for_each(|&(node, service)| view.set_failing(node, service, true));
+    failures.into_keys().collect()
 }

@@ -77,7 +77,7 @@ struct SlotCounts {
 
 /// Returns the progress of a service. Failures count if they were stored after the log index `since`.
 pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, since: u64) -> ServiceProgress {
-    let cluster = ClusterSnapshot::new(tables, now, &mut NextWakeup::default());
+    let cluster = ClusterSnapshot::new(tables, now);
     let plan = ServicePlan::new(&cluster, service);
     let policy = service.spec.task_template.restart_policy.clone().unwrap_or_default();
     let may_finish = plan.is_job() || policy.condition != RestartCondition::Any;

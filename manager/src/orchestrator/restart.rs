@@ -155,7 +155,7 @@ fn failures_in_a_row(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history:
         .take_while(|task| {
             let end = task.status.timestamp;
             let ran = task.running_since.map_or(Duration::ZERO, |since| end.since(since));
-            let node = task.node_id.and_then(|node| cluster.nodes.get(&node));
+            let node = task.node_id.and_then(|node| cluster.tables.nodes.get(node));
             let was_node_down = node.is_some_and(|node| node.status.since > end);
             ran < SUCCESSFUL_RUN && !was_node_down
         })

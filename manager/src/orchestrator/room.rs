@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_model::container::{Mount, MountKind};
 use skep_model::task::Slot;
-use skep_model::{NodeId, Service, Task, TaskState};
+use skep_model::{NodeId, Service, ServiceId, Task, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node};
 
 use super::ClusterSnapshot;
@@ -21,17 +21,19 @@ pub(super) struct Room<'a> {
     view: ClusterView,
     /// The nodes in `view`. They are added on demand, because an update usually needs only a few.
     nodes: BTreeSet<NodeId>,
-    /// The result of [`vacated_slots`], once it is needed.
-    vacated: Option<BTreeMap<NodeId, Vec<TaskRequirements>>>,
+    /// The results of [`vacated_slots`] that were needed so far.
+    vacated: BTreeMap<ServiceId, Vec<NodeId>>,
+    is_used: bool,
 }
 
 impl<'a> Room<'a> {
     pub(super) fn new(cluster: &'a ClusterSnapshot<'a>) -> Self {
-        let mut view = ClusterView::default();
-        for volume in cluster.tables.volumes.iter() {
-            view.set_volume(Arc::clone(volume));
-        }
-        Self { cluster, view, nodes: BTreeSet::new(), vacated: None }
+        Self { cluster, view: ClusterView::default(), nodes: BTreeSet::new(), vacated: BTreeMap::new(), is_used: false }
+    }
+
+    /// Returns whether the forecast was asked since the last call.
+    pub(super) const fn take_usage(&mut self) -> bool {
+        std::mem::replace(&mut self.is_used, false)
     }
 
     /// Checks whether a new task of `service` fits once the running task `old` has stopped. If so,
@@ -39,6 +41,7 @@ impl<'a> Room<'a> {
     pub(super) fn claim_in_place_of(&mut self, service: &Service, old: &Task) -> bool {
         // A task on a lost node receives no requests, so stopping it causes no downtime.
         let Some(node) = old.node_id.filter(|&node| !self.cluster.is_lost(node)) else { return true };
+        self.is_used = true;
         self.load(node);
         self.view.remove_task(node, &requirements(old));
         let is_claimed = self.claim(node, new_task_of(service)) || self.claim_with_volumes_of(service, old);
@@ -61,7 +64,8 @@ impl<'a> Room<'a> {
         };
         let mut new = new_task_of(service);
         Arc::make_mut(&mut new.spec).container.mounts.retain(|mount| !is_held(mount));
-        let mut reachable = cluster.nodes.values().filter(|node| held().all(|volume| volume.is_accessible_from(node)));
+        let mut reachable =
+            cluster.tables.nodes.iter().filter(|node| held().all(|volume| volume.is_accessible_from(node)));
         reachable.any(|node| self.claim(node.id, new.clone()))
     }
 
@@ -80,13 +84,26 @@ impl<'a> Room<'a> {
     /// replacements of its stopped tasks.
     fn load(&mut self, id: NodeId) {
         let cluster = self.cluster;
-        let Some(node) = cluster.nodes.get(&id).filter(|_| self.nodes.insert(id)) else { return };
-        self.view.set_node(Arc::clone(node));
-        for task in cluster.tables.tasks_of_node(id).filter(|task| stays(task)) {
-            self.view.add_task(id, &requirements(task));
+        let Some(node) = cluster.tables.nodes.get(id).filter(|_| self.nodes.insert(id)) else { return };
+        if self.nodes.len() == 1 {
+            cluster.tables.volumes.iter().for_each(|volume| self.view.set_volume(Arc::clone(volume)));
         }
-        for replacement in self.vacated.get_or_insert_with(|| vacated_slots(cluster)).remove(&id).unwrap_or_default() {
-            self.claim(id, replacement);
+        self.view.set_node(Arc::clone(node));
+        let mut with_former_tasks = BTreeSet::new();
+        for task in cluster.tables.tasks_of_node(id) {
+            if stays(task) {
+                self.view.add_task(id, &requirements(task));
+            } else {
+                with_former_tasks.insert(task.service_id);
+            }
+        }
+        for service in
+            with_former_tasks.into_iter().filter_map(|id| cluster.tables.services.get(id)).filter(|it| !it.removed)
+        {
+            let vacated = self.vacated.entry(service.id).or_insert_with(|| vacated_slots(cluster, service.id));
+            for _ in 0..vacated.iter().filter(|&&node| node == id).count() {
+                self.claim(id, new_task_of(service));
+            }
         }
     }
 }
@@ -105,23 +122,18 @@ fn stays(task: &Task) -> bool {
     task.is_runnable() && task.status.state >= TaskState::Assigned
 }
 
-/// Returns the requirements of all replacement tasks that have no node yet. The key is the node on
-/// which the previous task of the slot ran.
-fn vacated_slots(cluster: &ClusterSnapshot<'_>) -> BTreeMap<NodeId, Vec<TaskRequirements>> {
-    let mut vacated: BTreeMap<NodeId, Vec<TaskRequirements>> = BTreeMap::new();
-    for service in cluster.tables.services.iter().filter(|service| !service.removed) {
-        let mut slots: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
-        for task in cluster.tables.tasks_of_service(service.id) {
-            slots.entry(task.slot).or_default().push(task);
-        }
-        for tasks in slots.values().filter(|tasks| !tasks.iter().any(|task| stays(task))) {
-            // A task that has just failed is still wanted, and its replacement does not exist yet.
-            let needs_task = tasks.iter().any(|task| task.desired_state.is_wanted() && !task.is_done());
-            let placed = tasks.iter().filter(|task| needs_task && task.status.state >= TaskState::Assigned);
-            if let Some(node) = placed.max_by_key(|task| task.meta.created_at).and_then(|task| task.node_id) {
-                vacated.entry(node).or_default().push(new_task_of(service));
-            }
-        }
+/// Returns a node for each replacement task of a service that has none yet: the node on which the
+/// previous task of its slot ran.
+fn vacated_slots(cluster: &ClusterSnapshot<'_>, service: ServiceId) -> Vec<NodeId> {
+    let mut slots: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
+    for task in cluster.tables.tasks_of_service(service) {
+        slots.entry(task.slot).or_default().push(task);
     }
-    vacated
+    let vacated = slots.values().filter(|tasks| !tasks.iter().any(|task| stays(task))).filter_map(|tasks| {
+        // A task that has just failed is still wanted, and its replacement does not exist yet.
+        let needs_task = tasks.iter().any(|task| task.desired_state.is_wanted() && !task.is_done());
+        let placed = tasks.iter().filter(|task| needs_task && task.status.state >= TaskState::Assigned);
+        placed.max_by_key(|task| task.meta.created_at)?.node_id
+    });
+    vacated.collect()
 }

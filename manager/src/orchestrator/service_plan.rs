@@ -16,7 +16,7 @@ use crate::named_volumes::mounts;
 pub(crate) struct ServicePlan {
     pub(crate) service: Arc<Service>,
     pub(crate) changes: Vec<TaskChange>,
-    /// The nodes that do not satisfy the service's current placement constraints. Only filled while
+    /// The nodes of the tasks that do not satisfy the service's current placement constraints. Only filled while
     /// some task still has older placement settings. The rolling update replaces the tasks on these
     /// nodes in batches, so that the tasks do not all stop at once.
     newly_excluded: BTreeSet<NodeId>,
@@ -32,7 +32,8 @@ impl ServicePlan {
             let constraints = plan.constraints();
             let is_excluded =
                 |node: &&Arc<Node>| constraints.iter().any(|constraint| !constraint.is_satisfied_by(node));
-            plan.newly_excluded = cluster.nodes.values().copied().filter(is_excluded).map(|node| node.id).collect();
+            let nodes = plan.changes.iter().filter_map(|change| cluster.tables.nodes.get(change.task.node_id?));
+            plan.newly_excluded = nodes.filter(is_excluded).map(|node| node.id).collect();
         }
         plan
     }
@@ -54,7 +55,7 @@ impl ServicePlan {
     /// their state any more. An exclusive task may run until its lease has ended.
     pub(super) fn mark_orphans(&mut self, cluster: &ClusterSnapshot<'_>) {
         for change in &mut self.changes {
-            let gone = change.task.node_id.is_some_and(|node| !cluster.nodes.contains_key(&node));
+            let gone = change.task.node_id.is_some_and(|node| !cluster.tables.nodes.contains(node));
             if gone && !change.task.status.state.is_terminal() && !may_hold_lease(&change.task) {
                 change.modify(|task| {
                     task.status = TaskStatus {
@@ -120,7 +121,7 @@ impl ServicePlan {
         let service = self.service.clone();
         for change in self.changes.iter_mut().filter(|change| change.is_live()) {
             let Some(node_id) = change.task.node_id else { continue };
-            let violates_constraints = cluster.nodes.get(&node_id).is_some_and(|node| {
+            let violates_constraints = cluster.tables.nodes.get(node_id).is_some_and(|node| {
                 node.spec.availability == skep_model::Availability::Active
                     && !newly_excluded.contains(&node_id)
                     && constraints.iter().any(|constraint| !constraint.is_satisfied_by(node))
@@ -185,7 +186,7 @@ impl ServicePlan {
         match self.service.spec.mode {
             ServiceMode::Global => self.eligible_node_slots(cluster).collect(),
             ServiceMode::GlobalJob => {
-                let on_member = |task: &Task| task.node_id.is_some_and(|node| cluster.nodes.contains_key(&node));
+                let on_member = |task: &Task| task.node_id.is_some_and(|node| cluster.tables.nodes.contains(node));
                 let tasks = self.changes.iter().map(|change| &change.task);
                 let done = tasks.filter(|task| task.is_done() && on_member(task)).map(|task| task.slot);
                 self.eligible_node_slots(cluster).chain(done).collect()
@@ -229,7 +230,7 @@ impl ServicePlan {
             (takes_tasks || live.contains(&Slot::Node(node.id)))
                 && constraints.iter().all(|constraint| constraint.is_satisfied_by(node))
         };
-        cluster.nodes.iter().filter(move |(_, node)| fits(node)).map(|(&id, _)| Slot::Node(id))
+        cluster.tables.nodes.iter().filter(move |node| fits(node)).map(|node| Slot::Node(node.id))
     }
 
     fn live_slots(&self) -> BTreeSet<Slot> {
@@ -352,7 +353,7 @@ impl ServicePlan {
 /// Explains why the task of a global service waits for its lost node. Returns `None` if the task
 /// cannot go on when the node returns, or holds a cluster volume that other nodes may need.
 fn global_outage(cluster: &ClusterSnapshot<'_>, service: &Service, task: &Task) -> Option<String> {
-    let node = cluster.nodes.get(&task.node_id?)?;
+    let node = cluster.tables.nodes.get(task.node_id?)?;
     let can_go_on = service.spec.mode == ServiceMode::Global
         && node.spec.availability != skep_model::Availability::Drain
         && task.status.state == TaskState::Running
@@ -379,6 +380,9 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
     // A job's new spec only applies to its next run.
     if let Some(job) = service.job_status {
         return task.job_iteration != Some(job.iteration);
+    }
+    if service.moving.contains(&task.id) {
+        return true;
     }
     // When a service gets its first ingress port or route, its tasks must be replaced to get an
     // address in the ingress network. Later changes of these do not affect tasks.

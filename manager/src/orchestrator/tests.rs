@@ -2,7 +2,9 @@
 //! control the time.
 
 mod generic_resources;
+mod incremental_plans;
 mod random_updates;
+mod rebalancing;
 mod service_commands;
 mod updates_without_room;
 mod world;

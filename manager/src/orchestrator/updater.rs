@@ -122,7 +122,8 @@ pub(crate) fn start_rollback(service: &mut Service, now: Timestamp, message: &st
     start(service, now, UpdateState::RollbackStarted, message);
 }
 
-fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &str) {
+pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &str) {
+    service.moving.clear();
     service.update_status =
         Some(UpdateStatus { state, started_at: now, completed_at: None, message: message.to_owned() });
 }
@@ -313,6 +314,11 @@ fn handle_failure(
     rolling_back: bool,
 ) -> bool {
     let reason = "too many tasks failed";
+    // The spec has not changed, so there is nothing to roll back or to resume.
+    if !plan.service.moving.is_empty() {
+        set_status(plan, cluster, UpdateState::Completed, &format!("rebalancing stopped: {reason}"));
+        return true;
+    }
     let previous = plan.service.previous_spec.as_ref();
     let rollback_error = previous.and_then(|previous| check_rollback(cluster.tables, previous).err());
     match (config.failure_action, rolling_back) {
@@ -340,7 +346,8 @@ fn handle_failure(
 
 /// Restores the previous spec and starts a rollback to it.
 pub(crate) fn roll_back(service: &mut Service, now: Timestamp, message: &str) {
-    if let Some(previous) = service.previous_spec.take() {
+    if let Some(mut previous) = service.previous_spec.take() {
+        previous.keep_scaled_replicas(service.spec.mode);
         service.previous_spec = Some(std::mem::replace(&mut service.spec, previous));
         start_rollback(service, now, message);
     }
@@ -351,7 +358,9 @@ fn set_status(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, state: Upda
     let completed_at = (!state.is_in_progress()).then_some(cluster.now);
     let status = Some(UpdateStatus { state, started_at, completed_at, message: message.to_owned() });
     if plan.service.update_status != status {
-        Arc::make_mut(&mut plan.service).update_status = status;
+        let service = Arc::make_mut(&mut plan.service);
+        service.update_status = status;
+        service.moving.retain(|_| state.is_in_progress());
     }
 }
 
@@ -374,6 +383,7 @@ fn finish(
         return set_status(plan, cluster, state, &format!("{name} waits: {reason}"));
     }
     let (state, message) = match (rolling_back, still_on_old_task) {
+        _ if !plan.service.moving.is_empty() => (UpdateState::Completed, "rebalancing completed".to_owned()),
         (false, 0) => (UpdateState::Completed, "update completed".to_owned()),
         (true, 0) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
         (_, still_on_old_task) => {
@@ -398,7 +408,7 @@ fn waiting_reason(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<S
             Some(task.status.error.clone())
         }
         task if cluster.is_paused(task.slot) && plan.is_dirty(task) => {
-            Some(format!("node {} is paused", cluster.nodes.get(&task.node_id?)?.description.hostname))
+            Some(format!("node {} is paused", cluster.tables.nodes.get(task.node_id?)?.description.hostname))
         }
         _ => None,
     })

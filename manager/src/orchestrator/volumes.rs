@@ -44,7 +44,7 @@ pub(super) fn update_publish_status(
 fn statuses(cluster: &ClusterSnapshot<'_>, volume: &Arc<Volume>, users: &BTreeSet<NodeId>) -> Vec<PublishStatus> {
     let mut statuses = volume.publish_status.clone();
     for status in &mut statuses {
-        let is_member = cluster.nodes.contains_key(&status.node);
+        let is_member = cluster.tables.nodes.contains(status.node);
         status.state = match status.state {
             PublishState::Published if !users.contains(&status.node) => PublishState::PendingNodeUnpublish,
             // No task needs the volume on this node any more. The node never received the volume,
@@ -60,7 +60,8 @@ fn statuses(cluster: &ClusterSnapshot<'_>, volume: &Arc<Volume>, users: &BTreeSe
         }
     }
     for &node in users.iter().filter(|&&node| volume.status_on(node).is_none()) {
-        let driver = cluster.nodes.get(&node).and_then(|node| node.description.csi_driver(&volume.spec.driver.name));
+        let driver =
+            cluster.tables.nodes.get(node).and_then(|node| node.description.csi_driver(&volume.spec.driver.name));
         let csi_node_id = driver.map(|driver| driver.node_id.clone()).unwrap_or_default();
         let (state, publish_context) = (PublishState::PendingPublish, BTreeMap::new());
         statuses.push(PublishStatus { node, csi_node_id, state, publish_context });

@@ -7,7 +7,7 @@ use skep_model::problem::Problem;
 use skep_model::units::ByteSize;
 use skep_model::{Node, NodeState};
 use skep_pki::IssuerInfo;
-use skep_raft_store::Tables;
+use skep_raft_store::{Key, Tables};
 
 use super::shortened;
 use crate::routes;
@@ -108,7 +108,7 @@ fn port_conflict(
     let publishes = |ports: &[skep_model::port::PortConfig]| {
         ports.iter().any(|it| (it.protocol, it.published_port) == (*protocol, *port))
     };
-    let service = tables.services.iter().find(|service| !service.removed && publishes(&service.endpoint.ports))?;
+    let service = tables.services.find(Key::Ports).find(|service| publishes(&service.endpoint.ports))?;
     let (name, port) = (&service.spec.name, format!("{port}/{}", protocol.as_str()));
     let cause = format!("the program {program} on node {node} listens on port {port}, which service {name} publishes");
     Some(Problem {
@@ -125,4 +125,25 @@ fn blocked_rotation(tables: &Tables) -> Option<Problem> {
     let cause = format!("the rotation of the root CA is waiting for nodes that are down: {}", down.join(", "));
     let remedy = "Start them, or remove them with 'skep node rm'.";
     (!down.is_empty()).then(|| Problem::new("ca-rotation", cause).with_remedy(remedy))
+}
+
+/// Explains that the cluster would lose its quorum with one more host, and what helps. Returns `None` if it
+/// would not, or if it has only one node. `reachable` has the Raft IDs of the managers that answer.
+#[must_use]
+pub fn single_point_of_failure(tables: &Tables, reachable: &BTreeSet<u64>) -> Option<String> {
+    let managers: Vec<_> =
+        tables.nodes.find(Key::Manager).filter_map(|node| Some((node, node.raft.as_ref()?.raft_id))).collect();
+    let up = shortened(managers.iter().filter(|(_, id)| reachable.contains(id)).map(|(node, _)| node.display_name()));
+    if tables.nodes.len() < 2 || up.is_empty() || up.len() - 1 > managers.len() / 2 {
+        return None;
+    }
+    let remedy = match tables.nodes.len() {
+        _ if up.len() < managers.len() => "Bring back or replace the managers that are down.",
+        2 => "Add a third node with 'skep node add'.",
+        _ => "Make it three managers with 'skep node promote NODE'.",
+    };
+    Some(format!(
+        "the cluster would not survive the loss of {}: its tasks would keep running, but nothing would replace or change them. {remedy}",
+        up.join(" or ")
+    ))
 }

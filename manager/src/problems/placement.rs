@@ -1,19 +1,34 @@
 //! Explains why no node can run a task.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::constraint::Constraint;
+use skep_model::encoding::encode;
 use skep_model::problem::Problem;
 use skep_model::resources::{Platform, Resources};
 use skep_model::units::ByteSize;
-use skep_model::{Node, NodeState, Task, TaskState};
-use skep_raft_store::Tables;
+use skep_model::{Node, NodeState, Task};
+use skep_raft_store::{Key, Tables};
 
 use super::shortened;
 
+/// The results of [`refusal`] in one state of the cluster. Each takes a look at all nodes, and many
+/// services have the same requirements.
+#[derive(Default)]
+pub(super) struct Refusals(RefCell<BTreeMap<Vec<u8>, Option<Problem>>>);
+
+impl Refusals {
+    pub(super) fn of(&self, tables: &Tables, task: &Task) -> Option<Problem> {
+        let key =
+            [encode(&task.node_id), encode(&task.spec.placement), encode(&task.spec.resources.reservations)].concat();
+        self.0.borrow_mut().entry(key).or_insert_with(|| refusal(tables, task)).clone()
+    }
+}
+
 /// Returns the first requirement of a task that leaves no node: its constraints, its platform or its
 /// reservations. Returns `None` if the reason is another one.
-pub(super) fn refusal(tables: &Tables, task: &Task) -> Option<Problem> {
+fn refusal(tables: &Tables, task: &Task) -> Option<Problem> {
     let placement = &task.spec.placement;
     let all: Vec<&Node> = tables.nodes.iter().map(AsRef::as_ref).collect();
     let all: Vec<&Node> = all.into_iter().filter(|node| task.node_id.is_none_or(|id| id == node.id)).collect();
@@ -96,8 +111,7 @@ const RESOURCES: [Resource; 2] = [
 
 fn no_room(tables: &Tables, nodes: &[&Node], wanted: &Resources) -> Option<Problem> {
     let free = |node: &Node, amount: fn(&Resources) -> i64| {
-        let active = tables.tasks_of_node(node.id).filter(|it| it.status.state >= TaskState::Assigned);
-        let active = active.filter(|task| !task.status.state.is_terminal());
+        let active = tables.tasks.find(Key::Reserving(node.id));
         let reserved = active.filter_map(|task| task.spec.resources.reservations.as_ref()).map(amount);
         reserved.fold(amount(&node.description.resources), i64::saturating_sub).max(0)
     };

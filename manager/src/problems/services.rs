@@ -12,7 +12,8 @@ use skep_model::task::Slot;
 use skep_model::{Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState, Timestamp};
 use skep_raft_store::Tables;
 
-use super::{failures, placement, ports};
+use super::placement::Refusals;
+use super::{failures, ports};
 use crate::orchestrator::dependencies;
 
 /// Maximum length of a chain of dependencies that is followed to its cause.
@@ -85,6 +86,10 @@ fn node_of<'a>(tables: &'a Tables, task: &Task) -> Option<&'a Arc<Node>> {
 /// Returns the problems of one service, the most important one first.
 #[must_use]
 pub fn of_service(tables: &Tables, service: &Service, now: Timestamp) -> Vec<Problem> {
+    find(tables, service, &Refusals::default(), now)
+}
+
+pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now: Timestamp) -> Vec<Problem> {
     let (name, mut problems) = (&service.spec.name, Vec::new());
     if service.stopped {
         return problems;
@@ -99,17 +104,17 @@ pub fn of_service(tables: &Tables, service: &Service, now: Timestamp) -> Vec<Pro
     if service.spec.mode.is_job() {
         if let Some(reason) = failures::of_latest(tables, service, &tasks).filter(|_| completed == 0) {
             add("tasks", format!("job {name} has failed"), reason);
-        } else if let Some(reason) = waiting_reason(tables, service) {
+        } else if let Some(reason) = find_waiting_reason(tables, service, refusals) {
             add("tasks", format!("job {name} cannot start"), reason);
         }
-    } else if let Some(reason) = (running < desired).then(|| missing_reason(tables, service, 0)).flatten() {
+    } else if let Some(reason) = (running < desired).then(|| missing_reason(tables, refusals, service, 0)).flatten() {
         add("tasks", format!("service {name} runs {running} of {desired} tasks"), reason);
     } else if let Some(reason) = failures::crash_loop(tables, service, &tasks, now) {
         add("tasks", format!("service {name} keeps restarting"), reason);
     } else if update.is_some_and(|update| update.state.is_in_progress()) {
         let mut pending = tasks.iter().filter(|task| is_pending(task) && !task.status.error.is_empty());
         let plain = || pending.next().map(|task| Problem::new("", &task.status.error));
-        if let Some(reason) = waiting_reason(tables, service).or_else(plain) {
+        if let Some(reason) = find_waiting_reason(tables, service, refusals).or_else(plain) {
             add("update", format!("the update of service {name} waits"), reason);
         }
     }
@@ -133,19 +138,30 @@ fn is_pending(task: &Task) -> bool {
 /// Explains why a task of a service gets no node, if a dependency or the scheduler holds it back.
 #[must_use]
 pub fn waiting_reason(tables: &Tables, service: &Service) -> Option<Problem> {
+    find_waiting_reason(tables, service, &Refusals::default())
+}
+
+fn find_waiting_reason(tables: &Tables, service: &Service, refusals: &Refusals) -> Option<Problem> {
     let task = current_run(tables, service).into_iter().find(|task| is_pending(task));
-    task.and_then(|task| pending_reason(tables, service, task, 0)).or_else(|| dependency_reason(tables, service, 0))
+    task.and_then(|task| pending_reason(tables, refusals, service, task, 0))
+        .or_else(|| dependency_reason(tables, refusals, service, 0))
 }
 
-fn pending_reason(tables: &Tables, service: &Service, task: &Task, depth: usize) -> Option<Problem> {
+fn pending_reason(
+    tables: &Tables,
+    refusals: &Refusals,
+    service: &Service,
+    task: &Task,
+    depth: usize,
+) -> Option<Problem> {
     let is_new = !dependencies::has_run(tables, service);
-    is_new.then(|| dependency_reason(tables, service, depth)).flatten().or_else(|| placement::refusal(tables, task))
+    is_new.then(|| dependency_reason(tables, refusals, service, depth)).flatten().or_else(|| refusals.of(tables, task))
 }
 
-fn dependency_reason(tables: &Tables, service: &Service, depth: usize) -> Option<Problem> {
+fn dependency_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth: usize) -> Option<Problem> {
     let (name, waits) = dependencies::awaited(tables, service)?;
     let other = tables.services.by_name(name).filter(|other| !other.stopped && depth < DEPENDENCY_DEPTH_MAX);
-    let reason = other.and_then(|other| missing_reason(tables, other, depth + 1));
+    let reason = other.and_then(|other| missing_reason(tables, refusals, other, depth + 1));
     Some(match reason.filter(|reason| !reason.remedy.is_empty()) {
         Some(reason) => Problem { cause: format!("it {waits}, but {name} does not run: {}", reason.cause), ..reason },
         None => Problem::new("", format!("it {waits}")),
@@ -154,7 +170,7 @@ fn dependency_reason(tables: &Tables, service: &Service, depth: usize) -> Option
 
 /// Returns the reason why a service has fewer running tasks than desired, or `None` if they have
 /// finished as they should.
-fn missing_reason(tables: &Tables, service: &Service, depth: usize) -> Option<Problem> {
+fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth: usize) -> Option<Problem> {
     let all = current_run(tables, service);
     let mut slots: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
     for &task in all.iter().filter(|task| task.desired_state < TaskState::Remove) {
@@ -188,7 +204,7 @@ fn missing_reason(tables: &Tables, service: &Service, depth: usize) -> Option<Pr
     };
     let reason = match lost {
         _ if failures::has_failed(task) => Some(failures::explain(tables, service, task, &all)),
-        _ if is_pending(task) => pending_reason(tables, service, task, depth),
+        _ if is_pending(task) => pending_reason(tables, refusals, service, task, depth),
         Some(node) if task.status.error.is_empty() => {
             Some(Problem::new("", format!("node {} is {}", node.display_name(), node.status.state.as_str())))
         }

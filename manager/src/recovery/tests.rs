@@ -52,6 +52,8 @@ fn service(name: &str, change: impl FnOnce(&mut ServiceSpec)) -> Object {
         stopped: false,
         schedule_status: Default::default(),
         one_off: None,
+        moving: BTreeSet::new(),
+        scaling: skep_model::scaling::ScalingStatus::default(),
     })
 }
 

@@ -5,6 +5,7 @@
 mod access;
 mod alerts;
 mod applications;
+mod autoscaling;
 mod backups;
 pub(crate) mod build;
 mod cleanup;
@@ -131,10 +132,15 @@ fn accept_versions(router: Router, peer: Peer) -> ApiService {
     BoxCloneSyncService::new(MapRequestLayer::new(prepare).layer(router))
 }
 
-/// Collects metrics, sends alerts and cleans up disks, until the daemon stops.
+/// Collects metrics, scales services, sends alerts and cleans up disks, until the daemon stops.
 pub async fn run_background_tasks(daemon: Arc<DaemonState>) {
     let tasks = async {
-        tokio::join!(metrics::collect(daemon.clone()), alerts::send(daemon.clone()), cleanup::run(daemon.clone()))
+        tokio::join!(
+            metrics::collect(daemon.clone()),
+            alerts::send(daemon.clone()),
+            cleanup::run(daemon.clone()),
+            autoscaling::run(daemon.clone())
+        )
     };
     daemon.stop.run_until_cancelled(tasks).await;
 }

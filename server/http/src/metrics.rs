@@ -19,7 +19,7 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(2);
 /// In a cluster with more nodes, only those that have a task of a service are asked for its history.
 const ASKED_NODES_MAX: usize = 20;
 
-fn seconds_now() -> u64 {
+pub(crate) fn seconds_now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
@@ -61,12 +61,21 @@ pub(super) async fn local_load(state: State) -> Json<Option<MetricValues>> {
 }
 
 pub(super) async fn series(state: State, Query(query): Query<MetricQuery>) -> Result<Json<Series>, ApiError> {
-    let (tables, end) = (state.swarm.manager().await?.stale_view(), seconds_now());
-    let MetricQuery { kind, name, range } = &query;
+    let tables = state.swarm.manager().await?.stale_view();
+    sum_of_nodes(&state, &tables, &query).await.map(Json)
+}
+
+/// Returns the history of an object, added up over all nodes.
+pub(crate) async fn sum_of_nodes(
+    state: &DaemonState,
+    tables: &Tables,
+    query: &MetricQuery,
+) -> Result<Series, ApiError> {
+    let (MetricQuery { kind, name, range }, end) = (query, seconds_now());
     let parameters = format!("kind={kind:?}&range={range:?}").to_lowercase();
     let path = format!("/skep/v1/metrics/local?{parameters}&name={}&end={end}", escape(name));
     let mut sum = empty_series(*range, end);
-    for (node, answer) in node_calls::ask_all::<Series>(&state, nodes_with(&tables, &query)?, &path, 1).await {
+    for (node, answer) in node_calls::ask_all::<Series>(state, nodes_with(tables, query)?, &path, 1).await {
         let Some(series) = answer.and_then(|mut lines| lines.pop()) else {
             sum.missing_nodes.push(node.display_name());
             continue;
@@ -75,7 +84,7 @@ pub(super) async fn series(state: State, Query(query): Query<MetricQuery>) -> Re
             total.get_or_insert_default().iter_mut().zip(values).for_each(|(total, value)| *total += value);
         }
     }
-    Ok(Json(sum))
+    Ok(sum)
 }
 
 fn nodes_with(tables: &Tables, MetricQuery { kind, name, .. }: &MetricQuery) -> Result<Vec<Arc<Node>>, ApiError> {

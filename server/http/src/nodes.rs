@@ -131,6 +131,28 @@ pub(super) async fn balance_managers(state: State) -> Result<(), ApiError> {
     Ok(())
 }
 
+pub(super) async fn rebalancing_moves(state: State) -> Result<Json<Vec<api::TaskMove>>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let name = |id| tables.nodes.get(id).map(|node| node.display_name()).unwrap_or_default();
+    let describe = |skep_manager::Move { task, from, to, interrupts }| api::TaskMove {
+        task: task.slot_name(),
+        service: task.service_name.clone(),
+        from: name(from),
+        to: name(to),
+        interrupts,
+    };
+    Ok(Json(skep_raft_store::compute(|| skep_manager::rebalancing_moves(&tables)).into_iter().map(describe).collect()))
+}
+
+pub(super) async fn rebalance(state: State) -> Result<(), ApiError> {
+    state.swarm.manager().await?.execute(Command::Rebalance).await?;
+    Ok(())
+}
+
+pub(super) async fn reconnect(state: State, body: JsonBody) -> Result<Json<Vec<String>>, ApiError> {
+    Ok(Json(state.swarm.reconnect(&parse::<api::ReconnectRequest>(&body)?.addresses).await?))
+}
+
 #[derive(Deserialize)]
 pub(super) struct VersionQuery {
     pub(super) version: u64,

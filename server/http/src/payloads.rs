@@ -8,7 +8,7 @@ use skep_api_types::CreatedObject;
 use skep_api_types::application::RotateRequest;
 use skep_api_types::payload::Payload;
 use skep_manager::control::{Command, ControlError, ControlErrorKind};
-use skep_model::object::Record;
+
 use skep_model::{Config, ConfigSpec, Secret, SecretSpec};
 use skep_raft_store::Table;
 
@@ -27,7 +27,7 @@ pub(super) struct ListQuery {
 const FILTERS: [&str; 4] = ["id", "name", "names", "label"];
 
 /// The common fields of secrets and configs.
-trait SecretOrConfig: Record {
+trait SecretOrConfig: skep_raft_store::Indexed {
     const KIND: &'static str;
     fn name(&self) -> &str;
     fn labels(&self) -> &std::collections::BTreeMap<String, String>;

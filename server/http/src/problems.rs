@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use axum::Json;
 use serde::Deserialize;
-use skep_api_types::monitoring::Explanation;
+use skep_api_types::monitoring::{ClusterTotals, Explanation};
 use skep_manager::applications::{self, services_of};
+use skep_manager::autoscaling;
 use skep_manager::problems::{self, TaskCounts, task_counts};
 use skep_model::application::ReleaseState;
 use skep_model::problem::Problem;
 use skep_model::suggestion::suggest;
 use skep_model::{Node, Service};
-use skep_raft_store::Tables;
+use skep_raft_store::{Key, Tables, compute};
 
 use crate::access::peer::now;
 use crate::query::{Query, is_on};
@@ -39,14 +40,37 @@ pub(super) struct ProblemQuery {
 pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> Result<Json<Explanation>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let all = problems::find(&tables, &manager.reachable().await, now());
-    let mut explanation = select(&tables, all, &query)?;
+    let reachable = manager.reachable().await;
+    let mut explanation = compute(|| select(&tables, problems::find(&tables, &reachable, now()), &query))?;
+    if query.subject.is_empty() {
+        explanation.notes.extend(problems::single_point_of_failure(&tables, &reachable));
+        explanation.totals = Some(compute(|| totals(&tables)));
+    }
     if is_on(&query.logs) {
         let with_task = explanation.problems.iter_mut().filter(|problem| !problem.task.is_empty()).take(LOGS_MAX);
         let read = async |problem: &mut Problem| problem.log = last_lines(&state, &tables, &problem.task).await;
         futures::future::join_all(with_task.map(read).collect::<Vec<_>>()).await;
     }
     Ok(Json(explanation))
+}
+
+fn totals(tables: &Tables) -> ClusterTotals {
+    let mut totals = ClusterTotals {
+        nodes: tables.nodes.len() as u64,
+        ready_nodes: tables.nodes.iter().filter(|node| node.status.state == skep_model::NodeState::Ready).count()
+            as u64,
+        managers: tables.nodes.find(Key::Manager).count() as u64,
+        ..ClusterTotals::default()
+    };
+    for service in tables.services.iter().filter(|service| !service.removed && service.one_off.is_none()) {
+        totals.services += 1;
+        if !service.spec.mode.is_job() {
+            let counts = task_counts(tables, service);
+            totals.running_tasks += counts.running;
+            totals.desired_tasks += counts.desired;
+        }
+    }
+    totals
 }
 
 /// Returns the end of a task's log. It is empty if the task's node does not answer.
@@ -77,18 +101,24 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
         return Ok(Explanation {
             summary: format!("the cluster has {} and {services}", counted(tables.nodes.len(), "node")),
             problems: all,
+            ..Explanation::default()
         });
     }
     // A Compose file often has a service with the name of the application.
     let is_application = services_of(tables, name).next().is_some() || tables.applications.by_name(name).is_some();
     if let Some(service) = names::find(tables, &query.application, name).filter(|_| !is_application) {
         let problems = of_services(&all, |name| name == service.spec.name);
-        return Ok(Explanation { summary: describe_service(tables, service), problems });
+        return Ok(Explanation {
+            summary: describe_service(tables, service),
+            problems,
+            notes: autoscaling::explain(service, now()),
+            totals: None,
+        });
     } else if is_application {
         return Ok(of_application(tables, &all, name));
     } else if let Ok(node) = nodes::find(tables, &query.subject) {
         let problems = all.into_iter().filter(|problem| problem.node == node.display_name()).collect();
-        return Ok(Explanation { summary: describe_node(tables, node), problems });
+        return Ok(Explanation { summary: describe_node(tables, node), problems, ..Explanation::default() });
     }
     let services = || tables.services.iter().filter(|service| !service.removed);
     let matching: Vec<_> = services().filter(|service| names::short_name(service) == Some(name)).collect();
@@ -136,5 +166,6 @@ fn of_application(tables: &Tables, all: &[Problem], name: &str) -> Explanation {
             problems.push(Problem { cause: format!("release {number} was rolled back: {}", then.cause), ..then });
         }
     }
-    Explanation { summary, problems }
+    let notes = services_of(tables, name).flat_map(|service| autoscaling::explain(service, now())).collect();
+    Explanation { summary, problems, notes, totals: None }
 }

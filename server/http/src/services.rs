@@ -57,7 +57,7 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
         service_status: shows_status.then(|| status(service, &tables)),
         ..describe(service)
     };
-    Ok(Json(matching.map(described).collect()))
+    Ok(Json(skep_raft_store::compute(|| matching.map(described).collect())))
 }
 
 /// Converts a service for a client.
@@ -395,6 +395,8 @@ mod tests {
                 stopped: false,
                 schedule_status: skep_model::schedule::ScheduleStatus::default(),
                 one_off: None,
+                moving: std::collections::BTreeSet::new(),
+                scaling: skep_model::scaling::ScalingStatus::default(),
             };
             let mut described = describe(&service);
             let returned = |described: &api::Service| parse_service(&serde_json::to_vec(&described.spec).unwrap());

@@ -129,6 +129,12 @@ routes! {
     get "/operations/{id}/progress" => operations::local_progress [internal];
     /// Explains the problems of the cluster, or of a service, an application or a node.
     get "/problems" => problems::explain [query: problems::ProblemQuery, returns: api::monitoring::Explanation];
+    /// Returns the tasks that rebalancing would move now.
+    get "/rebalancing" => nodes::rebalancing_moves [returns: Vec<api::node::TaskMove>];
+    /// Starts to move tasks away from the nodes that have more than their share.
+    post "/rebalancing" => nodes::rebalance [];
+    /// Tells nodes the address of this manager, and returns a message for each that has not answered.
+    post "/reconnect" => nodes::reconnect [body: api::node::ReconnectRequest, returns: Vec<String>];
     /// Finds the service and the containers for a name such as `web` or `web.2`.
     get "/resolve" => names::resolve [query: names::ResolveQuery, returns: api::commands::Resolution];
     /// Lists all routes with the state of their certificates, and the problems of the proxies.

@@ -34,12 +34,18 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
     let services: Option<Vec<_>> = filters.is_set("service").then(|| {
         filters.values("service").filter_map(|name| super::services::find(&tables, name).ok().map(|s| s.id)).collect()
     });
-    let nodes: Option<Vec<_>> = filters.is_set("node").then(|| {
+    let nodes: Option<std::collections::BTreeSet<_>> = filters.is_set("node").then(|| {
         filters.values("node").filter_map(|name| super::nodes::find(&tables, name).ok().map(|n| n.id)).collect()
     });
-    let matching = tables.tasks.iter().filter(|task| {
-        services.as_ref().is_none_or(|services| services.contains(&task.service_id))
-            && nodes.as_ref().is_none_or(|nodes| task.node_id.is_some_and(|node| nodes.contains(&node)))
+    let mut candidates: Vec<_> = match (&services, &nodes) {
+        (Some(services), _) => services.iter().flat_map(|&id| tables.tasks_of_service(id)).collect(),
+        (None, Some(nodes)) => nodes.iter().flat_map(|&id| tables.tasks_of_node(id)).collect(),
+        (None, None) => tables.tasks.iter().collect(),
+    };
+    candidates.sort_by_key(|task| task.id);
+    candidates.dedup_by_key(|task| task.id);
+    let matching = candidates.into_iter().filter(|task| {
+        nodes.as_ref().is_none_or(|nodes| task.node_id.is_some_and(|node| nodes.contains(&node)))
             && filters.any("id", |id| task.id.to_string().starts_with(id))
             && filters.any("name", |name| task.slot_name().starts_with(name) || task.service_name == name)
             && filters.labels("label", &task.spec.container.labels)
@@ -48,7 +54,7 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
             && filters.any("runtime", |runtime| runtime == "container")
             && task.desired_state != TaskState::Remove
     });
-    Ok(Json(matching.map(|task| describe(task, &tables)).collect()))
+    Ok(Json(skep_raft_store::compute(|| matching.map(|task| describe(task, &tables)).collect())))
 }
 
 /// Converts a task for a client. Includes the details of its networks.

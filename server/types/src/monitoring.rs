@@ -15,6 +15,25 @@ pub struct Explanation {
     pub summary: String,
     /// The causes come before their effects.
     pub problems: Vec<Problem>,
+    /// Facts that are no problems, such as the reason for a service's number of replicas.
+    pub notes: Vec<String>,
+    /// Only present for the whole cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub totals: Option<ClusterTotals>,
+}
+
+/// The numbers of a cluster's objects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClusterTotals {
+    pub nodes: u64,
+    pub ready_nodes: u64,
+    pub managers: u64,
+    pub services: u64,
+    /// The running tasks of all services other than jobs.
+    pub running_tasks: u64,
+    pub desired_tasks: u64,
 }
 
 /// The kind of object that metrics describe.

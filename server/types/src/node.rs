@@ -190,3 +190,28 @@ impl From<&skep_model::Node> for Node {
         }
     }
 }
+
+/// A task that rebalancing replaces by one on another node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TaskMove {
+    /// The name of the task's slot, such as `web.2`.
+    pub task: String,
+    pub service: String,
+    /// The name of the task's node.
+    pub from: String,
+    /// The name of the node that the scheduler is expected to choose.
+    pub to: String,
+    /// Whether the service has no running task during the move.
+    pub interrupts: bool,
+}
+
+/// A request to tell nodes the new address of this manager.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ReconnectRequest {
+    /// The current addresses of the other nodes, as `HOST` or, for a manager with another port, `HOST:PORT`.
+    pub addresses: Vec<String>,
+}

@@ -37,6 +37,12 @@ pub struct Orchestration {
     /// The usage of a disk, in percent, from which unused images are removed. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cleanup_threshold: Option<u8>,
+    /// Time for which nodes must be unchanged before tasks are rebalanced. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub auto_rebalance: Option<Nanos>,
+    /// Delay before a manager that is down is replaced. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub manager_down_delay: Option<Nanos>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,6 +114,8 @@ impl From<&ClusterSpec> for SwarmSpec {
                 task_history_retention_limit: Some(spec.orchestration.task_history_retention_limit),
                 node_down_delay: spec.orchestration.node_down_delay,
                 cleanup_threshold: spec.orchestration.cleanup_threshold,
+                auto_rebalance: spec.orchestration.auto_rebalance,
+                manager_down_delay: spec.orchestration.manager_down_delay,
             },
             raft: Raft {
                 snapshot_interval: Some(raft.snapshot_interval),
@@ -151,6 +159,8 @@ impl SwarmSpec {
             ClusterSpec { name: self.name, labels: self.labels, task_defaults: self.task_defaults, ..before };
         set(&mut spec.orchestration.task_history_retention_limit, self.orchestration.task_history_retention_limit);
         spec.orchestration.node_down_delay = self.orchestration.node_down_delay;
+        spec.orchestration.auto_rebalance = self.orchestration.auto_rebalance;
+        spec.orchestration.manager_down_delay = self.orchestration.manager_down_delay;
         spec.orchestration.cleanup_threshold = self.orchestration.cleanup_threshold.or(before_threshold);
         set(&mut spec.raft.snapshot_interval, self.raft.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.raft.keep_old_snapshots);

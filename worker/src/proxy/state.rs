@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_model::overlay::{NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayService, OverlayTask};
+use skep_model::overlay::{
+    NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayService, OverlayTask, best_ranked,
+};
 use skep_model::{Extensible, NetworkId, NodeId};
 use skep_proxy::{Backends, ProxyConfig};
 
@@ -44,17 +46,16 @@ impl ProxyState {
                 _ => {}
             }
         }
-        let (mut backends, mut silent) = (Backends::new(), Backends::new());
-        for object in &network {
-            if let NetworkObject::Task(task @ OverlayTask { serving: true, .. }) = object
-                && let Some(NetworkObject::Service(service)) = objects.get(&NetworkObjectKey::Service(task.service))
-            {
-                let backends = if avoided.contains(&task.node) { &mut silent } else { &mut backends };
-                backends.entry(service.name.clone()).or_default().extend(task.addresses.iter().map(|at| at.1));
-            }
-        }
-        silent.extend(backends);
-        Some(Self { attachment, config, backends: silent, network })
+        let serving = network.iter().filter_map(|object| {
+            let NetworkObject::Task(task @ OverlayTask { serving: true, .. }) = object else { return None };
+            let NetworkObject::Service(service) = objects.get(&NetworkObjectKey::Service(task.service))? else {
+                return None;
+            };
+            Some((&service.name, task.rank(objects, avoided), task.addresses.first()?.1))
+        });
+        let backends =
+            best_ranked(serving).into_iter().map(|(name, all)| (name.clone(), all.into_iter().collect())).collect();
+        Some(Self { attachment, config, backends, network })
     }
 
     /// Returns the network objects with which `node` can serve after a reboot. Its own tasks have ended.
@@ -72,7 +73,7 @@ impl ProxyState {
 /// Returns the part of an object that is needed to take part in `network`, if any.
 fn in_network(object: &NetworkObject, network: NetworkId) -> Option<NetworkObject> {
     match object {
-        NetworkObject::Peer(_) => Some(object.clone()),
+        NetworkObject::Peer(_) | NetworkObject::NearTask(..) => Some(object.clone()),
         NetworkObject::Network(found) => (found.id == network).then(|| object.clone()),
         NetworkObject::Attachment(attachment) => (attachment.network == network).then(|| object.clone()),
         NetworkObject::Service(service) => {

@@ -8,7 +8,8 @@ use serde_json::json;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 
 use crate::daemon::{Daemon, Implementation};
-use crate::{report, workers};
+use crate::hollow::HollowWorkers;
+use crate::{cpu_seconds, report};
 
 const NODES: u32 = 100;
 const SERVICES: u32 = 100;
@@ -18,23 +19,13 @@ const CPU_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) fn dashboard() {
     let cluster = TestCluster::swarm(2, 1);
-    let (host, stop) = (cluster.host(1), tokio::sync::Notify::new());
+    let host = cluster.host(1);
     for node in ["n1", "n2"] {
         host.ok(&["node", "update", "--availability", "pause", node]);
     }
-    let token = host.ok(&["swarm", "join-token", "-q", "worker"]).trim().to_owned();
-    let simulate = async {
-        workers::start(&token, NODES).await;
-        stop.notified().await;
-    };
-    std::thread::scope(|scope| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        let other = cluster.host(2);
-        scope.spawn(move || other.within_network(move || runtime.block_on(simulate)));
-        let measured = scope.spawn(|| measure(host)).join();
-        stop.notify_one();
-        measured.expect("the measurement succeeds");
-    });
+    let mut workers = HollowWorkers::new(host, cluster.host(2));
+    workers.grow_to(NODES);
+    measure(host);
 }
 
 fn measure(host: &Host) {
@@ -107,11 +98,7 @@ fn create_service(host: &Host, application: &str, name: &str, replicas: u32) {
 
 /// Returns the percentage of one core that the daemon uses while `each_second` is called.
 fn cpu_share(host: &Host, each_second: impl Fn(usize)) -> f64 {
-    // The user and system time, in hundredths of a second (proc_pid_stat(5)).
-    let ticks = || -> f64 {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", host.daemon_pid())).expect("the daemon runs");
-        stat.split(' ').skip(13).take(2).map(|field| field.parse::<f64>().expect("a number")).sum()
-    };
+    let ticks = || 100.0 * cpu_seconds(&host.daemon_pid().to_string());
     let (start, before) = (Instant::now(), ticks());
     for second in (0..).take_while(|_| start.elapsed() < CPU_TIME) {
         each_second(second);

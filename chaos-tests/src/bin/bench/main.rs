@@ -7,15 +7,16 @@ mod application;
 mod daemon;
 mod dashboard;
 mod engine;
+mod hollow;
 mod image_sharing;
 mod mesh;
 mod overlay;
 mod packet_paths;
 mod proxy;
+mod scale;
 mod swarm;
 mod volumes;
 mod withdrawal;
-mod workers;
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use skep_chaos_tests::{is_root, program};
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
     println!("binary: {}", program().display());
-    let benchmarks: [(&str, fn()); 21] = [
+    let benchmarks: [(&str, fn()); 23] = [
         ("one-node", swarm::one_node),
         ("leader-killed", swarm::leader_killed),
         ("leader-cut", swarm::leader_cut),
@@ -32,7 +33,9 @@ fn main() {
         ("lost-node", swarm::lost_node),
         ("writes", swarm::writes),
         ("stored-tasks", swarm::stored_tasks),
-        ("workers", workers::workers),
+        ("scale", scale::scale),
+        ("large-mesh", scale::large_mesh),
+        ("full-node", scale::full_node),
         ("rejoin", swarm::rejoin),
         ("overlay", overlay::overlay),
         ("packet-paths", packet_paths::packet_paths),
@@ -86,4 +89,10 @@ fn kilobytes(pids: &[String], field: &str) -> f64 {
         line.split_whitespace().next().and_then(|kb| kb.parse::<f64>().ok()).unwrap_or(0.0)
     };
     pids.iter().map(field_of).sum()
+}
+
+/// Returns the user and system time of a process (proc_pid_stat(5)).
+fn cpu_seconds(pid: &str) -> f64 {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
+    stat.split(' ').skip(13).take(2).map(|field| field.parse::<f64>().expect("a number")).sum::<f64>() / 100.0
 }

@@ -78,7 +78,9 @@ fn measure(first: &Host, mesh: &str) {
             millis(times.len() - 1)
         );
     }
-    connections(first, &paths);
+    for (kind, header) in [("new connections", "Connection: close"), ("requests", "Connection: keep-alive")] {
+        connections(first, &paths, kind, header);
+    }
 }
 
 /// Measures the time from the creation of a service to the first response through a node that does
@@ -104,14 +106,14 @@ fn first_responses(cluster: &TestCluster) {
     report("service create to the first response through another node", times);
 }
 
-/// Measures new HTTP connections per second, with one request on each.
-fn connections(from: &Host, paths: &[(&str, String)]) {
+/// Measures HTTP requests per second. `header` decides whether each has a new connection.
+fn connections(from: &Host, paths: &[(&str, String)], kind: &str, header: &str) {
     const ROUNDS: usize = 5;
     let mut measured = vec![Vec::new(); paths.len()];
     for _ in 0..ROUNDS {
         for ((_, to), measured) in paths.iter().zip(&mut measured) {
             let url = format!("http://{to}/");
-            let ran = from.exec("wrk", &["-t1", "-c16", "-d2s", "--latency", "-H", "Connection: close", &url]);
+            let ran = from.exec("wrk", &["-t1", "-c16", "-d2s", "--latency", "-H", header, &url]);
             let word = |label: &str| {
                 let line = ran.stdout.lines().find(|line| line.trim_start().starts_with(label));
                 line.and_then(|line| line.split_whitespace().nth(1)).map(str::to_owned).unwrap_or_default()
@@ -123,7 +125,7 @@ fn connections(from: &Host, paths: &[(&str, String)]) {
     for ((name, _), mut measured) in paths.iter().zip(measured) {
         measured.sort_by(|a, b| a.0.total_cmp(&b.0));
         let (rate, p99) = &measured[ROUNDS / 2];
-        println!("new connections, {name:<40} median {rate:.0} per second, p99 {p99}, of {ROUNDS}");
+        println!("{kind:<15} {name:<41} median {rate:.0} per second, p99 {p99}, of {ROUNDS}");
     }
 }
 

@@ -15,7 +15,7 @@ use skep_raft_store::Action;
 
 use super::{World, with_update};
 use crate::control::{Command, RequestId, ServiceChange, change};
-use crate::orchestrator::{Plan, plan};
+use crate::orchestrator::Plan;
 
 const NODES: u128 = 4;
 const SEEDS: u64 = 400;
@@ -149,7 +149,7 @@ impl Run {
     fn plan(&mut self) {
         let world = &mut self.world;
         let mut next_task = world.next_task;
-        let Plan { transaction, .. } = plan(&world.tables, world.now, &mut || {
+        let Plan { transaction, .. } = world.planner.plan_and_verify(&world.tables, world.now, &mut || {
             next_task += 1;
             TaskId::from_u128(next_task)
         });

@@ -10,13 +10,14 @@ use skep_model::{
 };
 use skep_raft_store::{Action, Tables};
 
-use crate::orchestrator::{Plan, plan};
+use crate::orchestrator::{Plan, Planner};
 
 /// The simulated cluster: its state and its clock.
 pub(crate) struct World {
     pub(crate) tables: Tables,
     pub(crate) now: Timestamp,
     index: u64,
+    pub(crate) planner: Planner,
     pub(crate) next_task: u128,
     /// A function that returns the next state of a running task. Tests set it to make tasks fail or
     /// complete.
@@ -31,6 +32,7 @@ impl World {
             tables: Tables::default(),
             now: Timestamp::from_nanos(1_000_000_000_000_000),
             index: 0,
+            planner: Planner::default(),
             next_task: 1,
             outcome: |_| TaskState::Running,
         };
@@ -46,6 +48,8 @@ impl World {
                 stopped: false,
                 schedule_status: skep_model::schedule::ScheduleStatus::default(),
                 one_off: None,
+                moving: std::collections::BTreeSet::new(),
+                scaling: skep_model::scaling::ScalingStatus::default(),
                 spec,
                 previous_spec: None,
                 endpoint: skep_model::service::Endpoint::default(),
@@ -69,7 +73,7 @@ impl World {
     pub(crate) fn settle(&mut self) -> Option<Timestamp> {
         for _ in 0..200 {
             let mut next_task = self.next_task;
-            let Plan { transaction, next_run } = plan(&self.tables, self.now, &mut || {
+            let Plan { transaction, next_run } = self.planner.plan_and_verify(&self.tables, self.now, &mut || {
                 next_task += 1;
                 TaskId::from_u128(next_task)
             });

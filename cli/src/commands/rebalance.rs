@@ -1,0 +1,64 @@
+//! `skep rebalance`: shows the moves that the cluster has chosen, starts them, and waits for them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_api_types::node::TaskMove;
+use skep_api_types::service::Service;
+
+use crate::client::{Client, escape};
+use crate::output::{escape_controls, print_aligned, print_line};
+
+const PATH: &str = "/skep/v1/rebalancing";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(clap::Args)]
+pub(crate) struct RebalanceArgs {
+    /// Only show which tasks would move
+    #[arg(long)]
+    dry_run: bool,
+    /// Exit immediately instead of waiting for the moves
+    #[arg(short, long, conflicts_with = "dry_run")]
+    detach: bool,
+}
+
+pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> anyhow::Result<()> {
+    let mut moves: Vec<TaskMove> = client.get(PATH).await?;
+    if moves.is_empty() {
+        return print_line("Nothing to move. Tasks with volumes, and services that are being changed, always stay.");
+    }
+    moves.sort_by(|a, b| a.task.cmp(&b.task));
+    let rows = moves.iter().map(|it| {
+        let effect = if it.interrupts { "the service is down until the new task runs" } else { "" };
+        [it.task.as_str(), &it.from, &it.to, effect].map(escape_controls).to_vec()
+    });
+    print_aligned(&Vec::from_iter(
+        [["TASK", "FROM", "TO", "NOTE"].map(str::to_owned).to_vec()].into_iter().chain(rows),
+    ))?;
+    if args.dry_run {
+        return Ok(());
+    }
+    client.post(PATH).await?;
+    if args.detach {
+        return Ok(());
+    }
+    print_line("\nMoving the tasks. The cluster goes on if you press Ctrl-C.")?;
+    let mut failed = Vec::new();
+    for name in moves.iter().map(|it| it.service.as_str()).collect::<BTreeSet<_>>() {
+        while let Some(update) =
+            client.find::<Service>(&format!("/services/{}", escape(name))).await?.and_then(|it| it.update_status)
+        {
+            if !update.state.is_some_and(|state| state.is_in_progress()) {
+                failed.extend(update.message.starts_with("rebalancing stopped").then_some(name));
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    anyhow::ensure!(
+        failed.is_empty(),
+        "new tasks of {} have failed, so the others stay: see 'skep service ps'",
+        failed.join(", ")
+    );
+    print_line("The tasks have moved.")
+}

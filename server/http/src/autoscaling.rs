@@ -1,0 +1,63 @@
+//! Measures the load of autoscaled services on the leader, and passes it to the manager, which decides.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use skep_api_types::monitoring::{MetricKind, MetricQuery, MetricRange};
+use skep_manager::autoscaling::ServiceLoad;
+use skep_manager::control::Command;
+use skep_model::route::Route;
+use skep_model::{NodeState, Service, with_causes};
+use skep_monitoring::INTERVAL;
+use skep_raft_store::{Key, Tables};
+
+use crate::DaemonState;
+use crate::metrics::{seconds_now, sum_of_nodes};
+
+/// Time that the nodes get to take the sample of an interval.
+const SAMPLE_DELAY: Duration = Duration::from_secs(3);
+/// Number of samples whose average counts.
+const SAMPLES: usize = 2;
+/// Number of services that are measured at the same time, and that one command scales.
+const CONCURRENT_MAX: usize = 8;
+const BATCH_MAX: usize = 500;
+
+/// Scales the services after each sample while this node is the leader. Never returns.
+pub(crate) async fn run(state: Arc<DaemonState>) {
+    loop {
+        tokio::time::sleep(INTERVAL - Duration::from_secs(seconds_now() % INTERVAL.as_secs()) + SAMPLE_DELAY).await;
+        let Some(manager) = state.swarm.manager().await.ok().filter(|manager| manager.is_leader()) else { continue };
+        let tables = manager.stale_view();
+        let measuring: Vec<_> = tables.services.find(Key::Autoscaled).map(|it| measure(&state, &tables, it)).collect();
+        let loads: Vec<ServiceLoad> = futures::stream::iter(measuring).buffer_unordered(CONCURRENT_MAX).collect().await;
+        for batch in loads.chunks(BATCH_MAX) {
+            if let Err(error) = manager.execute(Command::Autoscale { loads: batch.to_vec() }).await {
+                tracing::warn!(error = with_causes(&error), "cannot scale services");
+            }
+        }
+    }
+}
+
+async fn measure(state: &DaemonState, tables: &Tables, service: &Service) -> ServiceLoad {
+    let mut load = ServiceLoad { service: service.id, cpus: 0.0, requests: 0.0, is_complete: true };
+    let Ok(Some(targets)) = service.spec.autoscale() else { return load };
+    let routes: BTreeSet<String> =
+        service.spec.routes.iter().filter(|_| targets.requests.is_some()).map(Route::address).collect();
+    let cpu = targets.cpu_percent.map(|_| (MetricKind::Service, service.spec.name.clone()));
+    for (kind, name) in Vec::from_iter(routes.into_iter().map(|route| (MetricKind::Route, route)).chain(cpu)) {
+        let query = MetricQuery { kind, name, range: MetricRange::Hour };
+        let series = sum_of_nodes(state, tables, &query).await.unwrap_or_default();
+        let recent: Vec<f32> = series.points.iter().rev().take(SAMPLES).flatten().map(|values| values[0]).collect();
+        let is_down = |name: &String| {
+            tables.nodes.iter().any(|it| it.status.state == NodeState::Down && it.display_name() == *name)
+        };
+        // A route has no samples before its first request.
+        load.is_complete &=
+            series.missing_nodes.iter().all(is_down) && (kind == MetricKind::Route || !recent.is_empty());
+        let total = if kind == MetricKind::Route { &mut load.requests } else { &mut load.cpus };
+        *total += recent.iter().sum::<f32>() / recent.len().max(1) as f32;
+    }
+    load
+}
