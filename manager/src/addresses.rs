@@ -53,15 +53,15 @@ impl ManagerContext {
     pub(crate) async fn follow_addresses(&self, own: &str, hints: &watch::Receiver<BTreeSet<String>>) {
         let (raft_id, is_fixed, mut listed) =
             (self.store.raft_id(), own.parse::<SocketAddr>().is_ok(), self.store.members());
+        let start = tokio::time::Instant::now();
         loop {
             if is_fixed {
                 self.raft_transport.set_address(raft_id, own);
             }
             let (is_leader, stored) = (self.dispatcher().is_some(), listed.iter().find(|(id, _)| *id == raft_id));
-            let has_moved =
-                stored.is_some_and(
-                    |(_, addr)| if is_fixed { addr != own } else { !self.store.hears_leader(REACHABLE_WITHIN) },
-                );
+            // Without word from a leader, the others may have a wrong address that this manager knows nothing of.
+            let is_cut_off = start.elapsed() > REACHABLE_WITHIN && !self.store.hears_leader(REACHABLE_WITHIN);
+            let has_moved = stored.is_some_and(|(_, addr)| is_cut_off || (is_fixed && addr != own));
             if is_leader {
                 self.store_addresses().await;
             } else if has_moved {

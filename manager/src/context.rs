@@ -210,6 +210,12 @@ impl ManagerContext {
                 "node {id} does not have the manager role: promote it first"
             )));
         }
+        let is_recorded =
+            self.store.view().nodes.get(id).and_then(|node| node.raft.as_ref()).is_some_and(|it| it.raft_id == raft_id);
+        if is_recorded && self.store.voters().contains(&raft_id) {
+            // The member has only told its address, which `follow_addresses` stores.
+            return Ok(());
+        }
         let unavailable = |error: ProposeError| Status::unavailable(error.to_string());
         // Record the Raft ID in the node object first, because the leader removes Raft members that
         // no node refers to.

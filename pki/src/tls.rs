@@ -67,8 +67,8 @@ const NO_TLS12: rustls::Error = rustls::Error::PeerIncompatible(rustls::PeerInco
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
     let mut provider = rustls::crypto::ring::default_provider();
-    // X25519 is many times faster than P-384, and thousands of nodes connect to a new leader at once.
-    provider.kx_groups.sort_by_key(|group| group.name() != rustls::NamedGroup::X25519);
+    // A server would choose P-384, which is many times slower. Thousands of nodes connect to a new leader at once.
+    provider.kx_groups = vec![rustls::crypto::ring::kx_group::X25519];
     Arc::new(provider)
 }
 

@@ -172,16 +172,13 @@ impl Agent {
                 () = stop.cancelled() => return,
                 end = self.session(&target) => end,
             };
+            // The node's ID is random, so it spreads the nodes evenly over this period.
+            let mut spread = self.timers().reconnect_spread.mul_f64(f64::from(self.config.node.to_bytes()[15]) / 256.0);
             match end {
                 SessionEndReason::Redirect(leader) if !leader.is_empty() && leader != target => {
-                    next = Some(leader);
-                    delay = BACKOFF.0;
+                    (next, delay, spread) = (Some(leader), BACKOFF.0, Duration::ZERO);
                 }
-                SessionEndReason::Lost { welcomed: true } => {
-                    // The node's ID is random, so it spreads the nodes evenly over this period.
-                    let share = f64::from(self.config.node.to_bytes()[15]) / 256.0;
-                    delay = BACKOFF.0 + self.timers().reconnect_spread.mul_f64(share);
-                }
+                SessionEndReason::Lost { welcomed: true } => delay = BACKOFF.0,
                 SessionEndReason::Redirect(_) | SessionEndReason::Lost { welcomed: false } => {}
                 SessionEndReason::Refused(reason) => {
                     // Sending fails only if the daemon is shutting down.
@@ -191,7 +188,7 @@ impl Agent {
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(delay) => {}
+                () = tokio::time::sleep(delay + spread) => {}
             }
             delay = (delay * 2).min(BACKOFF.1);
         }

@@ -55,6 +55,7 @@ impl ServiceHistory {
             let node = task.node_id.and_then(|node| tables.nodes.get(node));
             reasons.was_drained |= node.is_some_and(|node| node.spec.availability == Availability::Drain);
             reasons.was_outdated |= task.spec.container.image != service.spec.task_template.container.image;
+            reasons.was_outdated |= service.moving.contains(&task.id);
             reasons.replicas_min = reasons.replicas_min.min(replicas);
         }
     }

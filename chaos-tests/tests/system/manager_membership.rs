@@ -173,8 +173,16 @@ fn stop_and_change_address(host: &Host, new: u8) {
 #[test]
 fn cluster_survives_new_addresses_of_one_manager_and_then_of_all_nodes() {
     require_root!();
-    let cluster = TestCluster::swarm(4, 3);
+    let cluster = TestCluster::new(4);
     let (first, moved) = (cluster.host(1), cluster.host(3));
+    cluster.hosts().for_each(Host::start_daemon);
+    first.ok(&["swarm", "init", "--advertise-addr", first.addr()]);
+    // As with `skep node add`, the others join without an advertised address, and are promoted.
+    let token = first.ok(&["swarm", "join-token", "-q", "worker"]);
+    cluster.hosts().skip(1).for_each(|host| _ = host.ok(&["swarm", "join", "--token", token.trim(), first.addr()]));
+    await_status(first, "n4", "");
+    first.ok(&["node", "promote", "n2", "n3"]);
+    ["n2", "n3"].into_iter().for_each(|node| await_status(first, node, "Reachable"));
     first.ok(&[
         "service",
         "create",
@@ -200,16 +208,16 @@ fn cluster_survives_new_addresses_of_one_manager_and_then_of_all_nodes() {
 
     (41..).zip(cluster.hosts()).for_each(|(number, host)| stop_and_change_address(host, number));
     cluster.hosts().for_each(Host::start_daemon);
-    assert!(first.run(&["status"]).stdout.contains("skep swarm reconnect"));
-    first.ok(&["swarm", "reconnect", "10.77.0.42", "10.77.0.43", "10.77.0.44"]);
+    assert!(moved.run(&["status"]).stdout.contains("skep swarm reconnect"));
+    moved.ok(&["swarm", "reconnect", "10.77.0.41", "10.77.0.42", "10.77.0.44"]);
     (1..=3).for_each(|number| await_address(&format!("n{number}"), &format!("10.77.0.4{number}")));
     wait_until("the mesh reaches the task on the worker", LIMIT, || {
         (first.curl("http://10.77.0.42:8080/").contains("Hostname"), first.log())
     });
     // The new addresses are stored: the others go on without the manager that has repaired the cluster.
     cluster.hosts().for_each(Host::stop_daemon);
-    cluster.hosts().skip(1).for_each(Host::start_daemon);
-    wait_until("two managers have a quorum", LIMIT, || (moved.run(&["config", "rm", "missed"]).success, moved.log()));
+    cluster.hosts().take(2).for_each(Host::start_daemon);
+    wait_until("two managers have a quorum", LIMIT, || (first.run(&["config", "rm", "missed"]).success, first.log()));
 }
 
 #[test]

@@ -644,7 +644,27 @@ impl ActiveNode {
 
     fn record_raft_membership(&self) {
         self.change_state(|state| state.in_raft = true);
+        self.record_own_address();
         self.set_failure(None);
+    }
+
+    /// Saves the interfaces that have the node's addresses. A manager that has joined without an advertised
+    /// address adopts the one under which the others know it, so that it notices when that changes.
+    pub(super) fn record_own_address(&self) {
+        let (before, host) = (self.state(), super::reconnection::usable_addrs());
+        let mut state = before.clone();
+        if let Some(manager) = self.manager().filter(|_| state.advertise.starts_with(':')) {
+            let is_local = |addr: &String| {
+                addr.parse().is_ok_and(|addr: SocketAddr| host.iter().any(|(_, own)| *own == addr.ip()))
+            };
+            let own = manager.store().members().into_iter().find(|(id, addr)| *id == state.raft_id && is_local(addr));
+            state.advertise = own.map_or(state.advertise, |(_, addr)| addr);
+        }
+        if !state.follow_interfaces(&host)
+            && (&state.advertise, &state.interfaces) != (&before.advertise, &before.interfaces)
+        {
+            self.change_state(|saved| (saved.advertise, saved.interfaces) = (state.advertise, state.interfaces));
+        }
     }
 
     /// Gives the manager a new Raft id, so that it joins as a new member at its next start. A manager

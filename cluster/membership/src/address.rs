@@ -62,13 +62,16 @@ const INTERNET_HOST: &str = "203.0.113.1:9";
 /// Prefers private addresses, because traffic between nodes should not cross the internet. If there
 /// are several, prefers `default`, the source address of connections to the internet.
 fn choose(addrs: &[IpAddr], default: Option<IpAddr>) -> Option<IpAddr> {
-    let is_private = |addr: &&IpAddr| match addr {
-        IpAddr::V4(addr) => addr.is_private(),
-        IpAddr::V6(addr) => addr.is_unique_local(),
-    };
-    let private: Vec<IpAddr> = addrs.iter().filter(is_private).copied().collect();
+    let private: Vec<IpAddr> = addrs.iter().copied().filter(|&addr| is_private(addr)).collect();
     let preferred = if private.is_empty() { addrs } else { &private };
     default.filter(|addr| preferred.contains(addr)).or_else(|| preferred.first().copied())
+}
+
+pub(super) const fn is_private(addr: IpAddr) -> bool {
+    match addr {
+        IpAddr::V4(addr) => addr.is_private(),
+        IpAddr::V6(addr) => addr.is_unique_local(),
+    }
 }
 
 /// Appends the default control port to a manager's address if it has no port.

@@ -45,6 +45,7 @@ impl Swarm {
     /// Restarts the manager and the agent if the host has got another address. Containers keep running.
     pub(super) async fn follow_own_address(&self) {
         let Ok(_guard) = self.membership_lock.try_lock() else { return };
+        self.active().await.inspect(|node| node.record_own_address());
         let Some(node) = self.active().await.filter(|node| node.state().follow_interfaces(&usable_addrs())) else {
             return;
         };

@@ -30,7 +30,7 @@ pub struct NodeStateFile {
     pub(crate) manager_ids: BTreeSet<NodeId>,
     /// The network interfaces that had the addresses in this file, as far as these belong to this host.
     #[serde(default)]
-    pub(crate) interfaces: BTreeMap<IpAddr, String>,
+    pub(crate) interfaces: BTreeMap<IpAddr, Interface>,
     /// The node's id in the Raft group. A new one is generated at each promotion.
     pub(crate) raft_id: u64,
     /// Whether the node is a member of the Raft group.
@@ -42,6 +42,22 @@ pub struct NodeStateFile {
     /// Whether the cluster still lacks objects of the backup from which it is being restored.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_restoring: bool,
+}
+
+/// A network interface, and all addresses that it had when it last had the one that the node uses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Interface {
+    name: String,
+    addresses: BTreeSet<IpAddr>,
+}
+
+impl Interface {
+    /// Returns whether the interface `name` has got `new` in place of `old`. A floating or a public address
+    /// that it has had all along does not replace a private one.
+    fn has_replaced(&self, old: IpAddr, name: &str, new: IpAddr) -> bool {
+        let kind = |addr: IpAddr| (addr.is_ipv4(), super::address::is_private(addr));
+        self.name == name && kind(old) == kind(new) && !self.addresses.contains(&new)
+    }
 }
 
 impl NodeStateFile {
@@ -87,11 +103,14 @@ impl NodeStateFile {
         let known = std::mem::take(&mut self.interfaces);
         let mut follow = |old: IpAddr| {
             let successor =
-                || host.iter().find(|(name, addr)| known.get(&old) == Some(name) && addr.is_ipv4() == old.is_ipv4());
-            let found = host.iter().find(|(_, addr)| *addr == old).or_else(successor).cloned();
-            let found = found.or_else(|| Some((known.get(&old)?.clone(), old)));
-            self.interfaces.extend(found.clone().map(|(name, addr)| (addr, name)));
-            found.map_or(old, |(_, addr)| addr)
+                || host.iter().find(|(name, new)| known.get(&old).is_some_and(|it| it.has_replaced(old, name, *new)));
+            let Some((name, addr)) = host.iter().find(|(_, addr)| *addr == old).or_else(successor) else {
+                self.interfaces.extend(known.get(&old).map(|interface| (old, interface.clone())));
+                return old;
+            };
+            let addresses = host.iter().filter(|(other, _)| other == name).map(|(_, addr)| *addr).collect();
+            self.interfaces.insert(*addr, Interface { name: name.clone(), addresses });
+            *addr
         };
         self.listen.set_ip(follow(self.listen.ip()));
         if let Ok(addr) = self.advertise.parse::<SocketAddr>() {
@@ -196,7 +215,8 @@ mod tests {
         };
         let (mut state, mut behind_nat) = (new("10.0.0.1:2377"), new("192.0.2.1:2377"));
         for (addresses, has_changed) in [
-            (&[("eth0", "10.9.0.1"), ("eth1", "10.0.0.1")][..], false),
+            (&[("eth0", "10.9.0.1"), ("eth1", "10.0.0.1"), ("eth1", "10.0.0.200")][..], false),
+            (&[("eth1", "10.0.0.200"), ("eth1", "198.51.100.1")], false),
             (&[("eth0", "10.9.0.1"), ("eth1", "fd00::1")], false),
             (&[("eth0", "10.9.0.1"), ("eth1", "10.0.0.7")], true),
         ] {

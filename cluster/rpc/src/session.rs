@@ -39,7 +39,7 @@ pub struct Timers {
     pub ping_after: Duration,
     pub reply_timeout: Duration,
     pub welcome_timeout: Duration,
-    /// Workers that have lost the leader reconnect at a random time within this period.
+    /// Workers wait for a random part of this period before they try another manager.
     pub reconnect_spread: Duration,
     /// Interval at which the worker sends the digests of its network state.
     pub digest_interval: Duration,
@@ -53,7 +53,7 @@ impl Timers {
             ping_after: PING_AFTER + extra,
             reply_timeout: REPLY_TIMEOUT + extra,
             welcome_timeout: 2 * (PING_AFTER + extra),
-            reconnect_spread: 2 * extra,
+            reconnect_spread: 3 * extra / 2,
             digest_interval: 2 * PING_AFTER + 6 * extra,
         }
     }

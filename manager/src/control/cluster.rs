@@ -55,6 +55,10 @@ pub(super) fn update(
     orchestration.auto_rebalance = orchestration.auto_rebalance.or(cluster.spec.orchestration.auto_rebalance);
     orchestration.manager_down_delay =
         orchestration.manager_down_delay.or(cluster.spec.orchestration.manager_down_delay);
+    if orchestration.auto_rebalance.or(orchestration.manager_down_delay).is_some() {
+        let required = tables.require_version(skep_model::scaling::SINCE, "rebalancing or replacing managers");
+        required.map_err(skep_raft_store::TransactionError::UpgradeNeeded)?;
+    }
     let encryption = &mut spec.encryption_config.overlay_encryption;
     *encryption = encryption.or(cluster.spec.encryption_config.overlay_encryption);
     let mut cluster = (**cluster).clone();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeRemoval;
+use skep_model::scaling::SINCE;
 use skep_model::{Node, NodeId, NodeRole, NodeSpec, NodeState, Timestamp};
 use skep_raft_store::{Key, Tables, Transaction};
 
@@ -63,11 +64,17 @@ pub(crate) fn replace_lost(
             && node.spec.role == NodeRole::Manager
             && node.removal.is_none()
     };
-    let mut candidates = tables
+    let mut candidates = tables.nodes.iter().filter(|node| {
+        node.role() == NodeRole::Worker
+            && node.removal.is_none()
+            && node.accepts_tasks()
+            && node.spec.allows_auto_promotion()
+    });
+    let lost = tables
         .nodes
-        .iter()
-        .filter(|node| node.role() == NodeRole::Worker && node.accepts_tasks() && node.spec.allows_auto_promotion());
-    let lost = tables.nodes.find(Key::Manager).find(is_lost).filter(|_| !delay.is_zero());
+        .find(Key::Manager)
+        .find(is_lost)
+        .filter(|_| !delay.is_zero() && tables.require_version(SINCE, "").is_ok());
     let pair = lost.and_then(|lost| Some((lost, candidates.next()?)));
     let Some((lost, other)) = pair.filter(|(lost, _)| quorum.check_demotion(tables, lost.id).is_ok()) else {
         return (tx, None);

@@ -7,7 +7,7 @@ use skep_model::{Object, ObjectKey, Service, TaskId, TaskState, Timestamp};
 use skep_raft_store::{Action, Tables, Transaction};
 
 use super::room::Room;
-use super::scope::{Event, Scope, Timer, awaited_events};
+use super::scope::{Event, Scope, Timer, awaited_events, takes_something};
 use super::service_plan::ServicePlan;
 use super::usage::NodeUsage;
 use super::{
@@ -74,7 +74,8 @@ impl Planner {
         }
         planned.iter().for_each(|it| self.usage.update_service(it.service.id, &changes[it.tasks.clone()]));
         self.allocate(&cluster, &mut changes, ids, &mut transaction);
-        planned.into_iter().for_each(|it| self.remember(tables, it, &changes));
+        let has_taken = changes.iter().any(takes_something);
+        planned.into_iter().for_each(|it| self.remember(tables, it, &changes, has_taken));
         for TaskChange { task, operation } in changes {
             match operation {
                 StoreOperation::Keep => {}
@@ -157,12 +158,20 @@ impl Planner {
         self.scope.events.extend((tx.actions.len() > start).then_some(Event::Volumes));
     }
 
-    fn remember(&mut self, tables: &Tables, planned: PlannedService, all: &[TaskChange]) {
+    /// `has_taken` says that the plan has given tasks something for which others may wait. That becomes free
+    /// again without an event if the store rejects the plan.
+    fn remember(&mut self, tables: &Tables, planned: PlannedService, all: &[TaskChange], has_taken: bool) {
         let (id, changes) = (planned.service.id, &all[planned.tasks]);
         self.usage.adopt_placed(id, changes);
         self.scope.set_timer(Timer::Service(id), planned.wakeup.time());
-        self.scope.set_awaited(id, awaited_events(tables, &planned.service, changes));
-        if planned.is_unsettled || changes.iter().any(|change| change.operation != StoreOperation::Keep) {
+        let events = awaited_events(tables, &planned.service, changes);
+        let may_have_lost =
+            has_taken && events.iter().any(|event| matches!(event, Event::Resources | Event::Addresses));
+        self.scope.set_awaited(id, events);
+        if planned.is_unsettled
+            || may_have_lost
+            || changes.iter().any(|change| change.operation != StoreOperation::Keep)
+        {
             self.scope.services.insert(id);
         }
     }

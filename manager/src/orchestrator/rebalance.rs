@@ -59,7 +59,8 @@ pub(crate) fn plan_automatic(tables: &Tables, now: Timestamp) -> Transaction {
     let mut tx = Transaction::new(now);
     let Some(delay) = automatic_delay(tables) else { return tx };
     let has_settled = tables.nodes.iter().all(|node| now.end_of_wait(node.status.since, delay).is_none());
-    if has_settled && tables.services.iter().all(|service| service.moving.is_empty() || service.stopped) {
+    let is_updating = |service: &Service| service.update_status.as_ref().is_some_and(|it| it.state.is_in_progress());
+    if has_settled && tables.services.iter().all(|service| service.moving.is_empty() || !is_updating(service)) {
         write(tables, &mut tx, choose(tables, true));
     }
     tx

@@ -12,7 +12,7 @@ use skep_model::{
 };
 use skep_raft_store::{Change, Key, Tables};
 
-use super::TaskChange;
+use super::{StoreOperation, TaskChange};
 use crate::named_volumes;
 
 /// A change that may affect a service although it concerns other objects.
@@ -197,6 +197,11 @@ fn affects_tasks(before: &Node, after: &Node) -> bool {
 /// Returns whether a task takes something on its node that other tasks may wait for.
 fn competes(task: &Task) -> bool {
     !task.ports.is_empty() || task.spec.resources.reserved() != Resources::default()
+}
+
+/// Returns whether a change may give a task an address, resources or a host port.
+pub(super) fn takes_something(TaskChange { task, operation }: &TaskChange) -> bool {
+    *operation != StoreOperation::Keep && task.is_runnable() && (competes(task) || !task.networks.is_empty())
 }
 
 /// Returns whether tasks mount volumes, or follow another service, which may do so.

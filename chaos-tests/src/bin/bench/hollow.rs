@@ -176,17 +176,16 @@ impl Worker {
     }
 
     async fn run(&mut self) {
-        let (mut next, mut delay) = (None, BACKOFF.0);
+        let (mut next, mut delay, share) = (None, BACKOFF.0, rand::random());
         for attempt in 0.. {
             let target = next.take().unwrap_or_else(|| self.managers[attempt % self.managers.len()].clone());
             next = self.session(&target).await.ok().filter(|leader| !leader.is_empty() && *leader != target);
             if std::mem::take(&mut self.is_connected) {
                 self.counters.connected.fetch_sub(1, Relaxed);
-                delay = BACKOFF.0 + Timers::new(self.period).reconnect_spread.mul_f64(rand::random());
-            } else if next.is_some() {
                 delay = BACKOFF.0;
             }
-            sleep(delay).await;
+            let spread = Timers::new(self.period).reconnect_spread.mul_f64(share);
+            sleep(if next.is_some() { BACKOFF.0 } else { delay + spread }).await;
             delay = (delay * 2).min(BACKOFF.1);
         }
     }

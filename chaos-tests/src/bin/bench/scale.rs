@@ -54,7 +54,8 @@ fn create_many(host: &Host, count: u32, spec: impl Fn(u32) -> Value + Sync) {
 /// Returns the median time from the creation of a service until its task is stored as running.
 fn time_to_run(host: &Host, rounds: usize, spec: impl Fn(&str) -> Value) -> Duration {
     let mut api = api(host);
-    let mut times = Vec::from_iter((0..rounds).map(|_| {
+    let mut times = Vec::from_iter((0..rounds).map(|round| {
+        std::thread::sleep(Duration::from_millis(if round == 0 { 0 } else { 100 }));
         let (start, name) = (Instant::now(), format!("probe-{:x}", rand::random::<u32>()));
         create(&mut api, &spec(&name));
         let path = format!("/tasks?filters=%7B%22service%22%3A%5B%22{name}%22%5D%7D");
@@ -62,19 +63,19 @@ fn time_to_run(host: &Host, rounds: usize, spec: impl Fn(&str) -> Value) -> Dura
             assert!(start.elapsed() < TIMEOUT, "the task does not start");
             std::thread::sleep(Duration::from_millis(1));
         }
-        let time = start.elapsed();
-        std::thread::sleep(Duration::from_millis(100));
-        time
+        start.elapsed()
     }));
     times.sort();
     times[rounds / 2]
 }
 
+fn are_all_running(host: &Host) -> bool {
+    let totals = api(host).get("/skep/v1/problems").map(|it| it.body["Totals"].clone()).unwrap_or_default();
+    totals.is_object() && totals["RunningTasks"] == totals["DesiredTasks"]
+}
+
 fn await_all_running(host: &Host) {
-    wait_until("all tasks are stored as running", TIMEOUT, || {
-        let totals = api(host).get("/skep/v1/problems").map(|it| it.body["Totals"].clone()).unwrap_or_default();
-        (totals.is_object() && totals["RunningTasks"] == totals["DesiredTasks"], totals.to_string())
-    });
+    wait_until("all tasks are stored as running", TIMEOUT, || (are_all_running(host), String::new()));
 }
 
 /// Three managers that run no tasks, a host for a fourth one, and hollow workers on a fifth.
@@ -160,8 +161,10 @@ impl LargeCluster {
                     service(&format!("app-{step}-{number}"), REPLICAS)
                 });
                 self.workers.await_count("all tasks have started", |it| &it.started, target);
-                await_all_running(host);
+                // Reports are stored in the order of their arrival, so this task is the last one.
+                time_to_run(host, 1, |name| service(name, 1));
             });
+            assert!(are_all_running(host), "all reports are stored");
             (seconds, cpu) = (seconds + measured.0, std::array::from_fn(|index| cpu[index] + measured.1[index]));
             show(&format!("{} more tasks", total / STEPS), format!("{:.1} s", measured.0));
             self.show_point(step * total / STEPS);

@@ -133,9 +133,9 @@ fn incremental_plans_equal_complete_ones() {
         world.write(vec![Action::Create(crate::fixtures::cluster().into())]);
         let ipam = Ipam { subnet: "10.0.1.0/29".parse().ok(), ..Ipam::default() };
         let spec = NetworkSpec { name: "small".into(), ipam, ..NetworkSpec::default() };
-let network = network::build_network(&[], &crate::fixtures::cluster(), spec).unwrap();
-world.write(vec![Action::Create(network.into())]);
-for _ in 0..STEPS {
+        let network = network::build_network(&[], &crate::fixtures::cluster(), spec).unwrap();
+        world.write(vec![Action::Create(network.into())]);
+        for _ in 0..STEPS {
             (0..random.random_range(0..3)).for_each(|_| take_step(&mut world, &mut random));
             let plan =
                 world.planner.plan_and_verify(&world.tables, world.now, &mut || TaskId::from_u128(random.random()));

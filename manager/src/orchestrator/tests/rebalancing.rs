@@ -84,6 +84,8 @@ fn automatic_moves_wait_for_stable_nodes_and_interrupt_no_service() {
     cluster.spec.orchestration.auto_rebalance = Some(Nanos::from_secs(300));
     world.write(vec![Action::Create(cluster.into())]);
     ["a", "b", "c"].into_iter().for_each(|name| create(&mut world, name, Vec::new()));
+    // The service was stopped during an earlier move, and started again.
+    world.change(|service| service.moving = [skep_model::TaskId::from_u128(0)].into());
     add_node(&mut world, 2);
     world.pass(4 * MINUTE);
     assert!(plan_automatic(&world.tables, world.now).is_empty());
