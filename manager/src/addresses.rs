@@ -14,7 +14,7 @@ use skep_raft_store::{Key, Transaction};
 use skep_rpc::grpc::JoinRaftRequest;
 use skep_rpc::grpc::control_client::ControlClient;
 use tokio::sync::watch;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::context::{ManagerContext, REACHABLE_WITHIN};
 
@@ -78,11 +78,19 @@ impl ManagerContext {
         }
     }
 
-    /// Tells one manager the address `own`. Errors are ignored, because the caller tries again.
+    /// Tells one manager the address `own`, and then the leader that it names. Errors are ignored, because the
+    /// caller tries again.
     async fn introduce(&self, own: &str, other: &str) {
-        let Ok(channel) = self.channels.to(other) else { return };
-        let request = JoinRaftRequest { raft_id: self.store.raft_id(), addr: own.to_owned() };
-        drop(tokio::time::timeout(CALL_TIMEOUT, ControlClient::new(channel).join_raft(request)).await);
+        let call = async |addr: &str| {
+            let request = JoinRaftRequest { raft_id: self.store.raft_id(), addr: own.to_owned() };
+            let mut client = ControlClient::new(self.channels.to(addr).ok()?);
+            let refusal = tokio::time::timeout(CALL_TIMEOUT, client.join_raft(request)).await.ok()?.err()?;
+            (refusal.code() == Code::FailedPrecondition)
+                .then(|| String::from_utf8_lossy(refusal.details()).into_owned())
+        };
+        if let Some(leader) = call(other).await {
+            call(&leader).await;
+        }
     }
 
     /// Writes the current addresses to the nodes and the Raft group. After an error, the next call goes on.

@@ -82,7 +82,7 @@ fn need(service: &Service, limits: &Autoscale, load: &ServiceLoad) -> Need {
     let (cpus, requests) = (f64::from(load.cpus), f64::from(load.requests));
     let by_cpu = limits.cpu_percent.map(|percent| {
         let target = size * percent / 100.0;
-        (cpus / target, format!("it used {cpus:.2} CPUs, and the target is {target:.2} per task"))
+        (cpus / target, format!("it used {cpus:.3} CPUs, and the target is {target:.3} per task"))
     });
     let by_requests = limits.requests.map(|target| {
         (requests / target, format!("it got {requests:.0} requests per second, and the target is {target} per task"))
@@ -135,6 +135,9 @@ pub fn explain(service: &Service, now: Timestamp) -> Vec<String> {
     let targets = Vec::from_iter(targets.into_iter().flatten()).join(" and ");
     let (name, status) = (&service.spec.name, &service.scaling);
     let mut lines = vec![format!("service {name} scales between {min} and {max} replicas, for {targets} per task")];
+    if service.spec.mode == (ServiceMode::Replicated { replicas: 0 }) {
+        lines.push("that is suspended while it is scaled to 0".to_owned());
+    }
     if !status.last_change.is_empty() {
         lines.push(format!("{} min ago, it was {}", now.since(status.changed_at).as_secs() / 60, status.last_change));
     }

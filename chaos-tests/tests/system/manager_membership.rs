@@ -207,7 +207,9 @@ fn cluster_survives_new_addresses_of_one_manager_and_then_of_all_nodes() {
     moved.ok(&["config", "inspect", "missed"]);
 
     (41..).zip(cluster.hosts()).for_each(|(number, host)| stop_and_change_address(host, number));
-    cluster.hosts().for_each(Host::start_daemon);
+    // Another manager becomes the leader, and only hears of the third one if that follows a redirect.
+    moved.start_daemon_with_slow_elections();
+    cluster.hosts().filter(|host| host.name() != moved.name()).for_each(Host::start_daemon);
     assert!(moved.run(&["status"]).stdout.contains("skep swarm reconnect"));
     moved.ok(&["swarm", "reconnect", "10.77.0.41", "10.77.0.42", "10.77.0.44"]);
     (1..=3).for_each(|number| await_address(&format!("n{number}"), &format!("10.77.0.4{number}")));

@@ -52,6 +52,7 @@ fn tasks_move_to_new_nodes_and_clients_prefer_the_nearest() {
     skep(first, "service update -d --label-add skep.prefer=zone web");
     await_answers(first, port, "n1 n2");
     await_answers(first, route, "n1 n2");
+    await_answers(first, "http://10.77.0.3:8080/", "n1 n2 n3");
     skep(first, "service update -d --constraint-add node.hostname==n3 web");
     await_answers(first, port, "n3");
     assert!(first.fails(&["service", "update", "--label-add", "skep.prefer=rack", "web"]).contains("use node or zone"));

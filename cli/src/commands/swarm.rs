@@ -275,12 +275,14 @@ async fn reconnect(client: &Client, addresses: Vec<String>) -> anyhow::Result<()
     let errors: Vec<String> = client.post_json("/skep/v1/reconnect", &ReconnectRequest { addresses }).await?;
     errors.iter().for_each(print_warning);
     anyhow::ensure!(errors.len() < count, "no node has answered");
+    let is_back =
+        |node: &Node| node.is_ready() && node.manager_status.as_ref().is_none_or(|it| it.reachability == "reachable");
     let deadline = tokio::time::Instant::now() + RECONNECT_TIMEOUT;
     loop {
         // A new leader takes a few seconds to notice that a node has not come back.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let missing = client.get::<Vec<Node>>("/nodes").await.map(|nodes| {
-            Vec::from_iter(nodes.into_iter().filter(|node| !node.is_ready()).map(|node| node.description.hostname))
+            Vec::from_iter(nodes.into_iter().filter(|node| !is_back(node)).map(|node| node.description.hostname))
         });
         match missing {
             Ok(missing) if missing.is_empty() => {

@@ -45,6 +45,9 @@ impl FromStr for Autoscale {
             match key {
                 "min" => found.min = count()?,
                 "max" => found.max = count()?,
+                "cpu" if value.parse::<f64>().is_ok_and(|number| number <= 1.0) => {
+                    return Err(format!("cpu is a percentage: write 70%, or {value}% if you mean that"));
+                }
                 "cpu" => found.cpu_percent = target("%")?,
                 "requests" => found.requests = target("/s")?,
                 _ => return Err(format!("unknown setting {key:?}: use min, max, cpu and requests")),
@@ -83,12 +86,12 @@ pub enum Locality {
 
 impl Locality {
     /// Returns how near the tasks on `other` are to the clients on `own`, for a service that prefers
-    /// `self`. Returns `None` if they are not preferred. A node without a zone is a zone of its own.
+    /// `self`. Returns `None` if they are not preferred.
     #[must_use]
     pub fn between(self, own: &Node, other: &Node) -> Option<Self> {
         let zone = own.spec.labels.get(ZONE_LABEL);
         let is_same_zone = zone.is_some() && zone == other.spec.labels.get(ZONE_LABEL);
-        if own.id == other.id { Some(self) } else { is_same_zone.then_some(Self::Zone) }
+        if own.id == other.id && self == Self::Node { Some(self) } else { is_same_zone.then_some(Self::Zone) }
     }
 }
 
@@ -141,6 +144,7 @@ mod tests {
             ("min=4,max=3,cpu=70", "is more than max"),
             ("min=0,max=3,cpu=70", "min must be a positive number"),
             ("max=3,cpu=NaN", "cpu must be a positive number"),
+            ("max=3,cpu=0.7", "is a percentage"),
             ("max=3,memory=1", "unknown setting"),
         ] {
             assert!(text.parse::<Autoscale>().unwrap_err().contains(reason), "{text}");

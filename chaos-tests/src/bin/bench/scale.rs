@@ -335,7 +335,8 @@ pub(crate) fn full_node() {
     create_many(host, count, |number| spec(&format!("app-{number}"), number % networks));
     await_all_running(host);
     show(&format!("{count} services on {networks} networks"), format!("{:.1?}", start.elapsed()));
-    std::thread::sleep(Duration::from_secs(15));
+    // The node looks at the ports of a new task during its first minute.
+    std::thread::sleep(Duration::from_secs(62));
     let full = time_to_run(host, 9, |name| spec(name, 0));
     show(
         "one more service, on an empty and on the full node",
