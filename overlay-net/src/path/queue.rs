@@ -227,8 +227,8 @@ struct AdaptivePoll {
     skipped_polls: u32,
 }
 
-/// How long to poll before sleeping.
-const BUSY_POLL_DURATION: Duration = Duration::from_micros(200);
+/// How long to poll before sleeping. Polling for longer takes the processor from busy containers.
+const BUSY_POLL_DURATION: Duration = Duration::from_micros(20);
 /// Cap on the exponential backoff of busy polling. At the cap, a thread busy-polls about once per
 /// 2^7 waits for packets.
 const FAILED_POLLS_MAX: u32 = 7;
