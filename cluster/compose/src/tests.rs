@@ -545,7 +545,8 @@ fn invalid_volume_policies_are_refused() {
 
 #[test]
 fn autoscaling_becomes_a_label() {
-    check("x-autoscale: {min: 2, max: 10, cpu: 70%}", "/Labels/skep.autoscale", &json!("min=2,max=10,cpu=70%"));
+    let project = read("services: {web: {image: a, x-autoscale: {min: 2, max: 10, cpu: 70%}}}", &[]).unwrap();
+    assert_eq!(spec(&project, "web")["Labels"]["skep.autoscale"], "min=2,max=10,cpu=70%");
     for (settings, reason) in [("{cpu: 70}", "max is missing"), ("{max: 2, requests: 9}", "the service has none")] {
         let refused = read(&format!("services: {{web: {{image: a, x-autoscale: {settings}}}}}"), &[]).unwrap_err();
         assert!(refused.contains(reason), "{refused}");

@@ -426,6 +426,7 @@ impl ActiveNode {
                 // Check for Raft data instead of a running manager: a failed manager has already
                 // stopped, but its data must still be deleted.
                 if self.raft_dir().exists() {
+                    tracing::info!("this node is no longer a manager: deleting its copy of the cluster's state");
                     self.stop_manager().await;
                     self.set_failure(None);
                     skep_host_files::removal::remove_tree(self.raft_dir())?;

@@ -131,6 +131,9 @@ impl ServiceSpec {
 }
 
 #[cfg(test)]
+mod fuzz;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
