@@ -130,6 +130,14 @@ impl<'a> AddressAllocator<'a> {
 
     /// Allocates a free address of `network`. Returns `None` if there is none.
     pub(crate) fn allocate(&mut self, network: &Network) -> Option<Ipv4Addr> {
+        let address = self.next_free(network)?;
+        self.allocated.insert((network.id, address));
+        self.cursors.insert(network.id, network.range().offset(address) + 1);
+        Some(address)
+    }
+
+    /// Returns the address that [`allocate`](Self::allocate) would return.
+    pub(crate) fn next_free(&mut self, network: &Network) -> Option<Ipv4Addr> {
         if self.full.contains(&network.id) {
             return None;
         }
@@ -145,10 +153,7 @@ impl<'a> AddressAllocator<'a> {
             offsets.filter_map(|n| range.nth(n)).find(|&addr| !self.is_used(network, addr) && !ends.contains(&addr))
         };
         self.full.extend(address.is_none().then_some(network.id));
-        let address = address?;
-        self.allocated.insert((network.id, address));
-        self.cursors.insert(network.id, range.offset(address) + 1);
-        Some(address)
+        address
     }
 
     /// Marks `network` so that [`write`](Self::write) updates it even if no address is allocated.

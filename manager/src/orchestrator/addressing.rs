@@ -100,6 +100,10 @@ fn attachments(
     }
     let stack = task.spec.container.labels.get(NAMESPACE_LABEL);
     networks.sort_by_key(|network| NetworkRank::of(&network.spec, stack));
+    // Allocate in all networks or in none. Otherwise, each plan would move the cursors of the others.
+    if let Some(full) = networks.iter().find(|network| addresses.next_free(network).is_none()) {
+        return Err(allocator::no_free_address_message(full));
+    }
     let attach = |network: &std::sync::Arc<skep_model::Network>| {
         let address = addresses.allocate(network).ok_or_else(|| allocator::no_free_address_message(network))?;
         Ok(TaskAddress { network: network.id, address })

@@ -171,3 +171,25 @@ fn waiting_services_are_only_planned_when_something_could_help_them() {
     world.settle();
     assert_eq!(world.running(), "n1:2", "a waiting service has got the memory");
 }
+
+#[test]
+fn task_that_waits_for_an_address_causes_no_further_writes() {
+    let (mut world, mut spec) = (World::new(1, replicated(0)), ServiceSpec { name: "api".into(), ..replicated(8) });
+    let task = Arc::make_mut(&mut spec.task_template);
+    task.container.image = "app".into();
+    for (name, subnet) in [("large", "10.0.1.0/24"), ("small", "10.0.2.0/29")] {
+        let spec = NetworkSpec {
+            name: name.into(),
+            ipam: Ipam { subnet: subnet.parse().ok(), ..Ipam::default() },
+            ..NetworkSpec::default()
+        };
+        world.write(vec![Action::Create(
+            network::build_network(&[], &crate::fixtures::cluster(), spec).unwrap().into(),
+        )]);
+        task.networks.push(NetworkAttachmentConfig { target: name.into(), ..NetworkAttachmentConfig::default() });
+    }
+    try_execute(&mut world, Command::CreateService { spec });
+    world.settle();
+    assert_eq!(world.running(), "n1:4");
+    assert!(crate::orchestrator::plan(&world.tables, world.now, &mut TaskId::random).transaction.is_empty());
+}
