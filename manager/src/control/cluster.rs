@@ -150,6 +150,22 @@ mod tests {
     }
 
     #[test]
+    fn settings_that_older_nodes_do_not_know_need_an_upgrade() {
+        let since = skep_model::scaling::SINCE.0;
+        for (version, is_accepted) in [(since - 1, false), (since, true)] {
+            let (mut tables, mut tx) = (Tables::default(), Transaction::new(Timestamp::NEVER));
+            tx.create(Cluster { version: skep_model::ClusterVersion(version), ..fixtures::cluster() });
+            tables.apply_for_test(1, tx).unwrap();
+            let mut spec = ClusterSpec::default();
+            spec.orchestration.auto_rebalance = Some(skep_model::cluster::OrchestrationConfig::MANAGER_DOWN_DELAY);
+            let (root_key, now) = (SecretBytes::default(), Timestamp::NEVER);
+            let rotate = KeyRotation { worker: false, manager: false, unlock_key: false, root_key, now };
+            let updated = update(&tables, &mut Transaction::new(now), 1, spec, &rotate);
+            assert_eq!(updated.is_ok(), is_accepted, "{:?}", updated.err());
+        }
+    }
+
+    #[test]
     fn new_root_must_be_valid_for_a_year() {
         let now = SystemTime::now();
         let cluster = Cluster { root_ca: root(now, 30), ..fixtures::cluster() };

@@ -87,7 +87,44 @@ pub(crate) fn replace_lost(
 
 #[cfg(test)]
 mod tests {
+    use skep_model::node::{AUTO_PROMOTE_LABEL, RaftMember, testing};
+    use skep_model::{Cluster, ClusterVersion};
+
     use super::*;
+    use crate::fixtures;
+
+    /// Returns the node that replaces the silent manager `n3`. `change` is applied to the only worker.
+    fn replacement(version: ClusterVersion, change: fn(&mut Node)) -> Option<String> {
+        let (mut tables, mut tx) = (Tables::default(), Transaction::new(Timestamp::NEVER));
+        tx.create(Cluster { version, ..fixtures::cluster() });
+        for raft_id in 1..=3 {
+            let mut node = testing::node(u128::from(raft_id));
+            node.spec.role = NodeRole::Manager;
+            node.raft = Some(RaftMember { raft_id, addr: String::new() });
+            node.status.state = if raft_id == 3 { NodeState::Down } else { NodeState::Ready };
+            tx.create(node);
+        }
+        let mut worker = testing::node(4);
+        worker.spec.labels.insert(AUTO_PROMOTE_LABEL.into(), "true".into());
+        change(&mut worker);
+        tx.create(worker);
+        tables.apply_for_test(1, tx).unwrap();
+        let quorum = Quorum { leader: 1, voters: [1, 2, 3].into(), reachable: [1, 2].into(), ..Quorum::default() };
+        let silence = |raft_id| if raft_id == 3 { Duration::MAX } else { Duration::ZERO };
+        replace_lost(&tables, &quorum, &silence, Timestamp::NEVER).1.map(|(_, promoted)| promoted)
+    }
+
+    #[test]
+    fn lost_manager_is_replaced_only_by_a_trusted_node_that_stays() {
+        assert_eq!(replacement(SINCE, |_| {}).as_deref(), Some("n4"));
+        assert_eq!(replacement(SINCE, |node| node.spec.labels.clear()), None);
+        assert_eq!(replacement(SINCE, |node| node.removal = Some(NodeRemoval::Failed(String::new()))), None);
+    }
+
+    #[test]
+    fn lost_manager_is_not_replaced_during_an_upgrade() {
+        assert_eq!(replacement(ClusterVersion(SINCE.0 - 1), |_| {}), None);
+    }
 
     #[test]
     fn number_of_managers_is_odd_and_limited() {
