@@ -54,5 +54,5 @@ pub use dispatcher::image_sources::{
     ImageSource, choose_sources, image_sources, kept_images, service_images, sources_of_services,
 };
 pub use manager::{Manager, ManagerConfig, ManagerError};
-pub use orchestrator::rebalance::{Move, moves as rebalancing_moves};
+pub use orchestrator::rebalance;
 pub use raft_transport::{BulkReply, BulkTransport, Envelope};

@@ -18,7 +18,7 @@ mod placement;
 mod planner;
 pub(crate) mod readiness;
 mod reaper;
-pub(crate) mod rebalance;
+pub mod rebalance;
 mod reconcile;
 mod restart;
 mod room;

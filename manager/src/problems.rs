@@ -62,7 +62,7 @@ fn of_certificates(tables: &Tables, now: Timestamp) -> impl Iterator<Item = Prob
 }
 
 /// Sorts lines, and replaces those beyond [`ITEMS_MAX`] by their number.
-fn shortened(lines: impl Iterator<Item = String>) -> Vec<String> {
+pub(crate) fn shortened(lines: impl Iterator<Item = String>) -> Vec<String> {
     let mut lines: Vec<String> = lines.collect();
     lines.sort();
     let rest = lines.split_off(lines.len().min(ITEMS_MAX)).len();

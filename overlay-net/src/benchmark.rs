@@ -9,9 +9,9 @@ use skep_model::overlay::{
 };
 use skep_model::{NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
 
-use crate::backend_update::plan_update;
 use crate::path::message::PeerIndex;
-use crate::plan::{DataPlaneConfig, DataPlaneInputs, Mtus, plan};
+use crate::plan::{DataPlaneConfig, DataPlaneInputs, LocalContainer, Mtus, plan};
+use crate::planner::{Plan, Planner};
 
 const THIS_NODE: NodeId = NodeId::from_u128(0);
 const NODES: u16 = 25;
@@ -25,6 +25,7 @@ pub struct BenchmarkCluster {
     indexes: BTreeMap<NodeId, PeerIndex>,
     keys: Vec<SecretBytes>,
     planned: DataPlaneConfig,
+    planner: Option<Planner>,
 }
 
 impl BenchmarkCluster {
@@ -36,6 +37,7 @@ impl BenchmarkCluster {
             indexes: (1..NODES).map(|index| (NodeId::from_u128(index.into()), index)).collect(),
             keys: vec![SecretBytes::new(vec![1; 32])],
             planned: DataPlaneConfig::default(),
+            planner: None,
         };
         let subnet = "10.0.0.0/12".parse().expect("valid subnet");
         let gateway = Ipv4Addr::new(10, 0, 0, 1);
@@ -81,7 +83,8 @@ impl BenchmarkCluster {
             }
             many.add(NetworkObject::Service(OverlayService { id, name, networks: vec![joined], ports: Vec::new() }));
         }
-        many.planned = many.plan();
+        many.planned = plan(&many.input());
+        many.planner = Some(Planner::new(&many.input()));
         many
     }
 
@@ -89,19 +92,13 @@ impl BenchmarkCluster {
         self.objects.insert(object.key(), object);
     }
 
-    fn plan(&self) -> DataPlaneConfig {
-        let locals = BTreeMap::new();
-        let (keys, objects, indexes) = (&self.keys, &self.objects, &self.indexes);
-        plan(&DataPlaneInputs {
-            own: THIS_NODE,
-            keys,
-            port: 4789,
-            objects,
-            locals: &locals,
-            indexes,
-            avoided: &BTreeSet::new(),
-            mtus: &Mtus::default(),
-        })
+    fn input(&self) -> DataPlaneInputs<'_> {
+        static LOCALS: BTreeMap<String, LocalContainer> = BTreeMap::new();
+        static AVOIDED: BTreeSet<NodeId> = BTreeSet::new();
+        static MTUS: Mtus = Mtus { overlay_bytes: 1420, path_bytes: BTreeMap::new() };
+        let Self { keys, objects, indexes, .. } = self;
+        let (locals, avoided, mtus) = (&LOCALS, &AVOIDED, &MTUS);
+        DataPlaneInputs { own: THIS_NODE, keys, port: 4789, objects, locals, indexes, avoided, mtus, parts: None }
     }
 
     /// Returns the batch that creates all nftables rules of the benchmark cluster.
@@ -119,22 +116,12 @@ impl BenchmarkCluster {
             unreachable!("the task exists")
         };
         task.serving = !task.serving;
-        let services = [task.service].into();
-        let locals = BTreeMap::new();
-        let (keys, objects, indexes) = (&self.keys, &self.objects, &self.indexes);
-        let update = plan_update(
-            &DataPlaneInputs {
-                own: THIS_NODE,
-                keys,
-                port: 4789,
-                objects,
-                locals: &locals,
-                indexes,
-                avoided: &BTreeSet::new(),
-                mtus: &Mtus::default(),
-            },
-            &services,
-        );
-        update.and_then(|update| update.apply_to(&mut self.planned)).expect("other tasks still receive connections").1
+        let mut planner = self.planner.take().expect("`new` has planned");
+        let Some(Plan::Partial { before, after }) = planner.update(&self.input()).map(|it| planner.plan(it)) else {
+            unreachable!("one service has changed")
+        };
+        self.planned.replace_parts(&before, &after);
+        self.planner = Some(planner);
+        after.overlay_rules.changes(&before.overlay_rules)
     }
 }

@@ -11,15 +11,15 @@ use std::sync::Arc;
 use skep_host_net::RuleWatch;
 use skep_host_net::nfnetlink::{Batch, PacketFilter};
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
-use skep_model::{NodeId, SecretBytes, with_causes};
+use skep_model::{NodeId, with_causes};
 
-use crate::backend_update::BackendUpdate;
 use crate::conntrack::ConntrackCleaner;
 use crate::kernel::KernelNetwork;
 use crate::path::TunnelStatus;
 use crate::path::client::DataPathClient;
 use crate::path::message::PeerIndex;
-use crate::plan::{DataPlaneConfig, LocalContainer, Mtus};
+use crate::plan::{DataPlaneConfig, Mtus};
+use crate::planner::{Plan, Planner};
 use crate::rules::{DualStackTables, MESH_TABLE, TABLE};
 
 /// The data plane of this node. It exists as long as the node needs any overlay network.
@@ -36,8 +36,8 @@ pub(crate) struct DataPlane {
     filters: [Arc<PacketFilter>; 2],
     pub(crate) indexes: BTreeMap<NodeId, PeerIndex>,
     pub(crate) mtus: Mtus,
-    /// The local containers and WireGuard keys from which the applied configuration was computed.
-    pub(crate) planned_for: (BTreeMap<String, LocalContainer>, Vec<SecretBytes>),
+    /// The inputs of the applied configuration. `None` at first, and after an interrupted update.
+    pub(crate) planner: Option<Planner>,
 }
 
 impl DataPlane {
@@ -63,7 +63,7 @@ impl DataPlane {
             watches: [overlay_rules, host_rules],
             filters,
             indexes,
-            planned_for: Default::default(),
+            planner: None,
         };
         // A data path process that is older than the daemon has already measured the paths.
         let reports = data_plane.path.report().await?;
@@ -77,45 +77,42 @@ impl DataPlane {
         std::mem::replace(&mut self.mtus.path_bytes, now) != self.mtus.path_bytes
     }
 
-    pub(crate) async fn apply(&mut self, desired: DataPlaneConfig, is_fresh: bool) -> io::Result<()> {
+    pub(crate) async fn apply(&mut self, plan: Plan, is_fresh: bool) -> io::Result<()> {
+        let forwarded_before = self.applied.host_rules.host_udp_forwards();
+        let (before, partial) = match plan {
+            Plan::Complete(config) => (std::mem::replace(&mut self.applied, *config), None),
+            Plan::Partial { before, after } => {
+                self.applied.replace_parts(&before, &after);
+                (*before, Some(after))
+            }
+        };
+        let after = partial.as_deref().unwrap_or(&self.applied);
         if is_fresh {
             // The data path process may still have an unknown configuration from an earlier daemon,
             // so send the complete configuration instead of a diff.
-            self.path.replace(desired.path.clone()).await?;
+            self.path.replace(after.path.clone()).await?;
         } else {
-            self.path.update(desired.path.clone()).await?;
+            self.path.change(&before.path, &after.path).await?;
         }
-        let added: BTreeSet<IpAddr> =
-            desired.live_addresses.difference(&self.applied.live_addresses).copied().collect();
+        let added: BTreeSet<IpAddr> = after.live_addresses.difference(&before.live_addresses).copied().collect();
         self.conntrack.wait_until_removed(&added).await;
         let peers: BTreeSet<PeerIndex> = self.indexes.values().copied().collect();
-        self.kernel.set_routes(peers, desired.path.subnets.clone()).await?;
-        self.kernel.set_vxlan(desired.vxlan.clone()).await?;
-        let applied = (!is_fresh).then_some(&self.applied);
+        self.kernel.set_routes(peers, after.path.subnets.clone()).await?;
+        self.kernel.set_vxlan(self.applied.vxlan.clone()).await?;
+        let known = (!is_fresh).then_some(&before);
         let [overlay, host] = &self.filters;
-        change_rules(overlay, &desired.overlay_rules, applied.map(|applied| &applied.overlay_rules)).await?;
-        change_rules(host, &desired.host_rules, applied.map(|applied| &applied.host_rules)).await?;
-        self.kernel.set_fast_path(&desired.fast_path).await;
+        change_rules(overlay, &after.overlay_rules, known.map(|before| &before.overlay_rules)).await?;
+        change_rules(host, &after.host_rules, known.map(|before| &before.host_rules)).await?;
+        self.kernel.set_fast_path(&self.applied.fast_path).await;
         // Delete the conntrack entries of deleted containers. Stale entries would direct packets to
         // an unused address, or to a new container with the same address.
-        let removed = self.applied.live_addresses.difference(&desired.live_addresses).copied();
-        self.conntrack.schedule(removed.collect(), desired.overlay_rules.overlay_udp_forwards());
-        let (before, now) = (self.applied.host_rules.host_udp_forwards(), desired.host_rules.host_udp_forwards());
-        if now != before {
-            delete_host_connections(move || now.delete_stale_connections(&before)).await;
+        let removed = before.live_addresses.difference(&after.live_addresses).copied();
+        self.conntrack.schedule(removed.collect(), self.applied.overlay_rules.overlay_udp_forwards());
+        let forwarded = self.applied.host_rules.host_udp_forwards();
+        if forwarded != forwarded_before {
+            delete_host_connections(move || forwarded.delete_stale_connections(&forwarded_before)).await;
         }
-        self.applied = desired;
         Ok(())
-    }
-
-    /// Applies an update of the tasks that receive connections. Returns false, without changing
-    /// anything, if chains would have to be added or deleted.
-    pub(crate) async fn apply_backend_update(&mut self, update: BackendUpdate) -> io::Result<bool> {
-        let Some((change, batch)) = update.apply_to(&mut self.applied) else { return Ok(false) };
-        self.path.change(change).await?;
-        commit(&self.filters[0], batch).await?;
-        self.conntrack.schedule(BTreeSet::new(), self.applied.overlay_rules.overlay_udp_forwards());
-        Ok(true)
     }
 
     /// Returns an error if the data path process does not respond, its TAP device is

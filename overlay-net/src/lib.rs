@@ -15,15 +15,16 @@ mod path;
 #[doc(hidden)]
 pub mod benchmark;
 
-mod backend_update;
 mod conntrack;
 mod data_plane;
 mod diagnosis;
 mod fast_path_state;
 mod kernel;
 mod keys;
+mod map_changes;
 mod overlay;
 mod plan;
+mod planner;
 mod rules;
 mod silent_nodes;
 mod sys;

@@ -14,12 +14,11 @@ use skep_host_net::conntrack::{Connection, delete_connections};
 use skep_host_net::{Netns, has_ipv6, nfnetlink};
 use skep_model::overlay::{Digests, NetworkObject, NetworkObjectKey, OverlayNetwork, Peer};
 use skep_model::port::{PortConfig, Protocol};
-use skep_model::{NetworkId, NodeId, SecretBytes, with_causes};
+use skep_model::{NetworkId, NodeId, with_causes};
 use skep_name_server::Zone;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::backend_update::{PendingChanges, plan_update};
 use crate::conntrack::UNASSIGNED;
 use crate::data_plane::{DataPlane, assign_peer_indexes, delete_host_connections, load_indexes, save_indexes};
 use crate::diagnosis::{DiagnosticResult, check_tunnels};
@@ -29,7 +28,8 @@ use crate::kernel::uplink::OVERLAY_ADDRESS;
 use crate::keys::KeyRing;
 use crate::path::client::{DataPathClient, terminate_process};
 use crate::path::{DataPathConfig, TunnelStatus};
-use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, NetworkAddress, own_address, plan};
+use crate::plan::{DataPlaneInputs, HostPublishedPort, LocalContainer, NetworkAddress, own_address};
+use crate::planner::{Outdated, Planner};
 use crate::rules::delete_host_tables;
 use crate::silent_nodes::UnresponsiveNodes;
 
@@ -38,7 +38,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often the kernel and the data path are checked for unexpected changes.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(2);
 
-static NO_NODES: BTreeSet<NodeId> = BTreeSet::new();
 /// How long a starting container waits for the managers to send the configuration of its networks.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -108,8 +107,6 @@ struct DesiredOverlayState {
     locals: BTreeMap<String, LocalContainer>,
     /// Number of containers that are being attached.
     attaching: usize,
-    /// Changes of `objects` that have not been applied yet.
-    changed: PendingChanges,
     /// Nodes that do not answer pings through their tunnels.
     silent_nodes: UnresponsiveNodes,
 }
@@ -279,20 +276,13 @@ impl Overlay {
     /// [`applied_revision`](Self::applied_revision) reports when that is done.
     pub fn update(&self, update: NetworkObjectsUpdate) {
         let mut inputs = self.inputs();
-        let inputs_now = &mut *inputs;
-        if update.complete || !update.removed.is_empty() {
-            inputs_now.changed = PendingChanges::Other;
-        }
         if update.complete {
-            inputs_now.objects.clear();
+            inputs.objects.clear();
         }
         for key in &update.removed {
-            inputs_now.objects.remove(key);
+            inputs.objects.remove(key);
         }
-        for object in update.objects.into_iter().map(without_unsupported_ipv6) {
-            inputs_now.changed.record(inputs_now.objects.get(&object.key()), &object);
-            inputs_now.objects.insert(object.key(), object);
-        }
+        inputs.objects.extend(update.objects.into_iter().map(without_unsupported_ipv6).map(|it| (it.key(), it)));
         // Peers have the lowest keys.
         let peers = inputs.objects.values().map_while(|object| match object {
             NetworkObject::Peer(peer) => Some(peer),
@@ -344,10 +334,7 @@ impl Overlay {
         match audited {
             Ok(reports) => {
                 let has_new_mtu = data_plane.update_path_mtus(&reports);
-                if has_new_mtu {
-                    self.inputs().changed = PendingChanges::Other;
-                }
-                !self.update_silent_nodes(&reports) && !has_new_mtu
+                !self.update_silent_nodes(&reports) && !has_new_mtu && data_plane.planner.is_some()
             }
             Err(error) => {
                 tracing::warn!(error = with_causes(&error), "repairing the overlay networks");
@@ -377,9 +364,6 @@ impl Overlay {
         });
         let has_changed = inputs.silent_nodes.avoided != silent_nodes.avoided;
         inputs.silent_nodes = silent_nodes;
-        if has_changed {
-            inputs.changed = PendingChanges::Other;
-        }
         has_changed
     }
 
@@ -401,22 +385,23 @@ impl Overlay {
 
     /// Applies the latest network state and containers, and returns the revision.
     async fn apply(&self, data_plane: &mut Option<DataPlane>) -> io::Result<u64> {
-        if let Some(revision) = self.apply_backend_changes(data_plane).await? {
-            return Ok(revision);
-        }
-        let (objects, locals, avoided, revision) = {
-            let mut inputs = self.inputs();
-            inputs.changed = PendingChanges::none();
-            (inputs.objects.clone(), inputs.locals.clone(), inputs.silent_nodes.avoided.clone(), inputs.revision)
+        let (is_needed, is_unused, address, revision) = {
+            let inputs = self.inputs();
+            let is_needed = inputs.objects.keys().any(|key| matches!(key, NetworkObjectKey::Network(_)));
+            let is_unused = inputs.revision > 0 && inputs.locals.is_empty() && inputs.attaching == 0;
+            (is_needed, is_unused, own_address(&inputs.objects, self.config.node), inputs.revision)
         };
-        let needed = objects.keys().any(|key| matches!(key, NetworkObjectKey::Network(_)));
-        if !needed {
-            if revision > 0 && locals.is_empty() && self.inputs().attaching == 0 {
+        if !is_needed {
+            if is_unused {
                 self.tear_down(data_plane).await?;
             }
             return Ok(revision);
         }
-        let applied = self.apply_plan(data_plane, &objects, &locals, &avoided).await;
+        let current = match data_plane {
+            Some(current) => current,
+            None => data_plane.insert(self.set_up(address).await?),
+        };
+        let applied = self.apply_changes(current).await;
         if applied.is_err() {
             // The failed update may be partially applied. Discard the cached configuration, so that
             // the next attempt reapplies everything.
@@ -425,65 +410,34 @@ impl Overlay {
         applied.map(|()| revision)
     }
 
-    /// Applies pending changes incrementally if they only affect load balancer backends. Returns
-    /// the new revision, or `None` if the whole configuration must be recomputed.
-    async fn apply_backend_changes(&self, current: &mut Option<DataPlane>) -> io::Result<Option<u64>> {
-        let Some(data_plane) = current else { return Ok(None) };
-        let keys = self.keys().keys().to_vec();
-        let (backend_update, revision) = {
-            let mut inputs = self.inputs();
-            let PendingChanges::Backends(services) = inputs.changed.clone() else { return Ok(None) };
-            if data_plane.planned_for != (inputs.locals.clone(), keys.clone()) {
-                return Ok(None);
+    /// Plans and applies what has changed since the last call.
+    async fn apply_changes(&self, data_plane: &mut DataPlane) -> io::Result<()> {
+        // Without its planner, the data plane applies everything again if this future is dropped.
+        let (planner, keys) = (data_plane.planner.take(), self.keys().keys().to_vec());
+        let is_fresh = planner.is_none();
+        let (planner, outdated) = {
+            let DesiredOverlayState { objects, locals, silent_nodes, .. } = &*self.inputs();
+            let OverlayConfig { node: own, port, .. } = self.config;
+            assign_peer_indexes(&mut data_plane.indexes, objects, own);
+            let (indexes, avoided, mtus) = (&data_plane.indexes, &silent_nodes.avoided, &data_plane.mtus);
+            let input =
+                DataPlaneInputs { own, keys: &keys, port, objects, locals, indexes, avoided, mtus, parts: None };
+            match planner {
+                Some(mut planner) => {
+                    let outdated = planner.update(&input);
+                    (planner, outdated)
+                }
+                None => (Planner::new(&input), Some(Outdated::Everything)),
             }
-            let plan_input = self.plan_input(&keys, &inputs.objects, &inputs.locals, data_plane);
-            let plan_input = DataPlaneInputs { avoided: &inputs.silent_nodes.avoided, ..plan_input };
-            let Some(backend_update) = plan_update(&plan_input, &services) else {
-                return Ok(None);
-            };
-            inputs.changed = PendingChanges::none();
-            (backend_update, inputs.revision)
         };
-        match data_plane.apply_backend_update(backend_update).await {
-            Ok(true) => Ok(Some(revision)),
-            Ok(false) => Ok(None),
-            Err(error) => {
-                *current = None;
-                Err(error)
+        if let Some(outdated) = outdated {
+            if matches!(outdated, Outdated::Everything) {
+                save_indexes(&self.indexes_file(), &data_plane.indexes)?;
             }
+            data_plane.apply(planner.plan(outdated), is_fresh).await?;
         }
-    }
-
-    async fn apply_plan(
-        &self,
-        data_plane: &mut Option<DataPlane>,
-        objects: &BTreeMap<NetworkObjectKey, NetworkObject>,
-        locals: &BTreeMap<String, LocalContainer>,
-        avoided: &BTreeSet<NodeId>,
-    ) -> io::Result<()> {
-        let is_fresh = data_plane.is_none();
-        let data_plane = match data_plane {
-            Some(data_plane) => data_plane,
-            None => data_plane.insert(self.set_up(own_address(objects, self.config.node)).await?),
-        };
-        assign_peer_indexes(&mut data_plane.indexes, objects, self.config.node);
-        save_indexes(&self.indexes_file(), &data_plane.indexes)?;
-        let keys = self.keys().keys().to_vec();
-        let desired = plan(&DataPlaneInputs { avoided, ..self.plan_input(&keys, objects, locals, data_plane) });
-        data_plane.apply(desired, is_fresh).await?;
-        data_plane.planned_for = (locals.clone(), keys);
+        data_plane.planner = Some(planner);
         Ok(())
-    }
-
-    fn plan_input<'a>(
-        &self,
-        keys: &'a [SecretBytes],
-        objects: &'a BTreeMap<NetworkObjectKey, NetworkObject>,
-        locals: &'a BTreeMap<String, LocalContainer>,
-        DataPlane { indexes, mtus, .. }: &'a DataPlane,
-    ) -> DataPlaneInputs<'a> {
-        let OverlayConfig { node: own, port, .. } = self.config;
-        DataPlaneInputs { own, keys, port, objects, locals, indexes, avoided: &NO_NODES, mtus }
     }
 
     async fn set_up(&self, address: Option<IpAddr>) -> io::Result<DataPlane> {

@@ -17,6 +17,7 @@ use skep_name_server::Zone;
 use crate::fast_path_state::{FastPathState, PeerTransport};
 use crate::kernel::mtu::OVERHEAD_BYTES;
 use crate::kernel::vxlan::{self, VxlanPeer, VxlanState};
+use crate::map_changes::replace;
 use crate::path::message::{ContainerDns, DataPathState, DnsZoneKey, PeerConfig, PeerIndex};
 use crate::path::peers::mac;
 use crate::rules::{DualStackTables, distribute, host_table, overlay_table, protocol, subnet};
@@ -61,6 +62,30 @@ pub(crate) struct DataPlaneConfig {
     pub(crate) live_addresses: BTreeSet<IpAddr>,
 }
 
+impl DataPlaneConfig {
+    /// Replaces the configuration `before` of some [`Part`]s with `after`.
+    pub(crate) fn replace_parts(&mut self, before: &Self, after: &Self) {
+        self.path.apply(before.path.change_to(&after.path).unwrap_or_default());
+        replace(&mut self.vxlan.addresses, &before.vxlan.addresses, &after.vxlan.addresses);
+        replace(&mut self.fast_path.locals, &before.fast_path.locals, &after.fast_path.locals);
+        replace(&mut self.fast_path.remotes, &before.fast_path.remotes, &after.fast_path.remotes);
+        self.overlay_rules.replace_parts(&before.overlay_rules, &after.overlay_rules);
+        self.host_rules.replace_parts(&before.host_rules, &after.host_rules);
+        before.live_addresses.iter().for_each(|address| _ = self.live_addresses.remove(address));
+        self.live_addresses.extend(&after.live_addresses);
+    }
+}
+
+/// Something that can be planned on its own.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Part {
+    /// A service with its tasks.
+    Service(ServiceId),
+    Attachment(AttachmentId),
+    /// The interfaces, ports and DNS server of a container on this node.
+    Container(String),
+}
+
 /// The cluster state and local settings from which a node's data plane configuration is computed.
 pub(crate) struct DataPlaneInputs<'a> {
     pub(crate) own: NodeId,
@@ -74,6 +99,8 @@ pub(crate) struct DataPlaneInputs<'a> {
     /// the same service.
     pub(crate) avoided: &'a BTreeSet<NodeId>,
     pub(crate) mtus: &'a Mtus,
+    /// If set, all other parts and the tunnels are left out.
+    pub(crate) parts: Option<&'a BTreeSet<Part>>,
 }
 
 /// The MTU of the overlay networks on this node, and the measured path MTUs to other nodes.
@@ -84,23 +111,22 @@ pub(crate) struct Mtus {
 }
 
 impl DataPlaneInputs<'_> {
-    /// Returns the addresses of the tasks that receive new connections, for the services that
-    /// `is_selected` selects.
-    pub(crate) fn backends(&self, is_selected: impl Fn(ServiceId) -> bool) -> Backends {
-        self.best_tasks(is_selected, |task| task.rank(self.objects, self.avoided))
+    fn includes(&self, part: impl FnOnce() -> Part) -> bool {
+        self.parts.is_none_or(|parts| parts.contains(&part()))
+    }
+
+    /// Returns the addresses of the tasks that receive new connections.
+    pub(crate) fn backends(&self) -> Backends {
+        self.best_tasks(|task| task.rank(self.objects, self.avoided))
     }
 
     /// Like [`backends`](Self::backends), but for DNS, which also lists the tasks that are far away.
-    pub(crate) fn listed_tasks(&self, is_selected: impl Fn(ServiceId) -> bool) -> Backends {
-        self.best_tasks(is_selected, |task| self.avoided.contains(&task.node))
+    fn listed_tasks(&self) -> Backends {
+        self.best_tasks(|task| self.avoided.contains(&task.node))
     }
 
-    fn best_tasks<R: Ord + Copy>(
-        &self,
-        is_selected: impl Fn(ServiceId) -> bool,
-        rank: impl Fn(&OverlayTask) -> R,
-    ) -> Backends {
-        let addresses = self.tasks().filter(|task| task.serving && is_selected(task.service)).flat_map(|task| {
+    fn best_tasks<R: Ord + Copy>(&self, rank: impl Fn(&OverlayTask) -> R) -> Backends {
+        let addresses = self.tasks().filter(|task| task.serving).flat_map(|task| {
             let rank = rank(task);
             task.addresses.iter().map(move |&(network, address)| ((task.service, network), rank, address))
         });
@@ -145,7 +171,7 @@ impl DataPlaneInputs<'_> {
         })
     }
 
-    pub(crate) fn networks(&self) -> impl Iterator<Item = &OverlayNetwork> {
+    fn networks(&self) -> impl Iterator<Item = &OverlayNetwork> {
         let id = NetworkId::from_u128;
         self.range(NetworkObjectKey::Network(id(0)), NetworkObjectKey::Network(id(u128::MAX))).filter_map(|object| {
             match object {
@@ -159,7 +185,7 @@ impl DataPlaneInputs<'_> {
         let id = ServiceId::from_u128;
         self.range(NetworkObjectKey::Service(id(0)), NetworkObjectKey::Service(id(u128::MAX))).filter_map(|object| {
             match object {
-                NetworkObject::Service(service) => Some(service),
+                NetworkObject::Service(service) if self.includes(|| Part::Service(service.id)) => Some(service),
                 _ => None,
             }
         })
@@ -169,20 +195,24 @@ impl DataPlaneInputs<'_> {
         let id = TaskId::from_u128;
         self.range(NetworkObjectKey::Task(id(0)), NetworkObjectKey::Task(id(u128::MAX))).filter_map(|object| {
             match object {
-                NetworkObject::Task(task) => Some(task),
+                NetworkObject::Task(task) if self.includes(|| Part::Service(task.service)) => Some(task),
                 _ => None,
             }
         })
     }
 
-    fn attachments(&self) -> impl Iterator<Item = &OverlayAttachment> {
+    pub(crate) fn attachments(&self) -> impl Iterator<Item = &OverlayAttachment> {
         let id = AttachmentId::from_u128;
         self.range(NetworkObjectKey::Attachment(id(0)), NetworkObjectKey::Attachment(id(u128::MAX))).filter_map(
             |object| match object {
-                NetworkObject::Attachment(attachment) => Some(attachment),
+                NetworkObject::Attachment(it) if self.includes(|| Part::Attachment(it.id)) => Some(it),
                 _ => None,
             },
         )
+    }
+
+    pub(crate) fn containers(&self) -> impl Iterator<Item = (&String, &LocalContainer)> {
+        self.locals.iter().filter(|(id, _)| self.includes(|| Part::Container((*id).clone())))
     }
 
     /// Returns every address of a task or container, with its node and network.
@@ -199,7 +229,7 @@ impl DataPlaneInputs<'_> {
         )
     }
 
-    pub(crate) fn network(&self, id: NetworkId) -> Option<&OverlayNetwork> {
+    fn network(&self, id: NetworkId) -> Option<&OverlayNetwork> {
         match self.objects.get(&NetworkObjectKey::Network(id))? {
             NetworkObject::Network(network) => Some(network),
             _ => None,
@@ -256,7 +286,7 @@ fn for_each_family<T>(
 pub(crate) type Backends = BTreeMap<(ServiceId, NetworkId), BTreeSet<Ipv4Addr>>;
 
 pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
-    let backends = input.backends(|_| true);
+    let backends = input.backends();
     let live_addresses = input.container_addresses().map(|(_, _, address)| address).collect();
     let v6 = input.networks().any(|network| network.v6.is_some());
     let vxlan = vxlan_state(input);
@@ -277,9 +307,9 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
 }
 
 fn data_path_state(input: &DataPlaneInputs<'_>) -> DataPathState {
-    let (listed, mut members) = (input.listed_tasks(|_| true), input.members());
+    let (listed, mut members) = (input.listed_tasks(), input.members());
     let path_mtu_bytes_max = u16::try_from(input.mtus.overlay_bytes + OVERHEAD_BYTES).unwrap_or(u16::MAX);
-    let peers = input.peers().map(|(index, peer, endpoint)| {
+    let peers = input.peers().take_while(|_| input.parts.is_none()).map(|(index, peer, endpoint)| {
         let allows_aes_gcm = peer.encryption == skep_model::cluster::OverlayEncryption::AesGcm;
         (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint, path_mtu_bytes_max, allows_aes_gcm })
     });
@@ -304,9 +334,9 @@ fn data_path_state(input: &DataPlaneInputs<'_>) -> DataPathState {
                     zone(network, &members.remove(&network.id).unwrap_or_default(), &listed),
                 )
             })
-            .chain(input.locals.iter().filter_map(|(id, local)| local_zone(id, local)))
+            .chain(input.containers().filter_map(|(id, local)| local_zone(id, local)))
             .collect(),
-        dns_servers: input.locals.iter().map(|(id, local)| (id.clone(), container_dns(input, id, local))).collect(),
+        dns_servers: input.containers().map(|(id, local)| (id.clone(), container_dns(input, id, local))).collect(),
     }
 }
 
@@ -349,10 +379,10 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
             rules.insert("egress_subnets", [subnet.clone()]);
         }
     }
-    for (id, local) in input.locals {
+    for (id, local) in input.containers() {
         local_rules(input, &mut rules, (id, local));
     }
-    for (&node, &index) in input.indexes {
+    for (&node, &index) in input.indexes.iter().take_while(|_| input.parts.is_none()) {
         rules.map("peer_of", [Value::Mac(mac(index))], Value::Mark(index.into()));
         rules.map("peer_of", [Value::Mac(vxlan::mac(node))], Value::Mark(vxlan::mark(index)));
     }
@@ -435,7 +465,7 @@ fn add_own_vip(input: &DataPlaneInputs<'_>, rules: &mut Table, task: &OverlayTas
 /// The chain is `None` if the service has no backends.
 ///
 /// Returns `None` if the service has no VIP in the address family `family`.
-pub(crate) fn vip_chain(
+fn vip_chain(
     family: Family,
     network: &OverlayNetwork,
     joined: &ServiceNetwork,
@@ -495,7 +525,7 @@ fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {
 fn fast_path_state(input: &DataPlaneInputs<'_>, vxlan: &VxlanState) -> FastPathState {
     let mut state = FastPathState::default();
     for (id, interface) in
-        input.locals.iter().flat_map(|(id, local)| local.addresses.iter().map(move |interface| (id, interface)))
+        input.containers().flat_map(|(id, local)| local.addresses.iter().map(move |interface| (id, interface)))
     {
         let Some(network) = input.network(interface.network).filter(|network| !network.ingress) else { continue };
         for address in
@@ -557,7 +587,7 @@ fn zone(network: &OverlayNetwork, members: &Members<'_>, backends: &Backends) ->
 
 /// Returns a service's DNS records in one network. Its name and aliases resolve to its VIP, or to
 /// all task addresses if it has no VIP. `tasks.NAME` always resolves to all task addresses.
-pub(crate) fn service_names(
+fn service_names(
     service: &OverlayService,
     joined: &ServiceNetwork,
     tasks: &[Ipv4Addr],
@@ -613,7 +643,7 @@ fn host_rules(input: &DataPlaneInputs<'_>, family: Family) -> Table {
             .iter()
             .any(|interface| input.network(interface.network).is_some_and(|network| network.v6.is_some()))
     };
-    let locals = input.locals.values().filter(has_v6).filter(|_| family == Family::V6);
+    let locals = input.containers().map(|(_, local)| local).filter(has_v6).filter(|_| family == Family::V6);
     for port in locals.flat_map(|local| &local.ports).filter(|port| port.on_all_addresses) {
         rules.insert("published", [protocol(port.protocol), Value::Port(port.host_port)]);
     }
@@ -641,7 +671,7 @@ fn add_container_ports(rules: &mut Table, address: IpAddr, ports: &[HostPublishe
 /// Returns the name and content of the chain that distributes connections to a published port. The
 /// content is `None` if no task receives connections. `backend_ips` are the IPv4 addresses of the
 /// tasks in the ingress network.
-pub(crate) fn port_chain(
+fn port_chain(
     family: Family,
     ingress: &OverlayNetwork,
     port: &PortConfig,

@@ -18,6 +18,7 @@ use skep_model::port::Protocol;
 
 use crate::kernel::uplink::{MESH_DEVICE, UPLINK, overlay_address};
 use crate::kernel::vxlan::DEVICE as VXLAN_DEVICE;
+use crate::map_changes::replace;
 use crate::path::DEVICE;
 
 /// Name of the table in the overlay namespace.
@@ -47,6 +48,17 @@ impl DualStackTables {
             (None, None) => {}
         }
         batch
+    }
+
+    /// Replaces the elements and chains of `before` with those of `after`.
+    pub(crate) fn replace_parts(&mut self, before: &Self, after: &Self) {
+        let v6 = self.v6.as_mut().zip(before.v6.as_ref().zip(after.v6.as_ref()));
+        for (table, (before, after)) in std::iter::once((&mut self.v4, (&before.v4, &after.v4))).chain(v6) {
+            replace(&mut table.chains, &before.chains, &after.chains);
+            for (name, set) in &mut table.sets {
+                replace(&mut set.elements, &before.sets[name].elements, &after.sets[name].elements);
+            }
+        }
     }
 
     /// Returns the changes that make the kernel's tables match `self`. The kernel may still have

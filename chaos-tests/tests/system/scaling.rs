@@ -35,7 +35,7 @@ fn tasks_move_to_new_nodes_and_clients_prefer_the_nearest() {
     skep(first, "service create --name db --mount source=data,target=/data skep/whoami");
     set_availability("active");
     let plan = skep(first, "rebalance --dry-run");
-    assert!(plan.matches("web.").count() == 2 && !plan.contains("db"), "{plan}");
+    assert!(plan.matches("web.").count() == 2 && !plan.contains("db.") && plan.contains("bind mounts): db"), "{plan}");
     assert_eq!(first.running().len(), 4);
     skep(first, "rebalance");
     let (port, route) = ("http://10.77.0.1:8080/", "https://web.test/");

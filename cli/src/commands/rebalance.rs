@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_api_types::node::TaskMove;
+use skep_api_types::node::RebalancingPlan;
 use skep_api_types::service::Service;
 
 use crate::client::{Client, escape};
@@ -11,6 +11,8 @@ use crate::output::{escape_controls, print_aligned, print_line};
 
 const PATH: &str = "/skep/v1/rebalancing";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of services that are named for each reason to stay.
+const NAMES_MAX: usize = 10;
 
 #[derive(clap::Args)]
 pub(crate) struct RebalanceArgs {
@@ -23,9 +25,14 @@ pub(crate) struct RebalanceArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> anyhow::Result<()> {
-    let mut moves: Vec<TaskMove> = client.get(PATH).await?;
+    let RebalancingPlan { mut moves, staying } = client.get(PATH).await?;
+    for (reason, mut names) in staying {
+        let more = names.split_off(names.len().min(NAMES_MAX)).len();
+        names.extend((more > 0).then(|| format!("and {more} more")));
+        print_line(&escape_controls(&format!("Staying ({reason}): {}", names.join(", "))))?;
+    }
     if moves.is_empty() {
-        return print_line("Nothing to move. Tasks with volumes, and services that are being changed, always stay.");
+        return print_line("Nothing to move.");
     }
     moves.sort_by(|a, b| a.task.cmp(&b.task));
     let rows = moves.iter().map(|it| {

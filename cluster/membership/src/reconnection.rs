@@ -29,7 +29,7 @@ impl Swarm {
         for text in addresses {
             let found = tokio::net::lookup_host(with_default_port(text)).await.ok().and_then(|mut all| all.next());
             targets.push(found.ok_or_else(|| {
-                SwarmError::Invalid(format!("invalid address {text:?}: use an IP address or a known host name"))
+                SwarmError::Invalid(format!("invalid address {text:?}: use HOST or HOST:PORT, with an IP address or a known host name, and a port up to 65535"))
             })?);
         }
         let (own, port) = (usable_addrs(), node.state().listen.port());

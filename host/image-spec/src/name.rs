@@ -1,22 +1,65 @@
 //! The names of images, in their full and their short form.
 
+use std::sync::LazyLock;
+
 use oci_spec::distribution::Reference;
+use regex::Regex;
 
 use crate::platform::Platform;
 
 /// The built-in image's name.
 pub const WHOAMI: &str = "skep/whoami:latest";
 
+/// Maximum length of a repository's path, in bytes.
+const PATH_LEN_MAX: usize = 255;
+const TAG_LEN_MAX: usize = 128;
+
+/// Splits a name into registry, repository, tag and digest, with Docker's defaults. Returns `None` for an
+/// invalid name. The grammar is that of the `distribution` project, which Docker uses.
+///
+/// `Reference::from_str` is not used because it accepts tags in any script. Its pattern therefore takes
+/// longer to compile than a whole command takes otherwise.
+#[must_use]
+pub fn parse(name: &str) -> Option<Reference> {
+    static GRAMMAR: LazyLock<Regex> = LazyLock::new(|| {
+        let (label, word) = ("[a-zA-Z0-9](?:[a-zA-Z0-9-]*[a-zA-Z0-9])?", "[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*");
+        let name = format!(r"(?:{label}(?:\.{label})*(?::[0-9]+)?/)?{word}(?:/{word})*");
+        Regex::new(&format!(r"(?-u)^({name})(?::(\w[\w.-]*))?(?:@(sha(?:256|384|512):[[:xdigit:]]+))?$"))
+            .expect("the pattern is valid")
+    });
+    let found = GRAMMAR.captures(name)?;
+    let [tag, digest] = [2, 3].map(|group| found.get(group).map(|it| it.as_str().to_owned()));
+    let (registry, path) = match found[1].split_once('/') {
+        Some(("index.docker.io", path)) => ("docker.io", path),
+        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
+        _ => ("docker.io", &found[1]),
+    };
+    let path = if registry == "docker.io" && !path.contains('/') { format!("library/{path}") } else { path.to_owned() };
+    let is_complete =
+        |digest: &String| digest.split_once(':').is_some_and(|(it, hex)| it == format!("sha{}", hex.len() * 4));
+    if path.len() > PATH_LEN_MAX
+        || tag.as_ref().is_some_and(|tag| tag.len() > TAG_LEN_MAX)
+        || !digest.iter().all(is_complete)
+    {
+        return None;
+    }
+    Some(match (tag, digest) {
+        (tag, None) => Reference::with_tag(registry.to_owned(), path, tag.unwrap_or_else(|| "latest".to_owned())),
+        (None, Some(digest)) => Reference::with_digest(registry.to_owned(), path, digest),
+        (Some(tag), Some(digest)) => Reference::with_tag_and_digest(registry.to_owned(), path, tag, digest),
+    })
+}
+
 /// Returns the full name with a tag: `app` becomes `docker.io/library/app:latest`. Returns `None`
 /// for an invalid name.
 #[must_use]
 pub fn normalize(name: &str) -> Option<String> {
-    let reference: Reference = name.parse().ok()?;
+    let reference = parse(name)?;
     let tag = reference.tag().unwrap_or("latest");
     let full = format!("{}/{}:{tag}", reference.registry(), reference.repository());
     // Parse the full name again to reject names such as `A/app`. The first parse accepts `A` as a
     // host name. In the full name, `A` is part of the repository, which must be lower case.
-    full.parse::<Reference>().is_ok().then_some(full)
+    parse(&full).is_some().then_some(full)
 }
 
 /// The reason why a name cannot be given to an image.
@@ -68,14 +111,14 @@ pub fn familiar(name: &str) -> &str {
 /// tag and digest.
 #[must_use]
 pub fn repository_path(name: &str) -> Option<String> {
-    Some(name.parse::<Reference>().ok()?.repository().to_owned())
+    Some(parse(name)?.repository().to_owned())
 }
 
 /// Returns the full name without tag: `app:1` becomes `docker.io/library/app`.
 pub fn repository(name: &str) -> String {
-    match name.parse::<Reference>() {
-        Ok(reference) => format!("{}/{}", reference.registry(), reference.repository()),
-        Err(_) => name.to_owned(),
+    match parse(name) {
+        Some(reference) => format!("{}/{}", reference.registry(), reference.repository()),
+        None => name.to_owned(),
     }
 }
 
@@ -114,5 +157,23 @@ mod tests {
         assert_eq!(normalize_new_tag("sha256"), Err(TagError::Ambiguous));
         let name = format!("a@sha256:{}", "0".repeat(64));
         assert_eq!(normalize_new_tag(&name), Err(TagError::Invalid(name)));
+    }
+
+    #[test]
+    fn names_are_parsed_like_the_oci_library_except_for_tags_that_are_not_ascii() {
+        let hosts =
+            ["", "a/", "A/", "localhost/", "index.docker.io/", "docker.io/", "x-1.Y:5000/", "-x.y/", "a_b.c/", "a:b/"];
+        let paths = ["", "app", "a/b", "a__b.c--d", "a___b", "a-", "App", "a//b", &"a".repeat(247), &"a".repeat(248)];
+        let tags = ["", ":", ":_V1.2-x", ":.1", &format!(":{}", "t".repeat(128)), &format!(":{}", "t".repeat(129))];
+        let digests = [("sha256", 64), ("sha256", 63), ("sha384", 96), ("sha512", 128), ("sha512", 64), ("md5", 32)];
+        let digests = digests.map(|(algorithm, len)| format!("@{algorithm}:{}", "f".repeat(len)));
+        for name in hosts.iter().flat_map(|host| paths.map(|path| format!("{host}{path}"))) {
+            for name in tags.iter().map(|tag| format!("{name}{tag}")) {
+                for name in digests.iter().map(|digest| format!("{name}{digest}")).chain([name.clone()]) {
+                    assert_eq!(parse(&name), name.parse().ok(), "{name}");
+                }
+            }
+        }
+        assert_eq!(parse("app:é"), None);
     }
 }

@@ -290,7 +290,7 @@ fn parse(image: &str) -> Result<Reference, PullError> {
         let reason = "skep/whoami is built into Skep, and only has the tag latest".to_owned();
         return Err(PullError::NotFound { image: image.to_owned(), reason });
     }
-    image.parse().map_err(|_| PullError::Name(image.to_owned()))
+    skep_image_spec::name::parse(image).ok_or_else(|| PullError::Name(image.to_owned()))
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ impl ImageTransfer {
         credentials: &Credentials,
         progress: &mpsc::Sender<PullProgress>,
     ) -> Result<PushResult, PullError> {
-        let reference: Reference = name.parse().map_err(|_| PullError::Name(name.to_owned()))?;
+        let reference = skep_image_spec::name::parse(name).ok_or_else(|| PullError::Name(name.to_owned()))?;
         let disk = |cause| PullError::Disk { image: name.to_owned(), cause };
         let failed = |reason| PullError::Push { image: name.to_owned(), reason };
         let client =
@@ -160,7 +160,7 @@ impl RepositoryPush<'_> {
 /// registry can reuse ("mount") the layer from one of them, which saves the upload.
 fn mount_sources(images: &[Image], diff_id: &Digest, to: &Reference) -> Vec<Reference> {
     let with_layer = images.iter().filter(|image| image.layers.contains(diff_id));
-    let parsed = with_layer.flat_map(|image| &image.digests).filter_map(|digest| digest.parse::<Reference>().ok());
+    let parsed = with_layer.flat_map(|image| &image.digests).filter_map(|digest| skep_image_spec::name::parse(digest));
     parsed.filter(|other| other.registry() == to.registry() && other.repository() != to.repository()).collect()
 }
 

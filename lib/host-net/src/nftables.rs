@@ -266,7 +266,7 @@ impl Table {
     }
 
     /// Replaces the rules of an existing chain.
-    pub fn replace_rules(&self, name: &str, chain: &Chain, batch: &mut Batch) {
+    fn replace_rules(&self, name: &str, chain: &Chain, batch: &mut Batch) {
         self.push(NFT_MSG_DELRULE, 0, &[text(2, name)], batch);
         for rule in &chain.rules {
             let encode = |expression: &Expression| expression.encode((self.family, self.name), batch);

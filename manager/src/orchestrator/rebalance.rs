@@ -59,11 +59,20 @@ pub(crate) fn plan_automatic(tables: &Tables, now: Timestamp) -> Transaction {
     let mut tx = Transaction::new(now);
     let Some(delay) = automatic_delay(tables) else { return tx };
     let has_settled = tables.nodes.iter().all(|node| now.end_of_wait(node.status.since, delay).is_none());
-    let is_updating = |service: &Service| service.update_status.as_ref().is_some_and(|it| it.state.is_in_progress());
-    if has_settled && tables.services.iter().all(|service| service.moving.is_empty() || !is_updating(service)) {
+    if has_settled && !tables.services.iter().any(|service| is_moving(service)) {
         write(tables, &mut tx, choose(tables, true));
     }
     tx
+}
+
+fn is_moving(service: &Service) -> bool {
+    !service.moving.is_empty() && service.update_status.as_ref().is_some_and(|it| it.state.is_in_progress())
+}
+
+/// Returns a note for users if rebalancing is moving the tasks of any of `services`.
+pub fn describe<'a>(services: impl Iterator<Item = &'a Arc<Service>>) -> Option<String> {
+    let names = crate::problems::shortened(services.filter(|it| is_moving(it)).map(|it| it.spec.name.clone()));
+    (!names.is_empty()).then(|| format!("rebalancing is moving tasks of {} to other nodes", names.join(", ")))
 }
 
 fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
@@ -78,18 +87,44 @@ fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
     }
 }
 
-/// Returns whether the tasks of a service have nothing on their nodes, and can be replaced now.
-fn is_movable(tables: &Tables, service: &Service) -> bool {
+/// Returns the names of the services whose tasks cannot move, by the reason. Leaves out those for which
+/// nobody expects a move: global services, jobs and services without tasks.
+#[must_use]
+pub fn staying_services(tables: &Tables) -> BTreeMap<&'static str, BTreeSet<&str>> {
+    let mut staying: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for service in tables.services.iter().filter(|service| has_replicas(service)) {
+        if let Some(reason) = reason_to_stay(tables, service) {
+            staying.entry(reason).or_default().insert(service.spec.name.as_str());
+        }
+    }
+    staying
+}
+
+fn has_replicas(service: &Service) -> bool {
+    matches!(service.spec.mode, ServiceMode::Replicated { replicas: 1.. }) && !service.removed && !service.stopped
+}
+
+/// Returns `None` if the tasks of a service have nothing on their nodes, and can be replaced now.
+fn reason_to_stay(tables: &Tables, service: &Service) -> Option<&'static str> {
     let (template, update) = (&service.spec.task_template, service.update_status.as_ref());
     let mut live = tables.tasks_of_service(service.id).filter(|task| task.is_runnable());
-    matches!(service.spec.mode, ServiceMode::Replicated { .. })
-        && !(service.removed || service.stopped || service.awaits_dependencies || template.exclusive)
-        && template.container.mounts.iter().all(|mount| matches!(mount.kind, MountKind::Tmpfs | MountKind::Image))
-        && template.restart_policy.as_ref().is_none_or(|policy| policy.condition != RestartCondition::None)
-        && template.owners().next().is_none()
-        && !tables.services.has(Key::Owner(service.spec.name.clone()))
-        && update.is_none_or(|update| !update.state.is_in_progress() && !update.state.is_paused())
-        && live.all(|task| task.status.state == TaskState::Running && !is_dirty(service, task))
+    if template.container.mounts.iter().any(|mount| !matches!(mount.kind, MountKind::Tmpfs | MountKind::Image)) {
+        Some("with volumes or bind mounts")
+    } else if template.exclusive {
+        Some("exclusive")
+    } else if template.restart_policy.as_ref().is_some_and(|policy| policy.condition == RestartCondition::None) {
+        Some("never restarted")
+    } else if template.owners().next().is_some() || tables.services.has(Key::Owner(service.spec.name.clone())) {
+        Some("tied to the node of another service")
+    } else if update.is_some_and(|update| update.state.is_in_progress() || update.state.is_paused()) {
+        Some("being updated or moved")
+    } else if service.awaits_dependencies
+        || live.any(|task| task.status.state != TaskState::Running || is_dirty(service, task))
+    {
+        Some("with tasks that are not running or outdated")
+    } else {
+        None
+    }
 }
 
 fn is_interrupted_by_a_move(service: &Service) -> bool {
@@ -141,9 +176,8 @@ fn choose(tables: &Tables, is_automatic: bool) -> Vec<Move> {
     }
     let mut forecast = Forecast { view, is_automatic, moves: Vec::new(), services: BTreeSet::new() };
     let mut staying: BTreeMap<NodeId, Vec<(&Service, &Arc<Task>)>> = BTreeMap::new();
-    let services =
-        tables.services.iter().filter(|it| is_movable(tables, it) && !(is_automatic && is_interrupted_by_a_move(it)));
-    for service in services {
+    let movable = tables.services.iter().filter(|it| has_replicas(it) && reason_to_stay(tables, it).is_none());
+    for service in movable.filter(|it| !(is_automatic && is_interrupted_by_a_move(it))) {
         let live = tables.tasks_of_service(service.id).filter(|task| task.is_runnable());
         let mut by_node: BTreeMap<NodeId, Vec<&Arc<Task>>> = BTreeMap::new();
         for (node, task) in live.filter_map(|task| Some((tables.nodes.get(task.node_id?)?, task))) {

@@ -20,11 +20,12 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
     let mut nodes: Vec<_> = tables.nodes.iter().collect();
     nodes.sort_by_key(|node| &node.description.hostname);
     let (proxies, mut problems) = (routes::proxy_problems(tables), Vec::new());
+    let is_alone = nodes.iter().filter(|node| node.status.state == NodeState::Ready).count() == 1;
     for node in nodes {
         let name = node.display_name();
         let mut found = match node.status.state {
             NodeState::Ready => of_ready_node(tables, node, reachable),
-            NodeState::Down | NodeState::Unknown => vec![outage(node)],
+            NodeState::Down | NodeState::Unknown => vec![outage(node, is_alone)],
         };
         if let Some(NodeRemoval::Failed(reason)) = &node.removal {
             found.push(Problem::new("removal", format!("the removal of node {name} has failed: {reason}")));
@@ -40,13 +41,18 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
     problems
 }
 
-fn outage(node: &Node) -> Problem {
+/// `is_alone` says that only this manager is up.
+fn outage(node: &Node, is_alone: bool) -> Problem {
     let (name, message) = (node.display_name(), &node.status.message);
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
     let mut problem = Problem::new("down", format!("node {name} is {}{message}", node.status.state.as_str()));
     problem.evidence.extend(node.has_connected().then(|| format!("its last address was {}", node.status.addr)));
-    problem.with_remedy(format!(
-        "Check the host, its network and 'journalctl -u skep' there. If it is gone for good, run 'skep node remove {name}'."
+    let moved = if is_alone {
+        " If this manager has a new address, run 'skep swarm reconnect' with the nodes' addresses."
+    } else {
+        ""
+    };
+    problem.with_remedy(format!( "Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run 'skep node remove {name}'."
     ))
 }
 

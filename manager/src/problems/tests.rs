@@ -193,3 +193,13 @@ fn problems_of_services_name_the_node_that_has_caused_them() {
         pass(&mut lab, 60);
     }
 }
+
+#[test]
+fn manager_that_has_lost_all_nodes_suggests_reconnecting() {
+    let mut lab = World::new(3, spec(|_| {}));
+    let suggests = |lab: &World| find(&lab.tables, &BTreeSet::new(), lab.now)[0].remedy.contains("swarm reconnect");
+    lab.node(2, |node| node.status.state = NodeState::Down);
+    assert!(!suggests(&lab));
+    lab.node(3, |node| node.status.state = NodeState::Down);
+    assert!(suggests(&lab));
+}

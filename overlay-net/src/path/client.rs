@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 
 use super::DataPathConfig;
-use super::message::{DataPathChange, DataPathRequest, DataPathResponse, DataPathState, TunnelStatus, receive, send};
+use super::message::{DataPathRequest, DataPathResponse, DataPathState, TunnelStatus, receive, send};
 
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -25,8 +25,6 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection to the data path's process.
 pub(crate) struct DataPathClient {
     stream: UnixStream,
-    /// The configuration that was sent to the process.
-    sent: DataPathState,
     token: u64,
 }
 
@@ -80,7 +78,7 @@ impl DataPathClient {
     async fn connect(socket: &Path) -> io::Result<Self> {
         let mut stream = UnixStream::connect(socket).await?;
         match tokio::time::timeout(RESPONSE_TIMEOUT, receive(&mut stream)).await {
-            Ok(Ok(Some(DataPathResponse::Ready))) => Ok(Self { stream, sent: DataPathState::default(), token: 0 }),
+            Ok(Ok(Some(DataPathResponse::Ready))) => Ok(Self { stream, token: 0 }),
             Ok(Ok(_)) => Err(io::Error::other("the data path process sent an unexpected message")),
             Ok(Err(error)) => Err(error),
             Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the data path process does not answer")),
@@ -89,27 +87,13 @@ impl DataPathClient {
 
     /// Sends the complete configuration, and waits until it is applied.
     pub(crate) async fn replace(&mut self, state: DataPathState) -> io::Result<()> {
-        self.request(&DataPathRequest::Replace(Box::new(state.clone()))).await?;
-        self.sent = state;
+        self.request(&DataPathRequest::Replace(Box::new(state))).await?;
         self.sync().await
     }
 
-    /// Sends the changes since the last configuration, and waits until they are applied.
-    pub(crate) async fn update(&mut self, state: DataPathState) -> io::Result<()> {
-        let Some(change) = self.sent.change_to(&state) else { return Ok(()) };
-        self.request(&DataPathRequest::Change(Box::new(change))).await?;
-        self.sent = state;
-        self.sync().await
-    }
-
-    /// Sends `change` to the data path process, and waits until it is applied. Unlike
-    /// [`update`](Self::update), which computes the difference from a complete configuration, this
-    /// method takes only the difference.
-    pub(crate) async fn change(&mut self, change: DataPathChange) -> io::Result<()> {
-        if change == DataPathChange::default() {
-            return Ok(());
-        }
-        self.sent.apply(change.clone());
+    /// Sends the changes from `before` to `after`, and waits until they are applied.
+    pub(crate) async fn change(&mut self, before: &DataPathState, after: &DataPathState) -> io::Result<()> {
+        let Some(change) = before.change_to(after) else { return Ok(()) };
         self.request(&DataPathRequest::Change(Box::new(change))).await?;
         self.sync().await
     }
@@ -201,7 +185,7 @@ mod tests {
     #[tokio::test]
     async fn large_request_times_out_if_the_process_does_not_read() {
         let (stream, mut frozen_process) = UnixStream::pair().unwrap();
-        let mut client = DataPathClient { stream, sent: DataPathState::default(), token: 0 };
+        let mut client = DataPathClient { stream, token: 0 };
         let gateways = (0..200_000).map(|number| IpAddr::V6(Ipv6Addr::from_bits(number))).collect();
         let replace = client.replace(DataPathState { gateways, ..DataPathState::default() });
         let error =

@@ -10,6 +10,8 @@ use skep_model::{IpSubnet, NetworkId, NodeId, SecretBytes, encoding};
 use skep_name_server::{NameServerConfig, Zone};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+use crate::map_changes::{Changes, changes, merge};
+
 /// The index of a peer. Each node assigns its own indexes, starting from 1.
 pub(crate) type PeerIndex = u16;
 
@@ -72,27 +74,39 @@ pub(crate) enum DataPathRequest {
 pub(crate) struct DataPathChange {
     pub(crate) keys: Option<Vec<SecretBytes>>,
     pub(crate) peers: Option<BTreeMap<PeerIndex, PeerConfig>>,
-    /// Changed addresses, each with its new peer, or with `None` if the address was removed.
-    pub(crate) addresses: BTreeMap<IpAddr, Option<PeerIndex>>,
+    pub(crate) addresses: Changes<IpAddr, PeerIndex>,
     pub(crate) networks: Option<(BTreeSet<IpSubnet>, BTreeSet<IpAddr>, BTreeSet<IpSubnet>)>,
-    pub(crate) zones: BTreeMap<DnsZoneKey, Option<Zone>>,
+    /// Zones that were added, renamed or removed.
+    pub(crate) zones: Changes<DnsZoneKey, Zone>,
     /// Changed names in existing zones.
     pub(crate) names: BTreeMap<DnsZoneKey, DnsNameUpdates>,
-    pub(crate) dns_servers: BTreeMap<String, Option<ContainerDns>>,
+    pub(crate) dns_servers: Changes<String, ContainerDns>,
 }
 
-/// DNS names with their new addresses.
+/// The changed records of a [`Zone`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct DnsNameUpdates {
-    pub(crate) v4: BTreeMap<String, Vec<Ipv4Addr>>,
-    pub(crate) v6: BTreeMap<String, Vec<Ipv6Addr>>,
+    names: Changes<String, Vec<Ipv4Addr>>,
+    reverse: Changes<Ipv4Addr, String>,
+    names_v6: Changes<String, Vec<Ipv6Addr>>,
+    reverse_v6: Changes<Ipv6Addr, String>,
 }
 
 impl DnsNameUpdates {
-    /// Adds these DNS records to `zone`, replacing records of the same name.
+    fn new(before: &Zone, after: &Zone) -> Self {
+        Self {
+            names: changes(&before.names, &after.names),
+            reverse: changes(&before.reverse, &after.reverse),
+            names_v6: changes(&before.names_v6, &after.names_v6),
+            reverse_v6: changes(&before.reverse_v6, &after.reverse_v6),
+        }
+    }
+
     pub(crate) fn apply_to(&self, zone: &mut Zone) {
-        zone.names.extend(self.v4.clone());
-        zone.names_v6.extend(self.v6.clone());
+        merge(&mut zone.names, self.names.clone());
+        merge(&mut zone.reverse, self.reverse.clone());
+        merge(&mut zone.names_v6, self.names_v6.clone());
+        merge(&mut zone.reverse_v6, self.reverse_v6.clone());
     }
 }
 
@@ -136,13 +150,21 @@ impl DataPathState {
     /// Returns the changes from this state to `next`, or `None` if they are equal.
     pub(crate) fn change_to(&self, next: &Self) -> Option<DataPathChange> {
         let networks = |state: &Self| (state.subnets.clone(), state.gateways.clone(), state.ingress.clone());
+        let (mut zones, mut names) = (changes(&self.zones, &next.zones), BTreeMap::new());
+        zones.retain(|key, zone| match (self.zones.get(key), zone) {
+            (Some(before), Some(after)) if before.network == after.network => {
+                names.insert(key.clone(), DnsNameUpdates::new(before, after));
+                false
+            }
+            _ => true,
+        });
         let change = DataPathChange {
             keys: (self.keys != next.keys).then(|| next.keys.clone()),
             peers: (self.peers != next.peers).then(|| next.peers.clone()),
             addresses: changes(&self.addresses, &next.addresses),
             networks: (networks(self) != networks(next)).then(|| networks(next)),
-            zones: changes(&self.zones, &next.zones),
-            names: BTreeMap::new(),
+            zones,
+            names,
             dns_servers: changes(&self.dns_servers, &next.dns_servers),
         };
         (change != DataPathChange::default()).then_some(change)
@@ -166,24 +188,6 @@ impl DataPathState {
             }
         }
         merge(&mut self.dns_servers, change.dns_servers);
-    }
-}
-
-fn changes<K: Ord + Clone, V: Clone + PartialEq>(
-    before: &BTreeMap<K, V>,
-    after: &BTreeMap<K, V>,
-) -> BTreeMap<K, Option<V>> {
-    let gone = before.keys().filter(|key| !after.contains_key(key)).map(|key| (key.clone(), None));
-    let new = after.iter().filter(|(key, value)| before.get(key) != Some(value));
-    gone.chain(new.map(|(key, value)| (key.clone(), Some(value.clone())))).collect()
-}
-
-fn merge<K: Ord, V>(map: &mut BTreeMap<K, V>, changes: BTreeMap<K, Option<V>>) {
-    for (key, value) in changes {
-        match value {
-            Some(value) => drop(map.insert(key, value)),
-            None => drop(map.remove(&key)),
-        }
     }
 }
 

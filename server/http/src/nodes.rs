@@ -9,6 +9,7 @@ use skep_api_types::node as api;
 use skep_api_types::operation::Started;
 use skep_manager::control::Command;
 use skep_manager::named_volumes::{DrainMode, VolumeCommand};
+use skep_manager::rebalance;
 use skep_model::{Node, NodeSpec};
 use skep_raft_store::Tables;
 
@@ -131,17 +132,21 @@ pub(super) async fn balance_managers(state: State) -> Result<(), ApiError> {
     Ok(())
 }
 
-pub(super) async fn rebalancing_moves(state: State) -> Result<Json<Vec<api::TaskMove>>, ApiError> {
+pub(super) async fn plan_rebalancing(state: State) -> Result<Json<api::RebalancingPlan>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
     let name = |id| tables.nodes.get(id).map(|node| node.display_name()).unwrap_or_default();
-    let describe = |skep_manager::Move { task, from, to, interrupts }| api::TaskMove {
+    let describe = |rebalance::Move { task, from, to, interrupts }| api::TaskMove {
         task: task.slot_name(),
         service: task.service_name.clone(),
         from: name(from),
         to: name(to),
         interrupts,
     };
-    Ok(Json(skep_raft_store::compute(|| skep_manager::rebalancing_moves(&tables)).into_iter().map(describe).collect()))
+    let (moves, staying) =
+        skep_raft_store::compute(|| (rebalance::moves(&tables), rebalance::staying_services(&tables)));
+    let staying =
+        staying.into_iter().map(|(reason, names)| (reason.into(), names.into_iter().map(String::from).collect()));
+    Ok(Json(api::RebalancingPlan { moves: moves.into_iter().map(describe).collect(), staying: staying.collect() }))
 }
 
 pub(super) async fn rebalance(state: State) -> Result<(), ApiError> {

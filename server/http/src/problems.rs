@@ -6,8 +6,8 @@ use axum::Json;
 use serde::Deserialize;
 use skep_api_types::monitoring::{ClusterTotals, Explanation};
 use skep_manager::applications::{self, services_of};
-use skep_manager::autoscaling;
 use skep_manager::problems::{self, TaskCounts, task_counts};
+use skep_manager::{autoscaling, rebalance};
 use skep_model::application::ReleaseState;
 use skep_model::problem::Problem;
 use skep_model::suggestion::suggest;
@@ -44,6 +44,7 @@ pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> 
     let mut explanation = compute(|| select(&tables, problems::find(&tables, &reachable, now()), &query))?;
     if query.subject.is_empty() {
         explanation.notes.extend(problems::single_point_of_failure(&tables, &reachable));
+        explanation.notes.extend(rebalance::describe(tables.services.iter()));
         explanation.totals = Some(compute(|| totals(&tables)));
     }
     if is_on(&query.logs) {
@@ -111,7 +112,10 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
         return Ok(Explanation {
             summary: describe_service(tables, service),
             problems,
-            notes: autoscaling::explain(service, now()),
+            notes: autoscaling::explain(service, now())
+                .into_iter()
+                .chain(rebalance::describe([service].into_iter()))
+                .collect(),
             totals: None,
         });
     } else if is_application {

@@ -130,7 +130,7 @@ routes! {
     /// Explains the problems of the cluster, or of a service, an application or a node.
     get "/problems" => problems::explain [query: problems::ProblemQuery, returns: api::monitoring::Explanation];
     /// Returns the tasks that rebalancing would move now.
-    get "/rebalancing" => nodes::rebalancing_moves [returns: Vec<api::node::TaskMove>];
+    get "/rebalancing" => nodes::plan_rebalancing [returns: api::node::RebalancingPlan];
     /// Starts to move tasks away from the nodes that have more than their share.
     post "/rebalancing" => nodes::rebalance [];
     /// Tells nodes the address of this manager, and returns a message for each that has not answered.

@@ -191,6 +191,16 @@ impl From<&skep_model::Node> for Node {
     }
 }
 
+/// What rebalancing would do now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RebalancingPlan {
+    pub moves: Vec<TaskMove>,
+    /// The names of the replicated services that cannot move, by the reason, such as `exclusive`.
+    pub staying: BTreeMap<String, Vec<String>>,
+}
+
 /// A task that rebalancing replaces by one on another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -25,7 +25,7 @@ use skep_chaos_tests::{is_root, program};
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
     println!("binary: {}", program().display());
-    let benchmarks: [(&str, fn()); 23] = [
+    let benchmarks: [(&str, fn()); 24] = [
         ("one-node", swarm::one_node),
         ("leader-killed", swarm::leader_killed),
         ("leader-cut", swarm::leader_cut),
@@ -36,6 +36,7 @@ fn main() {
         ("scale", scale::scale),
         ("large-mesh", scale::large_mesh),
         ("full-node", scale::full_node),
+        ("many-volumes", scale::many_volumes),
         ("rejoin", swarm::rejoin),
         ("overlay", overlay::overlay),
         ("packet-paths", packet_paths::packet_paths),

@@ -318,6 +318,24 @@ pub(crate) fn large_mesh() {
     show("memory of the managers", format!("{:.0?} MB", cluster.megabytes()));
 }
 
+/// Measures how long one more service takes to start in a cluster where many have a volume.
+pub(crate) fn many_volumes() {
+    let (mut cluster, count) = (LargeCluster::new(), size(2000));
+    cluster.workers.grow_to(count / 20);
+    let host = cluster.hosts.host(1);
+    let with_volume = |name: &str| {
+        let mut spec = service(name, 1);
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+            json!([{"Type": "volume", "Source": name, "Target": "/data"}]);
+        spec
+    };
+    let times = || [time_to_run(host, 9, |name| service(name, 1)), time_to_run(host, 9, with_volume)];
+    show("one more service, without and with a volume", format!("{:.1?}", times()));
+    create_many(host, count, |number| with_volume(&format!("db-{number}")));
+    await_all_running(host);
+    show(&format!("the same beside {count} services with volumes"), format!("{:.1?}", times()));
+}
+
 /// Measures how long one more service takes to start on a real node that runs many.
 pub(crate) fn full_node() {
     let (cluster, count) = (TestCluster::swarm(1, 1), size(500));

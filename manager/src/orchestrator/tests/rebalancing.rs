@@ -12,7 +12,7 @@ use skep_raft_store::Action;
 
 use super::{World, replicated, with_update};
 use crate::control::{Command, RequestId, change};
-use crate::orchestrator::rebalance::{moves, plan_automatic};
+use crate::orchestrator::rebalance::{describe, moves, plan_automatic, staying_services};
 use crate::quorum::Quorum;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -56,6 +56,10 @@ fn single_tasks_are_balanced_unless_they_have_volumes() {
     ["a", "b"].into_iter().for_each(|name| create(&mut world, name, Vec::new()));
     add_node(&mut world, 2);
     assert!(moves(&world.tables).iter().all(|it| it.interrupts));
+    assert_eq!(
+        staying_services(&world.tables),
+        [("with volumes or bind mounts", ["db1", "db2", "db3", "db4"].into())].into()
+    );
     execute(&mut world, Command::Rebalance);
     assert_eq!(world.running(), "n1:4 n2:2");
 }
@@ -90,8 +94,11 @@ fn automatic_moves_wait_for_stable_nodes_and_interrupt_no_service() {
     world.pass(4 * MINUTE);
     assert!(plan_automatic(&world.tables, world.now).is_empty());
     world.pass(MINUTE);
+    assert_eq!(describe(world.tables.services.iter()), None);
     world.write(plan_automatic(&world.tables, world.now).actions);
+    assert!(describe(world.tables.services.iter()).is_some_and(|note| note.contains(&world.service().spec.name)));
     world.pass(10 * MINUTE);
+    assert_eq!(describe(world.tables.services.iter()), None);
     assert_eq!(world.running(), "n1:5 n2:2");
     assert!(plan_automatic(&world.tables, world.now).is_empty());
 }

@@ -1,0 +1,423 @@
+//! Limits planning to the services and containers that have changed, so that a node with many of
+//! them starts one more quickly.
+//!
+//! The [`Planner`] compares the inputs with those of its last plan. It plans the affected [`Part`]s
+//! with the old and with the new inputs, and only the difference is applied.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use skep_model::overlay::{NetworkObject, NetworkObjectKey};
+use skep_model::{NetworkId, NodeId, SecretBytes};
+
+use crate::map_changes::{changes, merge};
+use crate::path::message::PeerIndex;
+use crate::plan::{DataPlaneConfig, DataPlaneInputs, LocalContainer, Mtus, Part, plan};
+
+/// The new configuration of the data plane.
+#[derive(Debug)]
+pub(crate) enum Plan {
+    Complete(Box<DataPlaneConfig>),
+    /// The configuration of some parts. That of all others stays.
+    Partial {
+        before: Box<DataPlaneConfig>,
+        after: Box<DataPlaneConfig>,
+    },
+}
+
+/// What must be planned again.
+#[derive(Debug)]
+pub(crate) enum Outdated {
+    Everything,
+    /// These parts, with their previous configuration.
+    Parts(BTreeSet<Part>, Box<DataPlaneConfig>),
+}
+
+/// A copy of the inputs of the last plan.
+#[derive(Debug)]
+pub(crate) struct Planner {
+    own: NodeId,
+    port: u16,
+    keys: Vec<SecretBytes>,
+    objects: BTreeMap<NetworkObjectKey, NetworkObject>,
+    locals: BTreeMap<String, LocalContainer>,
+    indexes: BTreeMap<NodeId, PeerIndex>,
+    avoided: BTreeSet<NodeId>,
+    mtus: Mtus,
+}
+
+impl Planner {
+    pub(crate) fn new(input: &DataPlaneInputs<'_>) -> Self {
+        Self {
+            own: input.own,
+            port: input.port,
+            keys: input.keys.to_vec(),
+            objects: input.objects.clone(),
+            locals: input.locals.clone(),
+            indexes: input.indexes.clone(),
+            avoided: input.avoided.clone(),
+            mtus: input.mtus.clone(),
+        }
+    }
+
+    fn input<'a>(&'a self, parts: Option<&'a BTreeSet<Part>>) -> DataPlaneInputs<'a> {
+        let Self { own, port, keys, objects, locals, indexes, avoided, mtus } = self;
+        DataPlaneInputs { own: *own, port: *port, keys, objects, locals, indexes, avoided, mtus, parts }
+    }
+
+    /// Stores new inputs. Returns what they affect, or `None` if they do not affect the data plane.
+    pub(crate) fn update(&mut self, new: &DataPlaneInputs<'_>) -> Option<Outdated> {
+        let (objects, locals) = (changes(&self.objects, new.objects), changes(&self.locals, new.locals));
+        let old = self.input(None);
+        let is_shared =
+            |key: &NetworkObjectKey| matches!(key, NetworkObjectKey::Peer(_) | NetworkObjectKey::Network(_));
+        let have_same_settings =
+            (old.keys, old.indexes, old.avoided, old.mtus) == (new.keys, new.indexes, new.avoided, new.mtus);
+        if !have_same_settings || objects.keys().any(is_shared) {
+            *self = Self::new(new);
+            return Some(Outdated::Everything);
+        }
+        let owners = objects.keys().flat_map(|key| [owner(&old, *key), owner(new, *key)]).flatten();
+        let mut parts: BTreeSet<Part> = owners.chain(locals.keys().cloned().map(Part::Container)).collect();
+        let outdated = (!parts.is_empty()).then(|| {
+            add_overlapping_parts(&mut parts, &old, new);
+            let before = plan(&self.input(Some(&parts)));
+            Outdated::Parts(parts, Box::new(before))
+        });
+        merge(&mut self.objects, objects);
+        merge(&mut self.locals, locals);
+        outdated
+    }
+
+    pub(crate) fn plan(&self, outdated: Outdated) -> Plan {
+        match outdated {
+            Outdated::Everything => Plan::Complete(Box::new(plan(&self.input(None)))),
+            Outdated::Parts(parts, before) => {
+                Plan::Partial { before, after: Box::new(plan(&self.input(Some(&parts)))) }
+            }
+        }
+    }
+}
+
+/// Returns the part whose configuration depends on an object.
+fn owner(input: &DataPlaneInputs<'_>, key: NetworkObjectKey) -> Option<Part> {
+    match input.objects.get(&key)? {
+        NetworkObject::Service(service) => Some(Part::Service(service.id)),
+        NetworkObject::Task(task) => Some(Part::Service(task.service)),
+        NetworkObject::NearTask(task, _) => owner(input, NetworkObjectKey::Task(*task)),
+        NetworkObject::Attachment(attachment) => Some(Part::Attachment(attachment.id)),
+        NetworkObject::Peer(_)
+        | NetworkObject::Network(_)
+        | NetworkObject::ProxySettings(_)
+        | NetworkObject::Routes(_)
+        | NetworkObject::Certificate(_) => None,
+    }
+}
+
+/// Something for which the configuration has one entry, even if several parts use it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Resource {
+    Address(Ipv4Addr),
+    /// The address of an interface on this node.
+    LocalAddress(Ipv4Addr),
+    PublishedPort(u16),
+    /// A DNS name in lower case, without the prefix `tasks.`.
+    Name(NetworkId, String),
+}
+
+impl Resource {
+    fn name(network: NetworkId, name: &str) -> Self {
+        let mut name = name.to_lowercase();
+        name.drain(..name.len() - name.trim_start_matches("tasks.").len());
+        Self::Name(network, name)
+    }
+}
+
+/// Adds the parts that share a resource with `parts`, such as two services with the same alias.
+fn add_overlapping_parts(parts: &mut BTreeSet<Part>, old: &DataPlaneInputs<'_>, new: &DataPlaneInputs<'_>) {
+    loop {
+        let mut used = BTreeSet::new();
+        for input in [old, new] {
+            visit_resources(&DataPlaneInputs { parts: Some(parts), ..*input }, |_, resource| _ = used.insert(resource));
+        }
+        let count = parts.len();
+        visit_resources(new, |part, resource| {
+            if used.contains(&resource) {
+                parts.insert(part.clone());
+            }
+        });
+        if parts.len() == count {
+            return;
+        }
+    }
+}
+
+/// Calls `visit` for each resource of each part.
+fn visit_resources(input: &DataPlaneInputs<'_>, mut visit: impl FnMut(&Part, Resource)) {
+    for service in input.services() {
+        let mut visit = |resource| visit(&Part::Service(service.id), resource);
+        service.ports.iter().for_each(|port| visit(Resource::PublishedPort(port.published_port)));
+        for joined in &service.networks {
+            joined.vip.into_iter().for_each(|vip| visit(Resource::Address(vip)));
+            let names = std::iter::once(&service.name).chain(&joined.aliases);
+            names.for_each(|name| visit(Resource::name(joined.network, name)));
+        }
+    }
+    for task in input.tasks() {
+        let mut visit = |resource| visit(&Part::Service(task.service), resource);
+        for &(network, address) in &task.addresses {
+            visit(Resource::Address(address));
+            std::iter::once(&task.name).chain(&task.other_names).for_each(|name| visit(Resource::name(network, name)));
+        }
+    }
+    for attachment in input.attachments() {
+        let mut visit = |resource| visit(&Part::Attachment(attachment.id), resource);
+        visit(Resource::Address(attachment.address));
+        attachment.names.iter().for_each(|name| visit(Resource::name(attachment.network, name)));
+    }
+    for (id, local) in input.containers() {
+        let part = Part::Container(id.clone());
+        local.addresses.iter().for_each(|interface| visit(&part, Resource::LocalAddress(interface.address)));
+        local.ports.iter().for_each(|port| visit(&part, Resource::PublishedPort(port.host_port)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_map, vec};
+    use proptest::prelude::*;
+    use skep_model::overlay::{OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer, ServiceNetwork};
+    use skep_model::port::{PortConfig, Protocol};
+    use skep_model::scaling::Locality;
+    use skep_model::{AttachmentId, OverlayIpv6, ServiceId, Subnet, TaskId};
+
+    use super::*;
+    use crate::path::message::DnsZoneKey;
+    use crate::plan::{HostPublishedPort, NetworkAddress};
+
+    const TASKS: u128 = 3;
+    const THIS_NODE: NodeId = NodeId::from_u128(1);
+
+    fn network(id: u128) -> NetworkObject {
+        let subnet: Subnet = format!("10.0.{id}.0/24").parse().unwrap();
+        let gateway = subnet.nth(1).unwrap();
+        let v6 = OverlayIpv6::new(format!("fd00:{id}::/64").parse().unwrap(), None, subnet, gateway).ok();
+        let (id, ingress) = (NetworkId::from_u128(id), id == 0);
+        let v6 = v6.filter(|_| id != NetworkId::from_u128(2));
+        let name = id.to_string();
+        let (encrypted, internal, mtu_bytes) = (id != NetworkId::from_u128(1), false, None);
+        NetworkObject::Network(OverlayNetwork {
+            id,
+            name,
+            subnet,
+            gateway,
+            v6,
+            encrypted,
+            internal,
+            ingress,
+            mtu_bytes,
+        })
+    }
+
+    fn address(network: u128, service: u128, number: u128) -> Ipv4Addr {
+        let last = 10 + service * 10 + number;
+        Ipv4Addr::new(10, 0, u8::try_from(network).unwrap(), u8::try_from(last).unwrap())
+    }
+
+    /// Returns a test service in the ingress network and two more networks. The service with ID 1
+    /// has no VIP in the last network.
+    fn service(id: u128, aliases: &[String]) -> NetworkObject {
+        let joined = |network: u128| ServiceNetwork {
+            network: NetworkId::from_u128(network),
+            vip: (id == 0 || network < 2).then(|| address(network, id, 9)),
+            aliases: aliases.to_vec(),
+        };
+        let port =
+            PortConfig { published_port: 8080 + u16::try_from(id).unwrap(), target_port: 80, ..PortConfig::default() };
+        let networks = (0..3).map(joined).collect();
+        let id = ServiceId::from_u128(id);
+        NetworkObject::Service(OverlayService { id, name: format!("Web{id}"), networks, ports: vec![port] })
+    }
+
+    fn task(service: u128, number: u128, serving: bool) -> NetworkObject {
+        NetworkObject::Task(OverlayTask {
+            id: TaskId::from_u128(service * TASKS + number),
+            service: ServiceId::from_u128(service),
+            name: format!("web.{service}.{number}"),
+            node: NodeId::from_u128(number),
+            addresses: (0..3).map(|n| (NetworkId::from_u128(n), address(n, service, number))).collect(),
+            serving,
+            other_names: Vec::new(),
+        })
+    }
+
+    fn objects(serving: &[bool], aliases: &[String]) -> BTreeMap<NetworkObjectKey, NetworkObject> {
+        let tasks = serving.iter().zip(0u128..).map(|(&serving, n)| task(n / TASKS, n % TASKS, serving));
+        let others = (0..3).map(network).chain((0..2).map(|id| service(id, aliases)));
+        others.chain(tasks).map(|object| (object.key(), object)).collect()
+    }
+
+    fn input<'a>(
+        objects: &'a BTreeMap<NetworkObjectKey, NetworkObject>,
+        locals: &'a BTreeMap<String, LocalContainer>,
+        indexes: &'a BTreeMap<NodeId, u16>,
+        keys: &'a [SecretBytes],
+    ) -> DataPlaneInputs<'a> {
+        static AVOIDED: BTreeSet<NodeId> = BTreeSet::new();
+        static MTUS: Mtus = Mtus { overlay_bytes: 1420, path_bytes: BTreeMap::new() };
+        DataPlaneInputs {
+            own: THIS_NODE,
+            keys,
+            port: 1,
+            objects,
+            locals,
+            indexes,
+            avoided: &AVOIDED,
+            mtus: &MTUS,
+            parts: None,
+        }
+    }
+
+    /// Returns a network and an address in it. There are so few that parts often share one.
+    fn any_address() -> impl Strategy<Value = (NetworkId, Ipv4Addr)> {
+        (0..3u128, 0..12u128).prop_map(|(network, host)| (NetworkId::from_u128(network), address(network, 0, host)))
+    }
+
+    fn any_name() -> impl Strategy<Value = String> {
+        "(tasks\\.)?[a-jA-C]"
+    }
+
+    fn any_object() -> impl Strategy<Value = NetworkObject> {
+        let (id, node) = (|| 0..5u128, || (0..3u128).prop_map(NodeId::from_u128));
+        let joined =
+            (any_address(), any::<bool>(), vec(any_name(), 0..2)).prop_map(|((network, vip), has_vip, aliases)| {
+                ServiceNetwork { network, vip: has_vip.then_some(vip), aliases }
+            });
+        let port = (80..86u16).prop_map(|published_port| PortConfig { published_port, ..PortConfig::default() });
+        let service = (id(), any_name(), vec(joined, 0..3), vec(port, 0..2)).prop_map(|(id, name, networks, ports)| {
+            NetworkObject::Service(OverlayService { id: ServiceId::from_u128(id), name, networks, ports })
+        });
+        let task = (0..8u128, id(), any_name(), node(), vec(any_address(), 0..3), any::<bool>(), vec(any_name(), 0..2));
+        let task = task.prop_map(|(id, service, name, node, addresses, serving, other_names)| {
+            let (id, service) = (TaskId::from_u128(id), ServiceId::from_u128(service));
+            NetworkObject::Task(OverlayTask { id, service, name, node, addresses, serving, other_names })
+        });
+        let attachment = (id(), node(), any_address(), vec(any_name(), 0..2));
+        let attachment = attachment.prop_map(|(id, node, (network, address), names)| {
+            NetworkObject::Attachment(OverlayAttachment {
+                id: AttachmentId::from_u128(id),
+                node,
+                network,
+                address,
+                names,
+            })
+        });
+        let near = (0..8u128).prop_map(|id| NetworkObject::NearTask(TaskId::from_u128(id), Locality::Node));
+        prop_oneof![4 => service, 8 => task, 2 => attachment, 3 => near, 1 => (0..3u128).prop_map(network)]
+    }
+
+    fn any_container() -> impl Strategy<Value = LocalContainer> {
+        (any_address(), vec(80..86u16, 0..2)).prop_map(|((network, address), ports)| LocalContainer {
+            netns: "/netns".into(),
+            addresses: vec![NetworkAddress { network, address, link: 0 }],
+            ports: ports
+                .into_iter()
+                .map(|host_port| HostPublishedPort {
+                    protocol: Protocol::Tcp,
+                    host_port,
+                    container_port: 1,
+                    on_all_addresses: true,
+                })
+                .collect(),
+            resolvers: Vec::new(),
+            is_default_route: true,
+            local_names: skep_name_server::Zone::default(),
+        })
+    }
+
+    fn peer(number: u128) -> NetworkObject {
+        NetworkObject::Peer(Peer {
+            node: NodeId::from_u128(number),
+            hostname: String::new(),
+            keys: Vec::new(),
+            endpoint: format!("192.0.2.{number}:4789"),
+            addresses: Vec::new(),
+            control_port: None,
+            encryption: skep_model::cluster::OverlayEncryption::WireGuard,
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn partial_plans_add_up_to_the_complete_plan(
+            steps in vec(
+                (
+                    vec((any_object(), proptest::bool::weighted(0.8)), 0..3),
+                    btree_map("[a-d]", proptest::option::of(any_container()), 0..2),
+                ),
+                1..40,
+            ),
+        ) {
+            let indexes = [(NodeId::from_u128(0), 1), (NodeId::from_u128(2), 2)].into();
+            let shared = (0..3).map(network).chain((0..3).map(peer));
+            let mut objects: BTreeMap<_, _> = shared.map(|object| (object.key(), object)).collect();
+            let mut locals = BTreeMap::new();
+            let mut planner = Planner::new(&input(&objects, &locals, &indexes, &[]));
+            let mut applied = plan(&planner.input(None));
+            for (changed, containers) in steps {
+                merge(&mut objects, changed.into_iter().map(|(it, stays)| (it.key(), stays.then_some(it))).collect());
+                merge(&mut locals, containers);
+                let input = input(&objects, &locals, &indexes, &[]);
+                match planner.update(&input).map(|outdated| planner.plan(outdated)) {
+                    Some(Plan::Partial { before, after }) => applied.replace_parts(&before, &after),
+                    Some(Plan::Complete(config)) => applied = *config,
+                    None => {}
+                }
+                prop_assert_eq!(&applied, &plan(&input));
+            }
+        }
+    }
+
+    #[test]
+    fn silent_nodes_get_no_connections_while_other_tasks_take_them() {
+        let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
+        let objects = objects(&[true, true, false, false, true, false], &[]);
+        let avoided = [NodeId::from_u128(1)].into();
+        let input = DataPlaneInputs { avoided: &avoided, ..input(&objects, &locals, &indexes, &[]) };
+        let backends = input.backends();
+        let backends_of = |service: u128| &backends[&(ServiceId::from_u128(service), NetworkId::from_u128(1))];
+        assert_eq!(*backends_of(0), [address(1, 0, 0)].into());
+        assert_eq!(
+            *backends_of(1),
+            [address(1, 1, 1)].into(),
+            "the only task receives connections although its node is silent"
+        );
+    }
+
+    #[test]
+    fn only_the_changed_service_and_those_with_the_same_name_are_planned() {
+        let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
+        for (aliases, services) in [(vec![], vec![0]), (vec!["shared".into()], vec![0, 1])] {
+            let mut objects = objects(&[true; 6], &aliases);
+            let mut planner = Planner::new(&input(&objects, &locals, &indexes, &[]));
+            assert!(planner.update(&input(&objects, &locals, &indexes, &[])).is_none());
+            objects.remove(&task(0, 0, true).key());
+            let outdated = planner.update(&input(&objects, &locals, &indexes, &[]));
+            let Some(Outdated::Parts(parts, _)) = outdated else { panic!("{outdated:?}") };
+            assert_eq!(parts, services.into_iter().map(|id| Part::Service(ServiceId::from_u128(id))).collect());
+        }
+    }
+
+    /// If the service's names were removed, the DNS server would forward queries for them to
+    /// upstream servers.
+    #[test]
+    fn service_without_tasks_keeps_its_dns_names() {
+        let (locals, indexes) = (BTreeMap::new(), BTreeMap::new());
+        let objects = objects(&[], &[]);
+        let desired = plan(&input(&objects, &locals, &indexes, &[]));
+        let zone = &desired.path.zones[&DnsZoneKey::Network(NetworkId::from_u128(2))];
+        for id in [0, 1].map(ServiceId::from_u128) {
+            assert_eq!(zone.names.get(&format!("tasks.web{id}").to_lowercase()), Some(&Vec::new()));
+        }
+    }
+}
