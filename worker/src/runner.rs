@@ -331,7 +331,7 @@ impl TaskRunner {
         let listens = async {
             let mut first_seen = None;
             while !ports.is_empty() {
-                let count = listening::count(pid, &ports);
+                let count = listening::count(pid, &ports).await;
                 // Once one port is listening, wait at most `OTHER_PORTS_TIMEOUT` for the rest. Some
                 // never open, such as 443 of a web server without a certificate.
                 if count == ports.len()
@@ -390,7 +390,7 @@ impl TaskRunner {
             let is_complete = expected.iter().all(|port| status.listening_ports.contains(port));
             let Some(delay) = delays.next().or_else(|| (!is_complete).then_some(PORT_CHECK_INTERVAL)) else { break };
             tokio::time::sleep(delay).await;
-            let (ports, mut loopback_ports) = listening::ports(pid, &expected);
+            let (ports, mut loopback_ports) = listening::ports(pid, &expected).await;
             loopback_ports.retain(|port| expected.contains(port) || ports.is_empty() && !expected.is_empty());
             let is_same = (&ports, &loopback_ports) == (&status.listening_ports, &status.loopback_ports);
             if !(is_same || ports.is_empty() && loopback_ports.is_empty()) {
@@ -498,10 +498,10 @@ impl TaskRunner {
         let state = self.engine.containers().inspect(&self.name()).map(|container| container.state);
         let Ok(ContainerState::Running(running)) = state else { return };
         let deadline = Instant::now() + BACKLOG_TIMEOUT;
-        if listening::is_server(running.pid) {
+        if listening::is_server(running.pid).await {
             tokio::time::sleep(IN_FLIGHT_TIME).await;
         }
-        while listening::has_backlog(running.pid) && Instant::now() < deadline {
+        while listening::has_backlog(running.pid).await && Instant::now() < deadline {
             tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
         }
     }

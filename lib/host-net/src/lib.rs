@@ -14,6 +14,7 @@ pub mod nfnetlink;
 pub mod nftables;
 pub mod port_use;
 mod rule_watch;
+pub mod tcp_sockets;
 
 pub use features::missing_link_kinds;
 pub use ipv6::{Ipv6Prefix, add_ipv6_address, allow_ipv6, allow_ipv6_in, forward_ipv6, has_ipv6};

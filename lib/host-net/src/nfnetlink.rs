@@ -125,6 +125,26 @@ pub fn request(kind: u16, flags: u16, sequence: u32, generic: [u8; GENERIC_LEN],
     message
 }
 
+/// Requests a list of objects, and returns the body of each message. The arguments are those of [`request`].
+pub(crate) fn dump(socket: &OwnedFd, kind: u16, generic: [u8; GENERIC_LEN], rest: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+    const DONE: u16 = 3;
+    const DUMP: u16 = 0x300;
+    send(socket, &request(kind, DUMP, 0, generic, rest))?;
+    let (mut buffer, mut bodies) = (vec![0; 64 << 10], Vec::new());
+    loop {
+        let len = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+        for (kind, body) in messages(&buffer[..len]) {
+            let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+            match kind {
+                DONE => return Ok(bodies),
+                ERROR if code != 0 => return Err(io::Error::from_raw_os_error(-code)),
+                ERROR => {}
+                _ => bodies.push(body.to_vec()),
+            }
+        }
+    }
+}
+
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
 /// The nfnetlink subsystem ID of nftables (`NFNL_SUBSYS_NFTABLES`).
@@ -221,25 +241,13 @@ impl PacketFilter {
 
     /// Lists objects like [`list`](Self::list), and returns the address family of each.
     pub fn list_with_family(&self, kind: u16, family: u8, attributes: &[Vec<u8>]) -> io::Result<Vec<(u8, Vec<u8>)>> {
-        const DONE: u16 = 3;
-        const DUMP: u16 = 0x300;
         let Some(socket) = &self.0 else { return Ok(Vec::new()) };
-        send(socket, &request(NFTABLES << 8 | kind, DUMP, 0, [family, 0, 0, 0], &attributes.concat()))?;
-        let mut buffer = vec![0; 64 << 10];
-        let mut listed = Vec::new();
-        loop {
-            let len = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
-            for (kind, body) in messages(&buffer[..len]) {
-                let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
-                match kind {
-                    DONE => return Ok(listed),
-                    ERROR if code == -(Errno::ENOENT as i32) => return Ok(Vec::new()),
-                    ERROR if code != 0 => return Err(io::Error::from_raw_os_error(-code)),
-                    ERROR => {}
-                    _ => listed.extend(body.split_at_checked(GENERIC_LEN).map(|(head, rest)| (head[0], rest.to_vec()))),
-                }
-            }
-        }
+        let bodies = match dump(socket, NFTABLES << 8 | kind, [family, 0, 0, 0], &attributes.concat()) {
+            Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => Vec::new(),
+            bodies => bodies?,
+        };
+        let split = |body: Vec<u8>| body.split_at_checked(GENERIC_LEN).map(|(head, rest)| (head[0], rest.to_vec()));
+        Ok(bodies.into_iter().filter_map(split).collect())
     }
 
     /// Applies `batch` in one nftables transaction, and waits for the kernel's acknowledgement.
