@@ -6,10 +6,11 @@ use std::fs;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use skep_host_net::RuleWatch;
-use skep_host_net::nfnetlink::{Batch, PacketFilter};
+use skep_host_net::conntrack::UdpForwards;
+use skep_host_net::nfnetlink::PacketFilter;
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
 use skep_model::{NodeId, with_causes};
 
@@ -31,9 +32,13 @@ pub(crate) struct DataPlane {
     /// network namespace, one for the host's.
     watches: [RuleWatch; 2],
     conntrack: ConntrackCleaner,
+    /// Removed addresses that `conntrack` has not been told about, because an update was interrupted.
+    removed: BTreeSet<IpAddr>,
+    /// The forwarded UDP ports that the host's conntrack entries follow.
+    forwarded: UdpForwards,
     /// Netlink sockets for changing nftables rules: one in the overlay namespace, one in the
-    /// host's.
-    filters: [Arc<PacketFilter>; 2],
+    /// host's. The blocking thread of an interrupted update may still use them.
+    filters: [Arc<Mutex<PacketFilter>>; 2],
     pub(crate) indexes: BTreeMap<NodeId, PeerIndex>,
     pub(crate) mtus: Mtus,
     /// The inputs of the applied configuration. `None` at first, and after an interrupted update.
@@ -49,7 +54,7 @@ impl DataPlane {
         path: DataPathClient,
         indexes: BTreeMap<NodeId, PeerIndex>,
     ) -> io::Result<Self> {
-        let filters = [kernel.netns().run(PacketFilter::open).await?, PacketFilter::open()?].map(Arc::new);
+        let filters = [kernel.netns().run(PacketFilter::open).await?, PacketFilter::open()?];
         let port = filters[0].port()?;
         let overlay_rules = kernel.netns().run(move || RuleWatch::open(TABLE, port)).await?;
         let host_rules = RuleWatch::open(MESH_TABLE, filters[1].port()?)?;
@@ -59,9 +64,11 @@ impl DataPlane {
             kernel,
             path,
             conntrack,
+            removed: BTreeSet::new(),
+            forwarded: UdpForwards::default(),
             applied: DataPlaneConfig::default(),
             watches: [overlay_rules, host_rules],
-            filters,
+            filters: filters.map(|filter| Arc::new(Mutex::new(filter))),
             indexes,
             planner: None,
         };
@@ -78,7 +85,6 @@ impl DataPlane {
     }
 
     pub(crate) async fn apply(&mut self, plan: Plan, is_fresh: bool) -> io::Result<()> {
-        let forwarded_before = self.applied.host_rules.host_udp_forwards();
         let (before, partial) = match plan {
             Plan::Complete(config) => (std::mem::replace(&mut self.applied, *config), None),
             Plan::Partial { before, after } => {
@@ -87,6 +93,7 @@ impl DataPlane {
             }
         };
         let after = partial.as_deref().unwrap_or(&self.applied);
+        self.removed.extend(before.live_addresses.difference(&after.live_addresses));
         if is_fresh {
             // The data path process may still have an unknown configuration from an earlier daemon,
             // so send the complete configuration instead of a diff.
@@ -106,11 +113,11 @@ impl DataPlane {
         self.kernel.set_fast_path(&self.applied.fast_path).await;
         // Delete the conntrack entries of deleted containers. Stale entries would direct packets to
         // an unused address, or to a new container with the same address.
-        let removed = before.live_addresses.difference(&after.live_addresses).copied();
-        self.conntrack.schedule(removed.collect(), self.applied.overlay_rules.overlay_udp_forwards());
-        let forwarded = self.applied.host_rules.host_udp_forwards();
-        if forwarded != forwarded_before {
-            delete_host_connections(move || forwarded.delete_stale_connections(&forwarded_before)).await;
+        self.conntrack.schedule(std::mem::take(&mut self.removed), self.applied.overlay_rules.overlay_udp_forwards());
+        let now = self.applied.host_rules.host_udp_forwards();
+        if now != self.forwarded {
+            let before = std::mem::replace(&mut self.forwarded, now.clone());
+            delete_host_connections(move || now.delete_stale_connections(&before)).await;
         }
         Ok(())
     }
@@ -142,27 +149,29 @@ pub(crate) async fn delete_host_connections(delete: impl FnOnce() -> io::Result<
 
 /// Changes the rules of one namespace. `before` is `None` if the rules in the kernel are unknown.
 async fn change_rules(
-    filter: &Arc<PacketFilter>,
+    filter: &Arc<Mutex<PacketFilter>>,
     desired: &DualStackTables,
     before: Option<&DualStackTables>,
 ) -> io::Result<()> {
     let batch = match before {
         Some(before) => desired.changes(before),
         None => {
-            let (filter, desired) = (filter.clone(), desired.clone());
-            tokio::task::spawn_blocking(move || desired.changes_since_restart(&filter))
-                .await
-                .map_err(io::Error::other)??
+            let desired = desired.clone();
+            with_filter(filter, move |filter| desired.changes_since_restart(filter)).await?
         }
     };
-    commit(filter, batch).await
+    with_filter(filter, |filter| filter.commit(batch)).await
 }
 
-/// Commits a batch of nftables changes. The kernel may delay the commit while it frees objects that
-/// earlier batches replaced.
-async fn commit(filter: &Arc<PacketFilter>, batch: Batch) -> io::Result<()> {
+/// Runs `work` on a blocking thread. The kernel may delay a commit while it frees objects that earlier
+/// batches replaced.
+async fn with_filter<T: Send + 'static>(
+    filter: &Arc<Mutex<PacketFilter>>,
+    work: impl FnOnce(&PacketFilter) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     let filter = filter.clone();
-    tokio::task::spawn_blocking(move || filter.commit(batch)).await.map_err(io::Error::other)?
+    let work = move || work(&filter.lock().expect("no thread panics while holding the lock"));
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// Assigns an unused number (the peer index) to every other node that has none yet.

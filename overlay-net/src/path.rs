@@ -98,7 +98,8 @@ async fn run(config: &Path) -> io::Result<()> {
         _ => {}
     }
     let listener = UnixListener::bind(&config.socket)?;
-    let mut data_path = DataPath { tunnels, state: DataPathState::default(), names: NameServers::default() };
+    let mut data_path =
+        DataPath { tunnels, state: DataPathState::default(), names: NameServers::default(), lacks_name_server: false };
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     loop {
         let stream = tokio::select! {
@@ -127,6 +128,8 @@ struct DataPath {
     tunnels: Arc<Tunnels>,
     state: DataPathState,
     names: NameServers<DnsZoneKey>,
+    /// Whether a name server has failed to start. The next change tries again.
+    lacks_name_server: bool,
 }
 
 impl DataPath {
@@ -138,7 +141,7 @@ impl DataPath {
                     self.state = *state;
                     self.apply().await;
                 }
-                DataPathRequest::Change(change) => match change.only_names() {
+                DataPathRequest::Change(change) => match change.only_names().filter(|_| !self.lacks_name_server) {
                     Some(names) => {
                         names.iter().for_each(|(key, names)| self.names.change(key, |zone| names.apply_to(zone)));
                         self.state.apply(*change);
@@ -159,7 +162,9 @@ impl DataPath {
 
     async fn apply(&mut self) {
         self.tunnels.replace_peers(&self.state);
-        for (id, error) in self.names.update(&self.state.zones, &self.state.dns_servers).await {
+        let failed = self.names.update(&self.state.zones, &self.state.dns_servers).await;
+        self.lacks_name_server = !failed.is_empty();
+        for (id, error) in failed {
             // Only log the error: the container may have just exited.
             eprintln!("cannot serve DNS to container {id}: {error}");
         }

@@ -18,7 +18,7 @@ use crate::plan::{DataPlaneConfig, DataPlaneInputs, LocalContainer, Mtus, Part, 
 #[derive(Debug)]
 pub(crate) enum Plan {
     Complete(Box<DataPlaneConfig>),
-    /// The configuration of some parts. That of all others stays.
+    /// The configuration of some parts. Other parts are unchanged.
     Partial {
         before: Box<DataPlaneConfig>,
         after: Box<DataPlaneConfig>,

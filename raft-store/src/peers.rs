@@ -30,9 +30,7 @@ pub struct PeerError {
 ///
 /// This happens if a new member uses the address of a former one.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "this address now belongs to Raft member {own:x}, not {to:x}: remove that one, unless it only has a new address"
-)]
+#[error("this address now belongs to Raft member {own:x}, not {to:x}: member {to:x} has moved, or must be removed")]
 pub struct WrongRecipient {
     pub to: RaftId,
     pub own: RaftId,

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Once;
 
 use skep_host_net::Netns;
 use skep_host_net::tcp_sockets;
@@ -65,7 +66,8 @@ async fn listeners(pid: i32) -> Vec<(u16, bool)> {
 async fn inside<T: Default + Send + 'static>(pid: i32, read: fn() -> io::Result<T>) -> T {
     let Ok(netns) = Netns::open(format!("/proc/{pid}/ns/net").as_ref()) else { return T::default() };
     netns.run(read).await.unwrap_or_else(|error| {
-        tracing::debug!(%error, pid, "cannot list the sockets of a container");
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| tracing::warn!(%error, "cannot see on which ports containers listen: tasks start late"));
         T::default()
     })
 }

@@ -17,8 +17,8 @@ const TAG_LEN_MAX: usize = 128;
 /// Splits a name into registry, repository, tag and digest, with Docker's defaults. Returns `None` for an
 /// invalid name. The grammar is that of the `distribution` project, which Docker uses.
 ///
-/// `Reference::from_str` is not used because it accepts tags in any script. Its pattern therefore takes
-/// longer to compile than a whole command takes otherwise.
+/// `Reference::from_str` also accepts tags that are not ASCII, and its Unicode pattern is slow to compile.
+/// Every command that names an image would wait for that.
 #[must_use]
 pub fn parse(name: &str) -> Option<Reference> {
     static GRAMMAR: LazyLock<Regex> = LazyLock::new(|| {

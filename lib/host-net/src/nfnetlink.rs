@@ -136,8 +136,8 @@ pub(crate) fn dump(socket: &OwnedFd, kind: u16, generic: [u8; GENERIC_LEN], rest
         for (kind, body) in messages(&buffer[..len]) {
             let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
             match kind {
-                DONE => return Ok(bodies),
-                ERROR if code != 0 => return Err(io::Error::from_raw_os_error(-code)),
+                DONE if code >= 0 => return Ok(bodies),
+                DONE | ERROR if code != 0 => return Err(io::Error::from_raw_os_error(-code)),
                 ERROR => {}
                 _ => bodies.push(body.to_vec()),
             }

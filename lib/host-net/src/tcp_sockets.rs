@@ -33,7 +33,7 @@ pub fn listeners() -> io::Result<Vec<Listener>> {
 /// Returns whether any connection is in its handshake, or waits for a program to accept it. This is as
 /// slow as reading `/proc/net/tcp`.
 pub fn has_backlog() -> io::Result<bool> {
-    // A connection can move from the first list to the second in between.
+    // Check handshakes first, because one may end and join a backlog between the two queries.
     Ok(!list(SYN_RECEIVED)?.is_empty() || listeners()?.iter().any(|listener| listener.backlog > 0))
 }
 
@@ -41,7 +41,12 @@ pub fn has_backlog() -> io::Result<bool> {
 fn list(state: u32) -> io::Result<Vec<Vec<u8>>> {
     let socket = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkSockDiag)?;
     let filter = [&(1_u32 << state).to_ne_bytes()[..], &[0; SOCKET_ID_LEN]].concat();
-    let of = |family: AddressFamily| dump(&socket, SOCK_DIAG_BY_FAMILY, [family as u8, TCP, 0, 0], &filter);
+    let explain = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => io::Error::new(io::ErrorKind::Unsupported, "the kernel module tcp_diag is missing"),
+        _ => error,
+    };
+    let of =
+        |family: AddressFamily| dump(&socket, SOCK_DIAG_BY_FAMILY, [family as u8, TCP, 0, 0], &filter).map_err(explain);
     Ok([of(AddressFamily::Inet)?, of(AddressFamily::Inet6)?].concat())
 }
 

@@ -104,7 +104,7 @@ fn has_replicas(service: &Service) -> bool {
     matches!(service.spec.mode, ServiceMode::Replicated { replicas: 1.. }) && !service.removed && !service.stopped
 }
 
-/// Returns `None` if the tasks of a service have nothing on their nodes, and can be replaced now.
+/// Returns why the tasks of a service cannot move now, or `None` if they can.
 fn reason_to_stay(tables: &Tables, service: &Service) -> Option<&'static str> {
     let (template, update) = (&service.spec.task_template, service.update_status.as_ref());
     let mut live = tables.tasks_of_service(service.id).filter(|task| task.is_runnable());

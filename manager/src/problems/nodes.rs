@@ -41,7 +41,7 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
     problems
 }
 
-/// `is_alone` says that only this manager is up.
+/// Explains that a node is down. `is_alone` says that only this manager is up.
 fn outage(node: &Node, is_alone: bool) -> Problem {
     let (name, message) = (node.display_name(), &node.status.message);
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
@@ -52,7 +52,8 @@ fn outage(node: &Node, is_alone: bool) -> Problem {
     } else {
         ""
     };
-    problem.with_remedy(format!( "Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run 'skep node remove {name}'."
+    problem.with_remedy(format!(
+        "Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run 'skep node remove {name}'."
     ))
 }
 
