@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
@@ -183,7 +182,6 @@ struct RunningServer<K> {
 struct Server<K> {
     config: RwLock<Arc<NameServerConfig<K>>>,
     zones: Zones<K>,
-    rotation: AtomicUsize,
     forwards: Semaphore,
     pending_queries: Arc<Semaphore>,
     connections: Arc<Semaphore>,
@@ -227,7 +225,6 @@ impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
         Self {
             config: RwLock::new(Arc::new(config)),
             zones,
-            rotation: AtomicUsize::new(0),
             forwards: Semaphore::new(FORWARDS_MAX),
             pending_queries: Arc::new(Semaphore::new(QUERIES_MAX)),
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
@@ -315,7 +312,8 @@ impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
             self.config().networks.iter().filter_map(|network| zones.get(network).cloned()).collect()
         };
         let zones: Vec<&Zone> = zones.iter().map(AsRef::as_ref).collect();
-        answer(query, &zones, transport, self.rotation.fetch_add(1, Ordering::Relaxed))
+        // A counter would skip addresses, because clients send their queries in fixed patterns.
+        answer(query, &zones, transport, rand::random::<u32>() as usize)
     }
 
     /// Forwards a query to the upstream servers, one after the other.
@@ -430,5 +428,22 @@ mod tests {
         }
         assert_eq!(tasks.len(), QUERIES_MAX);
         serving.abort();
+    }
+
+    #[test]
+    fn clients_that_also_ask_for_ipv6_get_every_address_first() {
+        let addresses = Vec::from_iter((2..6).map(|host| Ipv4Addr::new(10, 0, 1, host)));
+        let zone = Zone { names: [("web".to_owned(), addresses)].into(), ..Zone::default() };
+        let config =
+            NameServerConfig { netns: PathBuf::new(), networks: vec![1], forward: false, resolvers: Vec::new() };
+        let server = Server::new(config, Arc::new(RwLock::new([(1, Arc::new(zone))].into())));
+        let mut for_ipv6 = Message::query();
+        for_ipv6.add_query(Query::query(Name::from_ascii("web.").unwrap(), RecordType::AAAA));
+        let first_addresses = (0..200).map(|_| {
+            server.answer(&for_ipv6.to_vec().unwrap(), Transport::Udp);
+            let Answer::Reply(reply) = server.answer(&query("web."), Transport::Udp) else { panic!("no reply") };
+            Message::from_vec(&reply).unwrap().answers[0].to_string()
+        });
+        assert_eq!(first_addresses.collect::<std::collections::BTreeSet<_>>().len(), 4);
     }
 }
