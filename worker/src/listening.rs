@@ -7,6 +7,7 @@ use std::sync::Once;
 
 use skep_host_net::Netns;
 use skep_host_net::tcp_sockets;
+use skep_model::with_causes;
 
 /// The first port that the kernel chooses for a socket, by default. Such ports change with each start.
 const EPHEMERAL_PORT_MIN: u16 = 32768;
@@ -67,7 +68,9 @@ async fn inside<T: Default + Send + 'static>(pid: i32, read: fn() -> io::Result<
     let Ok(netns) = Netns::open(format!("/proc/{pid}/ns/net").as_ref()) else { return T::default() };
     netns.run(read).await.unwrap_or_else(|error| {
         static WARNING: Once = Once::new();
-        WARNING.call_once(|| tracing::warn!(%error, "cannot see on which ports containers listen: tasks start late"));
+        WARNING.call_once(|| {
+            tracing::warn!(error = with_causes(&error), "cannot see on which ports containers listen: tasks start late")
+        });
         T::default()
     })
 }

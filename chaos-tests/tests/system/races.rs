@@ -83,7 +83,11 @@ fn exec_during_an_exit_reports_that_the_container_has_stopped() {
     let cluster = start_host();
     let host = cluster.host(1);
     let mut api = host.api();
-    let path = format!("/containers/{}", create(host, &json!({"Image": "busybox", "Cmd": ["sleep", "0.1"]})));
+    let id = create(host, &json!({"Image": "busybox", "Cmd": ["sleep", "0.1"]}));
+    // Such an exec rarely leaves a file in the runtime's directory, which must not prevent the next start.
+    let state = host.dir().join("run/state").join(&id);
+    std::fs::create_dir_all(&state).and_then(|()| std::fs::write(state.join("tenant-notify.sock"), "")).unwrap();
+    let path = format!("/containers/{id}");
     for _ in 0..25 {
         assert_eq!(api.post(&format!("{path}/start"), &Value::Null).unwrap().status, 204);
         let refused = loop {

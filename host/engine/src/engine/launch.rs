@@ -126,7 +126,7 @@ impl Launcher {
         tokio::task::spawn_blocking(prepared).await.map_err(io::Error::other)??;
         let started_at = now();
         let listener = container.listen_for_clients()?;
-        let (shim_pid, pid) = self.run_shim(&container.dirs.data, listener).await?;
+        let (shim_pid, pid) = self.run_shim(container, listener).await?;
         let health = if config.health.is_some() { HealthStatus::Starting } else { HealthStatus::None };
         Ok(RunningState {
             pid,
@@ -246,8 +246,11 @@ impl Launcher {
 
     /// Starts the shim and waits until the container runs. Returns the process ids of the shim and
     /// the container.
-    async fn run_shim(&self, dir: &Path, listener: OwnedFd) -> io::Result<(i32, i32)> {
-        let mut shim = self.runtimes.spawn_shim("shim", dir, listener)?;
+    async fn run_shim(&self, container: &Container, listener: OwnedFd) -> io::Result<(i32, i32)> {
+        if container.config().runtime.is_none() {
+            remove_leftover_state(&self.runtimes.state_dir(None).join(&container.id));
+        }
+        let mut shim = self.runtimes.spawn_shim("shim", &container.dirs.data, listener)?;
         let shim_pid = shim.id().and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
         let pid = read_response(&mut shim).await;
         // Reap the shim when it exits, so that it does not become a zombie.
@@ -264,15 +267,9 @@ impl Launcher {
         let result = tokio::task::spawn_blocking(move || {
             let _guard = released.lock_cgroup();
             let (id, dirs) = (&released.id, &released.dirs);
-            let state = root.join(id);
-            let deleted = if let Some(runtime) = &config.runtime {
-                RuntimeCli { runtime, root: &root }.delete(id, &dirs.data)
-            } else if state.exists() {
-                libcontainer::container::Container::load(state)
-                    .and_then(|mut container| container.delete(true))
-                    .map_err(io::Error::other)
-            } else {
-                Ok(())
+            let deleted = match &config.runtime {
+                Some(runtime) => RuntimeCli { runtime, root: &root }.delete(id, &dirs.data),
+                None => delete_runtime_state(&root.join(id)),
             };
             let unmounted = dirs.unmount();
             deleted.and(unmounted)
@@ -283,6 +280,28 @@ impl Launcher {
         self.volumes.unmount_for(&container.id, &container.config());
         self.networks.tear_down(container).await;
     }
+}
+
+/// Deletes the cgroup and the state directory of a container of the built-in runtime, if they exist.
+fn delete_runtime_state(dir: &Path) -> io::Result<()> {
+    let deleted = match has_runtime_state(dir) {
+        true => libcontainer::container::Container::load(dir.to_owned()).and_then(|mut it| it.delete(true)),
+        false => Ok(()),
+    };
+    if remove_leftover_state(dir) { Ok(()) } else { deleted.map_err(io::Error::other) }
+}
+
+fn has_runtime_state(dir: &Path) -> bool {
+    libcontainer::container::State::file_path(dir).exists()
+}
+
+/// Removes a state directory that has lost its state, and returns whether it is gone. An exec that starts
+/// during the deletion leaves a socket there, and the runtime would refuse to start the container again.
+fn remove_leftover_state(dir: &Path) -> bool {
+    if !has_runtime_state(dir) {
+        disk::remove_any(dir);
+    }
+    !dir.exists()
 }
 
 fn log_subject(container: &Container) -> ContainerMetadata {
