@@ -136,7 +136,7 @@ pub fn explain(service: &Service, now: Timestamp) -> Vec<String> {
     let (name, status) = (&service.spec.name, &service.scaling);
     let mut lines = vec![format!("service {name} scales between {min} and {max} replicas, for {targets} per task")];
     if service.spec.mode == (ServiceMode::Replicated { replicas: 0 }) {
-        lines.push("that is suspended while it is scaled to 0".to_owned());
+        lines.push("autoscaling is paused while the service has 0 replicas".to_owned());
     }
     if !status.last_change.is_empty() {
         lines.push(format!("{} min ago, it was {}", now.since(status.changed_at).as_secs() / 60, status.last_change));

@@ -32,9 +32,9 @@ pub(crate) struct DataPlane {
     /// network namespace, one for the host's.
     watches: [RuleWatch; 2],
     conntrack: ConntrackCleaner,
-    /// Removed addresses that `conntrack` has not been told about, because an update was interrupted.
+    /// Removed addresses whose conntrack cleanup is not scheduled yet. They survive an interrupted update.
     removed: BTreeSet<IpAddr>,
-    /// The forwarded UDP ports that the host's conntrack entries follow.
+    /// The forwarded UDP ports at the last cleanup of the host's conntrack table.
     forwarded: UdpForwards,
     /// Netlink sockets for changing nftables rules: one in the overlay namespace, one in the
     /// host's. The blocking thread of an interrupted update may still use them.

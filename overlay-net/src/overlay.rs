@@ -410,7 +410,7 @@ impl Overlay {
         applied.map(|()| revision)
     }
 
-    /// Plans and applies what has changed since the last call.
+    /// Plans and applies the changes since the last call.
     async fn apply_changes(&self, data_plane: &mut DataPlane) -> io::Result<()> {
         // Without its planner, the data plane applies everything again if this future is dropped.
         let (planner, keys) = (data_plane.planner.take(), self.keys().keys().to_vec());

@@ -76,7 +76,7 @@ impl DataPlaneConfig {
     }
 }
 
-/// Something that can be planned on its own.
+/// A service or container: the unit of incremental planning.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Part {
     /// A service with its tasks.

@@ -1,8 +1,7 @@
-//! Limits planning to the services and containers that have changed, so that a node with many of
-//! them starts one more quickly.
+//! Plans the data plane incrementally.
 //!
-//! The [`Planner`] compares the inputs with those of its last plan. It plans the affected [`Part`]s
-//! with the old and with the new inputs, and only the difference is applied.
+//! The [`Planner`] compares the inputs with those of its last plan to find the changed [`Part`]s. It
+//! plans each of them twice, with the old and the new inputs. The data plane applies the difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -25,7 +24,7 @@ pub(crate) enum Plan {
     },
 }
 
-/// What must be planned again.
+/// The portion of the configuration that must be planned again.
 #[derive(Debug)]
 pub(crate) enum Outdated {
     Everything,
@@ -65,7 +64,7 @@ impl Planner {
         DataPlaneInputs { own: *own, port: *port, keys, objects, locals, indexes, avoided, mtus, parts }
     }
 
-    /// Stores new inputs. Returns what they affect, or `None` if they do not affect the data plane.
+    /// Stores new inputs, and returns the outdated configuration. Returns `None` if all of it is still valid.
     pub(crate) fn update(&mut self, new: &DataPlaneInputs<'_>) -> Option<Outdated> {
         let (objects, locals) = (changes(&self.objects, new.objects), changes(&self.locals, new.locals));
         let old = self.input(None);
@@ -114,7 +113,8 @@ fn owner(input: &DataPlaneInputs<'_>, key: NetworkObjectKey) -> Option<Part> {
     }
 }
 
-/// Something for which the configuration has one entry, even if several parts use it.
+/// An address, port or DNS name. Parts that share one write the same entries of the configuration, so they
+/// must be planned together.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Resource {
     Address(Ipv4Addr),

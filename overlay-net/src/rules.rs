@@ -50,7 +50,7 @@ impl DualStackTables {
         batch
     }
 
-    /// Replaces the elements and chains of `before` with those of `after`.
+    /// Applies the difference between two partial plans to these complete tables.
     pub(crate) fn replace_parts(&mut self, before: &Self, after: &Self) {
         let v6 = self.v6.as_mut().zip(before.v6.as_ref().zip(after.v6.as_ref()));
         for (table, (before, after)) in std::iter::once((&mut self.v4, (&before.v4, &after.v4))).chain(v6) {

@@ -69,7 +69,7 @@ async fn inside<T: Default + Send + 'static>(pid: i32, read: fn() -> io::Result<
     netns.run(read).await.unwrap_or_else(|error| {
         static WARNING: Once = Once::new();
         WARNING.call_once(|| {
-            tracing::warn!(error = with_causes(&error), "cannot see on which ports containers listen: tasks start late")
+            tracing::warn!(error = with_causes(&error), "cannot list the ports of containers: tasks will start late")
         });
         T::default()
     })

@@ -446,8 +446,8 @@ fn check_returning_managers_join_the_recovered_swarm(cluster: &TestCluster) {
     first.reconnect();
     // The old managers step down although they have a leader, and become workers.
     await_roles(first, &["n1 Ready Leader", "n2 Ready", "n3 Ready", "n4 Ready"]);
-    // The old leader learns of the recovery through Raft. It then sends the other one to the new leader, which may
-    // demote that one before it has sent any Raft message itself.
+    // The old leader learns of the recovery through Raft. It redirects the old follower to the new leader, which
+    // may demote the follower before that notices the recovery. So only one of them must log its step-down.
     assert!((second.log() + &third.log()).contains("the cluster was recovered without this manager: it steps down"));
     for host in [second, third] {
         wait_until("the old manager has stopped", LIMIT, || {

@@ -84,7 +84,7 @@ fn exec_during_an_exit_reports_that_the_container_has_stopped() {
     let host = cluster.host(1);
     let mut api = host.api();
     let id = create(host, &json!({"Image": "busybox", "Cmd": ["sleep", "0.1"]}));
-    // Such an exec rarely leaves a file in the runtime's directory, which must not prevent the next start.
+    // The race can leave a socket in the runtime's state directory. That is rare, so create one here.
     let state = host.dir().join("run/state").join(&id);
     std::fs::create_dir_all(&state).and_then(|()| std::fs::write(state.join("tenant-notify.sock"), "")).unwrap();
     let path = format!("/containers/{id}");

@@ -125,7 +125,8 @@ pub fn request(kind: u16, flags: u16, sequence: u32, generic: [u8; GENERIC_LEN],
     message
 }
 
-/// Requests a list of objects, and returns the body of each message. The arguments are those of [`request`].
+/// Sends a netlink dump request of type `kind`, and returns the body of each reply. The request consists of
+/// the four bytes `generic`, which start with the address family, and `rest`.
 pub(crate) fn dump(socket: &OwnedFd, kind: u16, generic: [u8; GENERIC_LEN], rest: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     const DONE: u16 = 3;
     const DUMP: u16 = 0x300;

@@ -87,8 +87,8 @@ fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
     }
 }
 
-/// Returns the names of the services whose tasks cannot move, by the reason. Leaves out those for which
-/// nobody expects a move: global services, jobs and services without tasks.
+/// Returns the names of the replicated services that cannot move, grouped by reason. Omits stopped services
+/// and those with zero replicas.
 #[must_use]
 pub fn staying_services(tables: &Tables) -> BTreeMap<&'static str, BTreeSet<&str>> {
     let mut staying: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();

@@ -41,7 +41,7 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
     problems
 }
 
-/// Explains that a node is down. `is_alone` says that only this manager is up.
+/// Returns the problem for a node that is down. `is_alone` is true if only one node of the cluster is ready.
 fn outage(node: &Node, is_alone: bool) -> Problem {
     let (name, message) = (node.display_name(), &node.status.message);
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };

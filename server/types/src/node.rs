@@ -191,13 +191,13 @@ impl From<&skep_model::Node> for Node {
     }
 }
 
-/// What rebalancing would do now.
+/// The tasks that rebalancing would move, and the services that it cannot move.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RebalancingPlan {
     pub moves: Vec<TaskMove>,
-    /// The names of the replicated services that cannot move, by the reason, such as `exclusive`.
+    /// The names of the replicated services that cannot move. The key is the reason, such as `exclusive`.
     pub staying: BTreeMap<String, Vec<String>>,
 }
 

@@ -333,7 +333,7 @@ pub(crate) fn many_volumes() {
     show("one more service, without and with a volume", format!("{:.1?}", times()));
     create_many(host, count, |number| with_volume(&format!("db-{number}")));
     await_all_running(host);
-    show(&format!("the same beside {count} services with volumes"), format!("{:.1?}", times()));
+    show(&format!("one more service, after {count} with volumes"), format!("{:.1?}", times()));
 }
 
 /// Measures how long one more service takes to start on a real node that runs many.
@@ -353,7 +353,7 @@ pub(crate) fn full_node() {
     create_many(host, count, |number| spec(&format!("app-{number}"), number % networks));
     await_all_running(host);
     show(&format!("{count} services on {networks} networks"), format!("{:.1?}", start.elapsed()));
-    // The node looks at the ports of a new task during its first minute.
+    // Measure a node at rest: it checks the ports of each new task for a minute.
     std::thread::sleep(Duration::from_secs(62));
     let full = time_to_run(host, 9, |name| spec(name, 0));
     show(

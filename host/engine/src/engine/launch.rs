@@ -295,8 +295,10 @@ fn has_runtime_state(dir: &Path) -> bool {
     libcontainer::container::State::file_path(dir).exists()
 }
 
-/// Removes a state directory that has lost its state, and returns whether it is gone. An exec that starts
-/// during the deletion leaves a socket there, and the runtime would refuse to start the container again.
+/// Removes a state directory unless it contains `state.json`. Returns whether the directory is gone.
+///
+/// An exec can create a socket there while the runtime deletes the directory. The deletion then fails, and
+/// the runtime refuses to start the container as long as the directory exists.
 fn remove_leftover_state(dir: &Path) -> bool {
     if !has_runtime_state(dir) {
         disk::remove_any(dir);
