@@ -1,6 +1,6 @@
 //! Converts `x-routes`, the host names and paths under which the cluster serves a service.
 
-use skep_model::route::{AddressRange, ForwardAuth, Route, RouteSecret};
+use skep_model::route::{AddressRange, ForwardAuth, RequestRate, Route, RouteSecret};
 
 use crate::document::{YamlField, YamlMapReader};
 use crate::scope::ComposeContext;
@@ -31,11 +31,14 @@ fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resul
     let (host, path) = (keys.text("host")?.unwrap_or_default(), keys.text("path")?.unwrap_or_default());
     let route = Route {
         port: keys.number("port")?.unwrap_or_default(),
+        container_https: keys.flag("container_https")?,
         redirect: keys.text("redirect")?.unwrap_or_default(),
         strip_prefix: keys.flag("strip_prefix")?,
         basic_auth: keys.take("basic_auth").map(|field| secret(scope, &field)).transpose()?,
         forward_auth: keys.take("forward_auth").map(|field| forward_auth(scope, &field)).transpose()?,
         allow: keys.take("allow").map(|field| address_ranges(&field)).transpose()?.unwrap_or_default(),
+        rate_limit: keys.take("rate_limit").map(|field| request_rate(&field)).transpose()?,
+        concurrency_limit: keys.number("concurrency_limit")?,
         request_headers: keys.labels("request_headers")?,
         response_headers: keys.labels("response_headers")?,
         max_body: keys.bytes("max_body")?.filter(|size| !size.is_zero()),
@@ -60,6 +63,10 @@ fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resul
 
 fn address_ranges(field: &YamlField<'_>) -> anyhow::Result<Vec<AddressRange>> {
     field.texts()?.iter().map(|text| text.parse().map_err(|error: String| field.error_here(error))).collect()
+}
+
+fn request_rate(field: &YamlField<'_>) -> anyhow::Result<RequestRate> {
+    field.text()?.parse().map_err(|error: String| field.error_here(error))
 }
 
 /// Resolves the key of a top-level secret. An empty key is an error, so that an unset variable does

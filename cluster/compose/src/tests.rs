@@ -73,6 +73,7 @@ services:
     x-routes:
       - Shop.test/api/:8000
       - {host: admin.test, port: 80, basic_auth: users, certificate: cdn, sticky: true, max_body: 1k,
+         container_https: true, rate_limit: 100/m, concurrency_limit: 20,
          allow: [10.0.0.0/8], forward_auth: {service: login, port: 9091}}
   login: {image: a, x-routes: [login.test:9091]}
 secrets: {users: {content: 'ann:sesame'}, cdn: {external: true}}";
@@ -80,6 +81,7 @@ secrets: {users: {content: 'ann:sesame'}, cdn: {external: true}}";
     let expected = json!([
         {"Host": "shop.test", "Path": "/api", "Port": 8000},
         {"Host": "admin.test", "Port": 80, "BasicAuth": {"Name": "shop_users"}, "Certificate": {"Name": "cdn"},
+            "ContainerHttps": true, "RateLimit": "100/m", "ConcurrencyLimit": 20,
             "StickyCookie": "skep_task", "MaxBody": 1024, "Allow": ["10.0.0.0/8"],
             "ForwardAuth": {"Service": "shop_login", "Port": 9091, "Path": "", "Headers": []}},
     ]);

@@ -117,12 +117,27 @@ pub struct RouteSettings {
     pub accounts: Vec<AcmeAccount>,
     /// The CA for private names. `None` until the first route has such a name.
     pub private_ca: Option<PrivateCa>,
+    /// The current key and the previous one. The API never returns them.
+    #[added]
+    pub ticket_keys: Vec<TicketKey>,
+}
+
+/// A key with which all proxies encrypt TLS session tickets, so that a client can resume its session on any node.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct TicketKey {
+    pub secret: SecretBytes,
+    pub created_at: Timestamp,
+}
+
+impl TicketKey {
+    /// The time for which a key encrypts new tickets. It then still decrypts them for the same time.
+    pub const LIFETIME: std::time::Duration = std::time::Duration::from_hours(6);
 }
 
 impl Default for RouteSettings {
     fn default() -> Self {
         let (id, meta, spec) = (RouteSettingsId::from_u128(1), Meta::default(), RouteSettingsSpec::default());
-        Self { id, meta, spec, accounts: Vec::new(), private_ca: None }
+        Self { id, meta, spec, accounts: Vec::new(), private_ca: None, ticket_keys: Vec::new() }
     }
 }
 

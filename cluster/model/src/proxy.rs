@@ -18,6 +18,9 @@ pub struct ProxySettings {
     /// The answer to [`CHECK_TOKEN`](crate::route::CHECK_TOKEN).
     pub cluster: ClusterId,
     pub trusted_proxies: Vec<AddressRange>,
+    /// The secrets of the cluster's [`TicketKey`](crate::certificate::TicketKey)s, the newest first.
+    #[added]
+    pub ticket_keys: Vec<SecretBytes>,
 }
 
 /// The routes of one service.

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 use std::str::FromStr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_model_derive::Extensible;
@@ -25,6 +27,8 @@ pub const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 /// The challenge token that every proxy answers with the ID of its cluster. The leader uses it to
 /// check that a name leads to this cluster.
 pub const CHECK_TOKEN: &str = "skep-check";
+/// The path that every proxy answers with status 200 for any host, for the health checks of load balancers.
+pub const HEALTH_PATH: &str = "/.well-known/skep-health";
 
 const ROUTES_MAX: usize = 1000;
 const HOST_LEN_MAX: usize = 253;
@@ -46,7 +50,7 @@ pub struct Route {
     /// Empty, or a prefix such as `/api`, which matches `/api` and `/api/users`, but not `/apiary`.
     #[serde(skip_serializing_if = "is_default")]
     pub path: String,
-    /// The TCP port on which the tasks serve plain HTTP. 0 for a redirect.
+    /// The TCP port on which the tasks serve requests. 0 for a redirect.
     #[serde(skip_serializing_if = "is_default")]
     pub port: u16,
     /// The target of a permanent redirect (308). A host name keeps the request's scheme, path and
@@ -93,6 +97,18 @@ pub struct Route {
     /// cluster obtains a certificate.
     #[serde(skip_serializing_if = "is_default")]
     pub certificate: Option<RouteSecret>,
+    /// Whether the tasks serve HTTPS on `port` instead of plain HTTP. Their certificate is not checked.
+    #[added]
+    #[serde(skip_serializing_if = "is_default")]
+    pub container_https: bool,
+    /// Maximum rate of requests from one client address to one node. Further ones get status 429.
+    #[added]
+    #[serde(skip_serializing_if = "is_default")]
+    pub rate_limit: Option<RequestRate>,
+    /// Maximum number of open requests from one client address to one node. Further ones get status 429.
+    #[added]
+    #[serde(skip_serializing_if = "is_default")]
+    pub concurrency_limit: Option<NonZeroU32>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -121,6 +137,67 @@ pub struct ForwardAuth {
     pub path: String,
     /// The headers of the response, such as `Remote-User`, that replace the client's in the request.
     pub headers: Vec<String>,
+}
+
+/// The units of a [`RequestRate`]: the short name, the long name, and the number of seconds.
+const RATE_UNITS: [(&str, &str, u32); 3] = [("s", "second", 1), ("m", "minute", 60), ("h", "hour", 3600)];
+
+/// A number of requests per second, minute or hour: `20/s`, `100/m`, `1000/h`. A client may send the
+/// whole number at once, and regains it evenly during the period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct RequestRate {
+    pub requests: NonZeroU32,
+    period_seconds: u32,
+}
+
+impl RequestRate {
+    #[must_use]
+    pub const fn per_minute(requests: NonZeroU32) -> Self {
+        Self { requests, period_seconds: 60 }
+    }
+
+    #[must_use]
+    pub fn period(self) -> Duration {
+        Duration::from_secs(self.period_seconds.into())
+    }
+}
+
+impl FromStr for RequestRate {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parse = || {
+            let (requests, unit) = text.split_once('/')?;
+            let (_, _, period_seconds) =
+                RATE_UNITS.into_iter().find(|&(short, long, _)| unit == short || unit == long)?;
+            Some(Self { requests: requests.parse().ok()?, period_seconds })
+        };
+        parse().ok_or_else(|| format!("invalid rate {text:?}: use a number and a unit, such as 20/s, 100/m or 1000/h"))
+    }
+}
+
+impl fmt::Display for RequestRate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match RATE_UNITS.into_iter().find(|&(_, _, seconds)| seconds == self.period_seconds) {
+            Some((unit, _, _)) => write!(f, "{}/{unit}", self.requests),
+            None => write!(f, "{}/{}s", self.requests, self.period_seconds),
+        }
+    }
+}
+
+impl TryFrom<String> for RequestRate {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<RequestRate> for String {
+    fn from(rate: RequestRate) -> Self {
+        rate.to_string()
+    }
 }
 
 /// An IP address or a subnet: `203.0.113.7`, `10.0.0.0/8`, `2001:db8::/32`.
@@ -209,6 +286,13 @@ impl Route {
         format!("{}://{}", if self.http_only { "http" } else { "https" }, self.address())
     }
 
+    /// Returns whether the route refuses some clients or some of their requests.
+    #[must_use]
+    pub fn is_restricted(&self) -> bool {
+        let limits_clients = self.rate_limit.is_some() || self.concurrency_limit.is_some();
+        self.basic_auth.is_some() || self.forward_auth.is_some() || !self.allow.is_empty() || limits_clients
+    }
+
     pub fn secrets(&self) -> impl Iterator<Item = &RouteSecret> {
         self.basic_auth.iter().chain(&self.certificate)
     }
@@ -261,6 +345,9 @@ impl Route {
     fn check_options(&self) -> Result<(), String> {
         if self.http_only && self.certificate.is_some() {
             return Err("a route with http_only cannot have a certificate".into());
+        }
+        if self.container_https && self.port == 0 {
+            return Err("container_https needs a port".into());
         }
         if self.strip_prefix && self.path.is_empty() {
             return Err("strip_prefix needs a path".into());
@@ -433,6 +520,15 @@ mod tests {
             assert_eq!(range.contains(address.parse().unwrap()), expected, "{range} {address}");
         }
         assert!("10.0.0.0/33".parse::<AddressRange>().is_err());
+    }
+
+    #[test]
+    fn rate_needs_a_positive_number_and_a_unit() {
+        for (text, expected) in
+            [("20/s", Some("20/s")), ("5/minute", Some("5/m")), ("20", None), ("0/s", None), ("1/d", None)]
+        {
+            assert_eq!(text.parse::<RequestRate>().ok().map(String::from).as_deref(), expected, "{text}");
+        }
     }
 
     #[test]

@@ -1,13 +1,15 @@
-//! Decides the next step for each certificate. Also issues the certificates of private names.
+//! Decides the next step for each certificate. Also issues the certificates of private names, and
+//! rotates the keys for TLS session tickets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use skep_model::certificate::{AcmeAccount, Attempt, Order, PrivateCa};
+use skep_model::certificate::{AcmeAccount, Attempt, Order, PrivateCa, TicketKey};
 use skep_model::route::{self, is_private_name};
 use skep_model::{
-    Certificate, CertificateId, ClusterId, Meta, Node, NodeId, NodeState, ObjectKey, RouteSettings, Timestamp,
+    Certificate, CertificateId, ClusterId, Meta, Node, NodeId, NodeState, ObjectKey, RouteSettings, SecretBytes,
+    Timestamp,
 };
 use skep_pki::{private_ca, server_certificate};
 use skep_raft_store::{Tables, Transaction};
@@ -44,19 +46,25 @@ pub(super) struct Plan {
 /// confirmed to this leader.
 pub(super) fn plan(tables: &Tables, applied: &dyn Fn(NodeId) -> u64, now: Timestamp) -> (Transaction, Plan) {
     let (mut tx, hosts) = (Transaction::new(now), wanted_hosts(tables));
-    let has_work = !hosts.is_empty() || !tables.certificates.is_empty();
+    let serves_https = routes::all(tables).any(|(_, route)| !route.http_only);
+    let has_work = serves_https || !tables.certificates.is_empty();
     let Some(cluster) = tables.cluster().filter(|cluster| has_work && cluster.version >= route::SINCE) else {
         return (tx, Plan::default());
     };
     let stored = tables.route_settings.iter().next();
-    let mut settings = stored.map(|stored| RouteSettings::clone(stored)).unwrap_or_default();
+    let before = stored.map(|stored| RouteSettings::clone(stored)).unwrap_or_default();
+    let mut settings = before.clone();
     if settings.private_ca.is_none() && hosts.keys().any(|host| is_private_name(host)) {
         settings.private_ca = private_ca::generate(cluster.id, system_time(now)).ok();
-        if settings.private_ca.is_some() {
-            if stored.is_some() { tx.update(settings.clone()) } else { tx.create(settings.clone()) }
-        }
     }
-    let (slowest, plan) = (slowest_proxy(tables, applied), Plan::default());
+    let mut plan = Plan::default();
+    if serves_https {
+        plan.wakeup.request(rotate_ticket_keys(&mut settings.ticket_keys, now));
+    }
+    if settings != before {
+        if stored.is_some() { tx.update(settings.clone()) } else { tx.create(settings.clone()) }
+    }
+    let slowest = slowest_proxy(tables, applied);
     let mut planner = Planner { tables, cluster: cluster.id, settings, slowest, now, plan };
     for host in hosts.keys().filter(|host| tables.certificates.by_name(host).is_none()).take(CHANGES_MAX) {
         tx.create(planner.new_certificate(host));
@@ -78,6 +86,17 @@ pub(super) fn plan(tables: &Tables, applied: &dyn Fn(NodeId) -> u64, now: Timest
         if next == **stored { planner.plan.requests.extend(request) } else { tx.update(next) }
     }
     (tx, planner.plan)
+}
+
+/// Replaces the current key if it is due, and returns the time of the next rotation. Older keys are
+/// deleted, so that a later theft of the store does not reveal recorded TLS 1.2 sessions.
+fn rotate_ticket_keys(keys: &mut Vec<TicketKey>, now: Timestamp) -> Timestamp {
+    if let Some(due) = keys.first().and_then(|current| now.end_of_wait(current.created_at, TicketKey::LIFETIME)) {
+        return due;
+    }
+    keys.truncate(1);
+    keys.insert(0, TicketKey { secret: SecretBytes::new(rand::random::<[u8; 32]>().to_vec()), created_at: now });
+    now.plus(TicketKey::LIFETIME)
 }
 
 /// Returns the names for which the cluster obtains certificates, each with the time of the last change

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_model::certificate::{AcmeAccount, Challenge, RouteSettingsSpec};
+use skep_model::certificate::{AcmeAccount, Challenge, RouteSettingsSpec, TicketKey};
 use skep_model::node::testing;
 use skep_model::route::{Route, RouteSecret};
 use skep_model::{
@@ -271,6 +271,20 @@ fn unused_certificate_is_kept_until_its_end_without_renewal() {
     world.now = end;
     assert_eq!(world.settle(), (None, None));
     assert!(world.tables.certificates.is_empty());
+}
+
+#[test]
+fn ticket_keys_are_rotated_and_then_forgotten() {
+    let mut world = World::with_route("shop.test");
+    let keys = [(); 3].map(|()| {
+        let (_, wakeup) = world.settle();
+        assert_eq!(wakeup, Some(world.now.plus(TicketKey::LIFETIME)));
+        world.now = wakeup.unwrap();
+        world.tables.route_settings.iter().next().unwrap().ticket_keys.clone()
+    });
+    assert_eq!(keys.each_ref().map(Vec::len), [1, 2, 2]);
+    assert_eq!((&keys[1][1], &keys[2][1]), (&keys[0][0], &keys[1][0]));
+    assert_ne!(keys[1][0].secret, keys[0][0].secret);
 }
 
 #[test]

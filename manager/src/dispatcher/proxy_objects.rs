@@ -21,7 +21,9 @@ pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObjec
     match key {
         NetworkObjectKey::ProxySettings => {
             let (cluster, trusted_proxies) = (tables.cluster()?.id, routes::settings(tables).trusted_proxies);
-            Some(NetworkObject::ProxySettings(ProxySettings { cluster, trusted_proxies }))
+            let keys = tables.route_settings.iter().flat_map(|stored| &stored.ticket_keys);
+            let ticket_keys = keys.map(|key| key.secret.clone()).collect();
+            Some(NetworkObject::ProxySettings(ProxySettings { cluster, trusted_proxies, ticket_keys }))
         }
         NetworkObjectKey::Routes(id) => service_routes(tables, tables.services.get(id)?).map(NetworkObject::Routes),
         NetworkObjectKey::Certificate(id) => Some(NetworkObject::Certificate(served(tables.certificates.get(id)?))),

@@ -73,7 +73,11 @@ impl TestProxy {
         let (client, server) = start_server(listeners, None, timeouts).await;
         let routes = routes.into_iter().map(|route| ServedRoute { route, ..ServedRoute::default() }).collect();
         let config = ProxyConfig {
-            settings: ProxySettings { cluster: ClusterId::from_u128(7), trusted_proxies: Vec::new() },
+            settings: ProxySettings {
+                cluster: ClusterId::from_u128(7),
+                trusted_proxies: Vec::new(),
+                ticket_keys: Vec::new(),
+            },
             services: vec![ServiceRoutes { id: ServiceId::from_u128(1), name: "web".into(), routes }],
             certificates: Vec::new(),
         };

@@ -51,6 +51,7 @@ fn set_option(route: &mut Route, key: &str, value: &str) -> anyhow::Result<()> {
         "host" => {}
         "path" => value.trim_end_matches('/').clone_into(&mut route.path),
         "port" => route.port = value.parse()?,
+        "container-https" => route.container_https = value.parse()?,
         "redirect" => value.clone_into(&mut route.redirect),
         "strip-prefix" => route.strip_prefix = value.parse()?,
         "basic-auth" => route.basic_auth = secret(),
@@ -59,6 +60,8 @@ fn set_option(route: &mut Route, key: &str, value: &str) -> anyhow::Result<()> {
         "forward-auth-path" => value.clone_into(&mut route.forward_auth.get_or_insert_default().path),
         "forward-auth-header" => route.forward_auth.get_or_insert_default().headers.push(value.to_owned()),
         "allow" => route.allow.push(value.parse().map_err(|error: String| anyhow::anyhow!(error))?),
+        "rate-limit" => route.rate_limit = Some(value.parse().map_err(|error: String| anyhow::anyhow!(error))?),
+        "concurrency-limit" => route.concurrency_limit = Some(value.parse()?),
         "request-header" => route.request_headers.extend([key_and_value(value)]),
         "response-header" => route.response_headers.extend([key_and_value(value)]),
         "max-body" => route.max_body = Some(ByteSize(size(value)?)).filter(|size| !size.is_zero()),
