@@ -154,6 +154,8 @@ impl<'a> Receiver<'a> {
                     receiver.pass(channel, &mut input, destinations)?;
                     is_complete = true;
                 }
+                // Older senders may report their progress once more after a pass.
+                Update::Progress { .. } => {}
                 Update::Sync => {
                     receiver.unsynced.sync(&root).map_err(CopyError::of_root)?;
                     output.push(&Listed::Ready)?;

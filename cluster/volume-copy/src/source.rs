@@ -61,8 +61,12 @@ impl Source {
         Ok(Self { walker: Walker::new(root)?, links: HashMap::new(), links_memory: 0 })
     }
 
-    /// Returns the next entry. Calls `tick` at least once, and repeatedly while it waits.
+    /// Returns the next entry. Calls `tick` at least once for each entry, and repeatedly while it waits, but
+    /// not after the last one: the pass has ended with it.
     pub(crate) fn next(&mut self, tick: &mut dyn FnMut() -> Result<(), CopyError>) -> Result<Option<Entry>, CopyError> {
+        if self.walker.cursor.is_finished() {
+            return Ok(None);
+        }
         tick()?;
         let (name, inode) = match self.walker.next()? {
             None => return Ok(None),

@@ -417,6 +417,24 @@ fn hostile_sender_changes_nothing_outside_of_the_target() {
 }
 
 #[test]
+fn progress_at_the_end_of_a_pass_does_not_fail_the_copy() {
+    let mut pair = Pair::new();
+    let mut source = crate::source::Source::new(&pair.from).unwrap();
+    assert!(source.next(&mut || Ok(())).unwrap().is_some(), "the end of the root");
+    assert!(source.next(&mut || panic!("the sender may report progress after the pass")).unwrap().is_none());
+
+    let attributes = Attributes::read(&File::open(&pair.from).unwrap(), &pair.from.metadata().unwrap()).unwrap();
+    let of_older_sender = [
+        Update::Begin { sizes: vec![0] },
+        Update::Pass,
+        Update::Leave { attributes },
+        Update::Progress { done_bytes: 0 },
+        Update::Finish { pause: PAUSE },
+    ];
+    crate::receive(&Recorded::new(&of_older_sender, []), &mut pair.to, &Quiet).unwrap();
+}
+
+#[test]
 fn rate_is_limited() {
     let mut pair = Pair::new();
     fs::write(pair.from.join("file"), vec![1; 300_000]).unwrap();
