@@ -120,3 +120,20 @@ fn execs_survive_the_daemon_and_their_exit_codes_are_reported() {
     });
     host.ok(&["rm", "-f", "box"]);
 }
+
+#[test]
+fn exec_waits_for_the_container_of_a_task_that_is_starting() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    // The container of a replacement is created at once, and starts after the delay.
+    host.ok(&["service", "create", "-d", "--name", "app", "--restart-delay", "3s", "busybox", "sleep", "999"]);
+    host.await_replicas("app", "1/1");
+    host.ok(&["kill", &host.running()[0].0]);
+    let id = skep_chaos_tests::wait_for("the next container is created", LIMIT, || {
+        let ids = host.ok(&["ps", "-aq", "--filter", "status=created"]);
+        if ids.is_empty() { Err(host.ok(&["service", "ps", "app"])) } else { Ok(ids) }
+    });
+    assert_eq!(host.ok(&["exec", id.trim(), "echo", "ready"]), "ready\n");
+}

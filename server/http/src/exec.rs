@@ -9,8 +9,9 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use skep_api_types::Created;
 use skep_api_types::exec::{Exec, ExecConfig, ExecStart, ProcessConfig};
-use skep_engine::{EngineError, ExecSpec, ExecState};
+use skep_engine::{ContainerState, EngineError, ExecSpec, ExecState};
 use skep_log_drivers::Stream as LogSource;
+use skep_worker::TASK_ID_LABEL;
 
 use super::containers::attach::ResizeQuery;
 use super::hijack::{AttachOptions, AttachResult, CloseReason, parse_detach_keys};
@@ -22,6 +23,8 @@ use crate::logs::stream_frame;
 /// The maximum time that a connection stays open after the end of the output, waiting for the
 /// process to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum time that an exec waits for the worker to start the container of a task.
+const TASK_START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a start request in bytes.
 const START_LEN_MAX: usize = 64 << 10;
 
@@ -48,8 +51,22 @@ pub(super) async fn create(
         privileged: body.privileged,
         terminal_size: body.console_size.filter(|_| body.tty),
     };
+    await_start(&state, &id).await;
     let id = state.engine.execs().create(&id, spec)?;
     Ok((StatusCode::CREATED, Json(Created { id })))
+}
+
+/// Waits for a container that is just starting. Clients can learn the id of a task's container before the
+/// worker starts it.
+async fn await_start(state: &State, name: &str) {
+    let containers = state.engine.containers();
+    let is_task = containers.inspect(name).is_ok_and(|found| found.config.labels.contains_key(TASK_ID_LABEL));
+    if is_task && let Ok(mut changes) = containers.watch(name) {
+        let started = changes.wait_for(|state| !matches!(state, ContainerState::Created));
+        // After a timeout, the caller reports that the container is not running.
+        drop(tokio::time::timeout(TASK_START_TIMEOUT, started).await);
+    }
+    state.engine.execs().await_container_start(name).await;
 }
 
 pub(super) async fn start(state: State, Path(id): Path<String>, request: Request) -> Result<Response, ApiError> {

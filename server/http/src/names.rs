@@ -85,18 +85,31 @@ fn describe(tables: &Tables, service: &Service, replica: Option<u64>) -> Resolve
     let is_selected = |task: &&Arc<Task>| replica.is_none_or(|number| task.slot == Slot::Replica(number));
     let mut tasks: Vec<_> = tables.tasks_of_service(service.id).filter(is_selected).collect();
     tasks.sort_by_key(|task| (!task.is_runnable(), task.status.state != TaskState::Running, task.slot));
+    let mut containers: Vec<_> = tasks.iter().filter_map(|task| running_container(tables, task)).collect();
+    if containers.is_empty() {
+        // A node reports the process of a task a moment after its start.
+        let is_starting =
+            |task: &Task| task.desired_state == TaskState::Running && task.status.state >= TaskState::Ready;
+        containers.extend(tasks.iter().filter(|task| is_starting(task)).find_map(|task| container(tables, task)));
+    }
     ResolvedService {
         id: service.id.to_string(),
         name: service.spec.name.clone(),
         replica,
         stopped: service.stopped,
-        containers: tasks.into_iter().filter_map(|task| running_container(tables, task)).collect(),
+        containers,
     }
 }
 
 /// Returns the container of a task if it has a process, even if it is not healthy yet.
 fn running_container(tables: &Tables, task: &Task) -> Option<TaskContainer> {
-    let container = task.status.container_status.as_ref().filter(|container| container.pid != 0)?;
+    let has_process = task.status.container_status.as_ref().is_some_and(|container| container.pid != 0);
+    container(tables, task).filter(|_| has_process)
+}
+
+/// Returns the container of a task that has not ended, if its node is up.
+fn container(tables: &Tables, task: &Task) -> Option<TaskContainer> {
+    let container = task.status.container_status.as_ref()?;
     let node = tables.nodes.get(task.node_id?).filter(|node| node.status.state != NodeState::Down)?;
     (!task.status.state.is_terminal()).then(|| TaskContainer {
         id: container.container_id.clone(),

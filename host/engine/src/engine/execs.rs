@@ -130,6 +130,15 @@ impl Execs {
         Self { execs: Mutex::default(), runtimes, table, events, tasks }
     }
 
+    /// Waits until a start of the container that is in progress has succeeded or failed.
+    pub async fn await_container_start(&self, name: &str) {
+        if let Ok(container) = self.table.find(name)
+            && container.require_running().is_err()
+        {
+            drop(container.begin_operation().await);
+        }
+    }
+
     /// Creates an exec and returns its id. [`start`](Self::start) starts the process.
     pub fn create(&self, name: &str, spec: ExecSpec) -> Result<String, EngineError> {
         let container = self.table.find(name)?;
