@@ -272,6 +272,11 @@ fn disconnected_node_gets_no_requests_until_it_returns() {
             diagnosis.stdout.contains("ok       tunnel to n3") && diagnosis.stdout.contains("3 tasks of web");
         (diagnosis.success && is_healthy, format!("{diagnosis:?}"))
     });
+    wait_until("a worker describes the services and peers of the network", LIMIT, || {
+        let format = "{{len .Peers}} {{len .Services.web.Tasks}}";
+        let counts = cluster.host(2).run(&["network", "inspect", "-v", "-f", format, "green"]);
+        (counts.stdout == "3 3\n", format!("{counts:?}"))
+    });
     cluster.host(3).disconnect();
     wait_until("DNS does not return the disconnected node's task", LIMIT, || {
         let now = manager.look_up("ask.", "tasks.web");

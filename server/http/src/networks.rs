@@ -1,5 +1,6 @@
 //! Networks: those of the swarm, and local ones.
 
+mod assigned;
 pub(super) mod create;
 pub(super) mod diagnose;
 pub(super) mod endpoints;
@@ -18,7 +19,6 @@ use skep_engine::{ContainerDetails, ContainerState, DEFAULT_NETWORK, Endpoint, E
 use skep_manager::address_usage;
 use skep_manager::control::{Command, ControlErrorKind};
 use skep_model::overlay::OverlayNetwork;
-use skep_model::port::PortConfig;
 use skep_model::{IpSubnet, Network, NetworkId, SubnetUsage};
 use skep_raft_store::Tables;
 
@@ -298,6 +298,11 @@ pub(super) async fn inspect(
         }
         described.peers = Some(peers(&tables, id));
         described.services = is_verbose.then(|| services(&tables, id));
+    } else if let Some(node) = state.swarm.active().await {
+        node.overlay().with_objects(|objects, _| {
+            described.peers = Some(assigned::peers(objects, id));
+            described.services = is_verbose.then(|| assigned::services(objects, id));
+        });
     }
     Ok(Json(described))
 }
@@ -403,8 +408,7 @@ fn services(tables: &Tables, network: NetworkId) -> BTreeMap<String, api::Servic
         let tasks = tables.tasks_of_service(service.id).filter(|task| !task.status.state.is_terminal());
         let tasks: Vec<_> = tasks.filter_map(|task| task_info(task)).collect();
         if vip.is_some() || !tasks.is_empty() {
-            let port = |port: &PortConfig| format!("Target: {}, Publish: {}", port.target_port, port.published_port);
-            let ports = service.endpoint.ports.iter().map(port).collect();
+            let ports = service.endpoint.ports.iter().map(assigned::describe_port).collect();
             let vip = vip.map(|vip| vip.address.to_string());
             found.insert(service.spec.name.clone(), api::ServiceInfo { vip, ports, local_lb_index: 0, tasks });
         }
