@@ -264,7 +264,7 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
     let uses_ingress = |spec: &ServiceSpec| spec.mesh_ports().next().is_some();
     let replaces_tasks = *spec.task_template != *before.task_template
         || spec.host_ports().ne(before.host_ports())
-        || (uses_ingress(&spec) && !uses_ingress(&before));
+        || uses_ingress(&spec) != uses_ingress(&before);
     // Choose the spec that a later rollback restores. Normally, that is the spec being replaced.
     // But if the update to that spec never finished, the spec may be broken. In that case, take the
     // task template, ports and routes from the existing `previous_spec`, and all other settings, such as
@@ -282,10 +282,14 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
     } else {
         // The task template is unchanged. Reuse the old `Arc`, which existing tasks share, so that
         // the orchestrator can compare templates by pointer.
-        spec.task_template = before.task_template;
+        spec.task_template = before.task_template.clone();
         // An update that is in progress or paused keeps its state.
         if !matches!(state, Some(state) if state.is_in_progress() || state.is_paused()) {
             service.update_status = None;
+            // Docker replaces the tasks for other ports, so tools wait until an update has completed.
+            if spec.ingress_ports().ne(before.ingress_ports()) {
+                start_update(service, now);
+            }
         }
     }
     service.spec = spec;

@@ -385,8 +385,9 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
         return true;
     }
     // When a service gets its first ingress port or route, its tasks must be replaced to get an
-    // address in the ingress network. Later changes of these do not affect tasks.
-    if task.mesh_ports.is_empty() && service.spec.mesh_ports().next().is_some() {
+    // address in the ingress network. With its last one, they must leave that network. Other changes
+    // of these do not affect tasks.
+    if task.mesh_ports.is_empty() != service.spec.mesh_ports().next().is_none() {
         return true;
     }
     let wanted = &service.spec.task_template;

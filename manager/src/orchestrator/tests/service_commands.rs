@@ -39,6 +39,29 @@ fn update_image(world: &mut World) {
     execute(world, Command::UpdateService { id, version, change: ServiceChange::Spec(Box::new(spec)) }).unwrap();
 }
 
+#[test]
+fn change_of_published_ports_is_an_update_and_the_last_port_frees_the_ingress_network() {
+    use skep_model::port::PortConfig;
+    use skep_model::service::{EndpointSpec, UpdateState};
+    let mut world = World::new(1, spec());
+    world.write(vec![skep_raft_store::Action::Create(crate::fixtures::cluster().into())]);
+    execute(&mut world, Command::CreateNetwork { spec: skep_model::NetworkSpec::ingress() }).unwrap();
+    let publish = |world: &mut World, ports: &[u16]| {
+        let (id, version, mut spec) = (world.service().id, world.service().meta.version, world.service().spec.clone());
+        let port = |&published_port: &u16| PortConfig { target_port: 80, published_port, ..PortConfig::default() };
+        spec.endpoint_spec = Some(EndpointSpec { ports: ports.iter().map(port).collect(), ..EndpointSpec::default() });
+        execute(world, Command::UpdateService { id, version, change: ServiceChange::Spec(Box::new(spec)) }).unwrap();
+        world.pass(MINUTE);
+        assert_eq!(world.update_state(), Some(UpdateState::Completed), "{ports:?}");
+        world.tables.tasks.iter().find(|task| task.is_runnable()).unwrap().id
+    };
+    let first = publish(&mut world, &[8080]);
+    assert_eq!(publish(&mut world, &[8081]), first, "the task goes on");
+    publish(&mut world, &[]);
+    let id = world.tables.networks.iter().next().unwrap().id;
+    execute(&mut world, Command::RemoveNetwork { id }).unwrap();
+}
+
 /// Returns a service whose tasks are not restarted.
 fn spec() -> ServiceSpec {
     let mut spec = ServiceSpec { name: "app".into(), ..ServiceSpec::default() };
