@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use skep_host_net::RuleWatch;
-use skep_host_net::conntrack::UdpForwards;
+use skep_host_net::conntrack::{UdpForwards, keep_half_closed_connections};
 use skep_host_net::nfnetlink::PacketFilter;
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
 use skep_model::{NodeId, with_causes};
@@ -110,6 +110,12 @@ impl DataPlane {
         let [overlay, host] = &self.filters;
         change_rules(overlay, &after.overlay_rules, known.map(|before| &before.overlay_rules)).await?;
         change_rules(host, &after.host_rules, known.map(|before| &before.host_rules)).await?;
+        if is_fresh {
+            let inside = self.kernel.netns().run(keep_half_closed_connections).await;
+            if let Err(error) = inside.and_then(|()| keep_half_closed_connections()) {
+                tracing::warn!(error = with_causes(&error), "cannot raise the timeout of half-closed connections");
+            }
+        }
         self.kernel.set_fast_path(&self.applied.fast_path).await;
         // Delete the conntrack entries of deleted containers. Stale entries would direct packets to
         // an unused address, or to a new container with the same address.

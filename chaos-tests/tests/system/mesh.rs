@@ -55,6 +55,12 @@ fn every_node_serves_a_published_port_and_preserves_the_client_address() {
     for url in ["http://127.0.0.1:8080/".to_owned(), format!("http://{}:8080/", manager.addr())] {
         assert!(manager.curl(&url).contains("Hostname:"), "{url}");
     }
+    // A client that has closed its sending side can wait for its answer as long as any other.
+    let has_long_timeout = || {
+        let read = |state| std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_{state}"));
+        read("close_wait").unwrap() == read("established").unwrap()
+    };
+    assert!(manager.within_network(has_long_timeout) && manager.within_overlay(has_long_timeout));
     manager.ok(&["service", "rm", "web"]);
     cluster.await_no_container();
     wait_until("the interface of the routing mesh is removed", LIMIT, || {

@@ -190,6 +190,21 @@ fn value(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     attributes(bytes).into_iter().find(|(kind, ..)| *kind == wanted).map(|(_, _, value)| value)
 }
 
+/// Makes the calling thread's namespace remember half-closed TCP connections as long as established ones.
+///
+/// A client may close its sending side and then wait for a slow answer. By default, the kernel forgets the
+/// connection after 60 s, and with it the address translation that the answer needs. Call this after writing
+/// a NAT rule, which loads the kernel's module.
+pub fn keep_half_closed_connections() -> io::Result<()> {
+    let path = |state: &str| format!("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_{state}");
+    let read = |state: &str| std::fs::read_to_string(path(state))?.trim().parse::<u64>().map_err(io::Error::other);
+    let established_secs = read("established")?;
+    if read("close_wait")? < established_secs {
+        std::fs::write(path("close_wait"), established_secs.to_string())?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
