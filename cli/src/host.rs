@@ -4,6 +4,7 @@
 mod daemon_log;
 mod demo;
 pub(crate) mod setup;
+pub(crate) mod shutdown;
 pub(crate) mod uninstall;
 
 use std::ffi::{CString, OsString};
@@ -17,7 +18,7 @@ use crate::{Cli, Command, output};
 /// Returns whether [`run`] implements a command.
 pub(crate) fn has_command(command: &Command) -> bool {
     use Command::*;
-    matches!(command, Check | ClusterVersion | Daemon(_) | Demo | Setup(_) | Uninstall(_))
+    matches!(command, Check | ClusterVersion | Daemon(_) | Demo | Setup(_) | Shutdown(_) | Uninstall(_))
 }
 
 /// Runs a command for which [`has_command`] is true. `host` is the value of `--host`.
@@ -29,6 +30,7 @@ pub(crate) fn run(command: Command, host: Option<String>) -> anyhow::Result<Exit
         Command::Daemon(args) => return run_daemon(*args, host),
         Command::Demo => demo::run(),
         Command::Setup(args) => setup::run(&args, Cli::command()),
+        Command::Shutdown(args) => shutdown::run(args),
         Command::Uninstall(args) => uninstall::run(args),
         _ => unreachable!("main passes all other commands to the client"),
     };

@@ -193,6 +193,12 @@ enum Command {
     },
     /// Check this host against the CIS Docker Benchmark
     Audit(commands::audit::AuditArgs),
+    /// Stop the daemon and all containers before this host shuts down
+    ///
+    /// Tells the cluster first, so that the containers get no new requests. systemd runs this command by
+    /// itself. Add it to the shutdown scripts of any other init system.
+    #[cfg(feature = "daemon")]
+    Shutdown(host::shutdown::ShutdownArgs),
     /// Remove Skep from this host, keeping its data
     #[cfg(feature = "daemon")]
     Uninstall(host::uninstall::UninstallArgs),
@@ -315,6 +321,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         | Command::Daemon(_)
         | Command::Demo
         | Command::Setup(_)
+        | Command::Shutdown(_)
         | Command::Uninstall(_) => unreachable!("main runs these commands without a client"),
         Command::Init(args) => commands::init::init(client, args).await,
         Command::Join(args) => commands::init::join(client, args).await,

@@ -26,8 +26,11 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
 /// Returns a network's subnet and gateway. Uses those in `spec`, and chooses a free one for each
 /// that `spec` omits. Fails if the subnet in `spec` overlaps that of a network in `others`.
+///
+/// Avoids the subnets in `routed`, to which nodes have routes, unless the pools have no other.
 pub(crate) fn subnet(
     others: &[&Network],
+    routed: &BTreeSet<Subnet>,
     cluster: &Cluster,
     spec: &NetworkSpec,
 ) -> Result<(Subnet, Ipv4Addr), ControlError> {
@@ -45,8 +48,10 @@ pub(crate) fn subnet(
         },
         None => {
             let pools = cluster.default_addr_pool.iter().filter_map(|pool| pool.parse::<Subnet>().ok());
-            let mut parts = pools.flat_map(|pool| pool.parts(cluster.subnet_size));
-            parts.find(|part| conflict(part).is_none()).ok_or_else(|| {
+            let free =
+                || pools.clone().flat_map(|pool| pool.parts(cluster.subnet_size)).filter(|it| conflict(it).is_none());
+            let unrouted = free().find(|part| !routed.iter().any(|route| route.overlaps(*part)));
+            unrouted.or_else(|| free().next()).ok_or_else(|| {
                 ControlError::new(
                     ControlErrorKind::Conflict,
                     format!(
@@ -362,6 +367,18 @@ mod tests {
         let on = |ip: &str| PortConfig { host_ip: ip.parse().ok(), ..PortConfig::default() };
         for (ip, overlaps) in [("", true), ("0.0.0.0", true), ("10.0.0.1", true), ("10.0.0.2", false)] {
             assert_eq!(on(ip).addresses_overlap(&on("10.0.0.1")), overlaps, "{ip}");
+        }
+    }
+
+    #[test]
+    fn new_network_avoids_the_routes_of_nodes_if_it_can() {
+        let cluster =
+            Cluster { default_addr_pool: vec!["10.0.0.0/15".into()], subnet_size: 24, ..crate::fixtures::cluster() };
+        for (route, expected) in
+            [("10.0.0.0/16", "10.1.0.0/24"), ("10.0.0.2/32", "10.0.1.0/24"), ("10.0.0.0/9", "10.0.0.0/24")]
+        {
+            let (found, _) = subnet(&[], &[route.parse().unwrap()].into(), &cluster, &NetworkSpec::default()).unwrap();
+            assert_eq!(found.to_string(), expected, "{route}");
         }
     }
 }

@@ -27,8 +27,8 @@ use skep_model::{Node, NodeId, NodeState, Task, Timestamp, VolumeId, encoding, w
 use skep_pki::IssuerInfo;
 use skep_raft_store::{Key, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{
-    Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, WorkerMessage,
-    manager_message, worker_message,
+    Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, Withdrawn,
+    WorkerMessage, manager_message, worker_message,
 };
 use skep_rpc::session;
 
@@ -205,9 +205,10 @@ impl Dispatcher {
                 let restarted_until = self.restarted_until.filter(|_| deadline.session == 0);
                 let grace =
                     restarted_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
+                let message = if node.description.is_shutting_down { "it was shut down" } else { "heartbeat failure" };
                 let status = NodeStatus {
                     state: NodeState::Down,
-                    message: "heartbeat failure".to_owned(),
+                    message: message.to_owned(),
                     addr: node.status.addr.clone(),
                     since: now,
                     keeps_tasks_until: now.plus(delay.max(grace)),
@@ -307,7 +308,7 @@ impl Dispatcher {
                 () = wakeup.notified() => {}
                 // The worker is told to stop a task only once all nodes have stopped routing to the
                 // task, or after a timeout. The next two branches wait for these two events.
-                _ = lowest.changed(), if waiting.is_some() => {}
+                _ = lowest.changed(), if waiting.is_some() || sent.withdrawal == Withdrawal::Awaited => {}
                 () = sleep_until(waiting) => {}
                 () = tokio::time::sleep_until(last_message + silence) => {
                     return Err(Status::deadline_exceeded("received no message for too long"));
@@ -344,6 +345,16 @@ impl Dispatcher {
         }
         if pending.assignments || assigned.waits_until().is_some() {
             self.send_changes(id, &announced, assigned, sent, to_worker).await?;
+        }
+        // A node that shuts down waits until all nodes have stopped routing to its tasks.
+        if let Some(node) = announced.tables.nodes.get(id).filter(|node| node.description.is_shutting_down)
+            && sent.withdrawal != Withdrawal::Confirmed
+        {
+            sent.withdrawal = Withdrawal::Awaited;
+            if self.routed() >= node.meta.version {
+                send(to_worker, manager_message::Kind::Withdrawn(Withdrawn {})).await?;
+                sent.withdrawal = Withdrawal::Confirmed;
+            }
         }
         Ok(())
     }
@@ -558,6 +569,16 @@ struct SentState {
     needs_all_objects: bool,
     /// The log index at which the objects were last compared with the complete ones.
     verified: u64,
+    withdrawal: Withdrawal,
+}
+
+/// The progress of taking the tasks of a node that shuts down out of load balancing.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Withdrawal {
+    #[default]
+    NotRequested,
+    Awaited,
+    Confirmed,
 }
 
 /// Returns the address at which other nodes reach `node`. This is normally `addr`, the source

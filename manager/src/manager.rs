@@ -311,7 +311,8 @@ impl Manager {
 
     /// Creates a new swarm with this node as its only manager.
     pub async fn bootstrap(&self, addr: &str, cluster: Cluster, node: Node) -> Result<(), ManagerError> {
-        let ingress = control::network::build_network(&[], &cluster, skep_model::NetworkSpec::ingress());
+        let routed = node.description.routed_subnets.iter().copied().collect();
+        let ingress = control::network::build_network(&[], &routed, &cluster, skep_model::NetworkSpec::ingress());
         self.bootstrap_with(addr, cluster, node, vec![ingress.map_err(ManagerError::Bootstrap)?.into()]).await
     }
 

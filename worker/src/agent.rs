@@ -6,13 +6,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_engine::{Engine, LocalVolume, RemoveOptions};
+use skep_engine::{ContainerState, Engine, LocalVolume, RemoveOptions};
 use skep_model::named_volume::CopyId;
 use skep_model::node::{DiskUsage, NodeCsiInfo, NodeVolume, TlsInfo};
 use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, with_causes};
 use skep_overlay_net::Overlay;
 use skep_rpc::grpc::{
-    Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, Pong, WorkerMessage, manager_message, worker_message,
+    Heartbeat, Hello, ManagerMessage, NetworkObjectsApplied, Ping, Pong, Withdrawn, WorkerMessage, manager_message,
+    worker_message,
 };
 use skep_rpc::session;
 use tokio::sync::{mpsc, watch};
@@ -31,6 +32,7 @@ use crate::networks::NetworkUpdateAssembler;
 use crate::proxy::ProxyStatus;
 use crate::reporter::TaskStatusReporter;
 use crate::runner::TaskRunner;
+use crate::shutdown::ShutdownNotice;
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
 use crate::work::VolumeWork;
@@ -80,6 +82,7 @@ pub struct AgentConfig {
     pub volumes: ClusterVolumeMounter,
     pub work: VolumeWork,
     pub exits: TaskExits,
+    pub shutdown: ShutdownNotice,
     pub connect: Arc<dyn ManagerConnector>,
     pub image_peers: Arc<dyn ImagePeerFinder>,
 }
@@ -130,7 +133,9 @@ impl std::fmt::Debug for Agent {
 
 impl Agent {
     #[must_use]
-    pub fn new(config: AgentConfig, events: mpsc::Sender<AgentEvent>) -> Self {
+    pub fn new(mut config: AgentConfig, events: mpsc::Sender<AgentEvent>) -> Self {
+        config.description.exited_tasks =
+            tasks_with(&config.engine, |state| matches!(state, ContainerState::Exited(_)));
         Self {
             images: ImagePuller::new(config.image_peers.clone()),
             config,
@@ -322,6 +327,7 @@ impl Agent {
                 self.config.attachments.handle_reply(&reply).map_err(|e| Status::invalid_argument(e.to_string()))?;
             }
             Some(manager_message::Kind::LeaseGrant(grant)) => self.leases.handle_grant(&grant),
+            Some(manager_message::Kind::Withdrawn(Withdrawn {})) => self.config.shutdown.confirm(),
             Some(manager_message::Kind::Pong(Pong {})) => {}
             Some(manager_message::Kind::End(end)) => return Err(Status::new(end.code.into(), end.message)),
             // `run_session` handles network objects. Unknown message types from newer managers are
@@ -399,6 +405,12 @@ impl Agent {
     }
 }
 
+/// Returns the tasks whose containers are in certain states.
+fn tasks_with(engine: &Engine, is_selected: fn(&ContainerState) -> bool) -> BTreeSet<TaskId> {
+    let containers = engine.containers().list().into_iter().filter(|found| is_selected(&found.state));
+    containers.filter_map(|found| found.config.labels.get(TASK_ID_LABEL)?.parse().ok()).collect()
+}
+
 /// Stops the container of a task within its grace period, and removes it. Logs errors.
 pub async fn remove_task_container(engine: &Engine, container: String) {
     // If this fails, the removal tries SIGKILL and reports the error.
@@ -430,6 +442,7 @@ struct NodeUpdates {
     unreachable: watch::Receiver<BTreeSet<NodeId>>,
     firewall_problems: watch::Receiver<Vec<String>>,
     proxy_problem: watch::Receiver<String>,
+    is_shutting_down: watch::Receiver<bool>,
     held: watch::Receiver<u64>,
     compare: tokio::time::Interval,
     host_addresses: fn() -> Vec<std::net::IpAddr>,
@@ -462,6 +475,7 @@ impl NodeUpdates {
             unreachable,
             firewall_problems,
             proxy_problem,
+            is_shutting_down: config.shutdown.is_given(),
             held,
             compare,
             host_addresses: config.host_addresses,
@@ -480,7 +494,10 @@ impl NodeUpdates {
         self.description.firewall_problems.clone_from(&self.firewall_problems.borrow_and_update());
         self.description.proxy_problem.clone_from(&self.proxy_problem.borrow_and_update());
         self.description.addresses = (self.host_addresses)();
+        self.description.is_shutting_down = *self.is_shutting_down.borrow_and_update();
         self.update_disk();
+        self.update_subnets();
+        self.update_exited_tasks();
         self.local_volumes.mark_unchanged();
         self.description.volumes = reported_volumes(self.engine.volumes().list());
         self.copy_sizes.mark_unchanged();
@@ -500,10 +517,30 @@ impl NodeUpdates {
         is_new
     }
 
+    /// Returns whether the description has changed.
+    fn update_subnets(&mut self) -> bool {
+        let (networks, description) = (self.engine.networks(), &mut self.description);
+        let routed = std::mem::replace(&mut description.routed_subnets, networks.routed_subnets());
+        let conflicts = std::mem::replace(&mut description.subnet_conflicts, networks.subnet_conflicts());
+        routed != description.routed_subnets || conflicts != description.subnet_conflicts
+    }
+
+    /// Forgets the tasks whose containers a user has started again. Returns whether there were any.
+    fn update_exited_tasks(&mut self) -> bool {
+        let exited = &mut self.description.exited_tasks;
+        let before = exited.len();
+        if before > 0 {
+            *exited = &*exited - &tasks_with(&self.engine, |state| matches!(state, ContainerState::Running(_)));
+        }
+        exited.len() != before
+    }
+
     fn has_host_changed(&mut self) -> bool {
         let conflicts = host_state::port_conflicts(&self.overlay, &self.description.port_conflicts);
         let before = std::mem::replace(&mut self.description.port_conflicts, conflicts);
         self.update_disk()
+            || self.update_subnets()
+            || self.update_exited_tasks()
             || before != self.description.port_conflicts
             || (self.host_addresses)() != self.description.addresses
     }
@@ -521,6 +558,7 @@ impl NodeUpdates {
                 changed = self.local_volumes.changed() => if changed.is_ok() {
                     return worker_message::Kind::Description(self.description());
                 },
+                Ok(()) = self.is_shutting_down.changed() => return worker_message::Kind::Description(self.description()),
                 batch = self.reporter.next_batch() => return worker_message::Kind::Statuses(batch),
                 result = self.work.next_result() => return worker_message::Kind::WorkResult(result),
                 Ok(()) = self.copy_sizes.changed() => return worker_message::Kind::Description(self.description()),

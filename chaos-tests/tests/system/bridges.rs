@@ -171,3 +171,41 @@ fn check_container_can_run_a_dns_server(host: &Host) {
     });
     assert_eq!(host.look_up("dns", "neighbour").len(), 1);
 }
+
+#[test]
+fn bridges_give_way_to_docker_whichever_starts_first() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    let add_bridge = |name: &str, address: &str| {
+        let script = format!("ip link add {name} type bridge; ip addr add {address} dev {name}; ip link set {name} up");
+        assert!(host.exec("sh", &["-ec", &script]).success);
+    };
+    let check_web = |address: &str| {
+        wait_until(&format!("the container answers at {address}"), LIMIT, || {
+            let found = host.ok(&["inspect", "-f", "{{.NetworkSettings.Networks.bridge.IPAddress}}", "web"]);
+            let hosts = host.curl(&format!("http://{}:8080/hosts", host.addr()));
+            (found.trim() == address && hosts.contains(address), format!("{found}{hosts}{}", host.log()))
+        });
+    };
+    add_bridge("docker0", "172.17.0.1/16");
+    host.start_daemon();
+    host.import_busybox();
+    host.ok(&["run", "-d", "--name", "web", "-p", "8080:80", "busybox", "httpd", "-f", "-h", "/etc"]);
+    check_web("172.18.0.2");
+
+    add_bridge("br-compose", "172.18.0.1/16");
+    check_web("172.19.0.2");
+    assert!(host.exec("ip", &["route", "get", "172.18.0.2"]).stdout.contains("br-compose"));
+    assert!(host.exec("ip", &["link", "del", "docker0"]).success);
+    host.kill_daemon();
+    host.start_daemon();
+    host.ok(&["run", "--rm", "busybox", "wget", "-qO-", "172.19.0.2/hosts"]);
+
+    // Skep does not change a subnet that a user has chosen.
+    assert!(host.fails(&["network", "create", "--subnet", "172.18.5.0/24", "own"]).contains("through br-compose"));
+    host.ok(&["network", "create", "--subnet", "172.30.0.0/16", "own"]);
+    add_bridge("br-late", "172.30.0.1/16");
+    assert!(host.fails(&["run", "--network", "own", "busybox", "true"]).contains("through br-late"));
+    assert!(host.ok(&["info", "-f", "{{.Warnings}}"]).contains("through br-late"));
+}

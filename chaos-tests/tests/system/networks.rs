@@ -152,6 +152,21 @@ fn requests_succeed_during_updates_scaling_and_drains() {
         manager.ok(&["node", "update", "--availability", "active", "n2"]);
     }
     assert_nothing_repaired(&cluster);
+
+    // The host n3 has tasks, because n2 was drained.
+    let (load, third) = (HttpLoadGenerator::start(&cluster, 2, 8080, false), cluster.host(3));
+    assert!(!third.running().is_empty());
+    let [data, run] = [third.data(), third.dir().join("run")].map(|dir| dir.display().to_string());
+    third.ok(&["shutdown", "--data-root", &data, "--exec-root", &run]);
+    third.stop_daemon();
+    third.power_off();
+    wait_until("the cluster knows why n3 is down", LIMIT, || {
+        let message = manager.ok(&["node", "inspect", "--format", "{{json .Status}}", "n3"]);
+        (message.contains("shut down"), message)
+    });
+    third.start_daemon();
+    wait_until("the tasks of n3 are replaced", LIMIT, || (cluster.running().len() == 4, third.log()));
+    load.end("reboot of a host");
 }
 
 #[test]

@@ -1,9 +1,8 @@
 //! `skep uninstall`
 
-use std::path::PathBuf;
-
 use anyhow::Context as _;
 
+use super::shutdown::RootsArgs;
 use crate::commands::prune::confirm;
 use crate::output::print_line;
 
@@ -18,19 +17,12 @@ pub(crate) struct UninstallArgs {
     /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
-    /// Data root of the daemon [default: data-root of the configuration file, or /var/lib/skep]
-    #[arg(long, value_name = "DIR")]
-    data_root: Option<PathBuf>,
-    /// Exec root of the daemon [default: exec-root of the configuration file, or /run/skep]
-    #[arg(long, value_name = "DIR")]
-    exec_root: Option<PathBuf>,
-    /// Configuration file of the daemon [default: /etc/skep/daemon.json, if it exists]
-    #[arg(long, value_name = "FILE")]
-    config_file: Option<PathBuf>,
+    #[command(flatten)]
+    roots: RootsArgs,
 }
 
 pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
-    let roots = skep_config::Roots::find(args.data_root, args.exec_root, args.config_file)?;
+    let roots = args.roots.find()?;
     if roots.has_cluster_data() {
         print_line(
             "This host is a node of a cluster. If the cluster has other managers, remove the node there with 'skep node \

@@ -77,6 +77,7 @@ pub struct ActiveNode {
     volumes: ClusterVolumeMounter,
     work: VolumeWork,
     exits: skep_worker::TaskExits,
+    pub(super) shutdown: skep_worker::ShutdownNotice,
     /// The certificate details that the agent reports to the managers.
     tls_info: watch::Sender<TlsInfo>,
     /// The public key of the CA that should sign the node's certificate. Empty until a manager has
@@ -155,6 +156,7 @@ impl ActiveNode {
             volumes: swarm.volumes.clone(),
             work,
             exits: skep_worker::TaskExits::default(),
+            shutdown: skep_worker::ShutdownNotice::default(),
             tls_info: watch::Sender::new(tls_info),
             expected_issuer: watch::Sender::default(),
             rejection_reason: Mutex::default(),
@@ -306,6 +308,7 @@ impl ActiveNode {
             volumes: self.volumes.clone(),
             work: self.work.clone(),
             exits: self.exits.clone(),
+            shutdown: self.shutdown.clone(),
             connect: Arc::new(SessionConnector(self.channels.clone())),
             image_peers: Arc::new(self.bulk.clone()),
         };

@@ -509,6 +509,14 @@ impl Swarm {
         }
     }
 
+    /// Tells the cluster that this node is about to stop all its containers. Waits until they get no new
+    /// connections, or for a few seconds if no leader answers.
+    pub async fn announce_shutdown(&self) {
+        if let Some(node) = self.active().await {
+            node.shutdown.announce().await;
+        }
+    }
+
     /// Stops the manager and the agent. Containers keep running.
     pub async fn stop(&self) {
         if let Some(node) = self.active.write().await.take() {
@@ -536,6 +544,7 @@ impl Swarm {
             // `ActiveNode::start` sets `data_path`, and the agent sets `csi`.
             data_path: None,
             addresses: address::host_addrs(),
+            routed_subnets: self.engine.networks().routed_subnets(),
             csi: Vec::new(),
             cluster_version: supported_version(),
             // The agent fills in the remaining fields.
@@ -546,6 +555,9 @@ impl Swarm {
             copies: Vec::new(),
             disk: skep_model::node::DiskUsage::default(),
             port_conflicts: Vec::new(),
+            subnet_conflicts: Vec::new(),
+            is_shutting_down: false,
+            exited_tasks: BTreeSet::new(),
         }
     }
 

@@ -7,10 +7,11 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use skep_model_derive::Extensible;
 
-use crate::id::NodeId;
+use crate::id::{NodeId, TaskId};
 use crate::meta::Meta;
 use crate::named_volume::{CopyId, CopyReport};
 use crate::resources::{Platform, Resources};
+use crate::subnet::Subnet;
 use crate::task::Slot;
 use crate::timestamp::Timestamp;
 use crate::units::{ByteSize, Nanos, is_zero};
@@ -160,6 +161,23 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub port_conflicts: Vec<PortConflict>,
+    /// The IPv4 subnets to which the host has routes. Overlay networks must not use them.
+    #[serde(skip)]
+    #[added]
+    pub routed_subnets: Vec<Subnet>,
+    /// The overlaps between the node's local networks and its routes that it cannot resolve itself.
+    #[serde(skip)]
+    #[added]
+    pub subnet_conflicts: Vec<String>,
+    /// Whether the node is about to stop all its containers, or has stopped them and not returned yet.
+    #[serde(skip)]
+    #[added]
+    pub is_shutting_down: bool,
+    /// The tasks whose containers had exited when the daemon started, for example after a reboot. They
+    /// get no connections, although the node may not have reported their end yet.
+    #[serde(skip)]
+    #[added]
+    pub exited_tasks: BTreeSet<TaskId>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.
@@ -423,7 +441,9 @@ impl Node {
     /// Returns whether new tasks may be placed on the node.
     #[must_use]
     pub fn accepts_tasks(&self) -> bool {
-        self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
+        self.status.state == NodeState::Ready
+            && self.spec.availability == Availability::Active
+            && !self.description.is_shutting_down
     }
 }
 

@@ -140,7 +140,7 @@ pub struct TaskStatusUpdate {
 pub struct ManagerMessage {
     #[prost(
         oneof = "manager_message::Kind",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
     )]
     pub kind: ::core::option::Option<manager_message::Kind>,
 }
@@ -174,8 +174,13 @@ pub mod manager_message {
         Trust(super::Trust),
         #[prost(message, tag = "12")]
         LeaseGrant(super::LeaseGrant),
+        #[prost(message, tag = "13")]
+        Withdrawn(super::Withdrawn),
     }
 }
+/// The answer to a description with `is_shutting_down`: no node sends new connections to this node's tasks.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Withdrawn {}
 /// The root certificates to trust, and the CA that should sign the node's certificate.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Trust {

@@ -28,7 +28,6 @@ mod links;
 mod mounter;
 mod network_spec;
 mod networks;
-mod pools;
 pub(crate) mod processes;
 mod runtimes;
 mod table;
@@ -50,7 +49,6 @@ pub use layers::{ImageFiles, MountedLayers};
 pub use links::parse_link;
 pub use network_spec::LocalNetworkSpec;
 pub use networks::{NetworkRef, Networks};
-pub use pools::AddressPool;
 pub use volumes::{CopyInventory, VolumeCopies, Volumes};
 
 use std::fmt;

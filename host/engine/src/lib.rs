@@ -42,16 +42,16 @@ pub use container::targets::is_reserved_mount_target;
 pub use container::usage::{BlockIoCounter, ResourceUsage, UsageTotals};
 pub use container::user::{UserError, resolve as resolve_user};
 pub use engine::{
-    AddressPool, ArchiveProcess, AttachedStreams, BUILD_IMAGE, BuildCache, CommitOptions, ContainerDefaults,
-    ContainerDetails, Containers, CopyInventory, Engine, EngineConfig, EngineError, EngineEvent, Events, Exec,
-    ExecSpec, ExecState, Execs, ExtractOptions, FileChange, Files, FreezeError, Freezer, HealthCheckResult, ImageFiles,
-    ImageHistoryEntry, Images, InputWriter, LocalNetworkSpec, MountedLayers, NetworkRef, Networks, OutputReader,
-    PathStat, RemoveOptions, USERS_SOCKET, VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
+    ArchiveProcess, AttachedStreams, BUILD_IMAGE, BuildCache, CommitOptions, ContainerDefaults, ContainerDetails,
+    Containers, CopyInventory, Engine, EngineConfig, EngineError, EngineEvent, Events, Exec, ExecSpec, ExecState,
+    Execs, ExtractOptions, FileChange, Files, FreezeError, Freezer, HealthCheckResult, ImageFiles, ImageHistoryEntry,
+    Images, InputWriter, LocalNetworkSpec, MountedLayers, NetworkRef, Networks, OutputReader, PathStat, RemoveOptions,
+    USERS_SOCKET, VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
 };
 pub use skep_local_net::{
-    BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING, Ipv4Subnet,
-    Ipv6Subnet, LocalNetwork, MTU, MacAddress, NetworkProvider, Parent, ProvidedNetwork, ProviderEndpoint,
-    ProviderFuture,
+    AddressPool, BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING,
+    HostRoutes, Ipv4Subnet, Ipv6Subnet, LocalNetwork, MTU, MacAddress, NetworkProvider, Parent, ProvidedNetwork,
+    ProviderEndpoint, ProviderFuture, SubnetConflict, load_networks,
 };
 pub use sys::{HeapTrimmer, host_name, memory_total, release_code_pages, reset_time_slice, set_short_time_slice};
 pub use uninstall::Uninstaller;

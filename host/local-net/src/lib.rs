@@ -18,7 +18,9 @@ mod provider;
 mod published_port;
 mod records;
 mod removal;
+mod renumbering;
 mod ruleset;
+mod subnets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -28,13 +30,14 @@ use std::{fs, io};
 
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use skep_helper_process::{HelperProgram, pin_network};
+use skep_host_net::conntrack::keep_half_closed_connections;
 use skep_host_net::nfnetlink::Batch;
 use skep_host_net::nftables::{Family, delete_table};
 use skep_host_net::{
     Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, forward_ipv6, has_ipv6,
     ignore_already_exists, link_index,
 };
-use skep_model::{IpSubnet, Subnet, SubnetUsage};
+use skep_model::{IpSubnet, SubnetUsage, with_causes};
 use skep_name_server::NameServers;
 use tokio::sync::watch;
 
@@ -57,7 +60,9 @@ pub use local::{
 pub use parent::Parent;
 pub use provider::{ConnectParams, NetworkProvider, ProvidedNetwork, ProviderFuture};
 pub use published_port::PublishedPort;
+pub use records::load_networks;
 pub use removal::remove_all;
+pub use subnets::{AddressPool, HostRoutes, SubnetConflict};
 
 /// The prefix length of link-local addresses (RFC 3927).
 const LINK_LOCAL_PREFIX_LEN: u8 = 16;
@@ -80,6 +85,7 @@ pub struct LocalNetworks {
     /// The directory with the records of user-defined networks.
     dir: PathBuf,
     netns_dir: PathBuf,
+    pools: Vec<AddressPool>,
     all: Mutex<BTreeMap<String, LocalNetwork>>,
     /// The endpoints and published ports of running containers, by container id.
     leases: Mutex<BTreeMap<String, AddressLease>>,
@@ -110,6 +116,7 @@ pub struct LocalNetworks {
 impl LocalNetworks {
     pub fn open(
         config: &BridgeConfig,
+        pools: &[AddressPool],
         dir: PathBuf,
         run_dir: &Path,
         helper: Arc<HelperProgram>,
@@ -117,22 +124,14 @@ impl LocalNetworks {
     ) -> io::Result<Self> {
         let netns_dir = run_dir.join("netns");
         fs::create_dir_all(&netns_dir)?;
-        let subnet = Subnet::new(config.gateway, config.prefix_len)
-            .ok_or_else(|| io::Error::other("invalid prefix length for the default bridge"))?;
-        let v4 = Ipv4Subnet { gateway: config.gateway, range: config.range, ..Ipv4Subnet::new(subnet) };
-        let default = LocalNetwork {
-            device: config.name.clone(),
-            v6: config.v6.clone(),
-            icc_disabled: config.icc_disabled,
-            options: config.options.clone(),
-            ..LocalNetwork::new(DEFAULT_NETWORK, Some(v4))
-        };
-        let mut all = BTreeMap::from([(default.id.clone(), default)]);
-        all.extend(records::load_all(&dir).into_iter().map(|network| (network.id.clone(), network)));
+        skep_host_files::disk::prepare_store(&dir);
+        let all =
+            load_networks(config, pools, &dir)?.into_iter().map(|network| (network.id.clone(), network)).collect();
         Ok(Self {
             cluster_ports: Mutex::new(cluster_ports::load(&dir)),
             dir,
             netns_dir,
+            pools: pools.to_vec(),
             all: Mutex::new(all),
             leases: Mutex::default(),
             allowed_in_firewalls: Mutex::default(),
@@ -475,6 +474,7 @@ impl LocalNetworks {
         netns: &Netns,
         inside: &Handle,
     ) -> io::Result<Endpoint> {
+        self.avoid_routes().await?;
         let parent_index = self.ensure_parent_interface(&spec.network).await?;
         let network =
             self.get(&spec.network).ok_or_else(|| io::Error::other("the network has been removed in the meantime"))?;
@@ -585,6 +585,13 @@ impl LocalNetworks {
             // Not cached, because interfaces of the host may be removed and created again.
             return parent.ensure(netlink.handle()).await;
         }
+        // Containers that already run on the bridge may work, because the older route wins.
+        let routes = HostRoutes::read()?;
+        if let Some(conflict) = routes.conflict(&network).filter(SubnetConflict::is_total)
+            && routes.subnet_in_use(&network).is_none()
+        {
+            return Err(io::Error::other(conflict.with_remedy()));
+        }
         let index = create_bridge(netlink.handle(), &network).await.map_err(io::Error::other)?;
         for (path, value) in [
             ("/proc/sys/net/ipv4/ip_forward".to_owned(), "1"),
@@ -598,6 +605,9 @@ impl LocalNetworks {
         indexes.insert(id.to_owned(), index);
         drop(indexes);
         self.write_rules().await?;
+        if let Err(error) = keep_half_closed_connections() {
+            tracing::warn!(error = with_causes(&error), "cannot raise the timeout of half-closed connections");
+        }
         Ok(index)
     }
 }

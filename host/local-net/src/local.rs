@@ -57,6 +57,8 @@ pub struct BridgeConfig {
     /// `prefix_len`, it defines the subnet.
     pub gateway: Ipv4Addr,
     pub prefix_len: u8,
+    /// Whether the bridge may get another subnet if this one overlaps with a route of the host.
+    pub has_automatic_subnet: bool,
     /// The range from which containers get addresses. `None` is the whole subnet.
     pub range: Option<Subnet>,
     /// The IPv6 configuration. `None` disables IPv6.
@@ -76,6 +78,7 @@ impl Default for BridgeConfig {
             name: "skep0".into(),
             gateway: Ipv4Addr::new(172, 17, 0, 1),
             prefix_len: 16,
+            has_automatic_subnet: true,
             range: None,
             v6: None,
             icc_disabled: false,
@@ -100,6 +103,9 @@ pub struct LocalNetwork {
     /// The IPv4 configuration. `None` if the network only has IPv6.
     #[serde(flatten)]
     pub v4: Option<Ipv4Subnet>,
+    /// Whether Skep has chosen the IPv4 subnet, and may therefore replace it.
+    #[serde(default)]
+    pub has_automatic_subnet: bool,
     /// Whether the network is isolated from other networks.
     pub internal: bool,
     /// Whether outgoing traffic gets the host's address as its source (masquerading).
@@ -148,6 +154,7 @@ impl LocalNetwork {
             ipam_options: BTreeMap::new(),
             attachable: false,
             v4,
+            has_automatic_subnet: false,
             internal: false,
             masquerade: true,
             icc_disabled: false,

@@ -13,6 +13,7 @@ mod netns;
 pub mod nfnetlink;
 pub mod nftables;
 pub mod port_use;
+pub mod routes;
 mod rule_watch;
 pub mod tcp_sockets;
 

@@ -23,7 +23,7 @@ use crate::quorum::Quorum;
 fn cluster() -> World {
     let mut world = World::new(2, replicated(0));
     let cluster = crate::fixtures::cluster();
-    let ingress = network::build_network(&[], &cluster, NetworkSpec::ingress()).unwrap();
+    let ingress = network::build_network(&[], &[].into(), &cluster, NetworkSpec::ingress()).unwrap();
     world.write(vec![Action::Create(cluster.into()), Action::Create(ingress.into())]);
     world.outcome = |task| match (task.spec.container.image.as_str(), task.job_iteration) {
         ("bad", _) => TaskState::Failed,

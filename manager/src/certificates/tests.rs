@@ -43,7 +43,10 @@ impl World {
         let mut tx = Transaction::new(now);
         tx.create(fixtures::cluster());
         [1, 2].into_iter().for_each(|number| tx.create(testing::node(number)));
-        tx.create(crate::control::network::build_network(&[], &fixtures::cluster(), NetworkSpec::ingress()).unwrap());
+        tx.create(
+            crate::control::network::build_network(&[], &[].into(), &fixtures::cluster(), NetworkSpec::ingress())
+                .unwrap(),
+        );
         world.write(tx);
         world
     }

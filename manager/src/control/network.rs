@@ -1,10 +1,11 @@
 //! Creates and removes networks, and resolves the networks in service specs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::network::NetworkSpecError;
 use skep_model::task::NetworkAttachmentConfig;
-use skep_model::{Cluster, Meta, Network, NetworkId, NetworkSpec, ObjectKey, ServiceSpec};
+use skep_model::{Cluster, Meta, Network, NetworkId, NetworkSpec, ObjectKey, ServiceSpec, Subnet};
 use skep_raft_store::{Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
@@ -46,7 +47,8 @@ pub(crate) fn create(
     }
     let cluster = tables.cluster().ok_or_else(ControlError::no_leader)?;
     let others: Vec<&Network> = tables.networks.iter().map(AsRef::as_ref).collect();
-    tx.create(Network { id, ..build_network(&others, cluster, spec)? });
+    let routed = tables.nodes.iter().flat_map(|node| &node.description.routed_subnets).copied().collect();
+    tx.create(Network { id, ..build_network(&others, &routed, cluster, spec)? });
     // Write an existing object back unchanged, to make concurrent network creations conflict. The
     // store then rejects the second one, so two new networks cannot get the same subnet.
     match tables.networks.iter().next() {
@@ -56,13 +58,15 @@ pub(crate) fn create(
     Ok(Outcome::Created(id.to_string()))
 }
 
-/// Returns a new network whose subnets do not overlap those of the existing networks, `others`.
+/// Returns a new network whose subnets do not overlap those of the existing networks, `others`, nor if
+/// possible the subnets to which nodes have routes, `routed`.
 pub(crate) fn build_network(
     others: &[&Network],
+    routed: &BTreeSet<Subnet>,
     cluster: &Cluster,
     spec: NetworkSpec,
 ) -> Result<Network, ControlError> {
-    let (subnet, gateway) = allocator::subnet(others, cluster, &spec)?;
+    let (subnet, gateway) = allocator::subnet(others, routed, cluster, &spec)?;
     let v6 = if spec.ipv6 { Some(allocator::ipv6_config(others, &spec, subnet, gateway)?) } else { None };
     Ok(Network { id: NetworkId::random(), meta: Meta::default(), spec, subnet, gateway, v6, cursor: 0 })
 }

@@ -451,7 +451,7 @@ mod tests {
         use skep_model::port::{PortConfig, PublishMode};
         let (mut tables, cluster) = (Tables::default(), crate::fixtures::cluster());
         let mut first = Transaction::new(Timestamp::from_nanos(1));
-        first.create(network::build_network(&[], &cluster, skep_model::NetworkSpec::ingress()).unwrap());
+        first.create(network::build_network(&[], &[].into(), &cluster, skep_model::NetworkSpec::ingress()).unwrap());
         tables.apply_for_test(1, first).unwrap();
         let [host, ingress] =
             [("host", PublishMode::Host), ("ingress", PublishMode::Ingress)].map(|(name, publish_mode)| {

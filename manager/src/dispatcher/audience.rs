@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use skep_model::overlay::NetworkObjectKey;
 use skep_model::scaling::ZONE_LABEL;
-use skep_model::{NetworkId, Node, NodeId, NodeState, Object, Service, Task};
+use skep_model::{NetworkId, Node, NodeId, Object, Service, Task, TaskId};
 use skep_raft_store::{Change, Key, Tables};
 use skep_rpc::grpc::Managers;
 
 use super::heartbeat_period;
 use super::inboxes::Pending;
-use super::network_objects::{NetworkObjectChanges, is_mesh_in_use, members, network_object, peer};
+use super::network_objects::{NetworkObjectChanges, is_mesh_in_use, keeps_containers, members, network_object, peer};
 use crate::authorization::is_manager;
 use crate::{allocator, named_volumes, routes};
 
@@ -224,12 +224,13 @@ impl Audience {
 }
 
 /// Returns the facts about a node that are part of the network objects of its tasks.
-fn for_tasks(node: &Node) -> (bool, Option<&String>, &String, &skep_model::resources::Platform) {
+fn for_tasks(node: &Node) -> (bool, Option<&String>, &String, &skep_model::resources::Platform, &BTreeSet<TaskId>) {
     let description = &node.description;
     (
-        node.status.state == NodeState::Down,
+        keeps_containers(node),
         node.spec.labels.get(ZONE_LABEL),
         &description.hostname,
         &description.platform,
+        &description.exited_tasks,
     )
 }

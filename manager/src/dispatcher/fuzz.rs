@@ -20,7 +20,7 @@ const SENDER: NodeId = NodeId::from_u128(1);
 static SWARM: LazyLock<Tables> = LazyLock::new(|| {
     let ipam = Ipam { subnet: Some("10.0.1.0/24".parse().unwrap()), ..Ipam::default() };
     let spec = NetworkSpec { name: "front".into(), attachable: true, ipam, ..NetworkSpec::default() };
-    let network = network::build_network(&[], &fixtures::cluster(), spec).unwrap();
+    let network = network::build_network(&[], &[].into(), &fixtures::cluster(), spec).unwrap();
     let mut objects = Transaction::new(NOW);
     objects.create(fixtures::cluster());
     objects.create(skep_model::Network { id: NetworkId::from_u128(1), ..network });

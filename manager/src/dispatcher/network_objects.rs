@@ -376,8 +376,10 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
     let node = task.node_id.filter(|_| !task.status.state.is_terminal())?;
     let joined = task.networks.iter().filter(|joined| networks.contains(&joined.network));
     let addresses: Vec<_> = joined.map(|joined| (joined.network, joined.address)).collect();
-    let is_node_up = tables.nodes.get(node).is_some_and(|node| node.status.state != NodeState::Down);
-    let serving = is_node_up && task.status.state == TaskState::Running && task.desired_state.is_wanted();
+    let runs_there = |node: &Node| keeps_containers(node) && !node.description.exited_tasks.contains(&task.id);
+    let serving = tables.nodes.get(node).is_some_and(|node| runs_there(node))
+        && task.status.state == TaskState::Running
+        && task.desired_state.is_wanted();
     let object = OverlayTask {
         id: task.id,
         service: task.service_id,
@@ -388,6 +390,11 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
         other_names: other_names(tables, task, node),
     };
     (!object.addresses.is_empty()).then_some(object)
+}
+
+/// Returns whether the containers of a node can be expected to answer.
+pub(super) fn keeps_containers(node: &Node) -> bool {
+    node.status.state != NodeState::Down && !node.description.is_shutting_down
 }
 
 /// Returns the additional DNS names of a task: the host name and the short id of its container.
@@ -417,7 +424,7 @@ fn other_names(tables: &Tables, task: &Task, node: NodeId) -> Vec<String> {
 /// down.
 fn attachment_object(tables: &Tables, attachment: &NetworkAttachment) -> OverlayAttachment {
     let NetworkAttachment { id, node, network, address, .. } = *attachment;
-    let is_node_up = tables.nodes.get(node).is_some_and(|node| node.status.state != NodeState::Down);
+    let is_node_up = tables.nodes.get(node).is_some_and(|node| keeps_containers(node));
     OverlayAttachment {
         id,
         node,

@@ -105,8 +105,10 @@ fn truncate_lists(description: &mut NodeDescription) {
     description.addresses.truncate(ADDRESSES_MAX);
     description.firewall_problems.truncate(PROBLEMS_MAX);
     description.port_conflicts.truncate(PROBLEMS_MAX);
+    description.routed_subnets.truncate(ADDRESSES_MAX);
+    description.subnet_conflicts.truncate(PROBLEMS_MAX);
     let programs = description.port_conflicts.iter_mut().map(|conflict| &mut conflict.program);
-    for problem in description.firewall_problems.iter_mut().chain(programs) {
+    for problem in description.firewall_problems.iter_mut().chain(&mut description.subnet_conflicts).chain(programs) {
         problem.truncate(problem.floor_char_boundary(PROBLEM_LEN_MAX));
     }
 }

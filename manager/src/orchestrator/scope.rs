@@ -188,6 +188,7 @@ fn affects_tasks(before: &Node, after: &Node) -> bool {
             &it.engine,
             &it.csi,
             &it.volumes,
+            it.is_shutting_down,
             node.role(),
         )
     });

@@ -1,11 +1,11 @@
 //! The problems of nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
 use skep_model::problem::Problem;
 use skep_model::units::ByteSize;
-use skep_model::{Node, NodeState};
+use skep_model::{Network, Node, NodeState};
 use skep_pki::IssuerInfo;
 use skep_raft_store::{Key, Tables};
 
@@ -37,6 +37,7 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
         let complete = |it: Problem| Problem { key: format!("node/{}/{}", node.id, it.key), node: name.clone(), ..it };
         problems.extend(found.into_iter().map(complete));
     }
+    problems.extend(overlapping_networks(tables));
     problems.extend(blocked_rotation(tables));
     problems
 }
@@ -84,7 +85,7 @@ pub fn network_problems(tables: &Tables, node: &Node) -> Vec<String> {
         port.map(|port| format!("no answer on UDP port {port} from {}: check the firewalls", silent.join(", ")));
     let firewalls = node.description.firewall_problems.iter();
     let firewalls = firewalls.map(|problem| format!("a firewall may drop the traffic of containers: {problem}"));
-    data_path.into_iter().chain(firewalls).collect()
+    data_path.into_iter().chain(firewalls).chain(node.description.subnet_conflicts.iter().cloned()).collect()
 }
 
 /// Returns whether programs probably fail to write to a disk.
@@ -123,6 +124,31 @@ fn port_conflict(
         services: vec![name.clone()],
         ..Problem::new(format!("port/{port}"), cause).with_remedy("Stop that program, or publish another port.")
     })
+}
+
+/// Returns the problems of the overlay networks whose subnets overlap with a route of a node.
+fn overlapping_networks(tables: &Tables) -> Vec<Problem> {
+    let mut routes = BTreeMap::new();
+    for node in tables.nodes.iter() {
+        routes.extend(node.description.routed_subnets.iter().map(|&subnet| (subnet, node)));
+    }
+    let problem = |network: &Network| {
+        let (route, node) = routes.iter().find(|(route, _)| route.overlaps(network.subnet))?;
+        let (name, subnet, node) = (&network.spec.name, network.subnet, node.display_name());
+        let cause = format!("subnet {subnet} of network {name} overlaps with the route to {route} on node {node}");
+        let remedy = match network.spec.ingress {
+            true => format!(
+                "Remove all published ports and routes. Then run 'skep network rm {name}' and 'skep network create \
+                 --driver overlay --ingress {name}', which chooses a free subnet."
+            ),
+            false => "Remove the network, and create it again with another subnet or without one.".to_owned(),
+        };
+        Some(Problem {
+            evidence: vec!["containers and hosts with addresses in both subnets cannot reach each other".to_owned()],
+            ..Problem::new(format!("network/{}/subnet", network.id), cause).with_remedy(remedy)
+        })
+    };
+    tables.networks.iter().filter_map(|network| problem(network)).collect()
 }
 
 fn blocked_rotation(tables: &Tables) -> Option<Problem> {

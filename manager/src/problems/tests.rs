@@ -195,6 +195,18 @@ fn problems_of_services_name_the_node_that_has_caused_them() {
 }
 
 #[test]
+fn overlay_network_that_overlaps_with_a_route_of_a_node_is_a_problem() {
+    let mut lab = world(spec(|_| {}));
+    let (cluster, ingress) = (crate::fixtures::cluster(), skep_model::NetworkSpec::ingress());
+    let network = crate::control::network::build_network(&[], &[].into(), &cluster, ingress).unwrap();
+    let subnet = network.subnet;
+    lab.write(vec![Action::Create(network.into())]);
+    check(&lab, &[]);
+    lab.node(1, |node| node.description.routed_subnets = vec![subnet]);
+    check(&lab, &[&format!("subnet {subnet} of network ingress overlaps with the route to {subnet} on node n1")]);
+}
+
+#[test]
 fn manager_that_has_lost_all_nodes_suggests_reconnecting() {
     let mut lab = World::new(3, spec(|_| {}));
     let suggests = |lab: &World| find(&lab.tables, &BTreeSet::new(), lab.now)[0].remedy.contains("swarm reconnect");

@@ -129,6 +129,7 @@ fn bridge(args: &DaemonArgs, file: &ConfigFile, pools: &[AddressPool], problems:
         bridge.gateway = fixed.nth(1).unwrap_or(bridge.gateway);
         bridge.prefix_len = fixed.prefix_len();
     }
+    bridge.has_automatic_subnet = !has_bip && fixed.is_none();
     let subnet = Subnet::new(bridge.gateway, bridge.prefix_len);
     if let Some(text) = args.fixed_cidr.as_ref().or(file.fixed_cidr.as_ref()) {
         bridge.range = text.parse::<Subnet>().ok();
@@ -192,6 +193,7 @@ mod tests {
         assert_eq!(problems, "");
         assert_eq!((settings.bridge.gateway, settings.bridge.prefix_len), (Ipv4Addr::new(10, 99, 0, 1), 24));
         assert_eq!(settings.pools.len(), 1);
+        assert!(settings.bridge.has_automatic_subnet);
         let (settings, problems) = read(|args| {
             args.bip = Some("192.168.5.1/24".into());
             args.fixed_cidr = Some("192.168.5.128/25".into());
@@ -201,6 +203,7 @@ mod tests {
         });
         assert_eq!(problems, "");
         assert_eq!((settings.bridge.gateway, settings.bridge.prefix_len), (Ipv4Addr::new(192, 168, 5, 1), 24));
+        assert!(!settings.bridge.has_automatic_subnet);
         assert_eq!(settings.bridge.options[MTU], "1400");
         assert_eq!(settings.bridge.range.unwrap().to_string(), "192.168.5.128/25");
         let subnet = settings.bridge.v6.unwrap().subnet;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use nix::sys::signal::Signal;
 use sd_notify::NotifyState;
 use skep_config::DaemonConfig;
 use skep_engine::{Engine, EngineConfig, Uninstaller};
@@ -22,8 +23,8 @@ use crate::{listeners, metrics};
 
 const RELEASE_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for asking systemd whether the host is shutting down.
-const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(2);
+/// The signal that tells the daemon that the host shuts down. Its sender then stops the containers.
+pub(crate) const SHUTDOWN_SIGNAL: Signal = Signal::SIGPWR;
 
 fn engine_config(config: &DaemonConfig, api_sockets: Vec<PathBuf>) -> anyhow::Result<EngineConfig> {
     let mut engine = EngineConfig::new(
@@ -65,7 +66,7 @@ fn swarm_config(config: &DaemonConfig, engine: &Engine, calls: CallSender) -> Sw
     }
 }
 
-/// Runs the daemon until SIGTERM or SIGINT. SIGHUP reloads the configuration file and passes the
+/// Runs the daemon until SIGTERM, SIGINT or SIGPWR. SIGHUP reloads the configuration file and passes the
 /// new log level to `set_log_level`.
 pub fn run(
     runtime: &tokio::runtime::Runtime,
@@ -100,6 +101,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     let mut hangup = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut shutdown = signal(SignalKind::from_raw(SHUTDOWN_SIGNAL as i32))?;
     let servers = TaskTracker::new();
     let dashboard = skep_dashboard::Dashboard::new(daemon.clone());
     listeners::serve(&daemon, &dashboard, sockets, &servers)?;
@@ -114,15 +116,19 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     drop(skep_engine::release_code_pages());
     tracing::info!(version = skep_model::VERSION, "the daemon is ready");
     notify_service_manager(&NotifyState::Ready);
-    loop {
+    let is_host_stopping = loop {
         tokio::select! {
-            _ = terminate.recv() => break,
-            _ = interrupt.recv() => break,
+            _ = terminate.recv() => break false,
+            _ = interrupt.recv() => break false,
+            _ = shutdown.recv() => break true,
             _ = hangup.recv() => reload(&daemon, set_log_level),
         }
+    };
+    let stops_containers = !daemon.config.live_restore && !is_host_stopping;
+    tracing::info!(stops_containers, is_host_stopping, "the daemon is stopping");
+    if stops_containers || is_host_stopping {
+        swarm.announce_shutdown().await;
     }
-    let stops_containers = !daemon.config.live_restore || host_is_shutting_down().await;
-    tracing::info!(stops_containers, "the daemon is stopping");
     notify_service_manager(&NotifyState::Stopping);
     swarm.stop().await;
     daemon.stop.cancel();
@@ -142,14 +148,6 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
         let _ = std::fs::remove_file(pidfile);
     }
     Ok(())
-}
-
-/// Returns whether systemd stops the daemon because the host is shutting down. Containers must then
-/// be stopped here, as systemd would wait for them until its timeout and kill them.
-async fn host_is_shutting_down() -> bool {
-    let systemctl = tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
-    let answer = tokio::time::timeout(SYSTEMD_TIMEOUT, systemctl).await;
-    matches!(answer, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
 }
 
 /// Creates the daemon's directories. Only root can read the data root. The exec root can be

@@ -5,10 +5,12 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
-use skep_config::Roots;
+use skep_config::{DaemonArgs, DaemonConfig, Roots};
+use skep_engine::{HostRoutes, Ipv4Subnet, load_networks};
 use skep_host_net::nfnetlink::PacketFilter;
 use skep_host_net::port_use::{is_in_use, port_owner};
 use skep_membership::{CONTROL_PORT, DATA_PATH_PORT};
+use skep_model::with_causes;
 use skep_transport::BULK_PORT;
 
 use crate::uninstall::daemon_pid;
@@ -22,7 +24,7 @@ const LIST_TABLES: u16 = 1;
 /// UDP ports of overlay networks: encrypted and unencrypted ones.
 const DATA_PORTS: [u16; 2] = [DATA_PATH_PORT, DATA_PATH_PORT + 1];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     Ok,
     /// Skep works, but something is missing or slower.
@@ -40,7 +42,7 @@ pub struct Finding {
     pub text: String,
 }
 
-/// Checks the kernel, the ports and the disk of this host.
+/// Checks the kernel, the subnets, the ports and the disk of this host.
 ///
 /// Must run as root: other users may not see whether a port or kernel feature is available.
 pub async fn check_host(roots: &Roots) -> Vec<Finding> {
@@ -51,6 +53,13 @@ pub async fn check_host(roots: &Roots) -> Vec<Finding> {
         check_links().await,
         check_packet_filter(),
         check_tunnels(),
+        check_subnets(roots).unwrap_or_else(|error| {
+            finding(
+                "subnets",
+                Severity::Warning,
+                format!("cannot compare them with the routes: {}", with_causes(&*error)),
+            )
+        }),
         check_file_system(kernel.trim()),
         if daemon_pid(&roots.data).is_some() {
             finding("ports", Severity::Ok, "Skep is running")
@@ -130,6 +139,34 @@ fn check_tunnels() -> Finding {
             format!("cannot open /dev/net/tun: {error}: load its module with 'modprobe tun'"),
         ),
     }
+}
+
+/// Compares the subnets of the local networks with the routes of the host.
+fn check_subnets(roots: &Roots) -> anyhow::Result<Finding> {
+    let settings = DaemonConfig::load(DaemonArgs::default())?.networks;
+    let mut networks = load_networks(&settings.bridge, &settings.pools, &roots.data.join("networks"))?;
+    let routes = HostRoutes::read()?;
+    // A running daemon may have other settings than the file.
+    for network in &mut networks {
+        if let Some(subnet) = routes.subnet_in_use(network) {
+            network.v4 = Some(Ipv4Subnet::new(subnet));
+        }
+    }
+
+    let mut findings = Vec::new();
+    for network in &networks {
+        let Some(conflict) = routes.conflict(network) else { continue };
+        let is_in_use = routes.subnet_in_use(network).is_some();
+        findings.push(match routes.replacement(network, &networks, &settings.pools) {
+            Some(free) if !is_in_use => (Severity::Ok, format!("{conflict}: Skep will use {free} instead")),
+            Some(_) => (Severity::Warning, format!("{conflict}: restart Skep, or {}", conflict.remedy())),
+            None if conflict.is_total() => (Severity::Error, conflict.with_remedy()),
+            None => (Severity::Warning, conflict.with_remedy()),
+        });
+    }
+    let (severity, text) =
+        findings.into_iter().max().unwrap_or_else(|| (Severity::Ok, "no overlap with a route".into()));
+    Ok(finding("subnets", severity, text))
 }
 
 fn check_file_system(release: &str) -> Finding {

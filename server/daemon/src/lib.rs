@@ -6,10 +6,12 @@ mod daemon;
 mod host_check;
 mod listeners;
 mod metrics;
+mod shutdown;
 mod tls_listener;
 mod uninstall;
 
 pub use daemon::run;
 pub use host_check::{Finding, Severity, check_host};
+pub use shutdown::shut_down;
 pub use skep_membership::supported_version;
 pub use uninstall::{daemon_pid, uninstall};

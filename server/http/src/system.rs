@@ -125,7 +125,11 @@ pub(super) async fn info(state: State) -> Json<Info> {
         registry_config: registry_config(&registries),
         docker_root_dir: state.engine.data_dir().display().to_string(),
         labels: state.config.labels.iter().map(|(key, value)| format!("{key}={value}")).collect(),
-        warnings: api_warnings(&state).into_iter().chain(recovery_warning(&state).await).collect(),
+        warnings: api_warnings(&state)
+            .into_iter()
+            .chain(subnet_warnings(&state))
+            .chain(recovery_warning(&state).await)
+            .collect(),
         generic_resources: state.config.generic_resources.clone(),
         swarm: swarm_info(&state).await,
         security_options: security_options(&state),
@@ -192,6 +196,10 @@ async fn recovery_warning(state: &DaemonState) -> Option<String> {
     Some(format!(
         "WARNING: The cluster was recovered from a damaged database. {lost}. Check your services, secrets and configs."
     ))
+}
+
+fn subnet_warnings(state: &State) -> Vec<String> {
+    state.engine.networks().subnet_conflicts().iter().map(|conflict| format!("WARNING: {conflict}")).collect()
 }
 
 /// Returns warnings about API listeners without TLS, with the same text as dockerd.

@@ -1,7 +1,7 @@
-//! The files that `skep setup` installs: binary, systemd unit, shell completions and man pages.
+//! The files that `skep setup` installs: binary, systemd units, shell completions and man pages.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -10,8 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use super::ensure_free_or_linked;
 
-const SERVICE: &str = include_str!("../../../../packaging/skep.service");
-/// The path of the binary as written in the systemd unit [`SERVICE`].
+/// The names and contents of the systemd units.
+const UNITS: [(&str, &str); 2] = [
+    ("skep.service", include_str!("../../../../packaging/skep.service")),
+    ("skep-containers.service", include_str!("../../../../packaging/skep-containers.service")),
+];
+/// The path of the binary as written in the [`UNITS`].
 const SERVICE_PROGRAM: &str = "/usr/local/bin/skep";
 /// Backup path of the previously installed binary, for `skep upgrade --rollback`.
 const PREVIOUS: &str = "/usr/local/lib/skep/previous";
@@ -26,7 +30,7 @@ pub(super) struct InstallLayout {
     /// The installation prefix: `/usr` or `/usr/local`.
     prefix: &'static str,
     program: PathBuf,
-    service: &'static str,
+    units_dir: &'static str,
 }
 
 /// The content of `daemon.json`. Only the listening sockets are parsed; other settings are
@@ -46,7 +50,7 @@ impl InstallLayout {
             root: "/".into(),
             prefix: "/usr/local",
             program: SERVICE_PROGRAM.into(),
-            service: "/etc/systemd/system/skep.service",
+            units_dir: "/etc/systemd/system",
         }
     }
 
@@ -56,7 +60,7 @@ impl InstallLayout {
             root: root.to_owned(),
             prefix: "/usr",
             program: "/usr/bin/skep".into(),
-            service: "/usr/lib/systemd/system/skep.service",
+            units_dir: "/usr/lib/systemd/system",
         }
     }
 
@@ -96,8 +100,10 @@ impl InstallLayout {
             }
             write(&installed, &running, 0o755)?;
         }
-        let service = SERVICE.replace(SERVICE_PROGRAM, &self.program.display().to_string());
-        write(&self.path(self.service), service.as_bytes(), 0o644)?;
+        for (name, unit) in UNITS {
+            let unit = unit.replace(SERVICE_PROGRAM, &self.program.display().to_string());
+            write(&self.path(self.units_dir).join(name), unit.as_bytes(), 0o644)?;
+        }
         for (shell, path) in self.completions() {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command.clone(), "skep", &mut script);
@@ -120,7 +126,8 @@ impl InstallLayout {
         };
         let mut files: Vec<PathBuf> = pages.filter(is_ours).collect();
         files.extend(self.completions().map(|(_, path)| path));
-        files.extend([self.path(self.service), self.program.clone(), PREVIOUS.into()]);
+        files.extend(UNITS.map(|(name, _)| self.path(self.units_dir).join(name)));
+        files.extend([self.program.clone(), PREVIOUS.into()]);
         if fs::read_link(DOCKER_PROGRAM).is_ok_and(|target| target == self.program) {
             files.push(DOCKER_PROGRAM.into());
         }
@@ -155,7 +162,7 @@ impl InstallLayout {
         let socket = format!("unix://{DOCKER_SOCKET}");
         if !config.hosts.contains(&socket) {
             config.hosts.push(socket);
-            write(Path::new(CONFIG), (serde_json::to_string_pretty(&config)? + "\n").as_bytes(), 0o644)?;
+            edit(Path::new(CONFIG), (serde_json::to_string_pretty(&config)? + "\n").as_bytes())?;
         }
         Ok(())
     }
@@ -176,4 +183,34 @@ fn write(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
         skep_durable_file::write(path, content, mode)
     };
     write().with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Replaces the content of a file that belongs to the user, and may contain passwords. Keeps its owner and its
+/// permissions, and follows a symlink.
+fn edit(path: &Path, content: &[u8]) -> anyhow::Result<()> {
+    let Ok(path) = fs::canonicalize(path) else { return write(path, content, 0o644) };
+    let before = fs::metadata(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    write(&path, content, 0o600)?;
+    let restored = chown(&path, Some(before.uid()), Some(before.gid()))
+        .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(before.mode())));
+    restored.with_context(|| format!("cannot restore the permissions of {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edited_file_keeps_its_permissions_and_its_symlink() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file, link] = ["file", "link"].map(|name| dir.path().join(name));
+        fs::write(&file, "old").unwrap();
+        symlink(&file, &link).unwrap();
+        for mode in [0o600, 0o640] {
+            fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
+            edit(&link, b"new").unwrap();
+            assert_eq!((fs::read(&file).unwrap(), file.metadata().unwrap().mode() & 0o777), (b"new".to_vec(), mode));
+            assert!(link.is_symlink());
+        }
+    }
 }

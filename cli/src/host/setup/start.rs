@@ -1,7 +1,8 @@
 //! Starts the installed daemon, with systemd or without it.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{Read as _, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -65,7 +66,7 @@ fn start_with_systemd(restart: bool) -> anyhow::Result<()> {
 }
 
 fn start_in_background(program: &Path) -> anyhow::Result<()> {
-    let log = OpenOptions::new().create(true).append(true).open(LOG).with_context(|| format!("cannot open {LOG}"))?;
+    let log = open_log(Path::new(LOG)).with_context(|| format!("cannot open {LOG}"))?;
     let mut command = Command::new(program);
     command.arg("daemon").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).current_dir("/");
     // Start a new session, so that the daemon keeps running after the user logs out.
@@ -80,6 +81,17 @@ fn start_in_background(program: &Path) -> anyhow::Result<()> {
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// Opens the daemon's log, and takes all access to it away from others than its owner and its group.
+fn open_log(path: &Path) -> std::io::Result<File> {
+    let log = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
+    let meta = log.metadata()?;
+    // The log may be a symlink to a device, such as /dev/null.
+    if meta.is_file() {
+        log.set_permissions(Permissions::from_mode(meta.permissions().mode() & 0o770))?;
+    }
+    Ok(log)
 }
 
 /// Returns whether the daemon responds to a ping within [`RESPONSE_TIMEOUT`]. A successful connection
@@ -104,4 +116,19 @@ fn last_lines() -> anyhow::Result<String> {
     let log = std::io::read_to_string(File::open(LOG)?)?;
     let lines: Vec<&str> = log.lines().collect();
     Ok(lines[lines.len().saturating_sub(PRINTED_LOG_LINES)..].join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_users_cannot_read_the_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let mode = || open_log(&path).unwrap().metadata().unwrap().permissions().mode() & 0o777;
+        assert_eq!(mode(), 0o600);
+        std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+        assert_eq!(mode(), 0o640);
+    }
 }

@@ -4,12 +4,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use skep_images::pull::RegistryConfig;
-use skep_local_net::BridgeConfig;
+use skep_local_net::{AddressPool, BridgeConfig};
 use skep_log_drivers::config::LogConfig;
 use skep_model::container::Ulimit;
 
 use super::mounts_dir;
-use super::pools::AddressPool;
 use crate::container::cgroup::CgroupDriver;
 use crate::container::config::{ContainerConfig, StorageDriver};
 use crate::container::id_map::IdMap;

@@ -86,7 +86,9 @@ pub(super) fn build_network(spec: LocalNetworkSpec, subnet: Option<Subnet>) -> R
     if spec.on_parent {
         (network.device, network.parent) = on_parent(&id, &spec)?;
     }
+    let has_addresses = spec.subnet.is_some() || spec.gateway.is_some() || spec.range.is_some();
     Ok(LocalNetwork {
+        has_automatic_subnet: !has_addresses && spec.reserved.is_empty(),
         name: spec.name,
         created: now(),
         labels: spec.labels,

@@ -3,13 +3,13 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
 use skep_helper_process::HelperProgram;
 use skep_local_net::{
-    ClusterPorts, ConnectParams, ContainerNetConfig, DEFAULT_NETWORK, Endpoint, EndpointSpec, LocalNetwork,
+    ClusterPorts, ConnectParams, ContainerNetConfig, DEFAULT_NETWORK, Endpoint, EndpointSpec, HostRoutes, LocalNetwork,
     LocalNetworks, NetworkProvider, ProvidedNetwork,
 };
 use skep_model::{IpSubnet, Subnet, SubnetUsage, with_causes};
@@ -20,8 +20,8 @@ use super::config::EngineConfig;
 use super::container::Container;
 use super::error::{EngineError, disk_error};
 use super::events::Events;
+use super::links::refresh_links;
 use super::network_spec::{LocalNetworkSpec, build_network};
-use super::pools::free_subnet;
 use super::table::ContainerTable;
 use crate::container::config::{ContainerConfig, NetworkMode, PublishedPort, TaskNetwork};
 use crate::container::id_map::UserRemap;
@@ -29,6 +29,10 @@ use crate::container::state::{ContainerState, RunningState};
 
 /// The maximum time that the removal of a network waits for containers that are just exiting.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time to wait after a change of the host's routes, so that the program that makes it can finish.
+const ROUTES_SETTLE_DELAY: Duration = Duration::from_millis(200);
+/// The maximum number of routes that a node reports. It leaves out the narrowest ones.
+const ROUTED_SUBNETS_MAX: usize = 64;
 
 /// The local networks of this host, and the connections of containers to all networks.
 pub struct Networks {
@@ -52,7 +56,14 @@ impl Networks {
         events: Arc<Events>,
     ) -> io::Result<Self> {
         let records = config.data_dir.join("networks");
-        let local = LocalNetworks::open(&config.bridge, records, &config.run_dir, helper, config.userland_proxy)?;
+        let local = LocalNetworks::open(
+            &config.bridge,
+            &config.pools,
+            records,
+            &config.run_dir,
+            helper,
+            config.userland_proxy,
+        )?;
         Ok(Self { local, config, table, events })
     }
 
@@ -72,6 +83,54 @@ impl Networks {
             networks.local.update_port_proxy().await;
         });
         tokio::spawn(skep_local_net::guard(Arc::downgrade(self), |networks| &networks.local));
+        tokio::spawn(follow_routes(Arc::downgrade(self)));
+    }
+
+    /// Moves the networks that overlap with a route of the host, together with their running containers.
+    async fn avoid_routes(&self) {
+        if let Err(error) = self.local.avoid_routes().await {
+            tracing::error!(error = with_causes(&error), "cannot move a network away from a route of the host");
+        }
+        let containers = self.local.containers_to_renumber().into_iter().filter_map(|id| self.table.find(&id).ok());
+        let renumber = async |container: Arc<Container>| {
+            if let Err(error) = self.renumber(&container).await {
+                tracing::error!(container = %container.id, error = with_causes(&error), "cannot give a container an address in the new subnet of its network: restart it");
+            }
+        };
+        futures::future::join_all(containers.map(renumber)).await;
+    }
+
+    async fn renumber(&self, container: &Arc<Container>) -> Result<(), EngineError> {
+        let Ok(_guard) = container.begin_operation().await else { return Ok(()) };
+        let operation = || disk_error(format!("changing the address of container {}", container.id));
+        while let Some((network, address)) = self.local.renumber(&container.id).await.map_err(operation())? {
+            container.update_running(|running| {
+                for endpoint in running.endpoints.iter_mut().filter(|endpoint| endpoint.network == network) {
+                    if endpoint.address.replace(address) == Some(running.address) {
+                        running.address = address;
+                    }
+                }
+            });
+        }
+        container.try_save_state();
+        refresh_links(&self.table, container);
+        self.write_hosts(container)
+    }
+
+    /// Describes the overlaps between local networks and routes of the host that remain, with their remedies.
+    #[must_use]
+    pub fn subnet_conflicts(&self) -> Vec<String> {
+        let (routes, all) = (HostRoutes::read().unwrap_or_default(), self.local.list());
+        let staying = all.iter().filter(|network| routes.replacement(network, &all, &self.config.pools).is_none());
+        staying.filter_map(|network| routes.conflict(network)).map(|conflict| conflict.with_remedy()).collect()
+    }
+
+    /// Returns the subnets that the host reaches through other interfaces than those of its local networks.
+    #[must_use]
+    pub fn routed_subnets(&self) -> Vec<Subnet> {
+        let mut subnets = HostRoutes::read().unwrap_or_default().foreign_subnets(&self.local.list());
+        subnets.truncate(ROUTED_SUBNETS_MAX);
+        subnets
     }
 
     /// Returns all local networks, sorted by id. The id of the default network is `bridge`.
@@ -99,10 +158,11 @@ impl Networks {
         {
             return Err(EngineError::Conflict(format!("network with name {} already exists", spec.name)));
         }
+        let routes = HostRoutes::read().map_err(disk_error("reading the routes of the host"))?;
         let subnet = match spec.subnet {
             _ if spec.ipv6_only => None,
             Some(subnet) => Some(subnet),
-            None => Some(free_subnet(&all, &self.config.pools).ok_or_else(|| {
+            None => Some(routes.free_subnet(&all, &self.config.pools).ok_or_else(|| {
                 EngineError::Conflict(
                     "could not find an available address pool among the defaults: choose a subnet with --subnet".into(),
                 )
@@ -128,6 +188,9 @@ impl Networks {
             )));
         }
         let network = build_network(spec, subnet)?;
+        if let Some(conflict) = routes.conflict(&network) {
+            return Err(EngineError::Forbidden(conflict.with_remedy()));
+        }
         let parent = network.parent.as_ref().map(|parent| &parent.link);
         if let Some(other) = all.iter().find(|other| parent.is_some_and(|link| other.has_parent(link))) {
             return Err(EngineError::Forbidden(format!(
@@ -379,7 +442,13 @@ impl Networks {
     /// Returns the address at which containers on the default bridge reach their host.
     #[must_use]
     pub fn bridge_gateway(&self) -> IpAddr {
-        self.config.host_gateways.first().copied().unwrap_or_else(|| self.config.bridge.gateway.into())
+        let of_bridge = || self.local.get(DEFAULT_NETWORK)?.host_address();
+        self.config
+            .host_gateways
+            .first()
+            .copied()
+            .or_else(of_bridge)
+            .unwrap_or_else(|| self.config.bridge.gateway.into())
     }
 
     /// Returns whether the network `id` publishes container ports for the given IP version. Always
@@ -407,6 +476,11 @@ impl Networks {
 
     fn save_endpoint_specs(&self, container: &Arc<Container>, specs: Vec<EndpointSpec>) -> Result<(), EngineError> {
         container.change(|config| config.network = NetworkMode::Local(specs))?;
+        self.write_hosts(container)
+    }
+
+    /// Updates `/etc/hosts` of a running container.
+    fn write_hosts(&self, container: &Container) -> Result<(), EngineError> {
         if let Some(endpoint) = container.endpoints().first() {
             let operation = disk_error(format!("writing /etc/hosts of container {}", container.id));
             let mut config = ContainerConfig::clone(&container.config());
@@ -612,6 +686,22 @@ impl Networks {
             is_default_route,
             neighbours: self.local.neighbours(net_config.id),
         }
+    }
+}
+
+/// Keeps the local networks away from the routes of the host, until `networks` is dropped.
+async fn follow_routes(networks: Weak<Networks>) {
+    let changes = match skep_host_net::routes::watch() {
+        Ok(changes) => changes,
+        Err(error) => return tracing::warn!(error = with_causes(&error), "cannot watch the routes of the host"),
+    };
+    while let Some(networks) = networks.upgrade() {
+        networks.avoid_routes().await;
+        drop(networks);
+        let Ok(mut ready) = changes.readable().await else { return };
+        tokio::time::sleep(ROUTES_SETTLE_DELAY).await;
+        ready.clear_ready();
+        skep_host_net::drain_changes(changes.get_ref());
     }
 }
 

@@ -99,6 +99,26 @@ fn node_in_a_large_cluster_only_knows_the_managers_and_its_neighbours() {
 }
 
 #[test]
+fn tasks_get_no_connections_from_the_shutdown_of_their_node_until_they_are_replaced() {
+    let mut sessions = Sessions::new(1);
+    let status = TaskStatus { state: TaskState::Running, ..TaskStatus::default() };
+    let running = |id, node| Task { status: status.clone(), desired_state: TaskState::Running, ..task(id, node, 1) };
+    sessions.apply(|_, tx| [1, 2].into_iter().for_each(|number| tx.create(node(number))));
+    sessions.apply(|_, tx| tx.create(network(1)));
+    sessions.apply(|_, tx| [running(6, 1), running(7, 2)].into_iter().for_each(|task| tx.create(task)));
+    for (is_shutting_down, exited, expected) in [(true, None, false), (false, Some(7), false), (false, Some(8), true)] {
+        sessions.apply(|tables, tx| {
+            let mut node = Node::clone(tables.nodes.get(NodeId::from_u128(2)).unwrap());
+            node.description.is_shutting_down = is_shutting_down;
+            node.description.exited_tasks = exited.map(TaskId::from_u128).into_iter().collect();
+            tx.update(node);
+        });
+        let object = task_object(&sessions.latest.tables, &running(7, 2), &sessions.sent[&OWN].interests.networks);
+        assert_eq!(object.unwrap().serving, expected);
+    }
+}
+
+#[test]
 fn peer_has_all_addresses_of_its_node() {
     let mut node = node(2);
     node.description.addresses = vec!["fd00::2".parse().unwrap()];

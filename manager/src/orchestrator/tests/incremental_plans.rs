@@ -133,7 +133,7 @@ fn incremental_plans_equal_complete_ones() {
         world.write(vec![Action::Create(crate::fixtures::cluster().into())]);
         let ipam = Ipam { subnet: "10.0.1.0/29".parse().ok(), ..Ipam::default() };
         let spec = NetworkSpec { name: "small".into(), ipam, ..NetworkSpec::default() };
-        let network = network::build_network(&[], &crate::fixtures::cluster(), spec).unwrap();
+        let network = network::build_network(&[], &[].into(), &crate::fixtures::cluster(), spec).unwrap();
         world.write(vec![Action::Create(network.into())]);
         for _ in 0..STEPS {
             (0..random.random_range(0..3)).for_each(|_| take_step(&mut world, &mut random));
@@ -184,7 +184,7 @@ fn task_that_waits_for_an_address_causes_no_further_writes() {
             ..NetworkSpec::default()
         };
         world.write(vec![Action::Create(
-            network::build_network(&[], &crate::fixtures::cluster(), spec).unwrap().into(),
+            network::build_network(&[], &[].into(), &crate::fixtures::cluster(), spec).unwrap().into(),
         )]);
         task.networks.push(NetworkAttachmentConfig { target: name.into(), ..NetworkAttachmentConfig::default() });
     }
