@@ -47,6 +47,7 @@ fn handshake_with(client: Arc<ClientConfig>, server: Arc<ServerConfig>, name: &s
         client.read_tls(&mut wire.as_slice()).unwrap();
         client.process_new_packets()?;
     }
+    assert_eq!(server.handshake_kind(), Some(rustls::HandshakeKind::Full), "the first key share is accepted");
     client.writer().write_all(b"hello").unwrap();
     let mut wire = Vec::new();
     client.write_tls(&mut wire).unwrap();

@@ -35,11 +35,7 @@ impl Admission {
 
     /// Returns `None` if the connection must be closed. A trusted proxy may use the whole limit.
     pub(crate) fn try_admit(self: &Arc<Self>, address: IpAddr, is_trusted: bool) -> Option<Permit> {
-        let source = match address {
-            IpAddr::V4(_) => address,
-            // One client usually has a whole /64.
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
-        };
+        let source = counted_address(address);
         let mut counts = self.counts();
         let has_few = counts.by_source.get(&source).is_none_or(|&count| count < FEW_CONNECTIONS);
         if counts.total >= if has_few || is_trusted { self.limit } else { self.limit / 2 } {
@@ -56,6 +52,14 @@ impl Admission {
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the address under which limits count a client. With IPv6, one client usually has a whole /64.
+pub(crate) fn counted_address(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
     }
 }
 

@@ -11,9 +11,9 @@ use http::Version;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
+use skep_tls_acceptor::TlsAcceptor;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use tokio_util::io::InspectReader;
@@ -26,7 +26,7 @@ use crate::origin::{self, Peer};
 use crate::request::Client;
 use crate::state::SharedState;
 use crate::timeout::unless_client_stalls;
-use crate::tls;
+use crate::{headers, tls};
 
 /// The maximum size of a request's headers. Larger ones get status 431.
 const HEADERS_LEN_MAX: u32 = 64 << 10;
@@ -62,10 +62,12 @@ pub(crate) struct HttpServer {
 
 impl HttpServer {
     pub(crate) fn new(state: Arc<SharedState>) -> io::Result<Arc<Self>> {
-        let tls = Arc::new(tls::server_config(state.clone()).map_err(io::Error::other)?).into();
+        let tls = tls::acceptor(state.clone(), state.clone())?;
         let mut http = auto::Builder::new(StreamExecutor);
         // `serve_requests` limits the time for headers, for both versions of HTTP.
         http.http1().header_read_timeout(None).max_buf_size(HEADERS_LEN_MAX as usize);
+        // Some clients and applications only understand header names in the case that they know.
+        http.http1().max_headers(headers::COUNT_MAX).preserve_header_case(true).title_case_headers(true);
         http.http2()
             .max_header_list_size(HEADERS_LEN_MAX)
             .max_concurrent_streams(STREAMS_MAX)

@@ -4,7 +4,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use http::header::{
-    CONTENT_LENGTH, COOKIE, EXPECT, HOST, LOCATION, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, WWW_AUTHENTICATE,
+    CONTENT_LENGTH, COOKIE, EXPECT, HOST, LOCATION, RETRY_AFTER, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    WWW_AUTHENTICATE,
 };
 use http::request::Parts;
 use http::uri::PathAndQuery;
@@ -12,7 +13,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
 use skep_model::route::Route;
+use tokio::time::Instant;
 
+use crate::basic_auth::Refusal;
+use crate::client_limits::{CountedRequest, RetryAfter};
 use crate::compression::{self, Encoder};
 use crate::origin::{self, Origin, Peer};
 use crate::pool::Endpoint;
@@ -36,7 +40,7 @@ pub(crate) struct Target<'a> {
     pub(crate) authority: &'a HeaderValue,
     /// The name in `authority`, in lower case.
     pub(crate) host: &'a str,
-    /// The normalized path, and the query.
+    /// The path and the query that tasks get. The path starts with the route's.
     pub(crate) path_and_query: PathAndQuery,
 }
 
@@ -58,7 +62,15 @@ impl Exchange<'_> {
             return redirect(format!("https://{}{}", self.target.host, self.target.path_and_query));
         }
         let options = self.active.options.as_ref().map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
-        let mut response = self.serve(options, head, body).await.unwrap_or_else(status_response);
+        let admitted = options.limits.as_ref().map(|limits| limits.try_admit(self.origin.address, Instant::now()));
+        let mut response = match admitted.transpose() {
+            Ok(mut counted) => {
+                let mut response = self.serve(options, head, body, &mut counted).await.unwrap_or_else(status_response);
+                response.body_mut().counted = counted;
+                response
+            }
+            Err(delay) => too_many_requests(&delay),
+        };
         options.response_headers.apply(response.headers_mut());
         Ok(response)
     }
@@ -67,7 +79,14 @@ impl Exchange<'_> {
         self.active.as_ref()
     }
 
-    async fn serve(&self, options: &RouteOptions, head: &mut Parts, body: &mut Option<Incoming>) -> Outcome {
+    /// Takes `counted` if the request becomes a tunnel.
+    async fn serve(
+        &self,
+        options: &RouteOptions,
+        head: &mut Parts,
+        body: &mut Option<Incoming>,
+        counted: &mut Option<CountedRequest>,
+    ) -> Outcome {
         let route = self.route();
         if !route.allow.is_empty() && !origin::is_in(&route.allow, self.origin.address) {
             return Err(StatusCode::FORBIDDEN);
@@ -77,9 +96,12 @@ impl Exchange<'_> {
         let accepts_trailers = headers::has_item(&head.headers, &TE, "trailers");
         self.clean_headers(&mut head.headers);
         if let Some(users) = &options.users
-            && let Err(status) = Box::pin(users.check(&head.headers)).await
+            && let Err(refusal) = Box::pin(users.check(&head.headers, self.origin.address)).await
         {
-            return if status == StatusCode::UNAUTHORIZED { self.ask_for_password() } else { Err(status) };
+            return match refusal {
+                Refusal::WrongCredentials => self.ask_for_password(),
+                Refusal::TooManyAttempts(delay) => Ok(too_many_requests(&delay)),
+            };
         }
         if let Some(service) = &options.auth_service
             && let Some(refusal) = Box::pin(self.ask_auth_service(service, head)).await?
@@ -95,20 +117,28 @@ impl Exchange<'_> {
         let may_compress = route.compress && head.method != Method::HEAD && compression::is_accepted(&head.headers);
         let sticky = self.sticky_task(&head.headers);
         let mut request = self.task_request(options, head, body, is_grpc)?;
+        if request.headers().contains_key(TRANSFER_ENCODING)
+            && let Some(len) = Box::pin(request.body_mut().read_ahead()).await?
+        {
+            request.headers_mut().remove(TRANSFER_ENCODING);
+            request.headers_mut().insert(CONTENT_LENGTH, len.into());
+        }
         if accepts_trailers {
             request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         }
         if let Some((protocol, _)) = &upgrade {
             headers::set_upgrade(request.headers_mut(), protocol.clone());
         }
-        let mut upstream = self.upstream(&self.active.tasks, Endpoint { port: route.port, is_http2: is_grpc }, sticky);
+        let tls_name = route.container_https.then_some(self.target.host);
+        let endpoint = Endpoint { port: route.port, is_http2: is_grpc, tls_name };
+        let mut upstream = self.upstream(&self.active.tasks, endpoint, sticky);
         let (mut response, lease) = upstream.send(request).await?;
         if !route.sticky_cookie.is_empty() && sticky != Some(lease.task.address) {
             response.headers_mut().append(SET_COOKIE, self.sticky_cookie(&lease)?);
         }
         match upgrade {
             Some((protocol, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                self.start_tunnel(response, lease, &protocol, client)
+                self.start_tunnel(response, lease, &protocol, client, counted.take())
             }
             Some(_) | None => self.client_response(response, lease, may_compress),
         }
@@ -144,6 +174,7 @@ impl Exchange<'_> {
         let mut check = Request::new(RequestBody::default());
         *check.uri_mut() = service.uri.clone();
         *check.headers_mut() = head.headers.clone();
+        *check.extensions_mut() = head.extensions.clone();
         check.headers_mut().remove(CONTENT_LENGTH);
         check.headers_mut().insert(FORWARDED_METHOD, header_value(head.method.to_string())?);
         check.headers_mut().insert(FORWARDED_URI, header_value(self.target.path_and_query.to_string())?);
@@ -151,7 +182,8 @@ impl Exchange<'_> {
         let host = header_value(self.target.host.to_owned())?;
         check.headers_mut().insert(HOST, host.clone());
         check.headers_mut().insert(origin::FORWARDED_HOST, host);
-        let mut upstream = self.upstream(&service.tasks, Endpoint { port: service.port, is_http2: false }, None);
+        let endpoint = Endpoint { port: service.port, is_http2: false, tls_name: None };
+        let mut upstream = self.upstream(&service.tasks, endpoint, None);
         let (response, lease) = upstream.send(check).await?;
         if !response.status().is_success() {
             return self.client_response(response, lease, false).map(Some);
@@ -164,7 +196,7 @@ impl Exchange<'_> {
         Ok(None)
     }
 
-    fn upstream<'a>(&self, tasks: &'a TaskSet, endpoint: Endpoint, sticky: Option<Ipv4Addr>) -> Upstream<'a> {
+    fn upstream<'a>(&self, tasks: &'a TaskSet, endpoint: Endpoint<'a>, sticky: Option<Ipv4Addr>) -> Upstream<'a> {
         let (preference, timeouts) = (Preference { sticky, failed: None }, self.active.timeouts);
         Upstream { tasks, endpoint, preference, timeouts, task_timeout: self.task_timeout, thread: self.thread }
     }
@@ -204,12 +236,17 @@ impl Exchange<'_> {
         *request.uri_mut() = if is_grpc {
             *request.version_mut() = Version::HTTP_2;
             let authority = headers.remove(HOST).unwrap_or_else(|| self.target.authority.clone());
-            let uri = Uri::builder().scheme("http").authority(authority.as_bytes()).path_and_query(path_and_query);
+            let uri = Uri::builder()
+                .scheme(if route.container_https { "https" } else { "http" })
+                .authority(authority.as_bytes())
+                .path_and_query(path_and_query);
             uri.build().map_err(|_| StatusCode::BAD_REQUEST)?
         } else {
             path_and_query.into()
         };
         *request.headers_mut() = headers;
+        // hyper keeps the original case of header names there.
+        *request.extensions_mut() = std::mem::take(&mut head.extensions);
         Ok(request)
     }
 
@@ -233,6 +270,10 @@ impl Exchange<'_> {
         }
         head.version = Version::HTTP_11;
         headers::remove_hop_by_hop(&mut head.headers, |_| false);
+        // hyper accepts a length that is repeated, but many clients do not.
+        if headers::items(&head.headers, &CONTENT_LENGTH).nth(1).is_some() {
+            head.headers.remove(CONTENT_LENGTH);
+        }
         let encoder = match self.route().compress {
             true => Encoder::negotiate(may_compress, head.status, &mut head.headers),
             false => None,
@@ -246,15 +287,30 @@ impl Exchange<'_> {
         lease: Lease,
         requested: &HeaderValue,
         client: OnUpgrade,
+        counted: Option<CountedRequest>,
     ) -> Outcome {
-        let is_requested = |protocol: &HeaderValue| protocol.as_bytes().eq_ignore_ascii_case(requested.as_bytes());
-        let protocol = headers::upgrade(response.headers()).filter(is_requested).ok_or(StatusCode::BAD_GATEWAY)?;
+        // Some applications send status 101 without the headers that belong to it.
+        let protocol = response.headers().get(UPGRADE).unwrap_or(requested).clone();
+        if !headers::may_tunnel(&protocol) {
+            return Err(StatusCode::BAD_GATEWAY);
+        }
         let task = hyper::upgrade::on(&mut response);
-        tokio::spawn(tunnel::run(client, task, lease, self.active.timeouts.stream_idle));
+        let tunnel = tunnel::run(client, task, lease, self.active.timeouts.stream_idle);
+        tokio::spawn(async move {
+            let _counted = counted;
+            tunnel.await;
+        });
         headers::remove_hop_by_hop(response.headers_mut(), |_| false);
         headers::set_upgrade(response.headers_mut(), protocol);
         Ok(response.map(|_| ResponseBody::default()))
     }
+}
+
+fn too_many_requests(RetryAfter(delay): &RetryAfter) -> Response<ResponseBody> {
+    let mut response = status_response(StatusCode::TOO_MANY_REQUESTS);
+    let seconds = delay.as_secs() + u64::from(delay.subsec_nanos() > 0);
+    response.headers_mut().insert(RETRY_AFTER, seconds.into());
+    response
 }
 
 fn redirect(location: String) -> Outcome {

@@ -1,12 +1,13 @@
-//! Fuzzes the parsers that see a client's bytes before or after hyper.
+//! Fuzzes the parsers that see the bytes of a client or a task before or after hyper.
 
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, COOKIE, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use skep_model::route::{Route, RouteSecret};
 
 use crate::framing::FramingCheck;
 use crate::origin::{Origin, Peer};
 use crate::proxy_protocol::{self, Preamble};
-use crate::{basic_auth, compression, headers, path, route_table};
+use crate::{basic_auth, compression, headers, path, response_head, route_table};
 
 #[test]
 fn fuzz_requests() {
@@ -15,6 +16,7 @@ fn fuzz_requests() {
             assert!(len <= input.len());
         }
         check_framing(input);
+        response_head::inspect(&[b"HTTP/1.", input].concat());
         let text = String::from_utf8_lossy(input);
         check_path(&format!("/{text}"));
         if let Some(name) = route_table::host_name(&text) {
@@ -41,7 +43,13 @@ fn check_path(original: &str) {
     let Some(normalized) = path::normalize(original) else { return };
     assert_eq!(path::normalize(&normalized).as_ref(), Some(&normalized));
     assert!(!normalized.contains("//") && !normalized.split('/').any(|segment| segment == "." || segment == ".."));
-    assert!(path::may_be_read_as_below(&normalized, "/admin") || !path::is_below(&normalized, "/admin"));
+    let is_restricted = path::may_be_read_as_below(&normalized, "/admin");
+    assert!(is_restricted || !path::is_below(&normalized, "/admin"));
+    let admin = Route { basic_auth: Some(RouteSecret::default()), ..Route::at("a.test/admin") };
+    if let Some(forwarded) = path::forwarded(original, &normalized, &Route::at("a.test"), [&admin].into_iter()) {
+        assert!(is_restricted || !path::is_below(forwarded, "/admin"));
+        assert!(!forwarded.starts_with("//") && !forwarded.split('/').any(|segment| segment == ".."));
+    }
 }
 
 fn check_headers(value: &HeaderValue) {

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
+/// The maximum number of headers in an HTTP/1 message, as in nginx. More get status 431 or 502.
+pub(crate) const COUNT_MAX: usize = 1000;
+
 /// Returns the items of a header whose values are lists with commas.
 pub(crate) fn items<'a>(
     headers: &'a HeaderMap,
@@ -72,14 +75,18 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap, keep: impl Fn(&str) -> 
     });
 }
 
-/// Returns the protocol to which a message switches, such as `websocket`. Other versions of HTTP do
-/// not count, because requests within such a tunnel would bypass the proxy's checks.
+/// Returns the protocol to which a request wants to switch, such as `websocket`, if it may.
 pub(crate) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
-    let protocol = headers.get(UPGRADE).filter(|_| has_item(headers, &CONNECTION, "upgrade"))?;
-    let name = protocol.to_str().ok()?.to_ascii_lowercase();
+    headers.get(UPGRADE).filter(|protocol| has_item(headers, &CONNECTION, "upgrade") && may_tunnel(protocol)).cloned()
+}
+
+/// Returns whether a tunnel may carry a protocol. Other versions of HTTP may not, because requests
+/// within such a tunnel would bypass the proxy's checks.
+pub(crate) fn may_tunnel(protocol: &HeaderValue) -> bool {
+    let name = String::from_utf8_lossy(protocol.as_bytes()).to_ascii_lowercase();
     let is_one_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._/".contains(&byte));
     let is_http = ["h2", "http", "tls"].iter().any(|prefix| name.starts_with(prefix));
-    (is_one_name && !is_http).then(|| protocol.clone())
+    is_one_name && !is_http
 }
 
 pub(crate) fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {

@@ -9,15 +9,16 @@
 //! - The process: `process` gets the `listeners`, applies the `confinement` and runs the `server`.
 //!   Its threads share the `state`, which has the current `routing`.
 //! - The way of a request: `connection`, `request`, `exchange`, and `upstream`, which picks one of
-//!   the `tasks` and a connection from its `pool`.
+//!   the `tasks` and a connection from its `pool`. That connection uses a `task_socket`.
 //! - Decisions without I/O: `path`, `route_table`, `balancer`, `origin`, `headers`, `admission`,
-//!   `framing` and `proxy_protocol`.
+//!   `client_limits`, `framing`, `response_head` and `proxy_protocol`.
 
 mod activity;
 mod admission;
 mod balancer;
 mod basic_auth;
 mod client;
+mod client_limits;
 mod client_socket;
 mod compression;
 mod config;
@@ -42,13 +43,16 @@ mod request;
 mod request_body;
 mod request_feed;
 mod response_body;
+mod response_head;
 mod route_table;
 mod routing;
 mod server;
 mod state;
+mod task_socket;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod tickets;
 mod timeout;
 mod tls;
 mod tunnel;

@@ -38,7 +38,7 @@ pub(crate) fn is_in(ranges: &[AddressRange], address: IpAddr) -> bool {
 pub(crate) struct Origin {
     pub(crate) address: IpAddr,
     pub(crate) is_https: bool,
-    is_peer_trusted: bool,
+    pub(crate) is_peer_trusted: bool,
 }
 
 impl Origin {

@@ -1,6 +1,11 @@
-//! Normalizes the paths of requests, so that the proxy and the application agree on their meaning.
+//! Interprets the paths of requests.
+//!
+//! The normalized path chooses the route. The application gets the original path, because signatures
+//! and embedded URLs depend on each byte, unless it could then read it as a path that is restricted.
 
 use std::borrow::Cow;
+
+use skep_model::route::Route;
 
 /// How often an application, or a chain of them, is assumed to decode a path.
 const DECODINGS_MAX: usize = 3;
@@ -8,12 +13,10 @@ const DECODINGS_MAX: usize = 3;
 const LEN_MAX: usize = 8192;
 
 /// Decodes unreserved characters, merges slashes and resolves dot segments (RFC 3986, section 6.2.2).
-///
-/// Returns `None` if the path is invalid, or if it hides a `..` that only some applications resolve,
-/// as in `/a/..%2fb` and `/a/..;/b`.
+/// Returns `None` if the path is invalid.
 pub(crate) fn normalize(path: &str) -> Option<Cow<'_, str>> {
     let rest = path.strip_prefix('/').filter(|_| path.len() <= LEN_MAX)?;
-    let is_suspect = |pair: &[u8]| matches!(pair, [b'/', b'/' | b'.'] | [b'.', b'.'] | [_, b'%']);
+    let is_suspect = |pair: &[u8]| matches!(pair, [b'/', b'/' | b'.'] | [_, b'%']);
     if !path.as_bytes().windows(2).any(is_suspect) {
         return Some(Cow::Borrowed(path));
     }
@@ -29,9 +32,65 @@ pub(crate) fn normalize(path: &str) -> Option<Cow<'_, str>> {
     if matches!(decoded.rsplit('/').next(), Some("" | "." | "..")) {
         segments.push("");
     }
-    let normalized = format!("/{}", segments.join("/"));
-    let hides_parent = lenient_readings(&normalized).iter().flatten().any(|segment| segment == b"..");
-    (!hides_parent).then_some(Cow::Owned(normalized))
+    Some(Cow::Owned(format!("/{}", segments.join("/"))))
+}
+
+/// Returns the path that the application gets. `route` is the one that `normalized` has chosen, and
+/// `neighbours` are the other routes of its host.
+///
+/// Returns `None` if neither path is safe. The normalized one can still hide a `..` that only some
+/// applications resolve, as in `/a/..%2fb` and `/a/..;/b`.
+pub(crate) fn forwarded<'a, 'r>(
+    original: &'a str,
+    normalized: &'a str,
+    route: &Route,
+    mut neighbours: impl Iterator<Item = &'r Route>,
+) -> Option<&'a str> {
+    // An authentication service has its own rules for paths, and must read them as the application does.
+    let has_unknown_rules = route.forward_auth.is_some();
+    let mut is_whole_host_equal = None;
+    let mut is_safe = |path: &str| match reach(path) {
+        Reach::Downwards => true,
+        Reach::Anywhere => *is_whole_host_equal.get_or_insert_with(|| {
+            route.path.is_empty() && !has_unknown_rules && !neighbours.any(Route::is_restricted)
+        }),
+        Reach::AboveRoot => false,
+    };
+    if !has_unknown_rules && is_below(original, &route.path) && is_safe(original) {
+        return Some(original);
+    }
+    is_safe(normalized).then_some(normalized)
+}
+
+/// The places to which a path can lead, depending on how an application reads it.
+enum Reach {
+    /// Each segment stays below the previous one.
+    Downwards,
+    /// The path has a `..`. Or it starts with two slashes, after which URL parsers expect a host name.
+    Anywhere,
+    /// The path has more `..` than directories. Only attacks need that, and nginx refuses it, too.
+    AboveRoot,
+}
+
+fn reach(path: &str) -> Reach {
+    let mut reach = if path.starts_with("//") || path.starts_with("/\\") { Reach::Anywhere } else { Reach::Downwards };
+    if !path.contains('%') && !path.contains("..") {
+        return reach;
+    }
+    for segments in lenient_readings(path) {
+        let mut depth = 0_usize;
+        for segment in segments {
+            if segment != b".." {
+                depth += 1;
+            } else if depth == 0 {
+                return Reach::AboveRoot;
+            } else {
+                depth -= 1;
+                reach = Reach::Anywhere;
+            }
+        }
+    }
+    reach
 }
 
 fn decode_unreserved(path: &str) -> Option<String> {
@@ -114,6 +173,8 @@ fn decode_all(mut path: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::route::ForwardAuth;
+
     use super::*;
 
     #[test]
@@ -129,12 +190,6 @@ mod tests {
             ("/%61dmin/%7Eann", Some("/admin/~ann")),
             ("/a/%2e%2E/b", Some("/b")),
             ("/group%2Fproject/a%20b/100%25", Some("/group%2Fproject/a%20b/100%25")),
-            ("/a/..%2fb", None),
-            ("/a/..%5Cb", None),
-            ("/a/..\\b", None),
-            ("/a/..;x/b", None),
-            ("/a;x%2f..%2fb", None),
-            ("/a/%252e%252e/b", None),
             ("/a%00", None),
             ("/%%32%65", None),
             ("/a%", None),
@@ -142,6 +197,42 @@ mod tests {
         ] {
             assert_eq!(normalize(path).as_deref(), expected, "{path}");
         }
+    }
+
+    /// Returns the path that the application gets from `route`, on a host that also has `neighbour`.
+    fn forward(path: &str, route: &Route, neighbour: Option<&Route>) -> Option<String> {
+        forwarded(path, &normalize(path).unwrap(), route, neighbour.into_iter()).map(str::to_owned)
+    }
+
+    #[test]
+    fn original_path_is_forwarded_unless_it_could_get_around_a_restriction() {
+        let (root, api) = (Route::at("a.test"), Route::at("a.test/api"));
+        let admin = Route { allow: vec!["10.0.0.0/8".parse().unwrap()], ..Route::at("a.test/admin") };
+        let checked = Route { forward_auth: Some(ForwardAuth::default()), ..root.clone() };
+        for (path, route, neighbour, expected) in [
+            ("/resize/https://b.test/%7Ec.png", &root, Some(&admin), "/resize/https://b.test/%7Ec.png"),
+            ("/api//a/./b", &api, Some(&admin), "/api//a/./b"),
+            ("/admin//a", &admin, Some(&root), "/admin//a"),
+            ("//a/../b", &root, Some(&api), "//a/../b"),
+            ("/admin/../b", &root, Some(&admin), "/b"),
+            ("//host/admin", &root, Some(&admin), "/host/admin"),
+            ("/secret/../api/a", &api, None, "/api/a"),
+            ("/api/../secret/%2e%2e/api", &api, None, "/api"),
+            ("//%61pi/a", &api, None, "/api/a"),
+            ("/a/../../b", &root, None, "/b"),
+            ("/a//b", &checked, None, "/a/b"),
+        ] {
+            assert_eq!(forward(path, route, neighbour).as_deref(), Some(expected), "{path}");
+        }
+        for hidden in ["/..%2fb", "/..%5Cb", "/..\\b", "/..;x/b", ";x%2f..%2fb", "/%252e%252e/b"] {
+            let path = format!("/api/a{hidden}");
+            assert_eq!(forward(&path, &root, None).as_ref(), Some(&path));
+            for (route, neighbour) in [(&root, Some(&admin)), (&api, None), (&checked, None)] {
+                assert_eq!(forward(&path, route, neighbour), None, "{path}");
+            }
+        }
+        assert_eq!(forward("/a/..%2f..%2fb", &root, None), None);
+        assert_eq!(forward("/\\host/admin", &root, Some(&admin)), None);
     }
 
     #[test]

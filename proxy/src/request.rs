@@ -1,6 +1,5 @@
 //! Validates a request, finds its route, and records its response.
 
-use std::borrow::Cow;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,7 +13,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body as _, Incoming};
 use skep_model::Timestamp;
-use skep_model::route::CHALLENGE_PATH;
+use skep_model::route::{CHALLENGE_PATH, HEALTH_PATH};
 use tokio::time::Instant;
 
 use crate::activity::Activity;
@@ -36,7 +35,7 @@ pub(crate) struct Client {
     /// The index of the thread that serves the connection.
     pub(crate) thread: usize,
     pub(crate) peer: Peer,
-    /// The name in the TLS handshake. `None` for plain HTTP.
+    /// The name in the TLS handshake, which is empty if the client sent none. `None` for plain HTTP.
     pub(crate) tls_name: Option<String>,
     pub(crate) activity: Activity,
     /// The result of the connection's `FramingCheck`, which sees each request before hyper does.
@@ -57,21 +56,23 @@ impl Client {
         let authority = authority(&head);
         let host = authority.as_ref().and_then(|authority| host_name(authority.to_str().ok()?));
         let (mut route, mut body) = (None, Some(body));
-        let outcome = match (&authority, &host, normalized_target(&head.uri)) {
-            (Some(authority), Some(host), Some(path_and_query)) if self.has_plain_length(&head) => {
-                let target = Target { authority, host, path_and_query };
-                match self.find_route(&routing, &target) {
-                    _ if head.method == Method::CONNECT => Err(StatusCode::METHOD_NOT_ALLOWED),
-                    _ if let Some(answer) = answer_challenge(&routing, &target) => answer,
-                    Ok(active) => {
-                        route = Some(active);
-                        let (peer, thread, task_timeout) = (&self.peer, self.thread, self.state.timeouts.task);
-                        let exchange = Exchange { active, target: &target, peer, origin, task_timeout, thread };
-                        exchange.respond(&mut head, &mut body).await
-                    }
-                    Err(status) => Err(status),
+        let uri = head.uri.clone();
+        let outcome = match (&authority, &host, path::normalize(uri.path())) {
+            _ if !self.has_plain_length(&head) => Err(StatusCode::BAD_REQUEST),
+            // Load balancers send their own name, an address, or no host at all.
+            _ if uri.path() == HEALTH_PATH => Ok(text_response(StatusCode::OK, "ok\n")),
+            (Some(_), Some(_), Some(_)) if head.method == Method::CONNECT => Err(StatusCode::METHOD_NOT_ALLOWED),
+            (Some(_), Some(_), Some(path)) if let Some(answer) = answer_challenge(&routing, &path) => answer,
+            (Some(authority), Some(host), Some(path)) => match self.find_route(&routing, origin, host, &uri, &path) {
+                Ok((active, path_and_query)) => {
+                    route = Some(active);
+                    let target = Target { authority, host, path_and_query };
+                    let (peer, thread, task_timeout) = (&self.peer, self.thread, self.state.timeouts.task);
+                    let exchange = Exchange { active, target: &target, peer, origin, task_timeout, thread };
+                    exchange.respond(&mut head, &mut body).await
                 }
-            }
+                Err(status) => Err(status),
+            },
             _ => Err(StatusCode::BAD_REQUEST),
         };
         if let Some(body) = body.filter(|_| has_body && head.version == Version::HTTP_2) {
@@ -110,20 +111,38 @@ impl Client {
             && !self.sent_ambiguous_length.load(Ordering::Relaxed)
     }
 
-    fn find_route<'a>(&self, routing: &'a Routing, target: &Target<'_>) -> Result<&'a ActiveRoute, StatusCode> {
-        // Browsers use a connection for all names in its certificate. After a 421, they open a new one.
-        if let Some(tls_name) = self.tls_name.as_deref().filter(|&name| name != target.host) {
-            let certificates = routing.certificate(tls_name).zip(routing.certificate(target.host));
-            if !certificates.is_some_and(|(presented, needed)| Arc::ptr_eq(presented, needed)) {
-                return Err(StatusCode::MISDIRECTED_REQUEST);
-            }
+    /// Returns the route for the normalized `path` of `uri`, and the path and query for its tasks.
+    fn find_route<'a>(
+        &self,
+        routing: &'a Routing,
+        origin: Origin,
+        host: &str,
+        uri: &Uri,
+        path: &str,
+    ) -> Result<(&'a ActiveRoute, PathAndQuery), StatusCode> {
+        // Load balancers use one connection for all hosts, and do not repeat a request after a 421.
+        if !origin.is_peer_trusted && self.is_misdirected(routing, host) {
+            return Err(StatusCode::MISDIRECTED_REQUEST);
         }
-        match routing.routes.find(target.host, target.path_and_query.path()) {
+        let active = match routing.routes.find(host, path) {
             Match::Route(route) if route.as_ref().http_only && self.tls_name.is_some() => Err(StatusCode::NOT_FOUND),
             Match::Route(route) => Ok(route),
             Match::Ambiguous => Err(StatusCode::BAD_REQUEST),
             Match::None => Err(StatusCode::NOT_FOUND),
-        }
+        }?;
+        let neighbours = routing.routes.of_host(host).filter(|&other| !std::ptr::eq(other, active));
+        let forwarded = path::forwarded(uri.path(), path, active.as_ref(), neighbours.map(AsRef::as_ref));
+        Ok((active, forwarded.and_then(|path| with_path(uri, path)).ok_or(StatusCode::BAD_REQUEST)?))
+    }
+
+    /// Returns whether the client has asked for another certificate than that of `host`. Browsers use
+    /// a connection for all names in its certificate. After a 421, they open a new one.
+    fn is_misdirected(&self, routing: &Routing, host: &str) -> bool {
+        let Some(tls_name) = self.tls_name.as_deref().filter(|&name| name != host && !name.is_empty()) else {
+            return false;
+        };
+        let certificates = routing.certificate(tls_name).zip(routing.certificate(host));
+        !certificates.is_some_and(|(presented, needed)| Arc::ptr_eq(presented, needed))
     }
 }
 
@@ -140,25 +159,24 @@ fn authority(head: &Parts) -> Option<HeaderValue> {
         (None, Some(header), None) => Some(header.clone()),
         (Some(in_uri), None, _) => in_uri.try_into().ok(),
         (Some(in_uri), Some(header), None) => {
-            header.as_bytes().eq_ignore_ascii_case(in_uri.as_bytes()).then(|| header.clone())
+            (host_name(header.to_str().ok()?) == host_name(in_uri)).then(|| header.clone())
         }
         (None, None, _) | (_, _, Some(_)) => None,
     }
 }
 
-fn normalized_target(uri: &Uri) -> Option<PathAndQuery> {
-    match (path::normalize(uri.path())?, uri.path_and_query()) {
-        (Cow::Borrowed(_), Some(original)) if original.as_str().starts_with('/') => Some(original.clone()),
-        (path, _) => match uri.query() {
-            Some(query) => format!("{path}?{query}").try_into().ok(),
-            None => path.into_owned().try_into().ok(),
-        },
+/// Returns `path` with the query of `uri`.
+fn with_path(uri: &Uri, path: &str) -> Option<PathAndQuery> {
+    match (uri.path_and_query(), uri.query()) {
+        (Some(original), _) if original.path() == path && original.as_str().starts_with('/') => Some(original.clone()),
+        (_, Some(query)) => format!("{path}?{query}").try_into().ok(),
+        (_, None) => path.try_into().ok(),
     }
 }
 
 /// Answers an HTTP-01 challenge. Unknown tokens may belong to the application.
-fn answer_challenge(routing: &Routing, target: &Target<'_>) -> Option<Outcome> {
-    let token = target.path_and_query.path().strip_prefix(CHALLENGE_PATH)?;
+fn answer_challenge(routing: &Routing, path: &str) -> Option<Outcome> {
+    let token = path.strip_prefix(CHALLENGE_PATH)?;
     routing.challenges.get(token).map(|answer| Ok(text_response(StatusCode::OK, answer.clone())))
 }
 

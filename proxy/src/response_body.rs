@@ -10,6 +10,7 @@ use http::{HeaderValue, Response, StatusCode};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use crate::activity::OpenRequest;
+use crate::client_limits::CountedRequest;
 use crate::compression::Encoder;
 use crate::tasks::Lease;
 use crate::timeout::{LazyTimer, RouteTimeouts, expect_read_within};
@@ -24,6 +25,8 @@ pub(crate) struct ResponseBody {
     last_frame: Option<Frame<Bytes>>,
     /// Keeps the client's connection from counting as idle.
     pub(crate) request: Option<OpenRequest>,
+    /// Counts the request towards the limits of its route.
+    pub(crate) counted: Option<CountedRequest>,
 }
 
 struct Download {
@@ -37,7 +40,7 @@ struct Download {
 /// Returns a response of the proxy with plain text.
 pub(crate) fn text_response(status: StatusCode, text: impl Into<Bytes>) -> Response<ResponseBody> {
     let last_frame = Some(Frame::data(text.into()));
-    let mut response = Response::new(ResponseBody { download: None, last_frame, request: None });
+    let mut response = Response::new(ResponseBody { download: None, last_frame, request: None, counted: None });
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     response
@@ -56,7 +59,7 @@ impl ResponseBody {
         timeouts: RouteTimeouts,
     ) -> Self {
         let download = Download { body, encoder, timeouts, timer: LazyTimer::default(), _lease: lease };
-        Self { download: Some(download), last_frame: None, request: None }
+        Self { download: Some(download), last_frame: None, request: None, counted: None }
     }
 
     pub(crate) fn is_from_task(&self) -> bool {

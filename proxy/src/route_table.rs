@@ -53,8 +53,7 @@ impl<T: AsRef<Route>> RouteTable<T> {
             if path::is_below(path, &route.path) {
                 return Match::Route(candidate);
             }
-            let is_restricted = route.basic_auth.is_some() || route.forward_auth.is_some() || !route.allow.is_empty();
-            if is_restricted && path::may_be_read_as_below(path, &route.path) {
+            if route.is_restricted() && path::may_be_read_as_below(path, &route.path) {
                 return Match::Ambiguous;
             }
         }

@@ -10,11 +10,13 @@ use skep_model::route::{AddressRange, CHECK_TOKEN, ForwardAuth, Route};
 use skep_model::{ServiceId, with_causes};
 
 use crate::basic_auth::Users;
+use crate::client_limits::ClientLimits;
 use crate::config::{Backends, ProxyConfig};
 use crate::headers::HeaderChanges;
 use crate::metrics::Counters;
 use crate::route_table::RouteTable;
 use crate::tasks::{Task, TaskSet};
+use crate::tickets::TicketKeys;
 use crate::timeout::RouteTimeouts;
 use crate::tls::CertificateCache;
 
@@ -24,14 +26,15 @@ pub(crate) struct Routing {
     pub(crate) trusted_proxies: Vec<AddressRange>,
     /// The answers to HTTP-01 challenges, by token.
     pub(crate) challenges: HashMap<String, String>,
+    pub(crate) ticket_keys: TicketKeys,
     /// The certificates by the host of their routes, which may be a wildcard.
     certificates: HashMap<String, Arc<CertifiedKey>>,
 }
 
 impl Routing {
     pub(crate) fn empty() -> Self {
-        let (trusted_proxies, challenges, certificates) = Default::default();
-        Self { routes: RouteTable::new([]), trusted_proxies, challenges, certificates }
+        let (trusted_proxies, challenges, ticket_keys, certificates) = Default::default();
+        Self { routes: RouteTable::new([]), trusted_proxies, challenges, ticket_keys, certificates }
     }
 
     /// Returns the certificate for a name in lower case, if the name has a route for HTTPS.
@@ -61,6 +64,7 @@ impl AsRef<Route> for ActiveRoute {
 
 /// The options of a route that have to be parsed.
 pub(crate) struct RouteOptions {
+    pub(crate) limits: Option<ClientLimits>,
     pub(crate) users: Option<Users>,
     pub(crate) auth_service: Option<AuthService>,
     pub(crate) request_headers: HeaderChanges,
@@ -85,7 +89,8 @@ pub(crate) struct RoutingBuilder {
 
 impl RoutingBuilder {
     /// Returns the routing for `config`, and the reasons why parts of it are unusable. Routes keep
-    /// their counters from `previous`, and unchanged ones also their verified passwords.
+    /// their counters from `previous`, and unchanged ones also their verified passwords and the use
+    /// of their limits.
     pub(crate) fn build(&mut self, config: ProxyConfig, previous: &Routing) -> (Routing, Vec<String>) {
         let mut problems = Vec::new();
         let mut challenges = HashMap::from([(CHECK_TOKEN.to_owned(), config.settings.cluster.to_string())]);
@@ -117,8 +122,9 @@ impl RoutingBuilder {
             }
         }
         self.certificates.forget_unused();
+        let ticket_keys = TicketKeys::new(&config.settings.ticket_keys);
         let trusted_proxies = config.settings.trusted_proxies;
-        (Routing { routes: RouteTable::new(routes), trusted_proxies, challenges, certificates }, problems)
+        (Routing { routes: RouteTable::new(routes), trusted_proxies, challenges, ticket_keys, certificates }, problems)
     }
 
     fn activate(&mut self, service: &ServiceRoutes, served: ServedRoute, previous: &Routing) -> ActiveRoute {
@@ -145,7 +151,9 @@ impl RoutingBuilder {
         let users = route.basic_auth.as_ref().map(|_| Users::parse(served.users.expose())).transpose();
         let auth_service = route.forward_auth.as_ref().map(|auth| self.auth_service(auth)).transpose();
         let invalid = |error: http::Error| with_causes(&error);
+        let has_limits = route.rate_limit.is_some() || route.concurrency_limit.is_some();
         Ok(RouteOptions {
+            limits: has_limits.then(|| ClientLimits::new(route.rate_limit, route.concurrency_limit)),
             users: users.map_err(|reason| format!("its list of users is invalid: {reason}"))?,
             auth_service: auth_service.map_err(invalid)?,
             request_headers: HeaderChanges::new(&route.request_headers).map_err(invalid)?,

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{ClientHello, ProducesTickets, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use skep_model::certificate::TicketKey;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::Admission;
@@ -103,6 +104,24 @@ impl SharedState {
 impl ResolvesServerCert for SharedState {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.routing.load().certificate(hello.server_name()?.trim_end_matches('.')).cloned()
+    }
+}
+
+impl ProducesTickets for SharedState {
+    fn enabled(&self) -> bool {
+        true
+    }
+
+    fn lifetime(&self) -> u32 {
+        u32::try_from(TicketKey::LIFETIME.as_secs()).unwrap_or(u32::MAX)
+    }
+
+    fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
+        self.routing.load().ticket_keys.encrypt(session)
+    }
+
+    fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
+        self.routing.load().ticket_keys.decrypt(ticket)
     }
 }
 

@@ -174,7 +174,12 @@ pub(crate) struct Lease {
 
 impl Lease {
     /// Returns a connection from the pool that has been unused for less than `idle_max`.
-    pub(crate) fn take_pooled(&self, endpoint: Endpoint, idle_max: Duration, now: Instant) -> Option<TaskConnection> {
+    pub(crate) fn take_pooled(
+        &self,
+        endpoint: Endpoint<'_>,
+        idle_max: Duration,
+        now: Instant,
+    ) -> Option<TaskConnection> {
         self.task.pool(self.thread).take(endpoint, idle_max, now)
     }
 

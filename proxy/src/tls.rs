@@ -1,34 +1,90 @@
 //! Parses certificates, and configures TLS.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, LazyLock};
 
 use ring::digest::{SHA256, digest};
-use rustls::ServerConfig;
+use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::Ticketer;
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{NoServerSessionStorage, ResolvesServerCert};
+use rustls::server::{ClientHello, NoServerSessionStorage, ProducesTickets, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, ServerConfig};
+use skep_insecure_tls::AcceptAnyServerCert;
+use skep_tls_acceptor::TlsAcceptor;
+use tokio_rustls::TlsConnector;
 
 pub(crate) fn provider() -> CryptoProvider {
     #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
     rustls::crypto::ring::default_provider()
 }
 
-/// Returns the configuration for TLS 1.2 and 1.3. Sessions are resumed by tickets, which need no
-/// memory in the proxy.
-pub(crate) fn server_config(certificates: Arc<dyn ResolvesServerCert>) -> Result<ServerConfig, rustls::Error> {
-    let builder = ServerConfig::builder_with_provider(provider().into()).with_safe_default_protocol_versions()?;
-    let mut config = builder.with_no_client_auth().with_cert_resolver(certificates);
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
-    // Scanners such as testssl.sh expect the server to choose the cipher suite.
-    config.ignore_client_order = true;
-    config.ticketer = Ticketer::new()?;
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 1;
-    Ok(config)
+/// Returns the acceptor for TLS 1.2 and 1.3. Sessions are resumed by tickets, which need no memory in
+/// the proxy.
+pub(crate) fn acceptor(
+    certificates: Arc<dyn ResolvesServerCert>,
+    tickets: Arc<dyn ProducesTickets>,
+) -> io::Result<TlsAcceptor> {
+    let certificates = Arc::new(WithFallback { certificates, fallback: nameless_certificate()? });
+    let configure = move |provider| {
+        let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+        let mut config = builder.with_no_client_auth().with_cert_resolver(certificates.clone());
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        // Scanners such as testssl.sh expect the server to choose the cipher suite.
+        config.ignore_client_order = true;
+        config.ticketer = Arc::clone(&tickets);
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 1;
+        Ok(config)
+    };
+    TlsAcceptor::new(&provider(), configure).map_err(io::Error::other)
+}
+
+/// Creates the certificate for clients that send no name (SNI), such as load balancers. These do not
+/// check it. A real certificate would tell anybody who scans addresses which domain is served here.
+fn nameless_certificate() -> io::Result<Arc<CertifiedKey>> {
+    let issued = rcgen::generate_simple_self_signed(["skep.invalid".to_owned()]).map_err(io::Error::other)?;
+    parse((issued.cert.pem() + &issued.signing_key.serialize_pem()).as_bytes()).map_err(io::Error::other)
+}
+
+/// The certificates of routes, and one for clients that send no name.
+#[derive(Debug)]
+struct WithFallback {
+    certificates: Arc<dyn ResolvesServerCert>,
+    fallback: Arc<CertifiedKey>,
+}
+
+impl ResolvesServerCert for WithFallback {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        match hello.server_name() {
+            Some(_) => self.certificates.resolve(hello),
+            None => Some(Arc::clone(&self.fallback)),
+        }
+    }
+}
+
+/// Returns the connector for tasks that speak HTTPS. It accepts any certificate: tasks usually have a
+/// self-signed one, and the overlay network already ensures that an address belongs to its task.
+pub(crate) fn task_connector(is_http2: bool) -> TlsConnector {
+    static HTTP1: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| task_config(b"http/1.1"));
+    static HTTP2: LazyLock<Arc<ClientConfig>> = LazyLock::new(|| task_config(b"h2"));
+    Arc::clone(if is_http2 { &HTTP2 } else { &HTTP1 }).into()
+}
+
+fn task_config(protocol: &[u8]) -> Arc<ClientConfig> {
+    // A client sends a key share for its first group.
+    let provider = Arc::new(CryptoProvider { kx_groups: vec![X25519, SECP256R1, SECP384R1], ..provider() });
+    let verifier = AcceptAnyServerCert::new(Arc::clone(&provider));
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.expect("the provider supports the default versions");
+    let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
+    config.alpn_protocols = vec![protocol.to_vec()];
+    // rustls stores sessions by name, but each task of a name has its own.
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
 }
 
 type Parsed = Result<Arc<CertifiedKey>, String>;

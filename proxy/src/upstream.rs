@@ -26,7 +26,7 @@ const RECENT_USE: Duration = Duration::from_secs(1);
 /// The destination of a request.
 pub(crate) struct Upstream<'a> {
     pub(crate) tasks: &'a TaskSet,
-    pub(crate) endpoint: Endpoint,
+    pub(crate) endpoint: Endpoint<'a>,
     pub(crate) preference: Preference,
     pub(crate) timeouts: RouteTimeouts,
     /// The time for which the request waits for a task. Then it gets status 503.
@@ -149,5 +149,6 @@ fn copy_head(request: &Request<RequestBody>) -> Request<RequestBody> {
     *copy.uri_mut() = request.uri().clone();
     *copy.version_mut() = request.version();
     *copy.headers_mut() = request.headers().clone();
+    *copy.extensions_mut() = request.extensions().clone();
     copy
 }

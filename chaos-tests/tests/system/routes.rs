@@ -99,6 +99,7 @@ fn domain_is_served_on_every_node_through_updates_upgrades_and_reboots() {
     fs::write(shop.path("root.pem"), manager.ok(&["route", "ca"])).unwrap();
     shop.0.hosts().for_each(|node| shop.check(node, &["https://shop.test/"], "VERSION=one"));
     check_options(&shop);
+    check_handshakes(&shop);
     check_conflicts(manager);
     check_mistakes(manager);
 
@@ -166,11 +167,27 @@ fn check_autolock(shop: &Shop) {
     shop.check(manager, &["-u", "ann:wax", "https://shop.test/admin/orders"], "Request: GET /orders");
 }
 
+/// Checks that a client with OpenSSL's defaults needs one round trip, and resumes its session on another node.
+fn check_handshakes(shop: &Shop) {
+    let connect = |node: usize, session: &str| {
+        let (address, file) = (shop.0.host(node).addr(), shop.path("session"));
+        let request = r"printf 'GET /.well-known/skep-health HTTP/1.0\r\n\r\n'";
+        let client = format!("openssl s_client -connect {address}:443 -servername shop.test -msg -ign_eof");
+        shop.manager()
+            .exec("sh", &["-c", &format!("{request} | OPENSSL_CONF=/dev/null {client} {session} {file}")])
+            .stdout
+    };
+    let first = connect(2, "-sess_out");
+    assert!(first.matches("ClientHello").count() == 1 && first.contains("200 OK"), "{first}");
+    let second = connect(3, "-sess_in");
+    assert!(second.contains("Reused, TLSv1.3"), "{second}");
+}
+
 fn check_options(shop: &Shop) {
     let (manager, worker) = (shop.manager(), shop.0.host(3));
     let follow = format!("exec {} -H {} route logs >{}", program().display(), manager.socket(), shop.path("requests"));
     manager.spawn("sh", &["-c", &follow]);
-    shop.check(worker, &["http://shop.test/a?b"], "location: https://shop.test/a?b");
+    shop.check(worker, &["http://shop.test/a?b"], "Location: https://shop.test/a?b");
     shop.check(worker, &["https://www.shop.test/a"], "location: https://shop.test/a");
     shop.check(worker, &["--path-as-is", "https://shop.test/a/../admin/"], "HTTP/2 401");
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin/orders"], "Request: GET /orders");

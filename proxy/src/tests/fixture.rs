@@ -20,7 +20,7 @@ use skep_model::proxy::{ProxySettings, ServedCertificate, ServedRoute, ServiceRo
 use skep_model::route::Route;
 use skep_model::{CertificateId, ClusterId, SecretBytes, ServiceId};
 use tempfile::TempDir;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -138,8 +138,16 @@ impl TestProxy {
         let builder = builder.with_protocol_versions(&[version]).unwrap();
         let mut config = builder.with_root_certificates(self.roots.clone()).with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec()];
+        self.connect_tls_with(name, Arc::new(config)).await
+    }
+
+    pub(super) async fn connect_tls_with(
+        &self,
+        name: &str,
+        config: Arc<ClientConfig>,
+    ) -> io::Result<TlsStream<TcpStream>> {
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.ports[1])).await?;
-        soon(TlsConnector::from(Arc::new(config)).connect(name.to_owned().try_into().unwrap(), stream)).await
+        soon(TlsConnector::from(config).connect(name.to_owned().try_into().unwrap(), stream)).await
     }
 
     pub(super) async fn connect_http2(&self, name: &str) -> http2::SendRequest<TestBody> {
@@ -184,12 +192,12 @@ pub(super) fn plain(address: &str, port: u16) -> Route {
     Route { port, http_only: true, ..Route::at(address) }
 }
 
-pub(super) async fn write(stream: &mut TcpStream, text: &str) {
+pub(super) async fn write(stream: &mut (impl AsyncWrite + Unpin), text: &str) {
     stream.write_all(text.replace('|', "\r\n").as_bytes()).await.unwrap();
 }
 
 /// Reads until the text ends with `end`. In both, `|` is the end of a line.
-pub(super) async fn read_until(stream: &mut TcpStream, end: &str) -> String {
+pub(super) async fn read_until(stream: &mut (impl AsyncRead + Unpin), end: &str) -> String {
     let mut text = String::new();
     while !text.ends_with(end) {
         let byte = soon(stream.read_u8()).await.unwrap_or_else(|error| panic!("{error} after {text:?}"));
@@ -216,7 +224,7 @@ pub(super) fn check(text: &str, parts: &[&str]) {
 
 /// A task whose side of each connection is played by the test.
 pub(super) struct ManualTask {
-    listener: TcpListener,
+    pub(super) listener: TcpListener,
     pub(super) port: u16,
 }
 

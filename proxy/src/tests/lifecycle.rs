@@ -89,13 +89,13 @@ async fn successor_takes_over_without_failing_a_request() {
     let mut http2 = proxy.connect_http2("b.test").await;
     soon(http2.send_request(Request::get("https://b.test/").body(full("")).unwrap())).await.unwrap();
     let mut kept_alive = proxy.send(GET).await;
-    check(&read_until(&mut kept_alive, ">.").await, &["200 OK", "!connection: close"]);
+    check(&read_until(&mut kept_alive, ">.").await, &["200 OK", "!Connection: close"]);
     proxy.client = successor;
     proxy.route(0).route.response_headers.insert("version".into(), "2".into());
     proxy.apply().await;
     write(&mut kept_alive, GET).await;
-    check(&read_to_end(&mut kept_alive).await, &["200 OK", "connection: close|", "!version: 2"]);
-    check(&proxy.get("a.test/", "").await, &["200 OK", "version: 2|"]);
+    check(&read_to_end(&mut kept_alive).await, &["200 OK", "Connection: close|", "!Version: 2"]);
+    check(&proxy.get("a.test/", "").await, &["200 OK", "Version: 2|"]);
     soon(&mut proxy.server).await.unwrap().unwrap();
     assert_eq!(metrics(proxy.dir.path()).await.unwrap()[0].status_classes, [0, 1, 0, 0, 0]);
 }

@@ -24,11 +24,11 @@ async fn routes_redirect_and_change_paths_and_headers() {
         Route { strip_prefix: true, request_headers, response_headers, ..plain("a.test/api", port) },
     ])
     .await;
-    check(&proxy.get("www.a.test/x?y", "").await, &["308 ", "location: http://a.test/x?y|"]);
-    check(&proxy.get("a.test/old/x", "").await, &["308 ", "location: https://b.test/new|"]);
+    check(&proxy.get("www.a.test/x?y", "").await, &["308 ", "Location: http://a.test/x?y|"]);
+    check(&proxy.get("a.test/old/x", "").await, &["308 ", "Location: https://b.test/new|"]);
     check(&proxy.get("a.test/api?y", "").await, &[">GET /?y HTTP", ">x-forwarded-prefix: /api|"]);
     let response = proxy.get("a.test/api/users", "Accept: */*|X_In: no|").await;
-    check(&response, &[">GET /users HTTP", ">x-in: yes|", "|x-out: yes|", "!accept", "!x_in", "!task:"]);
+    check(&response, &[">GET /users HTTP", ">x-in: yes|", "|X-Out: yes|", "!accept", "!x_in", "!task:"]);
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn basic_authentication_fails_closed() {
         ("admin", "bob:plain", "401 "),
         ("admin", "ann:hashed", "401 "),
         ("admin", "eve:hashed", "401 "),
-        ("x/../%61dmin", "", "www-authenticate: Basic realm=\"a.test/admin\""),
+        ("x/../%61dmin", "", "Www-Authenticate: Basic realm=\"a.test/admin\""),
         ("ADMIN;x", "", "400 "),
         ("broken", "ann:plain", "503 "),
         ("open", "", "200 OK"),
@@ -65,14 +65,14 @@ async fn authentication_service_decides_and_names_the_user() {
     proxy.backends.insert("auth".into(), [TASK_1].into());
     proxy.apply().await;
     for (verdict, expected) in [
-        ("302 Found|Location: /login", &["302 ", "location: /login|", "!>POST"][..]),
+        ("302 Found|Location: /login", &["302 ", "Location: /login|", "!>POST"][..]),
         ("200 OK|Remote-User: ann", &[">remote-user: ann|", ">data.", "!forged"]),
     ] {
         let head = "POST /a?b HTTP/1.1|Host: A.test.:99|X-Original-URL: /open|Connection: close|Cookie: c=d|Remote_Groups: forged|";
         let mut client = proxy.send(&format!("{head}Remote-User: forged|Content-Length: 4||data")).await;
         let (mut server, head) = auth.accept().await;
-        check(&head, &["GET /check ", "-method: POST|", "-uri: /a?b|", "cookie: c=d|", "!content-length"]);
-        check(&head, &["x-forwarded-host: a.test|", "!:99", "!/open"]);
+        check(&head, &["GET /check ", "-Method: POST|", "-Uri: /a?b|", "Cookie: c=d|", "!Content-Length"]);
+        check(&head, &["X-Forwarded-Host: a.test|", "!:99", "!/open"]);
         write(&mut server, &format!("HTTP/1.1 {verdict}|Connection: close|Content-Length: 0||")).await;
         check(&read_to_end(&mut client).await, expected);
     }
@@ -124,14 +124,14 @@ async fn sticky_cookie_keeps_a_client_with_its_task() {
     start_echo((TASK_2, port)).await;
     let mut proxy = TestProxy::start([Route { sticky_cookie: "at".into(), ..plain("a.test", port) }]).await;
     let first = proxy.get("a.test/", "Cookie: at=127.0.45.2|").await;
-    let cookie = first.split_once("set-cookie: ").unwrap().1.split_once("; Path=/; HttpOnly").unwrap().0;
+    let cookie = first.split_once("Set-Cookie: ").unwrap().1.split_once("; Path=/; HttpOnly").unwrap().0;
     let header = format!("Cookie: other=1; {cookie}|");
     proxy.set_tasks([TASK_1, TASK_2]).await;
     for _ in 0..3 {
-        check(&proxy.get("a.test/", &header).await, &["task: 127.0.45.1|", "!set-cookie"]);
+        check(&proxy.get("a.test/", &header).await, &["task: 127.0.45.1|", "!Set-Cookie"]);
     }
     proxy.set_tasks([TASK_2]).await;
-    check(&proxy.get("a.test/", &header).await, &["task: 127.0.45.2|", "set-cookie: at="]);
+    check(&proxy.get("a.test/", &header).await, &["task: 127.0.45.2|", "Set-Cookie: at="]);
 }
 
 #[tokio::test]

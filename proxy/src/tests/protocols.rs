@@ -24,7 +24,7 @@ async fn https_serves_only_names_with_a_route_and_a_certificate() {
     for host in ["a.test", "b.test", "gone.test"] {
         proxy.issue(host).await;
     }
-    for name in ["new.test", "gone.test", "127.0.0.1"] {
+    for name in ["new.test", "gone.test"] {
         assert!(proxy.connect_tls(name, &TLS13).await.is_err(), "{name}");
     }
     assert_eq!(proxy.connect_tls("a.test", &TLS12).await.unwrap().get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
@@ -72,7 +72,7 @@ async fn challenges_come_before_the_redirect_to_https() {
     check(&proxy.get("a.test/.well-known/acme-challenge/token", "").await, &["200 OK", "||token.key"]);
     check(&proxy.get("other.test/.well-known/acme-challenge/skep-check", "").await, &["200 OK", &cluster]);
     check(&proxy.get("a.test/.well-known/acme-challenge/unknown", "").await, &["308 "]);
-    check(&proxy.get("A.test:80/a?b", "").await, &["308 ", "location: https://a.test/a?b|"]);
+    check(&proxy.get("A.test:80/a?b", "").await, &["308 ", "Location: https://a.test/a?b|"]);
     check(&proxy.get("other.test/", "").await, &["||404 Not Found\n"]);
 }
 
@@ -103,14 +103,14 @@ async fn tunnel_opens_only_after_the_task_has_switched() {
 
     let mut client = proxy.send(&(upgrade("websocket") + "GET /secret HTTP/1.1|Host: other.test||")).await;
     let (mut server, head) = task.accept().await;
-    check(&head, &["upgrade: websocket|"]);
+    check(&head, &["Upgrade: websocket|"]);
     write(&mut server, "HTTP/1.1 200 OK|Content-Length: 0||").await;
     read_until(&mut client, "404 Not Found\n").await;
 
     write(&mut client, &upgrade("websocket")).await;
     check(&read_until(&mut server, "||").await, &["GET / "]);
     write(&mut server, &(switch("websocket") + "hello")).await;
-    check(&read_until(&mut client, "hello").await, &["101 ", "upgrade: websocket|"]);
+    check(&read_until(&mut client, "hello").await, &["101 ", "Upgrade: websocket|"]);
     write(&mut client, "bye").await;
     drop(client);
     assert_eq!(read_to_end(&mut server).await, "bye");
@@ -139,8 +139,6 @@ async fn ambiguous_requests_are_refused_or_framed_anew() {
         assert!(response.starts_with("HTTP/1.1 400 "), "{rest}: {response}");
     }
     check(&proxy.exchange("GET http://b.test/ HTTP/1.1|Host: a.test|Connection: close||").await, &["400 "]);
-    check(&proxy.get("a.test/a/..%2fb", "").await, &["400 "]);
-    check(&proxy.get("a.test//a/%2e%2e/%62?c=/../", "").await, &[">GET /b?c=/../ HTTP"]);
 
     let post = "POST / HTTP/1.1|Host: a.test|";
     for both in ["Content-Length: 40|Transfer-Encoding: chunked", "Transfer-Encoding: chunked|Content-Length: 40"] {
@@ -151,12 +149,33 @@ async fn ambiguous_requests_are_refused_or_framed_anew() {
                 check(&read_until(&mut client, ">ab.").await, &["200 OK"]);
             }
             write(&mut client, &format!("{post}{both}||1|a|0||GET /smuggled HTTP/1.1|Host: a.test||")).await;
-            check(&read_to_end(&mut client).await, &["HTTP/1.1 400 ", "connection: close|", "!200 OK"]);
+            check(&read_to_end(&mut client).await, &["HTTP/1.1 400 ", "Connection: close|", "!200 OK"]);
         }
     }
     let hidden =
         "GET / HTTP/1.1|Host: a.test|Connection: close, content-length, host, hop|Hop: 1|Content-Length: 2||ab";
     check(&proxy.exchange(hidden).await, &[">content-length: 2|", ">host: a.test|", ">ab.", "!>hop", "!>connection"]);
+}
+
+#[tokio::test]
+async fn path_is_only_normalized_where_it_could_get_around_a_restriction() {
+    let port = start_echo((TASK_1, 0)).await;
+    let locked = Route { allow: vec!["192.0.2.1".parse().unwrap()], ..plain("b.test/admin", port) };
+    let stripped = Route { strip_prefix: true, ..plain("b.test/api", port) };
+    let secure = Route { port, ..Route::at("c.test") };
+    let proxy = TestProxy::start([plain("a.test", port), plain("b.test", port), locked, stripped, secure]).await;
+    for (address, expected) in [
+        ("a.test//a/%2e%2e/%62?c=/../", ">GET //a/%2e%2e/%62?c=/../ HTTP"),
+        ("b.test//a/%2e%2e/%62?c=/../", ">GET /b?c=/../ HTTP"),
+        ("b.test/resize/https://b.test/%7Ec.png", ">GET /resize/https://b.test/%7Ec.png HTTP"),
+        ("b.test/api/https://b.test/", ">GET /https://b.test/ HTTP"),
+        ("b.test//%61pi/a", ">GET /a HTTP"),
+        ("b.test//admin", "403 "),
+        ("b.test/a/..%2fadmin", "400 "),
+        ("c.test/a//b", "Location: https://c.test/a//b|"),
+    ] {
+        check(&proxy.get(address, "").await, &[expected]);
+    }
 }
 
 #[tokio::test]

@@ -9,17 +9,19 @@ use std::time::Duration;
 use axum::serve::Listener;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{ServerSessionMemoryCache, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use skep_config::ApiTls;
 use skep_manager::transport::AnonymousPeers;
+use skep_tls_acceptor::TlsAcceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_QUEUE_LEN: usize = 64;
+/// Maximum number of sessions that clients can resume. A new one replaces the oldest.
+const SESSIONS_MAX: usize = 256;
 
 pub(crate) struct TlsListener {
     accepted: mpsc::Receiver<(TlsStream<TcpStream>, SocketAddr)>,
@@ -36,9 +38,14 @@ impl TlsListener {
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build()?;
         let chain = CertificateDer::pem_file_iter(&files.cert)?.collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_file(&files.key)?;
-        let config = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
-        let config = config.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
-        let acceptor = TlsAcceptor::from(Arc::new(config));
+        let sessions = ServerSessionMemoryCache::new(SESSIONS_MAX);
+        let acceptor = TlsAcceptor::new(provider, |provider| {
+            let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+            let builder = builder.with_client_cert_verifier(clients.clone());
+            let mut config = builder.with_single_cert(chain.clone(), key.clone_key())?;
+            config.session_storage = sessions.clone();
+            Ok(config)
+        })?;
         let addr = listener.local_addr()?;
         let (sender, accepted) = mpsc::channel(ACCEPT_QUEUE_LEN);
         let handshakes = AnonymousPeers::default();

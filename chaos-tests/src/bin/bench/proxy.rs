@@ -1,5 +1,7 @@
 //! Compares the proxy with nginx, Caddy and Traefik. All of them end TLS with an ECDSA P-256
 //! certificate, and reach the same task from the same network namespace.
+//!
+//! h2load and nginx run without the host's `openssl.cnf`, which may prefer other curves than browsers do.
 
 use std::fs;
 use std::time::Duration;
@@ -9,9 +11,10 @@ use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 use crate::kilobytes;
 
 /// The name, number of requests, number of connections and further options of each load.
-const LOADS: [(&str, u32, u32, &[&str]); 4] = [
+const LOADS: [(&str, u32, u32, &[&str]); 5] = [
     ("HTTP/1.1, kept alive", 100_000, 32, &["--h1"]),
     ("HTTP/2", 100_000, 8, &["-m", "4"]),
+    ("new connections, default groups", 3000, 3000, &["--h1", "-r", "4", "--rate-period", "20ms"]),
     ("new connections, P-384", 3000, 3000, &["--h1", "--groups=P-384", "-r", "4", "--rate-period", "20ms"]),
     ("new connections, X25519", 3000, 3000, &["--h1", "--groups=X25519", "-r", "4", "--rate-period", "20ms"]),
 ];
@@ -72,7 +75,10 @@ pub(crate) fn proxy() {
         }
         let (file, netns) = (format!("{dir}/{name}.yaml"), format!("{dir}/run/proxy/netns"));
         fs::write(&file, config.replace("@DIR", &dir).replace("@TASK", &task)).expect("the directory is writable");
-        let command = format!("HOME={dir} exec nsenter --net={netns} {name} {}", arguments.replace("@FILE", &file));
+        let command = format!(
+            "HOME={dir} OPENSSL_CONF=/dev/null exec nsenter --net={netns} {name} {}",
+            arguments.replace("@FILE", &file)
+        );
         host.spawn("sh", &["-c", &command]);
         Candidate::find(host, &format!("^{name} .*{file}"), port, netns).measure(name, &own);
     }
@@ -94,7 +100,9 @@ impl<'a> Candidate<'a> {
         let (listens_in, port, options) = (&self.listens_in, self.port, options.join(" "));
         let load =
             format!("-n {requests} -c {connections} {options} --connect-to=127.0.0.1 https://bench.test:{port}/");
-        self.host.exec("sh", &["-c", &format!("timeout 300 nsenter {listens_in} h2load {load}")]).stdout
+        self.host
+            .exec("sh", &["-c", &format!("OPENSSL_CONF=/dev/null timeout 300 nsenter {listens_in} h2load {load}")])
+            .stdout
     }
 
     fn cpu_seconds(&self) -> f64 {
