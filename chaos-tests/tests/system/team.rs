@@ -236,6 +236,38 @@ fn revoke_and_read_the_audit_log(cluster: &TestCluster, admin: &User<'_>, deploy
 }
 
 #[test]
+fn unfinished_logins_only_use_up_the_budget_of_their_address() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    let user = User::add(host, "ann --role viewer");
+    host.ok(&["service", "create", "-d", "--name", "skep-dashboard", "--route", "skep.test:8000", "skep/whoami"]);
+    // Plays the proxy, which opens a connection for each request of an HTTP/2 client.
+    let start_login = |address: &str| {
+        let mut stream = UnixStream::connect(host.dir().join("run/users.sock")).unwrap();
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        let site = format!("Host: skep.test\r\nOrigin: https://skep.test\r\nX-Real-IP: {address}\r\n");
+        let form = "Content-Type: application/x-www-form-urlencoded\r\nContent-Length: 7\r\n";
+        write!(stream, "POST /login HTTP/1.1\r\n{site}{form}\r\ntoken=").unwrap();
+        stream
+    };
+    let response = |stream: UnixStream| std::io::read_to_string(stream).unwrap();
+
+    let mut other = start_login("192.0.2.2");
+    let silent = UnixStream::connect(host.dir().join("run/users.sock")).unwrap();
+    silent.set_read_timeout(Some(LIMIT)).unwrap();
+    let flood: Vec<_> = (0..600).map(|_| start_login("192.0.2.1")).collect();
+    write!(other, "x").unwrap();
+    assert!(response(other).starts_with("HTTP/1.1 401 "));
+    assert!(user.passes("GET /services"));
+
+    let responses: Vec<_> = flood.into_iter().map(response).collect();
+    let count = |status: &str| responses.iter().filter(|response| response.starts_with(status)).count();
+    assert_eq!((count("HTTP/1.1 429 "), count("HTTP/1.1 408 ")), (600 - 64, 64));
+    assert_eq!(response(silent), "");
+}
+
+#[test]
 fn tokens_end_after_their_time_or_their_single_use() {
     require_root!();
     let cluster = TestCluster::new(3);

@@ -74,6 +74,17 @@ impl Site {
         format!("{}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}", self.cookie_name())
     }
 
+    /// Returns the valid session in the cookies of a request, and its caller.
+    fn find_session(&self, tables: &Tables, headers: &HeaderMap) -> Option<(Caller, Session)> {
+        let name = self.cookie_name();
+        let admit = |cookie: &str| {
+            let session = Session::verify(tables, cookie.trim().strip_prefix(&name)?.strip_prefix('=')?)?;
+            Some((self.admit(tables, &session)?, session))
+        };
+        let lists = headers.get_all(header::COOKIE).into_iter().filter_map(|value| value.to_str().ok());
+        lists.flat_map(|list| list.split(';')).find_map(admit)
+    }
+
     /// Returns the caller of a session. A tunnel only accepts the sessions of its owner.
     pub(crate) fn admit(&self, tables: &Tables, session: &Session) -> Option<Caller> {
         let id = |caller: &Caller| caller.user.as_ref().map(|user| user.id);
@@ -109,6 +120,19 @@ fn text(headers: &HeaderMap, name: HeaderName) -> &str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
+/// Returns whether a request has a valid token or session, as far as this manager knows.
+pub(crate) async fn is_known(daemon: &Arc<DaemonState>, entrance: &Entrance, headers: &HeaderMap) -> bool {
+    if matches!(entrance, Entrance::Tunnel { .. }) {
+        return true;
+    }
+    let Ok(manager) = crate::snapshot::manager(daemon).await else { return false };
+    let tables = manager.stale_view();
+    let token = text(headers, header::AUTHORIZATION).strip_prefix("Bearer ");
+    token.is_some_and(|token| skep_http::user_with_token(&tables, token).is_some())
+        || Site::find(&tables, entrance.clone(), headers)
+            .is_some_and(|site| site.find_session(&tables, headers).is_some())
+}
+
 pub(crate) async fn check_host_and_origin(
     state: State,
     Extension(entrance): Extension<Entrance>,
@@ -133,19 +157,14 @@ pub(crate) async fn require_session(
     mut request: Request,
     next: Next,
 ) -> Result<Response, Failure> {
-    let (tables, name) = (crate::snapshot::manager(&state.daemon).await?.stale_view(), site.cookie_name());
-    let admit = |cookie: &str| {
-        let session = Session::verify(&tables, cookie.trim().strip_prefix(&name)?.strip_prefix('=')?)?;
-        Some(Visitor { caller: site.admit(&tables, &session)?, daemon: state.daemon.clone(), session })
-    };
-    let lists = request.headers().get_all(header::COOKIE).into_iter().filter_map(|value| value.to_str().ok());
-    let Some(visitor) = lists.flat_map(|list| list.split(';')).find_map(admit) else {
+    let tables = crate::snapshot::manager(&state.daemon).await?.stale_view();
+    let Some((caller, session)) = site.find_session(&tables, request.headers()) else {
         let is_page = text(request.headers(), header::ACCEPT).starts_with("text/html")
             && !request.headers().contains_key("hx-request");
         let ended = || Failure::new(StatusCode::UNAUTHORIZED, "your session has ended: log in again");
         return is_page.then(|| Redirect::to("/login").into_response()).ok_or_else(ended);
     };
-    request.extensions_mut().insert(visitor);
+    request.extensions_mut().insert(Visitor { caller, daemon: state.daemon.clone(), session });
     Ok(next.run(request).await)
 }
 

@@ -1,12 +1,13 @@
 //! The dashboard: web pages that show the cluster, served by each manager (ADR 55).
 //!
-//! - `guard` checks each request, and `login` starts and ends sessions.
+//! - `guard` checks each request, and `login` starts and ends sessions. `budget` limits anonymous clients.
 //! - `snapshot` keeps the state that all visitors share, `pages` renders it, and `live` sends the changes.
 //! - `actions`, `logs` and `terminal` call the API as the visitor, so its rules and its audit log apply.
 
 mod actions;
 mod api;
 mod assets;
+mod budget;
 mod guard;
 mod live;
 mod login;
@@ -21,26 +22,32 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::header;
 use axum::middleware::{from_fn_with_state, map_response};
+use axum::response::Response;
 use axum::routing::{get, post};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use skep_http::{BrowserConnection, DaemonState, Peer};
+use skep_manager::transport::AnonymousPeers;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
 use tokio::sync::{Semaphore, mpsc};
 use tower::ServiceExt as _;
 
+use budget::ConnectionBudget;
 use guard::Entrance;
 
-/// Maximum number of connections to the socket for users. Further ones wait.
+/// Maximum number of connections to the socket for users. Further ones wait. Anonymous clients can
+/// only use half of them.
 const CONNECTIONS_MAX: usize = 1024;
-/// The time for which a connection may wait without a complete request.
+/// The time for which a connection may wait for its next request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay after a connection could not be accepted, usually for lack of file descriptors.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
+/// Maximum size of the form for a login. Larger ones get status 413.
+const LOGIN_LEN_MAX: usize = 4096;
 /// The starts of the paths that belong to the API, even if the request has no token.
 const API_PREFIXES: [&str; 3] = ["/v1.", "/_ping", "/skep/v1/"];
 
@@ -57,6 +64,7 @@ type State = axum::extract::State<Arc<Shared>>;
 pub struct Dashboard {
     daemon: Arc<DaemonState>,
     router: Router,
+    anonymous: AnonymousPeers,
 }
 
 impl Dashboard {
@@ -77,12 +85,12 @@ impl Dashboard {
             .fallback(get(pages::show))
             .layer(from_fn_with_state(shared.clone(), guard::require_session))
             .route("/assets/{name}", get(assets::serve))
-            .route("/login", get(login::show).post(login::log_in))
+            .route("/login", get(login::show).post(login::log_in).layer(DefaultBodyLimit::max(LOGIN_LEN_MAX)))
             .route("/logout", post(login::log_out))
             .layer(from_fn_with_state(shared.clone(), guard::check_host_and_origin))
             .layer(map_response(guard::add_headers))
             .with_state(shared);
-        Self { daemon, router }
+        Self { daemon, router, anonymous: AnonymousPeers::default() }
     }
 
     /// Serves the socket that anybody may open, until the daemon stops. Requests with a token go to the
@@ -113,16 +121,38 @@ impl Dashboard {
 
     async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, entrance: Entrance) {
         let stop = self.daemon.stop.clone();
+        let (budget, exhausted) = ConnectionBudget::new(self.anonymous.clone());
         let answer = move |request: Request<hyper::body::Incoming>| {
-            self.clone().answer(request.map(Body::new), entrance.clone())
+            self.clone().answer(request.map(Body::new), entrance.clone(), budget.clone())
         };
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         let connection = builder.serve_connection(TokioIo::new(stream), hyper::service::service_fn(answer));
-        stop.run_until_cancelled(connection.with_upgrades()).await;
+        tokio::select! {
+            // A refusal is written before its connection is closed.
+            biased;
+            _ = stop.run_until_cancelled(connection.with_upgrades()) => {}
+            () = exhausted => {}
+        }
     }
 
-    async fn answer(self, mut request: Request, entrance: Entrance) -> Result<axum::response::Response, Infallible> {
+    async fn answer(
+        self,
+        request: Request,
+        entrance: Entrance,
+        budget: ConnectionBudget,
+    ) -> Result<Response, Infallible> {
+        let headers = request.headers().clone();
+        let is_known = || guard::is_known(&self.daemon, &entrance, &headers);
+        let response = async {
+            let Ok(response) = self.clone().route(request, entrance.clone()).await;
+            response
+        };
+        Ok(budget.run(&headers, is_known, response).await)
+    }
+
+    /// Passes a request to the API or to the pages.
+    async fn route(self, mut request: Request, entrance: Entrance) -> Result<Response, Infallible> {
         let has_token =
             request.headers().get(header::AUTHORIZATION).is_some_and(|it| it.as_bytes().starts_with(b"Bearer skep_"));
         let is_for_api = has_token || API_PREFIXES.iter().any(|prefix| request.uri().path().starts_with(prefix));
