@@ -42,7 +42,8 @@ fn image_of_one_node_runs_on_all_nodes() {
     build(host, "1");
 
     let start = Instant::now();
-    let create = [&CREATE[..], &["--mode", "global", "--update-parallelism", "0", "shop"]].concat();
+    let create =
+        [&CREATE[..], &["--mode", "global", "--update-parallelism", "0", "--update-monitor", "1s", "shop"]].concat();
     let output = if has_docker() { host.docker(&create) } else { host.ok(&create) };
     assert!(!output.contains("could not be accessed") && !output.contains("cannot resolve"), "{output}");
     assert!(
@@ -67,7 +68,16 @@ fn image_of_one_node_runs_on_all_nodes() {
     host.ok(&["service", "update", "-d", "--image", "shop", "shop"]);
     host.await_update("shop", "completed");
     await_logs(host, "version 2", 3);
-    assert_ne!(image(), first_image);
+    let second_image = image();
+    assert_ne!(second_image, first_image);
+
+    // As in Docker, a forced update takes the new build. A restart does not.
+    build(host, "3");
+    host.ok(&["restart", "shop"]);
+    assert_eq!(image(), second_image);
+    let force = ["service", "update", "-d", "--force", "shop"];
+    let _ = if has_docker() { host.docker(&force) } else { host.ok(&force) };
+    await_logs(host, "version 3", 3);
 }
 
 #[test]

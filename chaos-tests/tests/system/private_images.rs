@@ -49,6 +49,8 @@ fn private_image_runs_on_all_nodes_and_a_local_tag_does_not_silently_replace_it(
     assert!(up(&[]).contains("Removing the registry credentials") && !has_password());
 
     import(host, "this host");
+    skep(&["service", "update", "--force", "shop_web"]);
+    assert_eq!(image(), published);
     let use_local_image = || assert!(up(&[]).contains("using the local image") && image() != published);
     use_local_image();
     skep(&["stack", "deploy", "--resolve-image", "always", "-c", &file, "shop"]);

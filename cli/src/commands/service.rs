@@ -409,9 +409,20 @@ pub(super) async fn post_update(
     spec: &ServiceSpec,
     auth: RegistryAuthUpdate,
 ) -> anyhow::Result<()> {
-    let (auth, query) = match auth {
-        RegistryAuthUpdate::Keep => (None, ""),
-        RegistryAuthUpdate::Set(header) => (Some(header), ""),
+    post_update_with_query(client, found, spec, auth, "").await
+}
+
+/// Like [`post_update`], with further parameters that each start with `&`.
+async fn post_update_with_query(
+    client: &Client,
+    found: &Service,
+    spec: &ServiceSpec,
+    auth: RegistryAuthUpdate,
+    query: &str,
+) -> anyhow::Result<()> {
+    let auth = match auth {
+        RegistryAuthUpdate::Keep => None,
+        RegistryAuthUpdate::Set(header) => Some(header),
     };
     // By default, the daemon keeps the fields that Docker's clients leave out.
     let remove = "remove=Routes,Schedule,VolumePolicies,Exclusive";

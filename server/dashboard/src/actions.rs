@@ -90,5 +90,6 @@ pub(crate) async fn restart(Extension(visitor): Extension<Visitor>, Path(name): 
 }
 
 async fn update(visitor: &Visitor, service: &Service) -> Answer {
-    visitor.post(&format!("/services/{}/update?version={}", service.id, service.version.index), &service.spec).await
+    let path = format!("/services/{}/update?version={}&keepImage=1", service.id, service.version.index);
+    visitor.post(&path, &service.spec).await
 }

@@ -15,9 +15,10 @@ use axum::response::Response;
 use serde::Deserialize;
 use skep_api_types::service as api;
 use skep_host_net::port_use::{is_in_use, port_owner};
+use skep_images::store::Image;
 use skep_manager::control::{Command, Outcome, ServiceChange};
 use skep_manager::problems::{TaskCounts, task_counts};
-use skep_model::container::MountKind;
+use skep_model::container::{Mount, MountKind};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::service::UpdateConfig;
 use skep_model::task::RestartPolicy;
@@ -110,6 +111,48 @@ async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<Option<Strin
     }
     Arc::make_mut(&mut spec.task_template).container.image = state.engine.images().pinned(&image).await?;
     Ok(Some(unpublished_warning(&image)))
+}
+
+/// Gives a forced update the images that their local tags have now, as after `docker build -t app .`.
+/// Docker does the same, because it stores such tags without a digest. Returns a warning for each change.
+async fn follow_local_tags(
+    state: &State,
+    spec: &mut ServiceSpec,
+    before: &ServiceSpec,
+) -> Result<Vec<String>, ApiError> {
+    let old = &before.task_template.container;
+    let container = &mut Arc::make_mut(&mut spec.task_template).container;
+    // An image that the update names itself stays as it is.
+    let is_kept_image = |mount: &&mut Mount| mount.kind == MountKind::Image && old.mounts.contains(mount);
+    let mounted = container.mounts.iter_mut().filter(is_kept_image).map(|mount| &mut mount.source);
+    let mut names: Vec<&mut String> = mounted.collect();
+    if container.image == old.image {
+        names.push(&mut container.image);
+    }
+
+    let images = state.engine.images();
+    let mut warnings = Vec::new();
+    for name in names {
+        let Some(tag) = local_tag(name, &images.variants(name).unwrap_or_default()) else { continue };
+        if !images.is_unpublished(tag) {
+            continue;
+        }
+        let pinned = images.pinned(tag).await?;
+        if pinned.split('@').nth(1) != name.split('@').nth(1) {
+            warnings.push(format!("the image {tag} has changed on this host: the service now uses {pinned}"));
+            *name = pinned;
+        }
+    }
+    Ok(warnings)
+}
+
+/// Returns the tag in an image's reference, unless the reference has only a digest, or one from a
+/// registry. `variants` are the images that this host has for the reference.
+fn local_tag<'a>(reference: &'a str, variants: &[Image]) -> Option<&'a str> {
+    let Some((name, digest)) = reference.split_once('@') else { return Some(reference) };
+    let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    let mut published = variants.iter().flat_map(|image| image.digests.difference(&image.unpublished));
+    (has_tag && !published.any(|known| known.ends_with(digest))).then_some(name)
 }
 
 /// Parses the spec in a request, and names its anonymous volumes if it belongs to a stack.
@@ -256,6 +299,9 @@ pub(super) struct UpdateQuery {
     /// The fields that are removed if the spec does not have them, separated by commas: `Routes`,
     /// `Schedule`, `VolumePolicies` and `Exclusive`. Not part of Docker's API.
     remove: String,
+    /// Whether a forced update only restarts the tasks, without looking for new local images. Not
+    /// part of Docker's API.
+    keep_image: String,
 }
 
 /// Copies the fields that only Skep has from `before`, unless `spec` has them or `removed` lists
@@ -312,6 +358,10 @@ pub(super) async fn update(
             let auth = if provided.is_empty() { inherited } else { provided };
             set_registry_auth(&mut spec, auth);
             check_ports(&state, &spec, &[&before.spec])?;
+            let is_forced = spec.task_template.force_update != before.spec.task_template.force_update;
+            if is_forced && !parse_flag("keepImage", &query.keep_image)? {
+                warnings.extend(follow_local_tags(&state, &mut spec, &before.spec).await?);
+            }
             // Only add a digest if the update changes the image.
             if spec.task_template.container.image != before.spec.task_template.container.image {
                 warnings.extend(pin_image(&state, &mut spec).await?);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_api_types::commands::ResolvedService;
 use skep_api_types::service::Service;
 
-use super::{RegistryAuthUpdate, post_update};
+use super::{RegistryAuthUpdate, post_update_with_query};
 use crate::client::Client;
 use crate::converge::{self, WaitArgs};
 use crate::names::{Names, full_name};
@@ -52,7 +52,7 @@ pub(crate) async fn restart(client: &Client, service: &ResolvedService) -> anyho
     );
     let mut spec = found.spec.clone();
     Arc::make_mut(&mut spec.task_template).force_update += 1;
-    post_update(client, &found, &spec, RegistryAuthUpdate::Keep).await?;
+    post_update_with_query(client, &found, &spec, RegistryAuthUpdate::Keep, "&keepImage=1").await?;
     wait(client, service).await
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct ServiceUpdateArgs {
     /// Service image
     #[arg(long)]
     image: Option<String>,
-    /// Force update even if no changes require it
+    /// Replace the tasks even if nothing has changed, with the newest build of a local image
     #[arg(long)]
     force: bool,
     /// Roll back to the previous specification
