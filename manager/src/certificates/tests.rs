@@ -311,11 +311,15 @@ fn private_names_are_issued_and_renewed_without_requests() {
     let mut world = World::new();
     let plain = Route { http_only: true, ..route(HOST) };
     world.up(vec![route("*.shop.test"), route("db.internal"), plain]).unwrap();
-    let (request, renewal) = world.settle();
+    let (request, _) = world.settle();
     assert_eq!((request, world.tables.certificates.len()), (None, 2));
     world.expect("*.shop.test", Valid, "");
     let (root, first) = (root_pem(&world.tables).unwrap(), world.certificate("db.internal").issued.clone());
-    world.now = renewal.unwrap();
+    // The next rotation of the ticket keys comes after the renewal.
+    let renewal = first.as_ref().unwrap().renew_at;
+    world.now = Timestamp::from_nanos(renewal.as_nanos() - 1);
+    assert_eq!(world.settle(), (None, Some(renewal)));
+    world.now = renewal;
     assert_eq!(world.settle().0, None);
     assert_ne!(world.certificate("db.internal").issued, first);
     assert_eq!(root_pem(&world.tables), Some(root));
@@ -332,7 +336,7 @@ fn own_certificate_is_checked_and_its_end_is_reported() {
     let own = |host| Route { certificate: Some(RouteSecret { name: "tls".into(), id: None }), ..route(host) };
     assert!(world.up(vec![own("example.com")]).unwrap_err().message.contains("does not cover example.com"));
     world.up(vec![own("shop.example.com/api"), route(HOST)]).unwrap();
-    assert_eq!(world.settle(), (None, None));
+    assert_eq!(world.settle(), (None, Some(world.now.plus(TicketKey::LIFETIME))), "only the ticket keys are due");
     world.expect(HOST, Valid, "");
     world.now = world.now.plus(80 * DAY);
     world.expect(HOST, Valid, "the certificate in secret tls expires in 10 days: replace it");
