@@ -397,6 +397,38 @@ mod tests {
         }
     }
 
+    /// Adds the text of all Rust files below `dir`, with continued lines of strings joined.
+    fn read_sources(dir: &Path, texts: &mut Vec<String>) {
+        for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+            if path.is_dir() {
+                read_sources(&path, texts);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                let text = std::fs::read_to_string(&path).unwrap();
+                let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+                texts.push(code.split("\\\n").map(str::trim_start).collect());
+            }
+        }
+    }
+
+    #[test]
+    fn all_commands_and_options_that_messages_suggest_exist() {
+        use clap::error::ErrorKind::{ArgumentConflict, InvalidSubcommand, UnknownArgument};
+        let mut texts = Vec::new();
+        for dir in ["cli", "cluster", "manager", "server", "worker"] {
+            read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(dir), &mut texts);
+        }
+        let quoted = texts.iter().flat_map(|text| text.split(" 'skep ").skip(1)).filter_map(|it| it.split_once('\''));
+        let lines: Vec<&str> = quoted.map(|(line, _)| line).filter(|line| !line.contains(['\n', '<'])).collect();
+        assert!(lines.len() > 100);
+        for line in lines.into_iter().filter(|line| !line.starts_with('{')) {
+            // A placeholder at the end of a word stands for optional arguments.
+            let words = line.split(' ').map(|word| word.split('{').next().filter(|it| !it.is_empty()).unwrap_or("1"));
+            let error = Cli::command().try_get_matches_from(std::iter::once("skep").chain(words)).err();
+            let error = error.filter(|it| [ArgumentConflict, InvalidSubcommand, UnknownArgument].contains(&it.kind()));
+            assert!(error.is_none(), "skep {line}: {}", error.unwrap());
+        }
+    }
+
     #[test]
     fn stop_and_restart_list_timeout_and_accept_time() {
         for name in ["stop", "restart"] {

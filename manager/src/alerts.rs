@@ -152,6 +152,7 @@ impl Watcher<'_> {
         let found = problems::find(tables, &self.manager.reachable().await, Timestamp::from_system(SystemTime::now()));
         let observations = self.of_cluster.get_or_insert_with(|| Observations::new(Instant::now()));
         observations.update(found, Instant::now());
+        observations.undecided = problems::Undecided::find(tables, Timestamp::from_system(SystemTime::now()));
         let due = tables.alert_receivers.iter().filter(|receiver| !self.paused_until.contains_key(&receiver.id));
         let messages: Vec<_> =
             due.filter_map(|receiver| Some((receiver, observations.message_for(receiver)?))).collect();

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use skep_model::task::Interruption;
 use skep_model::volume_policy::LEASE_WAIT;
 use skep_model::{Node, NodeId, NodeState, Task, TaskId, TaskState, TaskStatus, Timestamp};
 use skep_raft_store::{Key, Store, Tables, Transaction};
@@ -74,8 +75,16 @@ impl LeaseTimers {
         tables.nodes.get(node).into_iter().for_each(|node| transaction.update(Node::clone(node)));
         for task in tables.tasks_of_node(node).filter(|task| may_hold_lease(task)) {
             let message = "shutdown, because its node is down and its lease has ended".to_owned();
-            let status = TaskStatus { timestamp: now, state: TaskState::Shutdown, message, ..TaskStatus::default() };
-            let status = TaskStatus { container_status: task.status.container_status.clone(), ..status };
+            let interruption = (task.status.state >= TaskState::Starting).then_some(Interruption::LeaseEnded);
+            let status = TaskStatus {
+                timestamp: now,
+                state: TaskState::Shutdown,
+                message,
+                error: interruption.map_or("", Interruption::describe).to_owned(),
+                interruption,
+                container_status: task.status.container_status.clone(),
+                ..TaskStatus::default()
+            };
             transaction.update(Task { status, ..Task::clone(task) });
         }
         transaction

@@ -8,8 +8,10 @@ mod nodes;
 mod placement;
 mod ports;
 mod services;
+mod sockets;
 #[cfg(test)]
 mod tests;
+mod undecided;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +21,11 @@ use skep_raft_store::Tables;
 
 use crate::{certificates, named_volumes, routes};
 
+pub use failures::interruption_note;
 pub use nodes::{network_problems, single_point_of_failure};
 pub use services::{TaskCounts, of_service, task_counts, waiting_reason};
+pub use sockets::socket_warning;
+pub(crate) use undecided::Undecided;
 
 /// Maximum number of nodes or other items that one problem lists.
 const ITEMS_MAX: usize = 10;
@@ -62,7 +67,7 @@ fn of_certificates(tables: &Tables, now: Timestamp) -> impl Iterator<Item = Prob
 }
 
 /// Sorts lines, and replaces those beyond [`ITEMS_MAX`] by their number.
-pub(crate) fn shortened(lines: impl Iterator<Item = String>) -> Vec<String> {
+pub fn shortened(lines: impl Iterator<Item = String>) -> Vec<String> {
     let mut lines: Vec<String> = lines.collect();
     lines.sort();
     let rest = lines.split_off(lines.len().min(ITEMS_MAX)).len();

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use skep_engine::{ContainerState, Engine, EngineError, HealthStatus, NetworkMode};
+use skep_engine::{ContainerState, Engine, EngineError, ExitCause, HealthStatus, NetworkMode};
 use skep_images::store::ImageConfig;
 use skep_model::container::ContainerSpec;
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::port::{PortConfig, Protocol};
-use skep_model::task::{ContainerStatus, FailureKind, PortStatus};
+use skep_model::task::{ContainerStatus, FailureKind, Interruption, PortStatus};
 use skep_model::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
 use tokio::sync::{OwnedMutexGuard, watch};
 
@@ -156,11 +156,13 @@ impl TaskRunner {
     }
 
     fn report(&mut self, state: TaskState, message: &str) {
+        let interruption = self.interruption().filter(|_| state.is_terminal());
         self.task.status = TaskStatus {
             timestamp: now(),
             state,
             message: message.to_owned(),
-            error: String::new(),
+            error: interruption.map_or("", Interruption::describe).to_owned(),
+            interruption,
             container_status: self.container_status(),
             port_status: self.port_status(),
             ..TaskStatus::default()
@@ -178,6 +180,19 @@ impl TaskRunner {
         error.truncate(error.floor_char_boundary(ERROR_LEN_MAX));
         self.task.status.error = error;
         self.reporter.report(self.task.id, self.task.status.clone());
+    }
+
+    /// Returns the event outside of the task that has ended its container, if any.
+    fn interruption(&self) -> Option<Interruption> {
+        let ContainerState::Exited(exit) = self.engine.containers().inspect(&self.name()).ok()?.state else {
+            return None;
+        };
+        match exit.cause {
+            ExitCause::Process => None,
+            ExitCause::Unrecorded => Some(Interruption::HostFailure),
+            ExitCause::DaemonShutdown => Some(Interruption::HostShutdown),
+            ExitCause::LeaseEnded => Some(Interruption::LeaseEnded),
+        }
     }
 
     fn container_status(&self) -> Option<ContainerStatus> {
@@ -442,6 +457,8 @@ impl TaskRunner {
     fn report_gone(&mut self, message: &str) {
         let error = format!("No such container: {}: it was removed outside of the cluster", self.name());
         self.report_error(TaskState::Failed, message, error);
+        self.task.status.interruption = Some(Interruption::ContainerRemoved);
+        self.reporter.report(self.task.id, self.task.status.clone());
     }
 
     async fn report_end(&mut self, state: &ContainerState) {
@@ -450,8 +467,12 @@ impl TaskRunner {
             self.exits.add(&self.task.service_name);
         }
         match state {
-            ContainerState::Exited(_) if self.engine.containers().has_lease_ended(&self.name()) => {
+            ContainerState::Exited(exit) if exit.cause == ExitCause::LeaseEnded => {
                 self.report(TaskState::Shutdown, LEASE_ENDED);
+            }
+            // The exit code says nothing about the program, even if it is 0. The report names the interruption.
+            ContainerState::Exited(exit) if exit.cause != ExitCause::Process => {
+                self.report(TaskState::Failed, "started")
             }
             ContainerState::Exited(exit) if exit.code == 0 => self.report(TaskState::Complete, "finished"),
             ContainerState::Exited(exit) => {

@@ -159,4 +159,9 @@ fn exclusive_replicas_never_run_twice() {
     });
     assert_eq!(["1", "2"].map(|slot| writers(slot).0.len()), [2, 2]);
     assert_eq!(cluster.running().len(), 2);
+    assert!(manager.ok(&["why", "queue"]).contains("killed at the end of its lease"));
+    wait_until("the node logs the kill", LIMIT, || {
+        let log = cluster.host(2).log();
+        (log.contains("killed because its lease had ended"), log)
+    });
 }

@@ -209,6 +209,7 @@ fn refuse_indirect_attacks(host: &Host, deployer: &User<'_>) {
         fs::write(host.dir().join("guess"), content).unwrap();
         deployer.is_refused("plan -f guess.yaml", "secret blog_key is not part of it");
     }
+    deployer.is_refused("releases -p shop --diff 1 1 --show-values", "only admins may use --show-values");
     deployer.ok("service update -d --route skep.test/login:80 shop_web");
     assert!(host.fails(&["dashboard", "--route", "skep.test"]).contains("its own domain"));
 }

@@ -84,6 +84,59 @@ fn why_and_the_first_page_name_the_cause_of_common_failures() {
     await_cause("n2", &["disk of node n2 is full", "100 % of 64 MiB"]);
 }
 
+const CARELESS: &str = r#"
+name: shop
+x-base: &base {image: busybox, command: sleep 999, init: true, env_file: .env}
+services:
+  db:
+    <<: *base
+    restart: "no"
+    volumes: ["data:/data", "/var/run/docker.sock:/var/run/docker.sock"]
+    deploy: {placement: {constraints: [node.labels.disk==ssd]}, update_config: {monitor: 100ms}}
+volumes: {data: {}}
+"#;
+
+#[test]
+fn mistakes_and_outages_get_true_causes_and_remedies_that_work() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let (manager, worker) = (cluster.host(1), cluster.host(2));
+    manager.import_busybox();
+    let (file, variables) = (manager.dir().join("compose.yaml"), manager.dir().join(".env"));
+    fs::write(&file, CARELESS).unwrap();
+    fs::write(&variables, "STRIPE_SK=sk_live_1").unwrap();
+    let file = file.display();
+    let up = manager.run(&["up", "-d", "-f", &file.to_string()]);
+    assert!(up.success && up.stderr.contains("only shows the containers of its own node"), "{}", up.stderr);
+
+    // Waits for a cause, and runs the last command that comes with it.
+    let follow = |subject: &str, cause: &str| {
+        let text = wait_for(&format!("'skep why' says {cause:?}"), LIMIT, || {
+            let text = skep(manager, &format!("why {subject}"));
+            let problems = text.split("Notes:").next().unwrap().to_owned();
+            if problems.contains(cause) { Ok(problems) } else { Err(text) }
+        });
+        let command = text.rsplit("'skep ").next().and_then(|rest| rest.split('\'').next()).unwrap();
+        skep(manager, &command.replace("NODE", "n2"));
+    };
+    follow("shop_db", "no node satisfies");
+    skep(manager, &format!("up -f {file}"));
+    fs::write(&variables, "STRIPE_SK=sk_live_2").unwrap();
+    let plan = skep(manager, &format!("plan -f {file}"));
+    assert!(plan.contains("environment.STRIPE_SK: changed") && !plan.contains("sk_live"), "{plan}");
+    assert!(skep(manager, &format!("plan -f {file} --show-values")).contains("sk_live_1 → sk_live_2"));
+
+    worker.kill_daemon();
+    worker.power_off();
+    worker.start_daemon();
+    follow("shop_db", "was interrupted: the host lost power");
+    manager.await_replicas("shop_db", "1/1");
+
+    worker.kill_daemon();
+    follow("n2", "volume shop_data (of shop_db) has no backup");
+    assert!(!skep(manager, "node ls").contains("n2"));
+}
+
 /// A server for webhooks and e-mails that records what it receives.
 #[derive(Clone, Default)]
 struct Inbox(Arc<Mutex<Vec<String>>>);

@@ -144,9 +144,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
 async fn delete(client: &Client, node: &str, force: bool) -> anyhow::Result<()> {
     let Err(error) = client.delete(&format!("/nodes/{node}?force={force}")).await else { return Ok(()) };
     if client.get::<Node>(&format!("/nodes/{node}")).await.is_ok_and(|found| found.is_manager()) {
-        anyhow::bail!(
-            "{error:#}\nhint: to demote and remove it, run 'skep node remove [--force] {node}' on another manager."
-        );
+        anyhow::bail!("{error:#}\nhint: to demote and remove it, run 'skep node remove {node}' on another manager.");
     }
     Err(error)
 }
@@ -261,7 +259,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let error = delete(&connect(dir.path(), node, "refused"), "n2", false).await.unwrap_err().to_string();
             assert!(error.starts_with("refused"), "{error}");
-            assert_eq!(error.contains("skep node remove [--force] n2"), has_hint, "{error}");
+            assert_eq!(error.contains("skep node remove n2"), has_hint, "{error}");
         }
     }
 }

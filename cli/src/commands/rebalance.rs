@@ -64,7 +64,7 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> anyhow::Result<
     }
     anyhow::ensure!(
         failed.is_empty(),
-        "new tasks of {} have failed, so the others stay: see 'skep service ps'",
+        "new tasks of {} have failed, so the others stay: see 'skep why'",
         failed.join(", ")
     );
     print_line("The tasks have moved.")

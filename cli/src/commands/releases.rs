@@ -33,6 +33,21 @@ impl ApplicationArg {
     }
 }
 
+/// The option of commands that print changes.
+#[derive(clap::Args)]
+pub(crate) struct ValuesArg {
+    /// Show the values of changed variables, commands and labels, which may contain passwords (admins only)
+    #[arg(long)]
+    show_values: bool,
+}
+
+impl ValuesArg {
+    /// Returns the parameter for the request's query.
+    pub(crate) fn query(&self) -> String {
+        format!("values={}", self.show_values)
+    }
+}
+
 /// Options of commands that create a release.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct RolloutArgs {
@@ -84,6 +99,8 @@ pub(crate) struct ReleasesArgs {
     /// Show the differences between two releases
     #[arg(long, num_args = 2, value_names = ["FROM", "TO"])]
     diff: Vec<u64>,
+    #[command(flatten)]
+    values: ValuesArg,
     /// Format output: table, json, or a Go template such as '{{.Number}} {{.Status}}'
     #[arg(long, value_name = "FORMAT", conflicts_with = "diff")]
     format: Option<String>,
@@ -104,7 +121,8 @@ struct ReleaseRow {
 pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<()> {
     let name = args.application.name()?;
     if let [from, to] = args.diff[..] {
-        let changes: Changes = client.get(&format!("{}/diff?from={from}&to={to}", application_path(&name))).await?;
+        let path = format!("{}/diff?from={from}&to={to}&{}", application_path(&name), args.values.query());
+        let changes: Changes = client.get(&path).await?;
         if !print_changes(&name, &changes)? {
             print_line(&format!("Releases {from} and {to} have the same services."))?;
         }
@@ -153,6 +171,8 @@ pub(crate) struct RollbackArgs {
     #[command(flatten)]
     application: ApplicationArg,
     #[command(flatten)]
+    values: ValuesArg,
+    #[command(flatten)]
     rollout: RolloutArgs,
 }
 
@@ -160,7 +180,8 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Re
     let mut interrupts = signal(SignalKind::interrupt())?;
     let name = args.application.name()?;
     let request = RollbackRequest { to: args.release, options: args.rollout.options(None)? };
-    let changes: Changes = client.post_json(&format!("{}/rollback", application_path(&name)), &request).await?;
+    let path = format!("{}/rollback?{}", application_path(&name), args.values.query());
+    let changes: Changes = client.post_json(&path, &request).await?;
     let application: Application = client.get(&application_path(&name)).await?;
     let number = changes.release;
     if let Some(ReleaseReason::Rollback(to)) = application.release(number).map(|release| &release.reason) {
@@ -196,8 +217,10 @@ pub(crate) fn print_changes(application: &str, changes: &Changes) -> anyhow::Res
         };
         has_printed = true;
         print_line(&format!("{}{}", title.bold(), if tasks.is_empty() { tasks } else { format!(": {tasks}") }))?;
-        for FieldChange { field, before, after } in &service.fields {
+        for FieldChange { field, before, after, is_hidden } in &service.fields {
             let change = match (before, after) {
+                (None, _) if *is_hidden => "added".to_owned(),
+                (_, None) if *is_hidden => "removed".to_owned(),
                 (Some(before), Some(after)) if before == after => "changed".to_owned(),
                 (Some(before), Some(after)) => format!("{} → {}", Tone::Bad.paint(before), Tone::Good.paint(after)),
                 (None, after) => format!("{} (added)", Tone::Good.paint(after.as_deref().unwrap_or_default())),

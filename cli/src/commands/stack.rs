@@ -140,7 +140,9 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
         }
         StackCommand::Config { files, skip_interpolation } => {
             let sources = open_sources(&files.compose_file, &files.project.env_file)?;
-            print_line(&load_files(&sources, !skip_interpolation)?.to_yaml()?)
+            let loaded = load_files(&sources, !skip_interpolation)?;
+            loaded.check_extensions()?.iter().for_each(print_warning);
+            print_line(&loaded.to_yaml()?)
         }
     }
 }

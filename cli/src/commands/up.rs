@@ -19,7 +19,7 @@ use watch::WatchedFiles;
 
 pub(super) use self::addresses::await_certificates;
 use super::init::create_cluster;
-use super::releases::{RolloutArgs, application_path, print_changes, short_name};
+use super::releases::{RolloutArgs, ValuesArg, application_path, print_changes, short_name};
 use super::stack::{ComposeProjectArgs, check_name, load_files, remove};
 use crate::client::Client;
 use crate::converge::release::{self, Interrupted, WaitOutcome};
@@ -52,6 +52,8 @@ pub(crate) struct DeployArgs {
     /// Remove services that are no longer in the Compose files
     #[arg(long)]
     remove_orphans: bool,
+    #[command(flatten)]
+    values: ValuesArg,
 }
 
 #[derive(clap::Args)]
@@ -176,7 +178,8 @@ async fn run(
         _ = interrupts.recv() => anyhow::bail!("interrupted: nothing was deployed"),
     };
     let request = DeployRequest { force: args.force, options, ..request };
-    let changes: Changes = client.post_json(&format!("{}/deploy", application_path(&name)), &request).await?;
+    let path = format!("{}/deploy?{}", application_path(&name), args.deploy.values.query());
+    let changes: Changes = client.post_json(&path, &request).await?;
     changes.warnings.iter().for_each(print_warning);
     let number = changes.release;
     if changes.is_new {
@@ -206,7 +209,8 @@ pub(crate) async fn plan(client: &Client, args: DeployArgs) -> anyhow::Result<()
         return print_line(&format!("'skep up' would create a cluster of one, and start {}.", keys.join(", ")));
     }
     let request = request::prepare(client, &args, project, info.swarm.node_id, true).await?;
-    let changes: Changes = client.post_json(&format!("{}/plan", application_path(&name)), &request).await?;
+    let path = format!("{}/plan?{}", application_path(&name), args.values.query());
+    let changes: Changes = client.post_json(&path, &request).await?;
     changes.warnings.iter().for_each(print_warning);
     if !print_changes(&name, &changes)? {
         print_line(&format!("No changes: {name} runs what is in this directory."))?;
@@ -266,7 +270,7 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     if !has_removed_services && !has_removed_volumes {
         print_line(&format!("Application {name} is not deployed: there is nothing to remove."))?;
     } else if !args.volumes && volumes.has_removable() {
-        print_line("The volumes were kept. 'skep down --volumes' deletes them.")?;
+        print_line("The volumes were kept. To delete them, repeat this command with --volumes.")?;
     }
     Ok(())
 }

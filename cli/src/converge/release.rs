@@ -96,7 +96,7 @@ async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyh
             ReleaseState::Deploying => {}
             ReleaseState::Succeeded => return Ok(()),
             ReleaseState::Replaced => {
-                bail!("release {number} of {name} was replaced by a later one: see 'skep releases'")
+                bail!("release {number} of {name} was replaced by a later one: see 'skep releases -p {name}'")
             }
             ReleaseState::Failed(failure) => {
                 let is_rolling_back = application.is_rolling_out && application.current < number;
@@ -149,7 +149,11 @@ async fn fetch(client: &Client, name: &str) -> anyhow::Result<Application> {
         match client.find(&application_path(name)).await {
             Ok(found) => return found.with_context(|| format!("application {name} was removed")),
             Err(_) if start.elapsed() < OUTAGE_MAX => tokio::time::sleep(POLL_INTERVAL).await,
-            Err(error) => return Err(error.context("the result is unknown: check 'skep releases' on another manager")),
+            Err(error) => {
+                return Err(
+                    error.context(format!("the result is unknown: check 'skep releases -p {name}' on another manager"))
+                );
+            }
         }
     }
 }
@@ -162,7 +166,7 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
     } else if *current < number {
         format!("{name} runs release {current} again. Volumes keep their current data.")
     } else if has_good_release {
-        "The services stay as they are. 'skep rollback' returns to the last good release.".to_owned()
+        format!("The services stay as they are. 'skep rollback -p {name}' returns to the last good release.")
     } else {
         "There is no earlier release to return to. Fix the cause, and run 'skep up' again.".to_owned()
     };

@@ -59,6 +59,8 @@ pub(crate) enum YamlValue {
 struct SourcePosition {
     file: Rc<SourceFile>,
     line: u64,
+    /// The line of the value's key. A map or a list often begins on a later line.
+    key_line: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -231,8 +233,9 @@ impl<'de> Deserialize<'de> for YamlValue {
             }
             fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<YamlValue, A::Error> {
                 let mut map = BTreeMap::new();
-                while let Some((key, node)) = access.next_entry::<String, YamlNode>()? {
-                    map.insert(key, node);
+                while let Some((key, mut node)) = access.next_entry::<serde_saphyr::Spanned<String>, YamlNode>()? {
+                    node.position.key_line = Some(key.defined.line()).filter(|&line| line > 0);
+                    map.insert(key.value, node);
                 }
                 Ok(YamlValue::Map(map))
             }
@@ -266,6 +269,12 @@ impl<'a> YamlField<'a> {
     /// Returns the file name, line and YAML path of the value, for error messages.
     pub(crate) fn location(&self) -> String {
         self.node.location(&self.path)
+    }
+
+    /// Like [`location`](Self::location), but with the line of the value's key.
+    pub(crate) fn key_location(&self) -> String {
+        let SourcePosition { file, line, key_line } = &self.node.position;
+        format!("{}:{}: {}", file.name, key_line.unwrap_or(*line), self.path)
     }
 
     /// Adds the position of the value to an error.
@@ -385,7 +394,9 @@ impl<'a> YamlField<'a> {
     }
 
     pub(crate) fn keys(&self) -> anyhow::Result<YamlMapReader<'a>> {
-        Ok(YamlMapReader { known: Vec::new(), remaining: self.entries()?.into_iter().collect() })
+        // The first two parts of a path are a section and a name that the user has chosen.
+        let is_extension = self.path.split('.').skip(2).any(|key| key.starts_with("x-"));
+        Ok(YamlMapReader { known: Vec::new(), remaining: self.entries()?.into_iter().collect(), is_extension })
     }
 }
 
@@ -417,6 +428,8 @@ pub(crate) struct YamlMapReader<'a> {
     /// The valid keys, used to suggest a correction for a mistyped key.
     known: Vec<String>,
     remaining: BTreeMap<&'a str, YamlField<'a>>,
+    /// Whether the map is the value of an `x-` key, or part of one.
+    is_extension: bool,
 }
 
 impl<'a> YamlMapReader<'a> {
@@ -468,14 +481,17 @@ impl<'a> YamlMapReader<'a> {
 
     /// Returns an error if there are unprocessed keys other than extensions (`x-…`).
     pub(crate) fn finish(self) -> anyhow::Result<()> {
-        match self.remaining.into_iter().find(|(key, _)| !key.starts_with("x-")) {
+        let is_known = |name: &str| self.known.iter().any(|known| known == name);
+        // Within an extension of Skep, `x-keep` is a mistake for `keep`.
+        let is_free = |key: &str| key.strip_prefix("x-").is_some_and(|name| !(self.is_extension && is_known(name)));
+        match self.remaining.into_iter().find(|(key, _)| !is_free(key)) {
             Some((key, field)) => {
-                let hint = if DEPLOY_KEYS.contains(&key) && self.known.iter().any(|known| known == "deploy") {
+                let hint = if DEPLOY_KEYS.contains(&key) && is_known("deploy") {
                     format!(" (did you mean deploy.{key}?)")
                 } else {
                     suggest(key, self.known.iter().map(String::as_str))
                 };
-                Err(field.error_here(format_args!("unknown key {key:?}{hint}: correct or remove it")))
+                anyhow::bail!("{}: unknown key {key:?}{hint}: correct or remove it", field.key_location())
             }
             None => Ok(()),
         }

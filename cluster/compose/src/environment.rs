@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::host::FileReader;
-use crate::interpolation::{VariableLookup, expand};
+use crate::interpolation::{InterpolationError, VariableLookup, expand};
 
 /// The variables for interpolating Compose files. The client's environment overrides `.env` files.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +56,7 @@ pub(crate) fn read_raw_file(files: &dyn FileReader, path: &Path) -> anyhow::Resu
 }
 
 /// Parses an env file in Compose format. Values may be quoted, and variables are expanded except
-/// within single quotes.
+/// within single quotes. Errors never quote the file, which usually has passwords.
 fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<EnvFileEntry>, String> {
     let mut variables: Vec<EnvFileEntry> = Vec::new();
     // Some editors begin a file with a byte-order mark.
@@ -67,25 +67,33 @@ fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<EnvFileEntry>, St
             rest = rest[line.len()..].trim_start();
             continue;
         }
+        let number = || text[..text.len() - rest.len()].matches('\n').count() + 1;
         let name_len = line.find(['=', ':']).unwrap_or(line.len());
         let name = line[..name_len].trim();
         let name = name.strip_prefix("export ").unwrap_or(name).trim();
         if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "_.-[]".contains(c)) {
-            return Err(format!("invalid line {line:?}: expected NAME=VALUE"));
+            return Err(format!("line {}: expected NAME=VALUE", number()));
         }
         if name_len == line.len() {
             variables.push((name.to_owned(), None));
             rest = rest[line.len()..].trim_start();
             continue;
         }
-        let (value, after) = value(&rest[name_len + 1..])?;
+        let (value, after) = value(&rest[name_len + 1..])
+            .ok_or_else(|| format!("line {}: the value of {name} has no closing quote", number()))?;
         let earlier = |name: &str| {
             let earlier = variables.iter().rev().find(|(known, _)| known == name);
             lookup(name).or_else(|| earlier?.1.clone())
         };
         let value = match value {
             EnvFileValue::Literal(text) => text,
-            EnvFileValue::WithVariables(text) => expand(&text, &earlier, &mut Vec::new())?,
+            EnvFileValue::WithVariables(text) => expand(&text, &earlier, &mut Vec::new()).map_err(|error| match error {
+                InterpolationError::Required(reason) => format!("line {}: {reason}", number()),
+                InterpolationError::Syntax(_) => format!(
+                    "line {}: the value of {name} has an invalid ${{…}}: correct it, or put the value in single quotes",
+                    number()
+                ),
+            })?,
         };
         variables.push((name.to_owned(), Some(value)));
         rest = after.trim_start();
@@ -98,22 +106,22 @@ enum EnvFileValue {
     WithVariables(String),
 }
 
-/// Parses the value at the start of `text`. Returns the value and the remaining text.
-fn value(text: &str) -> Result<(EnvFileValue, &str), String> {
+/// Parses the value at the start of `text`. Returns the value and the remaining text, or `None` if
+/// the closing quote is missing.
+fn value(text: &str) -> Option<(EnvFileValue, &str)> {
     let text = text.trim_start_matches([' ', '\t']);
-    let missing = || format!("missing closing quote: {}", text.lines().next().unwrap_or_default());
     let Some(quote) = text.chars().next().filter(|c| matches!(c, '"' | '\'')) else {
         let line = text.lines().next().unwrap_or_default();
         let value = line.split(" #").next().unwrap_or_default().trim_end();
-        return Ok((EnvFileValue::WithVariables(value.to_owned()), &text[line.len()..]));
+        return Some((EnvFileValue::WithVariables(value.to_owned()), &text[line.len()..]));
     };
     let mut value = String::new();
     let mut chars = text[1..].chars();
     loop {
-        match chars.next().ok_or_else(missing)? {
-            '"' if quote == '"' => return Ok((EnvFileValue::WithVariables(value), chars.as_str())),
-            '\'' if quote == '\'' => return Ok((EnvFileValue::Literal(value), chars.as_str())),
-            '\\' => match chars.next().ok_or_else(missing)? {
+        match chars.next()? {
+            '"' if quote == '"' => return Some((EnvFileValue::WithVariables(value), chars.as_str())),
+            '\'' if quote == '\'' => return Some((EnvFileValue::Literal(value), chars.as_str())),
+            '\\' => match chars.next()? {
                 escaped if escaped == quote => value.push(quote),
                 other if quote == '\'' => value.extend(['\\', other]),
                 '$' => value.push_str("$$"),
@@ -155,9 +163,16 @@ mod tests {
     }
 
     #[test]
-    fn invalid_lines_are_reported() {
-        let parse = |text: &str| parse(text, &|_| None).unwrap_err();
-        assert!(parse("A=1\nnot a variable").contains("\"not a variable\""));
-        assert!(parse("A='x").contains("missing closing quote"));
+    fn invalid_lines_are_reported_without_their_values() {
+        for (text, want) in [
+            ("A=1\n\nsesame open", "line 3: expected NAME=VALUE"),
+            ("A='sesame", "line 1: the value of A has no closing quote"),
+            ("A=1\nB=a${sesame", "line 2: the value of B has an invalid ${…}"),
+            ("A=${sesame!}", "line 1: the value of A has an invalid ${…}"),
+            ("A=sesame${B:?}", "line 1: required variable B is missing"),
+        ] {
+            let error = parse(text, &|_| None).unwrap_err();
+            assert!(error.starts_with(want) && !error.contains("sesame"), "{error}");
+        }
     }
 }

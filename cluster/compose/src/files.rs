@@ -7,6 +7,7 @@ use anyhow::Context as _;
 
 use crate::document::{YamlField, YamlNode, YamlValue, clean};
 use crate::environment::ComposeEnvironment;
+use crate::extensions;
 use crate::host::{ComposeHost, FileReader};
 use crate::interpolation::interpolate;
 use crate::merge::{merge, remove_inherited, settle};
@@ -55,6 +56,12 @@ impl MergedComposeFiles {
             }
         }
         Ok(())
+    }
+
+    /// Fails if one of Skep's `x-` keys is misspelt or in the wrong place. Returns warnings for those
+    /// that may be meant as a label or a variable.
+    pub fn check_extensions(&self) -> anyhow::Result<Vec<String>> {
+        extensions::check_project(&YamlField { path: String::new(), node: &self.content })
     }
 
     pub fn to_yaml(&self) -> anyhow::Result<String> {
@@ -253,6 +260,7 @@ impl ComposeReader<'_> {
         chain.push((service.file().to_owned(), name.to_owned()));
         let (base, path) = match &extends.kind {
             YamlValue::Map(_) => {
+                extensions::check_settings(&field)?;
                 let mut keys = field.keys()?;
                 let base = keys.text("service")?.ok_or_else(|| field.error_here("service is missing"))?;
                 let path = keys.take("file").map(|field| field.file_path()).transpose()?;
@@ -299,6 +307,7 @@ impl ComposeReader<'_> {
     fn included(&mut self, field: &YamlField<'_>) -> anyhow::Result<YamlNode> {
         let (mut paths, mut dir, mut env_files) = (Vec::new(), None, Vec::new());
         if let YamlValue::Map(_) = &field.node.kind {
+            extensions::check_settings(field)?;
             let mut keys = field.keys()?;
             paths.extend(keys.texts("path")?.iter().map(|path| field.resolve(path)));
             dir = keys.text("project_directory")?.map(|dir| field.resolve(&dir));

@@ -7,6 +7,22 @@ use crate::document::{YamlNode, YamlValue};
 /// Returns the value of a variable, if it is set.
 pub(crate) type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
+/// The reason why the variables in a text cannot be replaced.
+#[derive(Debug)]
+pub(crate) enum InterpolationError {
+    /// The message quotes a part of the text.
+    Syntax(String),
+    /// A variable in `${NAME:?reason}` is not set.
+    Required(String),
+}
+
+impl InterpolationError {
+    fn into_message(self) -> String {
+        let (Self::Syntax(message) | Self::Required(message)) = self;
+        message
+    }
+}
+
 /// Replaces all variables in the values below `node`. Unset variables become empty strings, and
 /// their names are added to `unset`.
 pub(crate) fn interpolate(
@@ -27,12 +43,16 @@ pub(crate) fn interpolate(
             return map.iter_mut().try_for_each(|(key, node)| interpolate(node, &child(key), lookup, unset));
         }
     };
-    let text = expanded.map_err(|reason| node.error_here(path, reason))?;
+    let text = expanded.map_err(|error| node.error_here(path, error.into_message()))?;
     node.kind = YamlValue::Scalar(text.into());
     Ok(())
 }
 
-pub(crate) fn expand(text: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
+pub(crate) fn expand(
+    text: &str,
+    lookup: VariableLookup<'_>,
+    unset: &mut Vec<String>,
+) -> Result<String, InterpolationError> {
     let mut expanded = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
@@ -41,7 +61,8 @@ pub(crate) fn expand(text: &str, lookup: VariableLookup<'_>, unset: &mut Vec<Str
             expanded.push('$');
             rest = after;
         } else if let Some(after) = after.strip_prefix('{') {
-            let end = closing_brace(after).ok_or_else(|| format!("\"${{{after}\" has no closing brace"))?;
+            let end = closing_brace(after)
+                .ok_or_else(|| InterpolationError::Syntax(format!("\"${{{after}\" has no closing brace")))?;
             expanded.push_str(&substitute(&after[..end], lookup, unset)?);
             rest = &after[end + 1..];
         } else {
@@ -92,10 +113,10 @@ fn value_or_empty(name: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String
 }
 
 /// Returns the value of an expression between braces, such as `NAME` or `NAME:-default`.
-fn substitute(inner: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> Result<String, String> {
+fn substitute(inner: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) -> Result<String, InterpolationError> {
     let (name, rule) = inner.split_at(name_len(inner));
     if name.is_empty() {
-        return Err(format!("\"${{{inner}}}\" has no valid variable name"));
+        return Err(InterpolationError::Syntax(format!("\"${{{inner}}}\" has no valid variable name")));
     }
     // With a colon, an empty variable is treated as unset.
     let (rule, empty_is_set) = rule.strip_prefix(':').map_or((rule, true), |rule| (rule, false));
@@ -108,14 +129,14 @@ fn substitute(inner: &str, lookup: VariableLookup<'_>, unset: &mut Vec<String>) 
         (Some('+'), None) => Ok(String::new()),
         (Some('?'), None) => {
             let reason = expand(&rule[1..], lookup, unset)?;
-            Err(format!(
+            Err(InterpolationError::Required(format!(
                 "required variable {name} is missing a value: {}",
                 if reason.is_empty() { "set it" } else { &reason }
-            ))
+            )))
         }
-        _ => Err(format!(
+        _ => Err(InterpolationError::Syntax(format!(
             "invalid interpolation format \"${{{inner}}}\": use ${{{name}}}, or add :-, :? or :+ and a text to the name"
-        )),
+        ))),
     }
 }
 
@@ -130,7 +151,11 @@ mod tests {
             "EMPTY" => Some(String::new()),
             _ => None,
         };
-        assert_eq!(expand(text, &lookup, &mut Vec::new()).unwrap_or_else(|error| error), want, "{text}");
+        assert_eq!(
+            expand(text, &lookup, &mut Vec::new()).unwrap_or_else(InterpolationError::into_message),
+            want,
+            "{text}"
+        );
     }
 
     #[test]

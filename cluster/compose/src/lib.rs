@@ -11,6 +11,7 @@
 // Reading the files.
 mod document;
 pub mod environment;
+mod extensions;
 pub mod files;
 pub mod host;
 mod interpolation;

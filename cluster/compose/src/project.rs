@@ -83,7 +83,7 @@ impl ComposeProject {
             volumes: BTreeMap::new(),
             awaited_jobs: BTreeSet::new(),
             links: BTreeMap::new(),
-            warnings: RefCell::default(),
+            warnings: RefCell::new(loaded.check_extensions()?),
             files: RefCell::default(),
         };
         let [networks, secrets, configs] = ["networks", "secrets", "configs"].map(|key| entries(&mut keys, key));
@@ -387,6 +387,9 @@ impl ComposeContext<'_> {
         }
         let cluster =
             keys.take("x-cluster-spec").map(|field| cluster_volume::read(&field, &self.secrets)).transpose()?;
+        for key in volume_policies::KEYS {
+            keys.ignore(key);
+        }
         keys.finish()?;
         let cluster = cluster.zip(options.clone()).map(|(spec, options)| {
             let driver = options.driver_config.unwrap_or_default();

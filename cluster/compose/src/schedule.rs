@@ -10,10 +10,11 @@ pub(crate) fn apply(spec: &mut ServiceSpec, keys: &mut YamlMapReader<'_>) -> any
     let Some(field) = keys.take("x-schedule") else { return Ok(()) };
     let schedule = if field.node.map().is_some() {
         let mut keys = field.keys()?;
-        let cron = keys.text("cron")?.ok_or_else(|| field.error_here("cron is missing"))?;
+        let cron = keys.text("cron")?;
         let time_zone = keys.text("timezone")?.unwrap_or_default();
         let overlap = keys.flag("overlap")?;
         keys.finish()?;
+        let cron = cron.ok_or_else(|| field.error_here("cron is missing"))?;
         Schedule { cron, time_zone, overlap }
     } else {
         Schedule { cron: field.text()?, ..Schedule::default() }

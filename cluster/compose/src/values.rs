@@ -57,19 +57,20 @@ pub fn words(text: &str) -> anyhow::Result<Vec<String>> {
 }
 
 /// Splits the `command` or `entrypoint` of a service as Compose does, which ends it at the first
-/// unquoted operator such as `&&` or `>`. Returns the words and the ignored rest.
+/// unquoted operator such as `&&` or `>`. Returns the words and the ignored rest. Errors do not quote
+/// the text, which may contain the values of variables.
 pub(crate) fn command_words(text: &str) -> anyhow::Result<(Vec<String>, &str)> {
     let (mut words, mut word, mut closing) = (Vec::new(), None::<String>, None);
     let mut chars = text.char_indices();
     while let Some((index, letter)) = chars.next() {
         match (closing, letter) {
-            (None | Some('"'), '\\') => word.get_or_insert_default().push(
-                match chars.next().with_context(|| format!("{text:?} ends with a backslash"))?.1 {
+            (None | Some('"'), '\\') => {
+                word.get_or_insert_default().push(match chars.next().context("the command ends with a backslash")?.1 {
                     'n' => '\n',
                     't' => '\t',
                     other => other,
-                },
-            ),
+                })
+            }
             (Some('"' | '\''), _) if closing == Some(letter) => closing = None,
             (None, '"' | '\'') => (closing, word) = (Some(letter), Some(word.unwrap_or_default())),
             (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
@@ -89,7 +90,7 @@ pub(crate) fn command_words(text: &str) -> anyhow::Result<(Vec<String>, &str)> {
             }
         }
     }
-    anyhow::ensure!(closing.is_none(), "missing closing quote in {text:?}");
+    anyhow::ensure!(closing.is_none(), "missing closing quote: if it is in a variable, write the command as a list");
     words.extend(word);
     Ok((words, ""))
 }
@@ -114,5 +115,8 @@ mod tests {
         assert!(size("much").is_err());
         assert_eq!(words("sh -c 'a b'").unwrap(), ["sh", "-c", "a b"]);
         assert!(words("sh -c 'a").is_err());
+        for text in ["--password sesame'", "--password sesame\\"] {
+            assert!(!command_words(text).unwrap_err().to_string().contains("sesame"));
+        }
     }
 }

@@ -9,6 +9,9 @@ use crate::document::{YamlField, YamlMapReader, YamlValue};
 use crate::scope::ComposeContext;
 use crate::service::ComposeService;
 
+/// The keys of a volume that [`apply`] reads.
+pub(crate) const KEYS: [&str; 2] = ["x-backup", "x-standby"];
+
 /// Adds the policy of the top-level volume `key` to the services that mount it.
 pub(crate) fn apply(
     scope: &ComposeContext<'_>,

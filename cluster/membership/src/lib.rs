@@ -400,7 +400,7 @@ impl Swarm {
         let active = self.active.read().await.clone();
         match active {
             Some(node) if let Some(reason) = node.rejection_reason() => Err(SwarmError::Refused(format!(
-                "the managers refuse this node: {reason}. If it was removed, use \"skep swarm leave\" and join again"
+                "the managers refuse this node: {reason}. If it was removed, use \"skep swarm leave --force\" and join again"
             ))),
             Some(node) => Ok(node),
             None => Err(self.inactive().map_or(SwarmError::NotMember, SwarmError::from)),

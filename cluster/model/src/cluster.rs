@@ -279,16 +279,6 @@ pub struct LostVolume {
     pub removed_at: Timestamp,
 }
 
-/// Explains why a node is only removed by force. `volumes` are the names of its volumes, each with
-/// the services whose data it has.
-pub fn removal_refusal<'a>(node: &str, volumes: impl Iterator<Item = (&'a str, &'a BTreeSet<String>)>) -> String {
-    format!(
-        "node {node} has volumes with the data of services: {}. Move them with 'skep node remove --move-volumes'. With \
-         --force, the data is lost: services wait if it has a backup or another copy, and otherwise start empty",
-        volumes.map(|(name, services)| describe_volume(name, services)).collect::<Vec<_>>().join(", ")
-    )
-}
-
 /// Formats a volume with the services whose data it has: `data (of db)`.
 #[must_use]
 pub fn describe_volume(name: &str, services: &BTreeSet<String>) -> String {

@@ -15,6 +15,16 @@ use skep_go_template::{TemplateError, render, render_with};
 /// The only supported template driver for secrets and configs.
 pub const TEMPLATE_DRIVER: &str = "golang";
 
+/// The error for an invalid template in a container's spec.
+#[derive(Debug, thiserror::Error)]
+pub enum ExpansionError {
+    /// Has only the variable's name, because details would quote a value that may be a password.
+    #[error("invalid template in the value of variable {0}: correct it, or write {{{{\"{{{{\"}}}} for a literal {{{{")]
+    Variable(String),
+    #[error(transparent)]
+    Other(TemplateError),
+}
+
 /// The node on which a task runs, for use in templates.
 #[derive(Clone, Debug)]
 pub struct TemplateNode {
@@ -104,10 +114,13 @@ impl ContainerSpec {
     }
 
     /// Returns a copy with all templates evaluated.
-    pub fn expanded(&self, context: &TemplateContext) -> Result<Self, TemplateError> {
+    pub fn expanded(&self, context: &TemplateContext) -> Result<Self, ExpansionError> {
         let mut spec = self.clone();
         for text in spec.templates_mut() {
-            *text = render(text, &context.0)?;
+            *text = render(text, &context.0).map_err(|error| match text.split_once('=') {
+                Some((name, _)) if self.env.contains(text) => ExpansionError::Variable(name.to_owned()),
+                Some(_) | None => ExpansionError::Other(error),
+            })?;
         }
         Ok(spec)
     }
@@ -210,5 +223,14 @@ mod tests {
             let error = spec.expanded(&TemplateContext::sample("web", &labels)).unwrap_err().to_string();
             assert!(error.contains(reason), "{wrong}: {error}");
         }
+    }
+
+    #[test]
+    fn error_in_a_variable_does_not_show_its_value() {
+        let context = TemplateContext::sample("web", &BTreeMap::new());
+        let with = |variable: &str| ContainerSpec { env: vec![variable.into()], ..ContainerSpec::default() };
+        let error = with("SK=ses{{ame}}").expanded(&context).unwrap_err().to_string();
+        assert!(error.contains("variable SK") && !error.contains("ame") && error.contains(r#"{{"{{"}}"#), "{error}");
+        assert_eq!(with(r#"SK=ses{{"{{"}}ame}}"#).expanded(&context).unwrap().env, ["SK=ses{{ame}}"]);
     }
 }

@@ -103,6 +103,36 @@ pub struct TaskStatus {
     #[serde(skip)]
     #[added]
     pub failure: FailureKind,
+    /// Set if the task has ended for a reason other than its program or its spec.
+    #[serde(skip)]
+    #[added]
+    pub interruption: Option<Interruption>,
+}
+
+/// An event outside of a task that has ended it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum Interruption {
+    /// The container has vanished without an exit code.
+    HostFailure,
+    /// The daemon has stopped the container before it exited, usually because the host was shut down.
+    HostShutdown,
+    /// The node has killed an exclusive task, because no leader has renewed its lease.
+    LeaseEnded,
+    /// Somebody has removed the container on its node.
+    ContainerRemoved,
+}
+
+impl Interruption {
+    /// Returns the text for the task's error.
+    #[must_use]
+    pub const fn describe(self) -> &'static str {
+        match self {
+            Self::HostFailure => "the host lost power or crashed, or the container's shim was killed",
+            Self::HostShutdown => "the host or its daemon was shut down",
+            Self::LeaseEnded => "killed at the end of its lease, because its node could not reach a leader",
+            Self::ContainerRemoved => "its container was removed outside of the cluster",
+        }
+    }
 }
 
 /// The reason why a task has failed, as far as its node can tell.

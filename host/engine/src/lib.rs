@@ -36,7 +36,7 @@ pub use container::runtime::ExternalRuntime;
 pub use container::seccomp::seccomp_profile;
 pub use container::shim::{exec_main, shim_main, watch_main};
 pub use container::spec::is_capability;
-pub use container::state::{ContainerExit, ContainerState, RunningState};
+pub use container::state::{ContainerExit, ContainerState, ExitCause, RunningState};
 pub use container::targets::is_reserved_mount_target;
 
 pub use container::usage::{BlockIoCounter, ResourceUsage, UsageTotals};

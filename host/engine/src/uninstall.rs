@@ -15,6 +15,7 @@ use skep_images::signal::parse_signal;
 use crate::container::apparmor;
 use crate::container::cgroup::{CgroupDriver, ROOT};
 use crate::container::config::UNLIMITED_STOP_TIMEOUT;
+use crate::container::rootfs::SHUTDOWN_MARKER;
 use crate::engine::mounts_dir;
 use crate::engine::processes::{parent_pid, start_ticks};
 use crate::sys;
@@ -41,6 +42,8 @@ pub struct Uninstaller {
 struct RunningContainer {
     /// The process id of the container's first process.
     pid: i32,
+    /// The container's directory below the data root.
+    dir: PathBuf,
     /// The container's directory in each cgroup hierarchy.
     cgroups: Vec<PathBuf>,
     stop_signal: i32,
@@ -58,6 +61,8 @@ impl Uninstaller {
     pub fn stop_containers(&self) -> io::Result<usize> {
         let containers = self.running();
         for container in &containers {
+            // Without the marker, the exit only looks like the program's own.
+            drop(fs::File::create(container.dir.join(SHUTDOWN_MARKER)));
             resume_frozen(&container.cgroups);
             signal(container.pid, container.stop_signal);
         }
@@ -135,7 +140,13 @@ impl Uninstaller {
             // process id.
             let watched = command == "shim-watch" && parent_pid(pid) == Some(shim);
             let (stop_signal, stop_grace) = stop_settings(dir);
-            watched.then(|| RunningContainer { pid, cgroups: cgroups_of(pid, id), stop_signal, stop_grace })
+            watched.then(|| RunningContainer {
+                pid,
+                dir: dir.to_owned(),
+                cgroups: cgroups_of(pid, id),
+                stop_signal,
+                stop_grace,
+            })
         };
         self.helpers().into_iter().filter_map(container).collect()
     }

@@ -44,8 +44,10 @@ pub use pieces::PieceSet;
 pub const DOCUMENTS_LEN_MAX: usize = 4 << 20;
 /// The maximum number of nodes that are asked at once for an image's manifests and configuration.
 const CONCURRENT_LOOKUPS_MAX: usize = 8;
-/// How long to wait for a node to send an image's manifests and configuration before assuming that
-/// the node lacks the image.
+/// The maximum number of nodes whose failures an error describes. It only counts the others.
+const FAILURES_SHOWN_MAX: usize = 3;
+/// How long to wait for a node to send an image's manifests and configuration before giving up
+/// on that node.
 pub const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reply to a request for a piece of a layer.
@@ -203,11 +205,10 @@ async fn fetch_documents(pull: &PeerPull<'_>, digest: &Digest) -> Result<Verifie
             let received = match tokio::time::timeout(DOCUMENTS_TIMEOUT, peer.documents(digest)).await {
                 Ok(Ok(received)) if received.documents.is_empty() => return None,
                 Ok(Ok(received)) => received,
-                Ok(Err(reason)) => {
-                    tracing::debug!(node = peer.name(), reason, "cannot ask a node for an image");
-                    return None;
+                Ok(Err(reason)) => return Some(Err(format!("cannot ask node {} for it: {reason:.200}", peer.name()))),
+                Err(_) => {
+                    return Some(Err(format!("node {} did not answer within {DOCUMENTS_TIMEOUT:?}", peer.name())));
                 }
-                Err(_) => return None,
             };
             let found = VerifiedDocuments::find(pull.image, digest, received);
             Some(found.map_err(|reason| format!("node {} sent invalid image metadata: {reason}", peer.name())))
@@ -216,15 +217,23 @@ async fn fetch_documents(pull: &PeerPull<'_>, digest: &Digest) -> Result<Verifie
     let queries: Vec<BoxFuture<'_, _>> =
         pull.peers.iter().map(|peer| Box::pin(query_peer(peer)) as BoxFuture<'_, _>).collect();
     let mut replies = futures::stream::iter(queries).buffer_unordered(CONCURRENT_LOOKUPS_MAX);
-    let mut last = "no other node has it".to_owned();
+    let mut failures = Vec::new();
     while let Some(reply) = replies.next().await {
         match reply {
             Some(Ok(verified)) => return Ok(verified),
-            Some(Err(reason)) => last = reason,
+            Some(Err(reason)) => failures.push(reason),
             None => {}
         }
     }
-    Err(last)
+    // A node that has not answered may have the image, and so may one that is down.
+    Err(match failures.len() {
+        0 if pull.peers.is_empty() => "found no other node to ask for it".to_owned(),
+        0 => "none of the other nodes that are up has it".to_owned(),
+        count if count <= FAILURES_SHOWN_MAX => failures.join("; "),
+        count => {
+            format!("{}; and {} more nodes", failures[..FAILURES_SHOWN_MAX].join("; "), count - FAILURES_SHOWN_MAX)
+        }
+    })
 }
 
 /// Answers another node's request for a piece of a layer: returns which pieces this host has, and

@@ -8,7 +8,7 @@ use skep_model::alert::{AlertFormat, OpenAlert};
 use skep_model::problem::Problem;
 use tokio::time::Instant;
 
-use crate::problems::receiver_key;
+use crate::problems::{Undecided, receiver_key};
 
 /// A problem that comes back within this time counts as having lasted.
 const GAP_MAX: Duration = Duration::from_secs(10);
@@ -46,11 +46,13 @@ pub(super) struct Observations {
     current: Vec<Problem>,
     /// The times at which each problem was first and last seen.
     seen: BTreeMap<String, (Instant, Instant)>,
+    /// The problems that do not end at the moment, even if they are not seen.
+    pub(super) undecided: Undecided,
 }
 
 impl Observations {
     pub(super) fn new(now: Instant) -> Self {
-        Self { start: now, now, current: Vec::new(), seen: BTreeMap::new() }
+        Self { start: now, now, current: Vec::new(), seen: BTreeMap::new(), undecided: Undecided::default() }
     }
 
     pub(super) fn update(&mut self, problems: Vec<Problem>, now: Instant) {
@@ -87,10 +89,13 @@ impl Observations {
         let new = new.map(|problem| (problem, problem.node.as_str(), self.now - self.seen[&problem.key].0));
         let begun = due(new.collect(), delay).take(OPEN_MAX.saturating_sub(open.len())).cloned().collect();
         let current: BTreeSet<&str> = self.current.iter().map(|problem| problem.key.as_str()).collect();
-        let gone = open.iter().filter(|(key, _)| !current.contains(key.as_str())).map(|(key, alert)| {
+        let gone = open.iter().filter(|(key, _)| !current.contains(key.as_str()) && !self.undecided.contains(key));
+        let gone = gone.map(|(key, alert)| {
             let last_seen = self.seen.get(key).map_or(self.start, |&(_, last)| last);
             ((key, alert), alert.node.as_str(), self.now - last_seen)
         });
+        // A problem that has only just vanished may come back, whatever else has ended.
+        let gone = gone.filter(|(.., age)| *age >= GAP_MAX.max(delay / 2));
         Message { begun, ended: due(gone.collect(), delay).map(|(key, alert)| (key.clone(), alert.clone())).collect() }
     }
 }
@@ -107,7 +112,7 @@ mod tests {
     use super::*;
 
     /// Each row has a time in seconds, the problems as `KEY[@NODE]`, and the expected message. A row
-    /// with `!` first changes the leader.
+    /// with `!` first changes the leader, and `?KEY` is undecided.
     #[track_caller]
     fn check(rows: &[(u64, &str, &str)]) {
         let start = Instant::now();
@@ -117,7 +122,10 @@ mod tests {
             if problems.starts_with('!') {
                 observations = Observations::new(now);
             }
-            let problems = problems.trim_start_matches('!').split_whitespace().map(|text| {
+            let words = problems.trim_start_matches('!').split_whitespace();
+            let (undecided, problems): (Vec<_>, Vec<_>) = words.partition(|word| word.starts_with('?'));
+            observations.undecided = Undecided(undecided.iter().map(|word| word[1..].to_owned()).collect());
+            let problems = problems.into_iter().map(|text| {
                 let (key, node) = text.split_once('@').unwrap_or((text, ""));
                 Problem { node: node.into(), ..Problem::new(key, "") }
             });
@@ -153,6 +161,13 @@ mod tests {
     #[test]
     fn new_leader_neither_repeats_nor_forgets_a_message() {
         check(&[(0, "a", ""), (60, "a", "+a"), (70, "!a", ""), (200, "a", ""), (210, "!", ""), (270, "", "-a")]);
+    }
+
+    #[test]
+    fn problem_does_not_end_while_it_is_undecided_or_together_with_its_node() {
+        check(&[(0, "a", ""), (60, "a", "+a"), (70, "?a", ""), (500, "?a", ""), (510, "a", ""), (570, "", "-a")]);
+        let both = "down@n1 web@n1";
+        check(&[(0, both, ""), (60, both, "+down +web"), (115, "web@n1", ""), (120, "", "-down"), (125, "web@n1", "")]);
     }
 
     #[test]

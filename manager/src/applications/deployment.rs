@@ -188,7 +188,9 @@ pub(crate) fn roll_back(
     };
     let Some(target) = all.iter().rev().find(is_target) else {
         let missing = to.map_or_else(|| "earlier successful release".to_owned(), |number| format!("release {number}"));
-        return Err(ControlError::invalid(format!("application {name} has no {missing}: see 'skep releases'")));
+        return Err(ControlError::invalid(format!(
+            "application {name} has no {missing}: see 'skep releases -p {name}'"
+        )));
     };
     let mut draft = Draft::new(tables, now);
     let services = return_to(&mut draft, application, &target.spec)?;

@@ -1,12 +1,12 @@
 //! Adds, updates and removes nodes.
 
-use skep_model::cluster::{LostVolume, removal_refusal};
+use skep_model::cluster::{LostVolume, describe_volume};
 use skep_model::node::{AUTO_PROMOTE_LABEL, NodeRemoval, RemovalRequest};
 use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
 use skep_raft_store::{Key, Tables, Transaction};
 
 use super::{ControlError, ControlErrorKind, Outcome};
-use crate::named_volumes::{Catalog, evacuation};
+use crate::named_volumes::{Catalog, choice, evacuation};
 use crate::quorum::Quorum;
 
 /// Maximum number of nodes that have joined but never connected. At this limit, the leader rejects
@@ -121,8 +121,25 @@ pub(crate) fn check_volumes(tables: &Tables, node: &Node, force: bool) -> Result
     if lost.is_empty() {
         return Ok(());
     }
-    let volumes = lost.iter().map(|lost| (lost.volume.as_str(), &lost.services));
-    Err(ControlError::invalid(removal_refusal(&node.display_name(), volumes)))
+    let volumes: Vec<String> = lost.iter().map(|lost| describe_volume(&lost.volume, &lost.services)).collect();
+    let (name, argument) = (node.display_name(), command_argument(tables, node));
+    let safe_way = match node.status.state {
+        NodeState::Ready => format!("Move them with 'skep node remove --move-volumes {argument}'"),
+        NodeState::Down | NodeState::Unknown => "They cannot be moved while it is down".to_owned(),
+    };
+    Err(ControlError::invalid(format!(
+        "node {name} has volumes with the data of services: {}. {safe_way}. 'skep node remove --force {argument}' \
+         gives them up: {}",
+        volumes.join(", "),
+        choice::removal_consequences(&Catalog::new(tables), node).join("; ")
+    )))
+}
+
+/// Returns the word that selects a node in a command: its name, or its ID if others have the same name.
+pub(crate) fn command_argument(tables: &Tables, node: &Node) -> String {
+    let has_namesake =
+        tables.nodes.iter().any(|it| it.id != node.id && it.description.hostname == node.description.hostname);
+    if has_namesake { node.id.to_string() } else { node.display_name() }
 }
 
 /// Deletes a worker, and records the volumes that are lost with it.

@@ -7,15 +7,19 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use skep_model::cluster::describe_volume;
 use skep_model::constraint::Constraint;
 use skep_model::named_volume::{CopyState, VolumeCopy, VolumeUser};
 use skep_model::task::Slot;
-use skep_model::{NamedVolume, Node, NodeId, ServiceMode, ServiceSpec, Timestamp};
+use skep_model::{NamedVolume, Node, NodeId, NodeState, ServiceMode, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
 use super::catalog::{Catalog, is_recoverable, older_copies, rejoined_host};
 #[cfg(doc)]
 use super::mounts::FRESH_VOLUMES_LABEL;
+
+/// Number of characters of a backup's ID in messages.
+const BACKUP_ID_LEN: usize = 12;
 
 /// The nodes on which a replica may use a volume.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,7 +53,7 @@ pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user
     let counts = |copy: &&VolumeCopy| exists(copy) || is_recoverable(volume, copy);
     let require = |copy: &VolumeCopy| match exists(copy) {
         true => CopyChoice::OneOf(vec![copy.node]),
-        false => CopyChoice::Unclear { nodes: Vec::new(), reason: explain_loss(volume, copy) },
+        false => CopyChoice::Unclear { nodes: Vec::new(), reason: explain_loss(tables, volume, copy) },
     };
     let own = volume.copy_of(user);
     if let Some(copy) = own.filter(counts) {
@@ -96,7 +100,7 @@ pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user
 fn without_current_copy(tables: &Tables, volume: &NamedVolume) -> Option<CopyChoice> {
     let name = &volume.name;
     if older_copies(volume).next().is_some() {
-        let remedy = remedy(volume, None).unwrap_or_default();
+        let remedy = remedy(tables, volume, None).unwrap_or_default();
         let reason = format!(
             "the current copy of volume {name:?} is gone: {remedy}, or start empty after 'skep volume rm {name}'"
         );
@@ -107,13 +111,50 @@ fn without_current_copy(tables: &Tables, volume: &NamedVolume) -> Option<CopyCho
 }
 
 /// Names the command that recovers the most data: from a backup, or from an older copy.
-fn remedy(volume: &NamedVolume, lost: Option<&VolumeCopy>) -> Option<String> {
-    let name = &volume.name;
+pub(super) fn remedy(tables: &Tables, volume: &NamedVolume, lost: Option<&VolumeCopy>) -> Option<String> {
+    let (name, is_single) = (&volume.name, has_one_replica(volume));
     let backup = volume.backups.iter().rfind(|backup| lost.is_none_or(|copy| copy.replica() == backup.replica));
-    let copy = older_copies(volume).max_by_key(|copy| copy.data_time);
-    match copy.filter(|copy| backup.is_none_or(|backup| backup.time <= copy.data_time)) {
-        Some(copy) => Some(format!("use the copy on node {} with 'skep volume promote {name}'", copy.node_name)),
-        None => Some(format!("restore the backup from {} with 'skep restore {name}'", minute(backup?.time))),
+    let copy = older_copies(volume).max_by_key(|copy| copy.data_time).filter(|_| is_single);
+    if let Some(copy) = copy.filter(|copy| backup.is_none_or(|backup| backup.time <= copy.data_time)) {
+        let condition = if is_on_ready_node(tables, copy) { "" } else { ", once that is up," };
+        let force = if lost.is_some_and(|lost| is_on_ready_node(tables, lost)) { " --force" } else { "" };
+        return Some(format!(
+            "use the copy on node {}{condition} with 'skep volume promote{force} {name}'",
+            copy.node_name
+        ));
+    }
+    // Without an ID, the command would also replace the data of the other replicas.
+    let backup = backup?;
+    let selection = if is_single { String::new() } else { format!(" --backup {:.BACKUP_ID_LEN$}", backup.snapshot) };
+    Some(format!("restore the backup from {} with 'skep restore {name}{selection}'", minute(backup.time)))
+}
+
+fn has_one_replica(volume: &NamedVolume) -> bool {
+    volume.copies_in(CopyState::Current).count() <= 1
+}
+
+fn is_on_ready_node(tables: &Tables, copy: &VolumeCopy) -> bool {
+    tables.nodes.get(copy.node).is_some_and(|node| node.status.state == NodeState::Ready)
+}
+
+/// Lists the ways to go on without the data of a copy: recover it, or start empty.
+pub(super) fn ways_out(tables: &Tables, volume: &NamedVolume, lost: &VolumeCopy) -> String {
+    // As long as an older copy exists, no task starts on an empty volume.
+    let removes_all = has_one_replica(volume) && older_copies(volume).next().is_some();
+    let selection = if removes_all { String::new() } else { format!("--on {} ", lost.node_name) };
+    let remove = format!("'skep volume rm {selection}{}'", volume.name);
+
+    // A copy cannot be removed while its node has tasks for it.
+    let mut users = lost.services();
+    users.retain(|name| is_on_ready_node(tables, lost) && tables.services.by_name(name).is_some_and(|it| !it.stopped));
+    let users = Vec::from_iter(users).join(" ");
+    let start_empty = match users.as_str() {
+        "" => format!("start empty after {remove}"),
+        _ => format!("start empty with 'skep stop {users}', {remove} and 'skep start {users}'"),
+    };
+    match remedy(tables, volume, Some(lost)) {
+        Some(remedy) => format!("{remedy}, or {start_empty}"),
+        None => start_empty,
     }
 }
 
@@ -124,13 +165,23 @@ pub(super) fn minute(time: Timestamp) -> String {
 }
 
 /// Explains how to recover the data of a lost copy.
-pub(super) fn explain_loss(volume: &NamedVolume, lost: &VolumeCopy) -> String {
-    let (name, node) = (&volume.name, &lost.node_name);
-    let remedy = remedy(volume, Some(lost)).unwrap_or_default();
-    format!(
-        "volume {name:?} was on node {node}, which is no longer in the cluster: {remedy}, or start empty after 'skep \
-         volume rm --on {node} {name}'"
-    )
+pub(super) fn explain_loss(tables: &Tables, volume: &NamedVolume, lost: &VolumeCopy) -> String {
+    let (name, node, ways) = (&volume.name, &lost.node_name, ways_out(tables, volume, lost));
+    format!("volume {name:?} was on node {node}, which is no longer in the cluster: {ways}")
+}
+
+/// Describes what becomes of each volume of a node if the node is removed by force.
+pub(crate) fn removal_consequences(catalog: &Catalog<'_>, node: &Node) -> Vec<String> {
+    let describe = |(name, services): (String, BTreeSet<String>)| {
+        let volume = catalog.get(&name).filter(|_| catalog.is_recoverable(&name, node.id));
+        let remedy = volume.and_then(|volume| remedy(catalog.tables, volume, volume.current_on(node.id)));
+        let volume = describe_volume(&name, &services);
+        match remedy {
+            Some(remedy) => format!("volume {volume} then waits until you {remedy}"),
+            None => format!("volume {volume} has no backup and no other copy, so its data is lost"),
+        }
+    };
+    catalog.data_on(node).into_iter().map(describe).collect()
 }
 
 /// Returns a sentence to append to the message that a volume's node is down. May be empty.
@@ -139,8 +190,8 @@ pub(crate) fn outage_hint(tables: &Tables, name: &str, node: NodeId) -> String {
     if volume.current_on(node).is_some_and(|copy| rejoined_host(tables, copy).is_some()) {
         return format!(". The host has joined again: remove its old entry with 'skep node remove {node}'");
     }
-    let is_down = tables.nodes.get(node).is_some_and(|node| node.status.state == skep_model::NodeState::Down);
-    let remedy = remedy(volume, volume.current_on(node)).filter(|_| is_down);
+    let is_down = tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Down);
+    let remedy = remedy(tables, volume, volume.current_on(node)).filter(|_| is_down);
     remedy.map(|remedy| format!(". If the node is lost, {remedy}")).unwrap_or_default()
 }
 

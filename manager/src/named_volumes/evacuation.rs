@@ -6,7 +6,7 @@ use skep_model::named_volume::{SINCE, VolumeCopy};
 use skep_model::node::{Evacuation, NodeRemoval, RemovalRequest};
 use skep_model::operation::{Phase, Request};
 use skep_model::units::ByteSize;
-use skep_model::{Availability, Extensible, Node, NodeId, Operation, OperationId, Timestamp};
+use skep_model::{Availability, Extensible, Node, NodeId, NodeState, Operation, OperationId, Timestamp};
 use skep_raft_store::{Key, Tables, Transaction, TransactionError};
 
 use super::catalog::{Catalog, derive_id, stored};
@@ -80,9 +80,13 @@ pub(super) fn drain(tables: &Tables, id: NodeId, mode: DrainMode, batch: u128) -
         DrainMode::Refuse if !volumes.is_empty() => {
             let describe =
                 |(name, copy): &(String, &VolumeCopy)| skep_model::cluster::describe_volume(name, &copy.services());
+            let options = match node.status.state {
+                NodeState::Ready => "Move them with --move-volumes, or use",
+                NodeState::Down | NodeState::Unknown => "They cannot be moved while it is down. Use",
+            };
             Err(ControlError::invalid(format!(
-                "node {} has volumes with the data of services: {}. Move them with --move-volumes, or use --force to \
-                 stop these services until the node is active again",
+                "node {} has volumes with the data of services: {}. {options} --force to stop these services until the \
+                 node is active again",
                 node.display_name(),
                 volumes.iter().map(describe).collect::<Vec<_>>().join(", ")
             )))

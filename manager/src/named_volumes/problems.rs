@@ -12,7 +12,7 @@ use skep_model::{CopyId, NamedVolume, NodeState, Operation, ServiceSpec, Timesta
 use skep_raft_store::Tables;
 
 use super::catalog::{is_recoverable, stored, target};
-use super::choice::{explain_loss, minute};
+use super::choice::{explain_loss, minute, ways_out};
 use super::failed_restore;
 use super::group::{only_copy, standby_policy};
 use super::mounts::names_in_spec;
@@ -93,7 +93,7 @@ fn copy_problems(tables: &Tables, volume: &NamedVolume) -> Vec<(CopyId, String)>
     let (name, is_busy) = (&volume.name, unfinished(tables).any(|it| it.volumes().contains(volume.name.as_str())));
     let problem = |copy: &VolumeCopy| {
         let Some(node) = tables.nodes.get(copy.node) else {
-            return is_recoverable(volume, copy).then(|| explain_loss(volume, copy));
+            return is_recoverable(volume, copy).then(|| explain_loss(tables, volume, copy));
         };
         if let Some(restore) = failed_restore::of_copy(tables, copy.id) {
             let has_service = copy.services().iter().any(|service| tables.services.by_name(service).is_some());
@@ -101,11 +101,8 @@ fn copy_problems(tables: &Tables, volume: &NamedVolume) -> Vec<(CopyId, String)>
         }
         let is_reported = node.description.copies.iter().any(|report| report.id == copy.id);
         (node.status.state == NodeState::Ready && !copy.is_unconfirmed && !is_reported).then(|| {
-            format!(
-                "volume {name:?} is missing on node {}: check its disks, restore the volume with 'skep restore \
-                 {name}', or start empty after 'skep volume rm {name}'",
-                node.display_name()
-            )
+            let (node, ways) = (node.display_name(), ways_out(tables, volume, copy));
+            format!("volume {name:?} is missing on node {node}: check its disks, or {ways}")
         })
     };
     volume

@@ -3,6 +3,7 @@
 mod backups;
 mod copies;
 mod moves;
+mod remedies;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,6 +73,10 @@ impl Lab {
         for _ in 0..100 {
             self.world.settle();
             let before = self.world.tables.index;
+            let (removal, _) = crate::node_removal::plan(&self.world.tables, &Default::default(), self.world.now);
+            if !removal.is_empty() {
+                self.world.write(removal.actions);
+            }
             let ready = self.world.tables.nodes.iter().filter(|node| node.status.state == NodeState::Ready);
             ready.map(|node| node.id).collect::<Vec<_>>().into_iter().for_each(|node| self.follow_orders(node));
             if self.world.tables.index == before {
@@ -122,7 +127,7 @@ impl Lab {
             }
             _ => Vec::new(),
         };
-        let made = planned.into_iter().map(|it| Backup { snapshot: format!("{:064x}", rand::random::<u128>()), ..it });
+        let made = planned.into_iter().map(|it| Backup { snapshot: format!("{:0<64x}", rand::random::<u128>()), ..it });
         let made: Vec<_> = made.collect();
         self.repository.extend(made.clone());
         WorkOutput { backups: if made.is_empty() { self.repository.clone() } else { made }, ..WorkOutput::default() }

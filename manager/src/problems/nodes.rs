@@ -1,5 +1,6 @@
 //! The problems of nodes.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
@@ -10,22 +11,27 @@ use skep_pki::IssuerInfo;
 use skep_raft_store::{Key, Tables};
 
 use super::shortened;
+use crate::control::node::command_argument;
+use crate::named_volumes::{Catalog, choice};
 use crate::routes;
 
 /// A disk is a problem from this usage in percent, unless it has [`FREE_ENOUGH`].
 const DISK_WARNING: u8 = 90;
 const FREE_ENOUGH: ByteSize = ByteSize(20 << 30);
+/// The least number of managers that keep their quorum when one fails.
+const MANAGERS_FOR_FAILOVER: usize = 3;
 
 pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
     let mut nodes: Vec<_> = tables.nodes.iter().collect();
     nodes.sort_by_key(|node| &node.description.hostname);
     let (proxies, mut problems) = (routes::proxy_problems(tables), Vec::new());
     let is_alone = nodes.iter().filter(|node| node.status.state == NodeState::Ready).count() == 1;
+    let catalog = LazyCell::new(|| Catalog::new(tables));
     for node in nodes {
         let name = node.display_name();
         let mut found = match node.status.state {
             NodeState::Ready => of_ready_node(tables, node, reachable),
-            NodeState::Down | NodeState::Unknown => vec![outage(node, is_alone)],
+            NodeState::Down | NodeState::Unknown => vec![outage(tables, &catalog, node, is_alone)],
         };
         if let Some(NodeRemoval::Failed(reason)) = &node.removal {
             found.push(Problem::new("removal", format!("the removal of node {name} has failed: {reason}")));
@@ -43,7 +49,7 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
 }
 
 /// Returns the problem for a node that is down. `is_alone` is true if only one node of the cluster is ready.
-fn outage(node: &Node, is_alone: bool) -> Problem {
+fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -> Problem {
     let (name, message) = (node.display_name(), &node.status.message);
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
     let mut problem = Problem::new("down", format!("node {name} is {}{message}", node.status.state.as_str()));
@@ -53,8 +59,13 @@ fn outage(node: &Node, is_alone: bool) -> Problem {
     } else {
         ""
     };
+    let (argument, consequences) = (command_argument(tables, node), choice::removal_consequences(catalog, node));
+    let removal = match consequences.is_empty() {
+        true => format!("'skep node remove {argument}'"),
+        false => format!("'skep node remove --force {argument}': {}", shortened(consequences.into_iter()).join("; ")),
+    };
     problem.with_remedy(format!(
-        "Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run 'skep node remove {name}'."
+        "Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run {removal}."
     ))
 }
 
@@ -156,7 +167,7 @@ fn blocked_rotation(tables: &Tables) -> Option<Problem> {
     let pending = tables.nodes.iter().filter(|node| node.description.tls.cert_issuer_public_key != issuer.public_key);
     let down = shortened(pending.filter(|node| node.status.state != NodeState::Ready).map(|node| node.display_name()));
     let cause = format!("the rotation of the root CA is waiting for nodes that are down: {}", down.join(", "));
-    let remedy = "Start them, or remove them with 'skep node rm'.";
+    let remedy = "Start them, or remove them as the problem of each node says.";
     (!down.is_empty()).then(|| Problem::new("ca-rotation", cause).with_remedy(remedy))
 }
 
@@ -170,10 +181,17 @@ pub fn single_point_of_failure(tables: &Tables, reachable: &BTreeSet<u64>) -> Op
     if tables.nodes.len() < 2 || up.is_empty() || up.len() - 1 > managers.len() / 2 {
         return None;
     }
-    let remedy = match tables.nodes.len() {
-        _ if up.len() < managers.len() => "Bring back or replace the managers that are down.",
-        2 => "Add a third node with 'skep node add'.",
-        _ => "Make it three managers with 'skep node promote NODE'.",
+    let missing = MANAGERS_FOR_FAILOVER.saturating_sub(managers.len());
+    let workers = tables.nodes.iter().filter(|node| node.raft.is_none() && node.status.state == NodeState::Ready);
+    let ready = workers.count();
+    let remedy = if up.len() < managers.len() {
+        "Bring back or replace the managers that are down.".to_owned()
+    } else if tables.nodes.len() < MANAGERS_FOR_FAILOVER {
+        "Add a third node with 'skep node add'.".to_owned()
+    } else if ready < missing {
+        "Bring back the nodes that are down, and make it three managers.".to_owned()
+    } else {
+        format!("Make it three managers with 'skep node promote{}'.", " NODE".repeat(missing.max(1)))
     };
     Some(format!(
         "the cluster would not survive the loss of {}: its tasks would keep running, but nothing would replace or change them. {remedy}",

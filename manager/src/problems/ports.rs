@@ -9,7 +9,7 @@ use skep_model::{Service, Task, TaskState, Timestamp, user};
 use skep_raft_store::Tables;
 
 /// How long a task may run without listening on any port.
-const START_TIME: Duration = Duration::from_secs(120);
+pub(super) const START_TIME: Duration = Duration::from_secs(120);
 
 /// Explains why connections to a running task are refused.
 pub(super) fn wrong_port(tables: &Tables, service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {

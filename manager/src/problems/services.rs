@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use skep_model::constraint::Constraint;
 use skep_model::problem::Problem;
+use skep_model::service::UpdateState;
 use skep_model::task::Slot;
 use skep_model::{Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState, Timestamp};
 use skep_raft_store::Tables;
@@ -74,7 +75,7 @@ fn expected_nodes(tables: &Tables, service: &Service) -> BTreeSet<NodeId> {
     nodes
 }
 
-fn current_run<'a>(tables: &'a Tables, service: &Service) -> Vec<&'a Task> {
+pub(super) fn current_run<'a>(tables: &'a Tables, service: &Service) -> Vec<&'a Task> {
     let iteration = service.job_status.map(|status| status.iteration);
     tables.tasks_of_service(service.id).filter(|task| task.job_iteration == iteration).map(AsRef::as_ref).collect()
 }
@@ -121,8 +122,11 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
     if let Some(update) = update.filter(|update| update.state.is_paused()) {
         let mut reason =
             failures::of_latest(tables, service, &tasks).unwrap_or_else(|| Problem::new("", &update.message));
-        reason.remedy += &format!(" 'skep service rollback {name}' returns to the earlier version.");
-        reason.remedy = reason.remedy.trim_start().to_owned();
+        // After a rollback, whether of the service or of its release, the earlier version is the broken one.
+        if update.state == UpdateState::Paused && failures::fallback(tables, service).is_none() {
+            reason.remedy += &format!(" 'skep service rollback {name}' returns to the earlier version.");
+            reason.remedy = reason.remedy.trim_start().to_owned();
+        }
         add("update", format!("service {name} has an unfinished update"), reason);
     }
     if let Some(reason) = ports::wrong_port(tables, service, &tasks, now) {
@@ -203,7 +207,9 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
             .then(|| Problem::new("", format!("its tasks are starting{detail}")));
     };
     let reason = match lost {
-        _ if failures::has_failed(task) => Some(failures::explain(tables, service, task, &all)),
+        _ if failures::has_failed(task) || task.status.interruption.is_some() => {
+            Some(failures::explain(tables, service, task, &all))
+        }
         _ if is_pending(task) => pending_reason(tables, refusals, service, task, depth),
         Some(node) if task.status.error.is_empty() => {
             Some(Problem::new("", format!("node {} is {}", node.display_name(), node.status.state.as_str())))

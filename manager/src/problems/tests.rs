@@ -3,13 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_model::container::{Mount, MountKind};
 use skep_model::node::{DiskUsage, PortConflict};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::resources::{Platform, Resources};
-use skep_model::service::{Dependency, DependencyCondition, EndpointSpec};
-use skep_model::task::{ContainerStatus, FailureKind, Limits, TaskAddress};
+use skep_model::service::{Dependency, DependencyCondition, EndpointSpec, UpdateState};
+use skep_model::task::{
+    ContainerStatus, FailureKind, Interruption, Limits, RestartCondition, RestartPolicy, TaskAddress,
+};
 use skep_model::units::{ByteSize, NanoCpus};
-use skep_model::{NetworkId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskSpec, TaskState};
+use skep_model::{
+    NetworkId, NodeId, NodeState, Service, ServiceId, ServiceMode, ServiceSpec, Task, TaskSpec, TaskState,
+};
 use skep_raft_store::Action;
 
 use super::*;
@@ -214,4 +219,139 @@ fn manager_that_has_lost_all_nodes_suggests_reconnecting() {
     assert!(!suggests(&lab));
     lab.node(3, |node| node.status.state = NodeState::Down);
     assert!(suggests(&lab));
+}
+
+#[test]
+fn interrupted_task_is_not_blamed_on_its_program_and_leaves_a_note() {
+    for (interruption, condition, expected) in [
+        (Interruption::HostFailure, RestartCondition::Any, ["the host lost power", "starts a new task by itself"]),
+        (Interruption::HostShutdown, RestartCondition::None, ["was shut down", "'skep restart web'"]),
+    ] {
+        let mut lab = world(spec(|task| task.restart_policy = Some(RestartPolicy { condition, ..Default::default() })));
+        change_task(&mut lab, |task| task.status.interruption = Some(interruption));
+        fail(&mut lab, FailureKind::Other);
+        check(&lab, &expected);
+        assert!(!find(&lab.tables, &BTreeSet::new(), lab.now)[0].cause.contains("exits with code"));
+        pass(&mut lab, 600);
+        let note = |lab: &World| interruption_note(&lab.tables, lab.service(), lab.now);
+        assert!(note(&lab).unwrap().contains("interrupted 10 min ago"), "{:?}", note(&lab));
+        pass(&mut lab, 24 * 3600);
+        assert_eq!(note(&lab), None);
+    }
+}
+
+#[test]
+fn failed_rollback_does_not_suggest_returning_to_the_broken_version() {
+    for (state, is_suggested) in [(UpdateState::Paused, true), (UpdateState::RollbackPaused, false)] {
+        let mut lab = world(spec(|_| {}));
+        lab.update(|task| task.force_update += 1);
+        lab.change(|service| service.update_status.as_mut().unwrap().state = state);
+        let problems = find(&lab.tables, &BTreeSet::new(), lab.now);
+        assert_eq!(problems[0].remedy.contains("skep service rollback web"), is_suggested, "{problems:?}");
+    }
+}
+
+#[test]
+fn node_with_a_namesake_is_removed_by_its_id() {
+    let mut lab = world(spec(|_| {}));
+    lab.node(2, |node| (node.status.state, node.description.hostname) = (NodeState::Down, "n1".into()));
+    check(&lab, &[&format!("'skep node remove {}'", NodeId::from_u128(2))]);
+}
+
+#[test]
+fn tool_with_the_socket_gets_a_warning_until_it_follows_a_remedy() {
+    let warns = |nodes, mode, constraint: &str, other_constraint: &str, label: &str| {
+        let place = |task: &mut TaskSpec, constraint: &str| {
+            task.placement.constraints = constraint.split_whitespace().map(str::to_owned).collect();
+            task.networks = vec![serde_json::from_str(r#"{"Target":"front"}"#).unwrap()];
+        };
+        let mut lab = World::new(
+            nodes,
+            spec(|task| {
+                place(task, other_constraint);
+                task.container.labels.insert(label.into(), "true".into());
+            }),
+        );
+        lab.node(1, |node| node.spec.role = skep_model::NodeRole::Manager);
+        let tool = spec(|task| {
+            place(task, constraint);
+            let source = "/var/run/docker.sock".into();
+            task.container.mounts.push(Mount { kind: MountKind::Bind, source, ..Mount::default() });
+        });
+        socket_warning(&lab.tables, &ServiceSpec { name: "traefik".into(), mode, ..tool }).is_some()
+    };
+    let (one, manager, first) = (ServiceMode::default(), "node.role==manager", "node.hostname==n1");
+    assert!(warns(3, one, "", "", "any") && warns(3, one, first, "", "any"));
+    assert!(warns(3, one, manager, "", "traefik.enable") && warns(3, ServiceMode::Global, "", "", "traefik.enable"));
+    assert!(!warns(1, one, "", "", "traefik.enable") && !warns(3, one, first, first, "traefik.enable"));
+    assert!(!warns(3, one, manager, "", "any") && !warns(3, ServiceMode::Global, "", "", "any"));
+}
+
+/// Returns whether an alert with this key would stay open.
+fn goes_on(lab: &World, key: &str) -> bool {
+    let is_seen = find(&lab.tables, &BTreeSet::new(), lab.now).iter().any(|problem| problem.key == key);
+    is_seen || Undecided::find(&lab.tables, lab.now).contains(key)
+}
+
+fn set_state(lab: &mut World, number: u128, state: NodeState) {
+    let now = lab.now;
+    lab.node(number, |node| (node.status.state, node.status.since) = (state, now));
+    lab.settle();
+}
+
+#[test]
+fn problems_of_a_node_do_not_end_while_it_restarts() {
+    let mut lab = world(spec(|task| task.placement.constraints = vec!["node.hostname==n1".into()]));
+    let (first, second) = (NodeId::from_u128(1), NodeId::from_u128(2));
+    let keys = [format!("node/{first}/disk"), format!("node/{second}/network"), "service/web/ports".to_owned()];
+    let open = |lab: &World| keys.iter().filter(|key| goes_on(lab, key)).count();
+    pass(&mut lab, 200);
+    assert_eq!(open(&lab), 0);
+    set_state(&mut lab, 1, NodeState::Down);
+    for seconds in [0, 300] {
+        pass(&mut lab, seconds);
+        assert_eq!(open(&lab), 3);
+    }
+    set_state(&mut lab, 1, NodeState::Ready);
+    pass(&mut lab, 10);
+    assert_eq!(open(&lab), 3);
+    pass(&mut lab, 200);
+    assert_eq!(open(&lab), 0);
+}
+
+#[test]
+fn crash_loop_does_not_end_until_a_task_has_outlived_those_before_the_outage() {
+    let mut lab = world(spec(|task| task.placement.constraints = vec!["node.hostname==n1".into()]));
+    for _ in 0..3 {
+        pass(&mut lab, 90);
+        fail(&mut lab, FailureKind::Other);
+        pass(&mut lab, 10);
+    }
+    set_state(&mut lab, 1, NodeState::Down);
+    pass(&mut lab, 1000);
+    set_state(&mut lab, 1, NodeState::Ready);
+    pass(&mut lab, 80);
+    assert!(goes_on(&lab, "service/web/tasks"));
+    pass(&mut lab, 200);
+    assert!(!goes_on(&lab, "service/web/tasks"));
+}
+
+#[test]
+fn failure_of_a_job_does_not_end_while_it_is_tried_again() {
+    let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    let mut lab = world(ServiceSpec { mode, ..spec(|_| {}) });
+    assert!(goes_on(&lab, "service/web/tasks"));
+    lab.outcome = |_| TaskState::Complete;
+    lab.settle();
+    assert!(!goes_on(&lab, "service/web/tasks"));
+}
+
+#[test]
+fn killed_program_is_not_said_to_exit() {
+    let mut lab = world(spec(|_| {}));
+    change_task(&mut lab, |task| {
+        task.status.state = TaskState::Failed;
+        task.status.container_status = Some(ContainerStatus { exit_code: 137, ..ContainerStatus::default() });
+    });
+    check(&lab, &["was ended by signal 9", "'skep audit-log'"]);
 }

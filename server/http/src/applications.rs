@@ -13,17 +13,33 @@ use skep_api_types::payload::PayloadSpec;
 use skep_images::credentials::Credentials;
 use skep_manager::applications::{self, Deployment, Preview, Readiness, RolloutOptions};
 use skep_manager::control::{Command, Outcome};
-use skep_manager::problems::waiting_reason;
+use skep_manager::problems::{socket_warning, waiting_reason};
 use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, normalize_service, parse};
-use crate::query::Query;
+use crate::query::{Query, is_on};
 use crate::{ApiError, Caller, State, networks, routes, services, volumes};
+use differences::Values;
 
 /// The label with the name of a service's image in its Compose file.
 const IMAGE_LABEL: &str = "com.docker.stack.image";
+
+/// The query of the operations that return differences.
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub(super) struct ValuesQuery {
+    /// Whether to show the values of variables, commands and labels. Only for admins.
+    values: String,
+}
+
+impl ValuesQuery {
+    fn values(&self) -> Values {
+        if is_on(&self.values) { Values::All } else { Values::Harmless }
+    }
+}
 
 fn now() -> Timestamp {
     Timestamp::from_system(SystemTime::now())
@@ -141,13 +157,20 @@ fn used_secrets(spec: &ServiceSpec) -> impl Iterator<Item = (SecretId, &String)>
 }
 
 /// Checks a deployment, and describes its changes. `node` is the ID of this node.
-fn preview(tables: &Tables, node: NodeId, deployment: &Deployment) -> Result<(Preview, api::Changes), ApiError> {
+fn preview(
+    tables: &Tables,
+    node: NodeId,
+    deployment: &Deployment,
+    values: Values,
+) -> Result<(Preview, api::Changes), ApiError> {
     let preview = applications::preview(tables, deployment.clone(), now())?;
     let mut warnings = routes::port_warnings(tables, node, &deployment.spec);
     for wanted in &deployment.spec.networks {
         let differs = |found: &NetworkSpec| NetworkSpec { labels: wanted.labels.clone(), ..found.clone() } != *wanted;
         if tables.networks.by_name(&wanted.name).is_some_and(|found| differs(&found.spec)) {
-            warnings.push(format!("network {} exists with other settings: 'skep down' removes it", wanted.name));
+            let (name, application) = (&wanted.name, &deployment.application);
+            warnings
+                .push(format!("network {name} exists with other settings: 'skep down -p {application}' removes it"));
         }
     }
     for service in &preview.after.services {
@@ -162,9 +185,11 @@ fn preview(tables: &Tables, node: NodeId, deployment: &Deployment) -> Result<(Pr
         warnings.extend(service.spec.warnings());
         warnings.extend(skep_manager::named_volumes::empty_start_warnings(tables, &service.spec));
     }
+    let deployed = applications::services_of(&preview.tables, &deployment.application);
+    warnings.extend(deployed.filter_map(|service| socket_warning(&preview.tables, &service.spec)));
     warnings.sort();
     warnings.dedup();
-    let services = differences::compare(&preview.before, &preview.after);
+    let services = differences::compare(&preview.before, &preview.after, values);
     let changes = api::Changes { release: 0, is_new: preview.is_needed, services, warnings };
     Ok((preview, changes))
 }
@@ -172,6 +197,7 @@ fn preview(tables: &Tables, node: NodeId, deployment: &Deployment) -> Result<(Pr
 pub(super) async fn plan(
     state: State,
     Path(name): Path<String>,
+    Query(query): Query<ValuesQuery>,
     body: JsonBody,
 ) -> Result<Json<api::Changes>, ApiError> {
     let manager = state.swarm.manager().await?;
@@ -179,7 +205,7 @@ pub(super) async fn plan(
     let mut deployment = read_deployment(&state, &tables, name, &body).await?;
     // A plan is also useful while another release is being deployed.
     deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
-    let (preview, mut changes) = preview(&tables, manager.node(), &deployment)?;
+    let (preview, mut changes) = preview(&tables, manager.node(), &deployment, query.values())?;
     let mut forecasts = tokio::task::spawn_blocking(move || preview.forecast()).await.map_err(ApiError::internal)?;
     for service in &mut changes.services {
         if let Some(forecast) = forecasts.remove(&service.name) {
@@ -201,13 +227,14 @@ pub(super) async fn deploy(
     state: State,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
+    Query(query): Query<ValuesQuery>,
     body: JsonBody,
 ) -> Result<Json<api::Changes>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
     let mut deployment = Box::new(read_deployment(&state, &tables, name.clone(), &body).await?);
     sign(&mut deployment.options.origin, &caller);
-    let (_, changes) = preview(&tables, manager.node(), &deployment)?;
+    let (_, changes) = preview(&tables, manager.node(), &deployment, query.values())?;
     let outcome = if changes.is_new { manager.execute(Command::Deploy { deployment }).await? } else { Outcome::Done };
     let tables = manager.read().await?;
     let created = created_release(&tables, outcome);
@@ -223,6 +250,7 @@ pub(super) async fn roll_back(
     state: State,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
+    Query(query): Query<ValuesQuery>,
     body: JsonBody,
 ) -> Result<Json<api::Changes>, ApiError> {
     let request: api::RollbackRequest = parse(&body)?;
@@ -237,7 +265,7 @@ pub(super) async fn roll_back(
     let tables = manager.read().await?;
     let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
     let release = created_release(&tables, outcome).ok_or_else(removed)?;
-    let services = differences::compare(&before.unwrap_or_default(), &release.spec);
+    let services = differences::compare(&before.unwrap_or_default(), &release.spec, query.values());
     Ok(Json(api::Changes { release: release.number, is_new: true, services, warnings: Vec::new() }))
 }
 
@@ -246,12 +274,15 @@ pub(super) async fn roll_back(
 pub(super) struct DiffQuery {
     from: u64,
     to: u64,
+    /// Whether to show the values of variables, commands and labels. Only for admins.
+    #[serde(default)]
+    values: String,
 }
 
 pub(super) async fn diff(
     state: State,
     Path(name): Path<String>,
-    Query(DiffQuery { from, to }): Query<DiffQuery>,
+    Query(DiffQuery { from, to, values }): Query<DiffQuery>,
 ) -> Result<Json<api::Changes>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
     let application = find(&tables, &name)?;
@@ -259,7 +290,7 @@ pub(super) async fn diff(
         let found = applications::release(&tables, application, number).map(|release| &release.spec);
         found.ok_or_else(|| ApiError::not_found(format!("application {name} has no release {number}")))
     };
-    let services = differences::compare(spec(from)?, spec(to)?);
+    let services = differences::compare(spec(from)?, spec(to)?, ValuesQuery { values }.values());
     Ok(Json(api::Changes { release: to, services, ..api::Changes::default() }))
 }
 

@@ -1,5 +1,6 @@
 //! The endpoint behind `skep status` and `skep why`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -45,6 +46,7 @@ pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> 
     if query.subject.is_empty() {
         explanation.notes.extend(problems::single_point_of_failure(&tables, &reachable));
         explanation.notes.extend(rebalance::describe(tables.services.iter()));
+        explanation.notes.extend(compute(|| service_notes(&tables, tables.services.iter())));
         explanation.totals = Some(compute(|| totals(&tables)));
     }
     if is_on(&query.logs) {
@@ -53,6 +55,14 @@ pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> 
         futures::future::join_all(with_task.map(read).collect::<Vec<_>>()).await;
     }
     Ok(Json(explanation))
+}
+
+/// Returns facts about services that are no problems now, but may explain one.
+fn service_notes<'a>(tables: &Tables, services: impl Iterator<Item = &'a Arc<Service>>) -> Vec<String> {
+    let notes = services.filter(|service| !service.removed && service.one_off.is_none()).flat_map(|service| {
+        [problems::interruption_note(tables, service, now()), problems::socket_warning(tables, &service.spec)]
+    });
+    problems::shortened(notes.flatten())
 }
 
 fn totals(tables: &Tables) -> ClusterTotals {
@@ -115,6 +125,7 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
             notes: autoscaling::explain(service, now())
                 .into_iter()
                 .chain(rebalance::describe([service].into_iter()))
+                .chain(service_notes(tables, [service].into_iter()))
                 .collect(),
             totals: None,
         });
@@ -170,6 +181,7 @@ fn of_application(tables: &Tables, all: &[Problem], name: &str) -> Explanation {
             problems.push(Problem { cause: format!("release {number} was rolled back: {}", then.cause), ..then });
         }
     }
-    let notes = services_of(tables, name).flat_map(|service| autoscaling::explain(service, now())).collect();
+    let mut notes = service_notes(tables, services_of(tables, name));
+    notes.extend(services_of(tables, name).flat_map(|service| autoscaling::explain(service, now())));
     Explanation { summary, problems, notes, totals: None }
 }

@@ -209,6 +209,7 @@ pub(super) async fn create(
     warnings.extend(warnings::for_spec(&state, &spec, None));
     let tables = state.swarm.manager().await?.stale_view();
     warnings.extend(skep_manager::named_volumes::empty_start_warnings(&tables, &spec));
+    warnings.extend(skep_manager::problems::socket_warning(&tables, &spec));
     platforms::restrict(&state, &tables, &mut spec).await;
     let outcome = state.swarm.manager().await?.execute(Command::CreateService { spec }).await?;
     Ok((axum::http::StatusCode::CREATED, Json(api::CreateResponse { id: created(outcome), warnings })))

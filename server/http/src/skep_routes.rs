@@ -50,16 +50,16 @@ routes! {
     delete "/applications/{name}" => applications::remove [];
     /// Creates a release, unless nothing has changed. The cluster then rolls it out.
     post "/applications/{name}/deploy" => applications::deploy
-        [body: api::application::DeployRequest, returns: api::application::Changes];
+        [query: applications::ValuesQuery, body: api::application::DeployRequest, returns: api::application::Changes];
     /// Compares two releases.
     get "/applications/{name}/diff" => applications::diff
         [query: applications::DiffQuery, returns: api::application::Changes];
     /// Returns the changes that a deployment would make, and whether its tasks fit.
     post "/applications/{name}/plan" => applications::plan
-        [body: api::application::DeployRequest, returns: api::application::Changes];
+        [query: applications::ValuesQuery, body: api::application::DeployRequest, returns: api::application::Changes];
     /// Creates a release with the spec of an earlier one.
     post "/applications/{name}/rollback" => applications::roll_back
-        [body: api::application::RollbackRequest, returns: api::application::Changes];
+        [query: applications::ValuesQuery, body: api::application::RollbackRequest, returns: api::application::Changes];
     /// Returns the latest entries in the audit logs of all nodes.
     get "/audit-log" => audit::merged [query: audit::AuditQuery, returns: api::team::AuditLog];
     /// Streams the latest entries in the audit log of this node.

@@ -135,6 +135,8 @@ pub struct FieldChange {
     /// `None` if the setting is new.
     pub before: Option<String>,
     pub after: Option<String>,
+    /// Whether `Before` and `After` only have a placeholder, because the value may be a password.
+    pub is_hidden: bool,
 }
 
 /// The response to `GET /skep/v1/applications/{name}`.

@@ -50,8 +50,7 @@ pub(super) fn next_change(
         CopyState::Outdated | CopyState::Standby | CopyState::Incomplete => Ok(None),
         CopyState::Current if !is_aside && is_deleted => Err(format!("volume {name} was deleted on this node")),
         CopyState::Current if !is_aside && !is_new => Err(format!(
-            "the data of volume {name} is missing on this node: restore it with 'skep restore', or start with an \
-             empty volume after 'skep volume rm {name}'"
+            "the data of volume {name} is missing on this node: 'skep why' on a manager shows how to go on"
         )),
         CopyState::Current => match volume.map(|volume| volume.copy) {
             None => Ok(Some(if is_aside { Change::PutInPlace } else { Change::Create })),

@@ -112,7 +112,7 @@ impl CaRotationProgress {
             [] => String::new(),
             down => {
                 format!(
-                    "waiting for nodes that are down: {} (start them, or remove them with 'skep node rm')",
+                    "waiting for nodes that are down: {} (start them, or see 'skep why' to remove them)",
                     down.join(", ")
                 )
             }
@@ -156,7 +156,7 @@ mod tests {
         assert_eq!((progress.pending, progress.in_progress), (2, true));
         assert_eq!(
             progress.blocked_by,
-            "waiting for nodes that are down: n3 (start them, or remove them with 'skep node rm')"
+            "waiting for nodes that are down: n3 (start them, or see 'skep why' to remove them)"
         );
         assert_eq!(CaRotationProgress::new(&swarm(false), &nodes).pending, 3);
     }

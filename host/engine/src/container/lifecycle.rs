@@ -141,7 +141,14 @@ mod tests {
 
     fn exit(code: i32) -> ContainerExit {
         let at = Timestamp::from_nanos(1);
-        ContainerExit { code, started_at: at, finished_at: at, oom_killed: false, error: String::new() }
+        ContainerExit {
+            code,
+            started_at: at,
+            finished_at: at,
+            oom_killed: false,
+            error: String::new(),
+            cause: crate::ExitCause::Process,
+        }
     }
 
     /// Applies events to an exited container. Returns the last action and the name of the final

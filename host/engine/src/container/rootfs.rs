@@ -17,6 +17,9 @@ use skep_log_drivers::config::FileFormat;
 use crate::container::config::{ContainerConfig, FileMount, InMemoryFile, NetworkMode};
 use crate::container::id_map::UserRemap;
 
+/// The file in a container's data directory which says that the daemon has stopped the container
+/// before it exited.
+pub(crate) const SHUTDOWN_MARKER: &str = "stopped-with-daemon";
 /// The subdirectory for the writable layers of mounted images.
 const MOUNTS: &str = "mounts";
 const REMOVE_ATTEMPTS: u32 = 5;

@@ -50,8 +50,25 @@ pub struct ContainerExit {
     pub started_at: Timestamp,
     pub finished_at: Timestamp,
     pub oom_killed: bool,
-    /// The reason why the start failed or the exit code is unknown. Empty otherwise.
+    /// The reason why the start failed, the shim killed the process, or the exit code is unknown.
+    /// Empty otherwise.
     pub error: String,
+    #[serde(default)]
+    pub cause: ExitCause,
+}
+
+/// The event that has ended a container, as far as the exit code does not tell.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExitCause {
+    /// The process has exited by itself, or on request.
+    #[default]
+    Process,
+    /// The shim has recorded nothing, because it was killed or the host has failed.
+    Unrecorded,
+    /// The daemon has stopped all containers before it exited.
+    DaemonShutdown,
+    /// The shim has killed the container at the end of its lease.
+    LeaseEnded,
 }
 
 impl ContainerState {

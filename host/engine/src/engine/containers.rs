@@ -289,12 +289,6 @@ impl Containers {
         renewed.map_err(disk_error("renewing a lease"))
     }
 
-    /// Returns whether a container was killed because its lease had ended.
-    #[must_use]
-    pub fn has_lease_ended(&self, name: &str) -> bool {
-        self.table.find(name).is_ok_and(|container| lease::has_ended(&container.dirs.run))
-    }
-
     /// Returns the host process ids of a running container's processes.
     pub fn processes(&self, name: &str) -> Result<Vec<i32>, EngineError> {
         let container = self.table.find(name)?;

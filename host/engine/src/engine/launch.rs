@@ -419,7 +419,7 @@ fn prepare(
     let shim = ShimConfig { log, privileges, owner, ..external.shim };
     disk::write_unsynced(&dirs.data.join("config.json"), &serde_json::to_vec(&spec)?)?;
     disk::write_unsynced(&dirs.data.join("shim.json"), &serde_json::to_vec(&shim)?)?;
-    for path in dirs.exit_files() {
+    for path in dirs.exit_files().into_iter().chain([dirs.data.join(crate::container::rootfs::SHUTDOWN_MARKER)]) {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

@@ -20,6 +20,10 @@ enum Fault {
     ShortPieces,
     /// Claims to have everything, but sends nothing.
     Silent,
+    /// Never answers a request for documents.
+    Frozen,
+    /// Cannot be connected to.
+    Unreachable,
 }
 
 /// A test double for another node that shares images. It serves the images in `store`, and
@@ -44,7 +48,11 @@ impl ImagePeer for FakePeer {
         if self.fault == Fault::WrongDocuments {
             received.documents.iter_mut().for_each(|document| document[0] ^= 1);
         }
-        Box::pin(async move { Ok(received) })
+        match self.fault {
+            Fault::Frozen => Box::pin(std::future::pending()),
+            Fault::Unreachable => Box::pin(async { Err("connection refused".to_owned()) }),
+            _ => Box::pin(async move { Ok(received) }),
+        }
     }
 
     fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>> {
@@ -142,7 +150,8 @@ async fn nothing_is_stored_if_all_peers_are_faulty() {
     let name = compress_and_pin(&from, &[build(&from, Platform::host())]).await;
     let store = open(top.path(), "to");
     for (faults, want) in [
-        (&[][..], "no other node has it"),
+        (&[][..], "found no other node to ask"),
+        (&[Fault::Frozen, Fault::Unreachable], "node n1 for it: connection refused; node n0 did not answer within 5s"),
         (&[Fault::WrongDocuments], "invalid image metadata"),
         (&[Fault::WrongPieces, Fault::WrongPieces], "does not match its digest"),
     ] {
@@ -152,7 +161,8 @@ async fn nothing_is_stored_if_all_peers_are_faulty() {
         assert_eq!(std::fs::read_dir(top.path().join("to/incoming")).unwrap().count(), 0);
     }
     let other = format!("{NAME}@{}", Digest::of(b"other"));
-    assert!(fetch(&store, &other, &from, &[Fault::None]).await.is_err());
+    let error = with_causes(&fetch(&store, &other, &from, &[Fault::None]).await.unwrap_err());
+    assert!(error.contains("none of the other nodes that are up has it"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

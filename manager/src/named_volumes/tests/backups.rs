@@ -12,7 +12,7 @@ use super::*;
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Returns a cluster that backs up `data` every hour, to a directory on node 3.
-fn with_backups() -> Lab {
+pub(super) fn with_backups() -> Lab {
     let schedule = Some(Schedule { cron: "0 * * * *".into(), ..Schedule::default() });
     let backup = BackupPolicy {
         schedule,

@@ -210,7 +210,8 @@ fn differences(mut changes: Changes) -> Changes {
                 |name: &&str| change.field == *name || name.ends_with('.') && change.field.starts_with(name);
             if !VISIBLE_FIELDS.iter().any(is_visible) {
                 let (field, hidden) = (change.field.split('.').next().unwrap_or_default(), Some("(hidden)".to_owned()));
-                *change = FieldChange { field: field.to_owned(), before: hidden.clone(), after: hidden };
+                *change =
+                    FieldChange { field: field.to_owned(), before: hidden.clone(), after: hidden, is_hidden: true };
             }
         }
         service.fields.dedup();

@@ -129,6 +129,7 @@ fn find(method: &Method, route: &str, role: Role) -> Option<&'static Rule> {
 #[serde(rename_all = "camelCase", default)]
 struct RestrictedQuery {
     details: String,
+    values: String,
     from_src: Option<String>,
 }
 
@@ -139,6 +140,9 @@ pub(super) async fn check(state: &State, user: &User, call: &Call) -> Result<Red
     let &(_, _, _, condition, redaction) =
         find(method, &call.route, *role).ok_or_else(|| ApiError::forbidden(denied()))?;
     let Query(query): Query<RestrictedQuery> = Query::from_uri(&call.head.uri)?;
+    if is_on(&query.values) {
+        return Err(ApiError::forbidden("only admins may use --show-values"));
+    }
     let require = |is_allowed: bool| if is_allowed { Ok(()) } else { Err(denied()) };
     let checked = match condition {
         Condition::None | Condition::Command | Condition::OwnImages => Ok(()),

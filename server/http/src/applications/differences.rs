@@ -1,4 +1,8 @@
 //! Compares two specs of an application, and describes the differences in the terms of Compose files.
+//!
+//! The differences end up in the logs of CI systems. Any free text can contain a password, from an
+//! `env_file` or from a `${VARIABLE}`. So only the values of settings that are known to be harmless are
+//! shown, unless an admin asks for all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,8 +20,27 @@ use super::IMAGE_LABEL;
 
 /// The text in place of a value that may be a password.
 const HIDDEN: &str = "(hidden)";
-/// Parts of the names of variables whose values are not shown.
-const SENSITIVE_WORDS: [&str; 9] = ["PASS", "PWD", "SECRET", "TOKEN", "KEY", "CREDENTIAL", "AUTH", "SALT", "DSN"];
+/// The beginnings of the names of settings whose texts are shown. Numbers and flags always are.
+const HARMLESS_TEXTS: [&str; 18] = [
+    "capability_",
+    "depends_on",
+    "deploy.endpoint_mode",
+    "deploy.labels.skep.",
+    "deploy.placement.",
+    "deploy.resources.",
+    "deploy.restart_policy.",
+    "groups",
+    "image",
+    "logging.name",
+    "rollback_config.",
+    "schedule.",
+    "stop_signal",
+    "ulimits",
+    "update_config.",
+    "user",
+    "working_dir",
+    "x-routes.",
+];
 /// Number of characters that are shown of a digest or an id.
 const SHORT_LEN: usize = 12;
 /// Names of the Engine API, each with its name in Compose files. Other names are converted to snake case.
@@ -39,12 +62,22 @@ const COMPOSE_NAMES: [(&str, &str); 10] = [
 struct Setting {
     value: String,
     shown: String,
+    /// Whether the text is only shown with [`Values::All`].
+    is_private: bool,
+}
+
+/// The values that a comparison shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Values {
+    Harmless,
+    All,
 }
 
 type Settings = BTreeMap<String, Setting>;
 
 /// Returns the change of each service that is in either spec, sorted by name.
-pub(super) fn compare(before: &ApplicationSpec, after: &ApplicationSpec) -> Vec<ServiceChange> {
+pub(super) fn compare(before: &ApplicationSpec, after: &ApplicationSpec, values: Values) -> Vec<ServiceChange> {
+    let fields = |before: &Settings, after: &Settings| fields(before, after, values);
     let names: BTreeSet<&String> = before.services.iter().chain(&after.services).map(|it| &it.spec.name).collect();
     let change = |name: &String| {
         let (action, fields) = match (before.service(name), after.service(name)) {
@@ -58,18 +91,24 @@ pub(super) fn compare(before: &ApplicationSpec, after: &ApplicationSpec) -> Vec<
     names.into_iter().map(change).collect()
 }
 
-fn fields(before: &Settings, after: &Settings) -> Vec<FieldChange> {
+fn fields(before: &Settings, after: &Settings, values: Values) -> Vec<FieldChange> {
     let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
-    let changed = names.into_iter().filter(|&name| before.get(name) != after.get(name));
-    let shown = |settings: &Settings, name: &String| settings.get(name).map(|setting| setting.shown.clone());
-    changed
-        .map(|name| FieldChange { field: name.clone(), before: shown(before, name), after: shown(after, name) })
-        .collect()
+    let change = |name: &String| {
+        let (before, after) = (before.get(name), after.get(name));
+        let is_hidden = values == Values::Harmless && before.into_iter().chain(after).any(|it| it.is_private);
+        let shown = |setting: &Setting| if is_hidden { HIDDEN.to_owned() } else { setting.shown.clone() };
+        FieldChange { field: name.clone(), before: before.map(shown), after: after.map(shown), is_hidden }
+    };
+    names.into_iter().filter(|&name| before.get(name) != after.get(name)).map(change).collect()
 }
 
 fn add(settings: &mut Settings, name: String, value: String) {
     let shown = shorten_digest(&hide_url_password(&value));
-    settings.insert(name, Setting { value, shown });
+    settings.insert(name, Setting { value, shown, is_private: false });
+}
+
+fn add_private(settings: &mut Settings, name: String, value: String) {
+    settings.insert(name, Setting { shown: value.clone(), value, is_private: true });
 }
 
 /// Lists all settings of a service. The common ones get a short form, and the rest is converted from
@@ -132,7 +171,7 @@ fn add_route(all: &mut Settings, mut route: Route) {
         [("request_headers", &mut route.request_headers), ("response_headers", &mut route.response_headers)]
     {
         for (header, value) in std::mem::take(headers) {
-            all.insert(format!("{name}.{key}.{header}"), Setting { value, shown: HIDDEN.to_owned() });
+            add_private(all, format!("{name}.{key}.{header}"), value);
         }
     }
     route.path.clear();
@@ -161,9 +200,7 @@ fn add_policy(all: &mut Settings, VolumePolicy { volume, backup, standby }: Volu
 fn take_container_settings(all: &mut Settings, container: &mut ContainerSpec) {
     for variable in std::mem::take(&mut container.env) {
         let (name, value) = variable.split_once('=').unwrap_or((&variable, ""));
-        let is_sensitive = SENSITIVE_WORDS.iter().any(|word| name.to_uppercase().contains(word));
-        let shown = if is_sensitive { HIDDEN.to_owned() } else { hide_url_password(value) };
-        all.insert(format!("environment.{name}"), Setting { value: value.to_owned(), shown });
+        add_private(all, format!("environment.{name}"), value.to_owned());
     }
     let secrets = std::mem::take(&mut container.secrets).into_iter();
     let secrets = secrets.map(|it| ("secrets", it.file, it.secret_id.to_string()));
@@ -176,7 +213,10 @@ fn take_container_settings(all: &mut Settings, container: &mut ContainerSpec) {
     for mount in std::mem::take(&mut container.mounts) {
         let source = if mount.kind == MountKind::Tmpfs { "tmpfs" } else { &mount.source };
         let shown = format!("{}{}", shorten_digest(source), if mount.read_only { ":ro" } else { "" });
-        all.insert(format!("volumes.{}", mount.target), Setting { value: format!("{mount:?}"), shown });
+        all.insert(
+            format!("volumes.{}", mount.target),
+            Setting { value: format!("{mount:?}"), shown, is_private: false },
+        );
     }
 }
 
@@ -185,7 +225,12 @@ fn flatten(all: &mut Settings, path: &str, value: &Value) {
     let Value::Object(members) = value else {
         let renamed = COMPOSE_NAMES.iter().find_map(|(api, name)| Some(format!("{name}{}", path.strip_prefix(api)?)));
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        return add(all, renamed.unwrap_or_else(|| path.to_owned()), text);
+        let name = renamed.unwrap_or_else(|| path.to_owned());
+        let has_text = value.is_string() || value.is_array();
+        if has_text && !HARMLESS_TEXTS.iter().any(|start| name.starts_with(start)) {
+            return add_private(all, name, text);
+        }
+        return add(all, name, text);
     };
     // The keys of these maps are the user's.
     let is_map = ["labels", "options", "sysctls"].iter().any(|name| path.ends_with(name));
@@ -240,21 +285,30 @@ mod tests {
             r#","Routes":[{"Host":"a.test","Port":80}]"#,
         );
         let after = spec(
-            r#""Image":"web:2","Env":["DB_PASSWORD=new","URL=pg://me:new@db2","SAME=1"],"Args":["a"],"ReadOnly":true"#,
+            r#""Image":"web:2","Env":["DB_PASSWORD=new","URL=pg://me:new@db2","SAME=1","STRIPE_SK=sk"],"Args":["sk"],
+                "ReadOnly":true,"Labels":{"auth":"sk"},"Healthcheck":{"Test":["CMD","sk"]},"User":"me""#,
             r#","Mode":{"Replicated":{"Replicas":3}},
-                "VolumePolicies":[{"Volume":"v","Backup":{"Keep":{"Daily":7}},"Standby":{"Every":60000000000}}],
+                "VolumePolicies":[{"Volume":"v","Backup":{"Keep":{"Daily":7},"Before":["sk"]},"Standby":{"Every":60000000000}}],
                 "Routes":[{"Host":"a.test","Port":81,"Compress":true,"RequestHeaders":{"X-Id":"sesame"}}]"#,
         );
-        let fields = compare(&before, &after).remove(0).fields.into_iter();
-        let lines =
-            fields.map(|it| format!("{}: {} -> {}", it.field, it.before.unwrap_or_default(), it.after.unwrap()));
+        let lines = |values| -> Vec<String> {
+            let fields = compare(&before, &after, values).remove(0).fields.into_iter();
+            fields
+                .map(|it| format!("{}: {} -> {}", it.field, it.before.unwrap_or_default(), it.after.unwrap()))
+                .collect()
+        };
         let expected = [
-            r#"command:  -> ["a"]"#,
+            "command:  -> (hidden)",
             "deploy.replicas: 1 -> 3",
             "environment.DB_PASSWORD: (hidden) -> (hidden)",
-            "environment.URL: pg://me:(hidden)@db -> pg://me:(hidden)@db2",
+            "environment.STRIPE_SK:  -> (hidden)",
+            "environment.URL: (hidden) -> (hidden)",
+            "healthcheck.test:  -> (hidden)",
             "image: web:1 -> web:2",
+            "labels.auth:  -> (hidden)",
             "read_only:  -> true",
+            "user:  -> me",
+            "x-backup.v.before:  -> (hidden)",
             "x-backup.v.keep.daily:  -> 7",
             "x-backup.v.schedule:  -> on request",
             "x-routes.a.test: port 80 -> port 81",
@@ -262,7 +316,9 @@ mod tests {
             "x-routes.a.test.request_headers.X-Id:  -> (hidden)",
             "x-standby.v.every:  -> 60s",
         ];
-        assert_eq!(lines.collect::<Vec<_>>(), expected);
-        assert_eq!(compare(&after, &after)[0].action, ServiceAction::Keep);
+        assert_eq!(lines(Values::Harmless), expected);
+        let all = lines(Values::All).join("\n");
+        assert!(all.contains("environment.DB_PASSWORD: old -> new") && !all.contains(HIDDEN), "{all}");
+        assert_eq!(compare(&after, &after, Values::All)[0].action, ServiceAction::Keep);
     }
 }

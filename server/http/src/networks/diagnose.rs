@@ -50,7 +50,7 @@ fn service_findings(tables: &Tables, service: &skep_model::Service) -> Vec<(Stri
     let serving = tasks.iter().filter(|task| task.status.state == skep_model::TaskState::Running).count();
     let waiting: Vec<String> =
         tasks.iter().filter(|t| !t.status.error.is_empty()).map(|t| t.status.error.clone()).collect();
-    let none = format!("no task is running: {}", waiting.first().map_or("see 'skep service ps'", String::as_str));
+    let none = format!("no task is running: {}", waiting.first().map_or("see 'skep why'", String::as_str));
     findings.push((format!("{serving} tasks of {name} accept connections"), (serving == 0).then_some(none)));
     for task in tasks.iter().filter(|task| task.status.state == skep_model::TaskState::Running) {
         let joined = task.networks.len();

@@ -12,10 +12,10 @@ use super::Containers;
 use crate::container::config::{ContainerConfig, InMemoryFile};
 use crate::container::health::{HealthMonitor, HealthStatus};
 use crate::container::lifecycle::{LifecycleAction, LifecycleEvent};
-use crate::container::restart;
-use crate::container::rootfs::ContainerDirs;
+use crate::container::rootfs::{ContainerDirs, SHUTDOWN_MARKER};
 use crate::container::runtime::RuntimeCli;
-use crate::container::state::{ContainerExit, ContainerState, ExitRecord};
+use crate::container::state::{ContainerExit, ContainerState, ExitCause, ExitRecord};
+use crate::container::{lease, restart};
 use crate::engine::container::{Container, ContainerRecord, HealthCheckResult};
 use crate::engine::error::{EngineError, disk_error};
 use crate::engine::links::refresh_links;
@@ -123,6 +123,7 @@ impl Containers {
                     finished_at: now(),
                     oom_killed: false,
                     error: reason.clone(),
+                    cause: ExitCause::Process,
                 }));
                 // Ignore errors from saving, so that the caller gets the reason for the failed
                 // start.
@@ -147,6 +148,9 @@ impl Containers {
                 () = health_checks => unreachable!("health checks never finish"),
             }
             let exit = read_exit_record(&container.dirs, running.started_at);
+            if exit.cause == ExitCause::LeaseEnded {
+                tracing::warn!(container = %container.id, at = %exit.finished_at, "a container was killed because its lease had ended");
+            }
             container.handle(LifecycleEvent::ProcessExited);
             containers.execs.remove_unstarted(&container.id);
             containers.launcher.release_resources(&container).await;
@@ -594,13 +598,21 @@ fn not_killed(container: &Container) -> EngineError {
 fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> ContainerExit {
     let read = |path| serde_json::from_slice::<ExitRecord>(&fs::read(path).ok()?).ok();
     let record = dirs.exit_files().into_iter().find_map(read);
+    let (cause, error) = if dirs.data.join(SHUTDOWN_MARKER).exists() {
+        (ExitCause::DaemonShutdown, "")
+    } else if lease::has_ended(&dirs.run) {
+        (ExitCause::LeaseEnded, "killed because its lease has ended")
+    } else {
+        (ExitCause::Process, "")
+    };
     match record {
         Some(record) => ContainerExit {
             code: record.code,
             started_at,
             finished_at: Timestamp::from_nanos(record.at_nanos),
             oom_killed: record.oom_killed,
-            error: String::new(),
+            error: error.into(),
+            cause,
         },
         None => ContainerExit {
             code: UNKNOWN_EXIT_CODE,
@@ -608,6 +620,7 @@ fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> ContainerExi
             finished_at: now(),
             oom_killed: false,
             error: "the exit code is unknown: the host or the shim was killed".into(),
+            cause: ExitCause::Unrecorded,
         },
     }
 }

@@ -1,0 +1,315 @@
+//! Finds Skep's `x-` keys that are misspelt or in the wrong place.
+//!
+//! Compose ignores all `x-` keys, so such a mistake would silently leave a volume without backups.
+//! Other `x-` keys and their content stay free. So does the top level, where people keep YAML anchors.
+
+use crate::document::{YamlField, YamlValue};
+
+/// The kind of map in which a key appears.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Service,
+    Volume,
+    /// Any other map whose keys are defined by Compose or by Skep.
+    Settings,
+    /// A map whose keys the user chooses, such as `labels`.
+    Names,
+}
+
+/// A key that Skep adds to Compose files.
+struct Extension {
+    key: &'static str,
+    place: Place,
+    /// A valid value.
+    example: &'static str,
+    /// Whether the key without a value is a mistake, because the user would believe that it works.
+    needs_value: bool,
+}
+
+#[rustfmt::skip]
+const EXTENSIONS: [Extension; 7] = [
+    Extension { key: "x-autoscale", place: Place::Service, example: "{min: 2, max: 10, cpu: 70%}", needs_value: true },
+    Extension { key: "x-exclusive", place: Place::Service, example: "true", needs_value: true },
+    Extension { key: "x-routes", place: Place::Service, example: "[\"example.com:8000\"]", needs_value: false },
+    Extension { key: "x-schedule", place: Place::Service, example: "\"0 3 * * *\"", needs_value: true },
+    Extension { key: "x-backup", place: Place::Volume, example: "{schedule: \"0 3 * * *\"}", needs_value: true },
+    Extension { key: "x-standby", place: Place::Volume, example: "{every: 1m}", needs_value: true },
+    Extension { key: "x-cluster-spec", place: Place::Volume, example: "{access_mode: {mount_volume: {}}}", needs_value: false },
+];
+
+/// The keys whose values are a [`Place::Names`].
+const MAPS_OF_NAMES: [&str; 16] = [
+    "additional_contexts",
+    "annotations",
+    "args",
+    "aux_addresses",
+    "depends_on",
+    "driver_opts",
+    "environment",
+    "extra_hosts",
+    "labels",
+    "models",
+    "networks",
+    "options",
+    "segments",
+    "ssh",
+    "storage_opt",
+    "sysctls",
+];
+/// The keys whose values are maps of HTTP headers. Many of those start with `x-`.
+const MAPS_OF_HEADERS: [&str; 2] = ["request_headers", "response_headers"];
+/// Words with this many letters may have two typos. Shorter ones may have one, because two turn
+/// `routes` into `notes` or `roles`.
+const LONG_WORD_LEN: usize = 8;
+
+impl Extension {
+    /// Returns the extension that `key` is, or nearly is.
+    fn resembling(key: &str) -> Option<&'static Self> {
+        let word = stem(key)?;
+        EXTENSIONS.iter().find(|extension| {
+            let own = stem(extension.key).unwrap_or_default();
+            let typos_max = if own.len() >= LONG_WORD_LEN && own.get(..1) == word.get(..1) { 2 } else { 1 };
+            strsim::osa_distance(&own, &word) <= typos_max
+        })
+    }
+
+    /// Describes the right form: `write 'x-standby: {every: 1m}' directly under a volume …`.
+    fn usage(&self) -> String {
+        let place =
+            if self.place == Place::Service { "a service" } else { "a volume of the top-level section 'volumes'" };
+        format!("write '{}: {}' directly under {place}", self.key, self.example)
+    }
+}
+
+/// Reduces an `x-` key to the letters that matter: `X_Auto-Scaling` becomes `autoscal`. Returns `None`
+/// for other keys.
+fn stem(key: &str) -> Option<String> {
+    let key = key.to_lowercase();
+    let word = key.strip_prefix("x-").or_else(|| key.strip_prefix("x_"))?.replace(['-', '_', '.'], "");
+    let word = word.strip_prefix("skep").unwrap_or(&word);
+    Some(word.strip_suffix("ing").or_else(|| word.strip_suffix('s')).unwrap_or(word).to_owned())
+}
+
+/// Checks the merged files, including services whose profiles are disabled. Returns the warnings.
+pub(crate) fn check_project(project: &YamlField<'_>) -> anyhow::Result<Vec<String>> {
+    let mut findings = Findings::default();
+    for (section, objects) in project.entries().unwrap_or_default() {
+        let place = match section {
+            "services" => Place::Service,
+            "volumes" => Place::Volume,
+            "networks" | "secrets" | "configs" => Place::Settings,
+            _ => continue,
+        };
+        for (name, object) in objects.entries().unwrap_or_default() {
+            // With too little indentation, a key becomes the name of an object.
+            match Extension::resembling(name).filter(|_| !is_real_object(project, place, name, &object)) {
+                Some(extension) => {
+                    findings.refuse(&object, "is not indented enough, or in the wrong section", extension)
+                }
+                None => findings.visit(&object, place),
+            }
+        }
+    }
+    findings.finish()
+}
+
+/// Checks a map that is not part of the merged files, such as the value of `extends`.
+pub(crate) fn check_settings(field: &YamlField<'_>) -> anyhow::Result<()> {
+    let mut findings = Findings::default();
+    findings.visit(field, Place::Settings);
+    findings.finish().map(drop)
+}
+
+/// Returns whether an entry of a top-level section is meant as an object, although its name resembles
+/// an extension.
+fn is_real_object(project: &YamlField<'_>, place: Place, name: &str, object: &YamlField<'_>) -> bool {
+    match place {
+        Place::Service => member(object, "image").or_else(|| member(object, "build")).is_some(),
+        Place::Volume => {
+            let services = member(project, "services").and_then(|field| field.entries().ok()).unwrap_or_default();
+            let mounts = services.iter().filter_map(|(_, service)| member(service, "volumes")?.items().ok()).flatten();
+            let mut sources = mounts.filter_map(|mount| member(&mount, "source").unwrap_or(mount).text().ok());
+            sources.any(|source| source.split(':').next() == Some(name))
+        }
+        // These sections refuse the content of any extension.
+        Place::Settings | Place::Names => true,
+    }
+}
+
+fn member<'a>(field: &YamlField<'a>, key: &str) -> Option<YamlField<'a>> {
+    field.keys().ok()?.take(key)
+}
+
+#[derive(Default)]
+struct Findings {
+    errors: Vec<String>,
+    warnings: Vec<String>,
+}
+
+impl Findings {
+    /// Checks the keys of `field`, which is in `place`, and everything below them.
+    fn visit(&mut self, field: &YamlField<'_>, place: Place) {
+        for item in field.items().unwrap_or_default() {
+            self.visit(&item, Place::Settings);
+        }
+        for (key, value) in field.entries().unwrap_or_default() {
+            if place == Place::Names {
+                self.check_name(key, &value);
+                self.visit(&value, Place::Settings);
+            } else if let Some(extension) = Extension::resembling(key) {
+                self.check_key(key, &value, place, extension);
+            } else if MAPS_OF_NAMES.contains(&key) {
+                self.visit(&value, Place::Names);
+            } else if !key.starts_with("x-") && !MAPS_OF_HEADERS.contains(&key) {
+                self.visit(&value, Place::Settings);
+            }
+        }
+    }
+
+    fn check_key(&mut self, key: &str, value: &YamlField<'_>, place: Place, extension: &Extension) {
+        if key != extension.key {
+            self.refuse(value, &format!("unknown key {key:?} (did you mean {}?)", extension.key), extension);
+        } else if place != extension.place {
+            self.refuse(value, "has no effect here", extension);
+        } else if extension.needs_value && value.node.is_null() {
+            self.refuse(value, "has no value", extension);
+        } else {
+            self.visit(value, Place::Settings);
+        }
+    }
+
+    /// Checks a key that may also be the name of a label or a variable.
+    fn check_name(&mut self, key: &str, value: &YamlField<'_>) {
+        let is_plain = matches!(value.node.kind, YamlValue::Scalar(_));
+        if let Some(extension) = EXTENSIONS.iter().find(|extension| is_plain && extension.key == key) {
+            self.warnings.push(format!(
+                "{}: is only a name here: for Skep, {}",
+                value.key_location(),
+                extension.usage()
+            ));
+        }
+    }
+
+    fn refuse(&mut self, field: &YamlField<'_>, reason: &str, extension: &Extension) {
+        self.errors.push(format!("{}: {reason}: {}", field.key_location(), extension.usage()));
+    }
+
+    /// Returns the warnings, or an error with one line for each mistake.
+    fn finish(self) -> anyhow::Result<Vec<String>> {
+        anyhow::ensure!(self.errors.is_empty(), "{}", self.errors.join("\n"));
+        Ok(self.warnings)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::ComposeSources;
+    use crate::host::ComposeHost;
+    use crate::project::ComposeProject;
+    use crate::scope::{ComposeConversionSettings, DefaultRestartCondition};
+
+    /// Returns the error or the warnings for a project.
+    fn read(files: &[(&str, &str)]) -> Result<String, String> {
+        let settings = ComposeConversionSettings { default_restart: DefaultRestartCondition::Always, profiles: vec![] };
+        let sources = ComposeSources::open(ComposeHost::with_files(files), &[], &[]).unwrap();
+        let project = sources.load(true).and_then(|loaded| ComposeProject::read("shop", &sources, &settings, &loaded));
+        project.map(|project| project.warnings.join("\n")).map_err(|error| format!("{error:#}"))
+    }
+
+    /// Reads a project with additional keys for its service and its volume.
+    fn with(service: &str, volume: &str) -> Result<String, String> {
+        let text =
+            format!("services: {{db: {{image: a, volumes: ['d:/d'], {service}}}}}\nvolumes: {{d: {{{volume}}}}}");
+        read(&[("compose.yaml", &text)])
+    }
+
+    #[test]
+    fn misspelt_and_misplaced_keys_are_refused_with_the_right_form() {
+        for (service, volume, want) in [
+            (
+                "x-shedule: '@daily'",
+                "",
+                "compose.yaml:1: services.db.x-shedule: unknown key \"x-shedule\" (did you mean x-schedule?)",
+            ),
+            ("", "x-backups: {}", "compose.yaml:2: volumes.d.x-backups: unknown key"),
+            (
+                "x-backup: {}",
+                "",
+                "has no effect here: write 'x-backup: {schedule: \"0 3 * * *\"}' directly under a volume",
+            ),
+            ("", "x-exclusive: true", "'x-exclusive: true' directly under a service"),
+            ("x-route: []", "", "mean x-routes"),
+            ("x-autoscaling: {}", "", "mean x-autoscale"),
+            ("X_Exclusive: true", "", "mean x-exclusive"),
+            ("x-skep-schedule: '@daily'", "", "mean x-schedule"),
+            ("", "x-bakcups: {}", "mean x-backup"),
+            ("", "x-stand-by: {}", "mean x-standby"),
+            ("", "backup: {}", "mean x-backup"),
+            ("", "x-backup: ", "x-backup: has no value"),
+            ("", "external: true, x-standy: {}", "mean x-standby"),
+            ("deploy: {x-autoscale: {}}", "", "deploy.x-autoscale: has no effect here"),
+            ("ports: [{target: 80, x-routes: []}]", "", "ports[0].x-routes: has no effect here"),
+            ("networks: {default: {x-routes: []}}", "", "default.x-routes: has no effect here"),
+            ("profiles: [rare], x-shedule: '@daily'", "", "mean x-schedule"),
+            ("extends: {service: a, x-schedule: '@daily'}", "", "extends.x-schedule: has no effect here"),
+            ("", "x-backup: {x-schedule: '@daily'}", "x-backup.x-schedule: has no effect here"),
+            ("", "x-backup: {x-keep: {daily: 7}}", "mean keep"),
+            ("", "x-backup: {keep: {dayly: 7}}", "mean daily"),
+            ("x-schedule: {corn: '@daily'}", "", "mean cron"),
+            ("x-routes: [{host: a.test, port: 80, alow: []}]", "", "mean allow"),
+        ] {
+            let error = with(service, volume).expect_err(want);
+            assert!(error.contains(want), "{service}{volume}: {error}");
+        }
+    }
+
+    #[test]
+    fn each_suggested_form_is_accepted() {
+        for Extension { key, place, example, .. } in EXTENSIONS {
+            let entry = format!("{key}: {example}");
+            let limit = "deploy: {resources: {limits: {cpus: 1}}}";
+            let text = format!("services: {{web: {{image: a, {entry}, {limit}}}}}");
+            let read = if place == Place::Service { read(&[("compose.yaml", &text)]) } else { with("", &entry) };
+            assert_eq!(read, Ok(String::new()), "{entry}");
+        }
+    }
+
+    #[test]
+    fn other_keys_and_names_stay_free() {
+        for key in ["x-notes", "x-roles", "x-rules", "x-backend", "x-markup", "x-inclusive", "x-backup-owner", "x-"] {
+            let entry = format!("{key}: {{x-backups: 1}}");
+            assert_eq!(with(&entry, &entry), Ok(String::new()), "{key}");
+        }
+        let headers = "x-routes: [{host: a.test, port: 80, request_headers: {x-routes: a}}], labels: {x-backups: a}";
+        assert_eq!(with(headers, ""), Ok(String::new()));
+        let text = "x-backups: &backup {schedule: '@daily'}\nx-schedule: 1
+services: {x-backup: {image: a, volumes: ['x-backups:/d']}}\nvolumes: {x-backups: {x-backup: *backup}}";
+        assert_eq!(read(&[("compose.yaml", text)]), Ok(String::new()));
+        let warning = with("environment: {x-schedule: '@daily'}", "").unwrap();
+        assert!(warning.contains("environment.x-schedule: is only a name here"), "{warning}");
+    }
+
+    #[test]
+    fn all_mistakes_are_reported_with_the_file_and_line_of_their_keys() {
+        let main = "include: [included.yaml]
+x-common: &common
+  x-exclusiv: true
+services:
+  a: {<<: *common, image: a}
+  b: {extends: {file: base.yaml, service: b}}
+volumes:
+  d:
+  x-backup: {}";
+        let files = [
+            ("compose.yaml", main),
+            ("compose.override.yaml", "volumes:\n  d:\n    x-backups:\n      schedule: '@daily'"),
+            ("included.yaml", "services:\n  c:\n    image: a\n    x-route:\n      - a.test:80"),
+            ("base.yaml", "services:\n  b: {image: a, x-standby: {}}"),
+        ];
+        let error = read(&files).unwrap_err();
+        let places: Vec<&str> = error.lines().filter_map(|line| line.split(": ").next()).collect();
+        let want = ["compose.yaml:3", "base.yaml:2", "included.yaml:4", "compose.override.yaml:3", "compose.yaml:9"];
+        assert_eq!(places, want, "{error}");
+    }
+}

@@ -1,0 +1,154 @@
+//! Runs the commands that problems and refusals suggest, in the situations in which they are printed.
+
+use std::collections::BTreeSet;
+
+use skep_model::units::Nanos;
+use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
+
+use super::super::{CopySelection, DrainMode, RestoreScope};
+use super::backups::with_backups;
+use super::*;
+
+impl Lab {
+    /// Returns the text of the problem whose key starts with `key`.
+    #[track_caller]
+    fn problem(&self, key: &str) -> String {
+        let all = crate::problems::find(&self.world.tables, &BTreeSet::from([1]), self.world.now);
+        let problem = all.iter().find(|it| it.key.starts_with(key)).unwrap_or_else(|| panic!("no {key} in {all:?}"));
+        format!("{}. {}", problem.cause, problem.remedy)
+    }
+
+    /// Runs all commands in `text`, as the command line would.
+    #[track_caller]
+    fn follow(&mut self, text: &str) {
+        let lines: Vec<&str> = text.split("'skep ").skip(1).filter_map(|rest| rest.split('\'').next()).collect();
+        assert!(!lines.is_empty(), "no command in: {text}");
+        for line in lines {
+            let command = self.parse(&line.split(' ').collect::<Vec<_>>());
+            self.execute(command).unwrap_or_else(|error| panic!("'skep {line}' fails: {error}\nin: {text}"));
+            self.pass(10);
+        }
+    }
+
+    fn parse(&self, words: &[&str]) -> Command {
+        let (force, last) = (words.contains(&"--force"), words[words.len() - 1]);
+        let service = |name: &str| self.world.tables.services.by_name(name).unwrap();
+        let remove = |copies| VolumeCommand::Remove { volumes: vec![last.into()], copies };
+        let restore = |name: &str, backup: &str| VolumeCommand::Restore {
+            scope: RestoreScope::Volume { name: name.into(), backup: backup.into(), new_name: String::new() },
+            node: None,
+        };
+        let command = match words {
+            ["node", "remove", ..] => return removal(last, force, words.contains(&"--move-volumes")),
+            ["stop", name] => return Command::StopService { id: service(name).id },
+            ["start", name] => {
+                return Command::StartService { id: service(name).id, version: service(name).meta.version };
+            }
+            ["restore", name] => restore(name, ""),
+            ["restore", name, "--backup", id] => restore(name, id),
+            ["volume", "promote", ..] => VolumeCommand::Promote { volume: last.into(), copy: None, force },
+            ["volume", "rm", _] => remove(CopySelection::All),
+            ["volume", "rm", "--on", node, _] => remove(CopySelection::On((*node).into())),
+            other => panic!("unknown command {other:?}"),
+        };
+        Command::Volumes { command }
+    }
+
+    /// Checks that `replicas` tasks run, and that all nodes that are left are up.
+    #[track_caller]
+    fn check_recovered(&mut self, replicas: usize) {
+        self.pass(60);
+        assert_eq!(self.slots().len(), replicas, "{}", self.messages());
+        assert!(self.world.tables.nodes.iter().all(|node| node.status.state == NodeState::Ready));
+    }
+}
+
+fn removal(name: &str, force: bool, move_volumes: bool) -> Command {
+    let (id, timeout) = (node(name[1..].parse().unwrap()), Nanos::from_secs(60));
+    Command::StartNodeRemoval { id, force, timeout, requested_on: node(1), move_volumes }
+}
+
+fn unprotected() -> Lab {
+    Lab::with(spec("db", 1, None))
+}
+
+fn with_standby() -> Lab {
+    let standby = StandbyPolicy { every: Nanos::from_secs(60), max_pause: None, failover_max_loss: None };
+    let mut db = spec("db", 1, None);
+    db.volume_policies.push(VolumePolicy { volume: "data".into(), backup: None, standby: Some(standby) });
+    let mut lab = Lab::with(db);
+    lab.pass(90);
+    assert!(lab.copies("data").contains("Standby"));
+    lab
+}
+
+/// A database on node 2, with each kind of protection.
+const SITUATIONS: [fn() -> Lab; 3] = [unprotected, with_backups, with_standby];
+
+#[test]
+fn remedies_for_a_dead_node_work() {
+    type Advice = fn(&mut Lab) -> String;
+    let advice: [Advice; 2] = [
+        |lab| lab.problem(&format!("node/{}/down", node(2))),
+        |lab| lab.execute(removal("n2", false, false)).unwrap_err(),
+    ];
+    for (situation, advice) in SITUATIONS.into_iter().flat_map(|it| advice.map(|advice| (it, advice))) {
+        let mut lab = situation();
+        lab.set_state(2, NodeState::Down);
+        lab.pass(60);
+        let refusal = lab.run(VolumeCommand::Drain { node: node(2), mode: DrainMode::Refuse }).unwrap_err();
+        assert!(!refusal.contains("--move-volumes"), "{refusal}");
+        let text = advice(&mut lab);
+        lab.follow(&text);
+        lab.check_recovered(1);
+    }
+}
+
+#[test]
+fn remedy_for_the_removal_of_a_live_node_keeps_the_data() {
+    let mut lab = unprotected();
+    let refusal = lab.execute(removal("n2", false, false)).unwrap_err();
+    lab.follow(refusal.split(". ").nth(1).unwrap());
+    lab.check_recovered(1);
+    assert!(lab.world.tables.nodes.len() == 2 && lab.world.tables.cluster().unwrap().lost_volumes.is_empty());
+}
+
+#[test]
+fn each_remedy_for_a_volume_of_a_removed_node_works() {
+    for (situation, choice) in SITUATIONS[1..].iter().flat_map(|it| [(it, 0), (it, 1)]) {
+        let mut lab = situation();
+        lab.remove_node(2, true).unwrap();
+        lab.pass(30);
+        let text = lab.problem("volume/data/");
+        lab.follow(text.split(", or ").nth(choice).unwrap());
+        lab.check_recovered(1);
+    }
+}
+
+#[test]
+fn each_remedy_for_a_volume_that_is_missing_on_its_node_works() {
+    for (situation, choice) in [(0, 1), (1, 1), (1, 2), (2, 1), (2, 2)] {
+        let mut lab = SITUATIONS[situation]();
+        lab.world.node(2, |node| (node.description.copies, node.description.volumes) = Default::default());
+        let text = lab.problem("volume/data/");
+        lab.follow(text.split(", or ").nth(choice).unwrap());
+        lab.check_recovered(1);
+    }
+}
+
+#[test]
+fn remedy_for_one_replica_leaves_the_data_of_the_others_alone() {
+    let mut lab = with_backups();
+    lab.scale("db", 2);
+    lab.run(VolumeCommand::BackUp { volumes: vec!["data".into()] }).unwrap();
+    let copies = |lab: &Lab| -> BTreeSet<_> {
+        let volume = super::super::catalog::stored(&lab.world.tables, "data").unwrap();
+        volume.copies_in(CopyState::Current).filter(|copy| copy.node != node(2)).map(|copy| copy.id).collect()
+    };
+    let healthy = copies(&lab);
+    lab.set_state(2, NodeState::Down);
+    let text = lab.problem(&format!("node/{}/down", node(2)));
+    lab.follow(&text);
+    lab.check_recovered(2);
+    assert!(healthy.len() == 1 && healthy.is_subset(&copies(&lab)));
+}
