@@ -65,7 +65,7 @@ pub(crate) fn execute(
                 )));
             }
             let (id, open, error) = (AlertReceiverId::from_u128(id), BTreeMap::new(), String::new());
-            tx.create(AlertReceiver { id, meta: Meta::default(), spec, open, error });
+            tx.create(AlertReceiver { id, meta: Meta::default(), spec, open, error, events: Vec::new() });
         }
         AlertCommand::Remove { id } => {
             let receiver = tables.alert_receivers.get(id).ok_or_else(|| ControlError::not_found("receiver", id))?;
@@ -149,7 +149,8 @@ impl Watcher<'_> {
     }
 
     async fn check_cluster(&mut self, tables: &Tables) {
-        let found = problems::find(tables, &self.manager.reachable().await, Timestamp::from_system(SystemTime::now()));
+        let found =
+            problems::lasting(tables, &self.manager.reachable().await, Timestamp::from_system(SystemTime::now()));
         let observations = self.of_cluster.get_or_insert_with(|| Observations::new(Instant::now()));
         observations.update(found, Instant::now());
         observations.undecided = problems::Undecided::find(tables, Timestamp::from_system(SystemTime::now()));
@@ -172,6 +173,7 @@ impl Watcher<'_> {
                     AlertReceiver { error: sent.clone().err().unwrap_or_default(), ..AlertReceiver::clone(before) };
                 if sent.is_ok() {
                     message.apply(&mut after.open);
+                    after.events.retain(|event| !message.events.contains(event));
                 }
                 if after != **before {
                     transaction.update(after);

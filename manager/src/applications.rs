@@ -3,6 +3,7 @@
 //! - [`deployment`] turns the commands of clients into releases.
 //! - [`services`] changes the services of an application to match a spec.
 //! - [`rollout`] decides when a release has succeeded or failed.
+//! - [`probation`] finds the services that crash soon after their release has succeeded.
 //! - [`removal`] removes an application with its networks, secrets and configs.
 //! - [`preview`] predicts the effect of a deployment.
 //!
@@ -10,6 +11,7 @@
 
 pub(crate) mod deployment;
 mod preview;
+mod probation;
 pub(crate) mod removal;
 pub(crate) mod rollout;
 pub(crate) mod secrets;

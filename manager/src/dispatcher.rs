@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime};
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
 use skep_model::work::WorkResult;
-use skep_model::{Node, NodeId, NodeState, Task, Timestamp, VolumeId, encoding, with_causes};
+use skep_model::{ClusterVersion, Node, NodeId, NodeState, Task, Timestamp, VolumeId, encoding, with_causes};
 use skep_pki::IssuerInfo;
 use skep_raft_store::{Key, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{
@@ -448,7 +448,9 @@ impl Dispatcher {
                 // Commits after the last message have changed nothing for this node.
                 let revision = if sent.unapplied.is_none() { sent.objects.revision() } else { applied.revision };
                 self.inboxes.record(id, session, revision);
-                if applied.digests.is_empty() {
+                // A node with another version has other fields in its objects, and so other digests.
+                let version = self.store.view().nodes.get(id).map(|node| node.description.cluster_version);
+                if applied.digests.is_empty() || version != Some(ClusterVersion::LATEST) {
                     return Ok(());
                 }
                 let digests =

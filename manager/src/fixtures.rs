@@ -31,5 +31,7 @@ pub(crate) fn task(id: u8, node: u128, network: u128) -> Task {
         volumes: Vec::new(),
         own_names: Vec::new(),
         awaited_ports: Vec::new(),
+        targets: BTreeMap::new(),
+        drain_timeout: None,
     }
 }

@@ -7,6 +7,7 @@
 //! Managers only handle tasks. Workers turn tasks into containers.
 
 pub mod access;
+mod alert_events;
 pub mod alerts;
 pub mod applications;
 pub mod authorization;

@@ -25,6 +25,7 @@ mod room;
 mod schedule;
 mod scope;
 mod service_plan;
+mod update_config;
 mod updater;
 mod usage;
 mod volumes;

@@ -7,6 +7,8 @@ mod failures;
 mod nodes;
 mod placement;
 mod ports;
+pub(crate) mod releases;
+mod runs;
 mod services;
 mod sockets;
 #[cfg(test)]
@@ -34,6 +36,13 @@ const ITEMS_MAX: usize = 10;
 /// the leader.
 #[must_use]
 pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
+    let mut problems = lasting(tables, reachable, now);
+    problems.extend(releases::late_rollbacks(tables, now));
+    problems
+}
+
+/// Like [`find`], but without rollbacks, about which receivers of alerts have heard at once.
+pub(crate) fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = nodes::find(tables, reachable);
     let mut all: Vec<_> = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none()).collect();
     all.sort_by_key(|service| &service.spec.name);

@@ -122,7 +122,10 @@ impl Recovery {
                 Object::Release(release) => last.push(end_release(Arc::unwrap_or_clone(release)).into()),
                 Object::Application(application) => {
                     report.applications.extend((!application.removed).then(|| application.name.clone()));
-                    last.push(Application { rollout: None, ..Arc::unwrap_or_clone(application) }.into());
+                    last.push(
+                        Application { rollout: None, probations: Vec::new(), ..Arc::unwrap_or_clone(application) }
+                            .into(),
+                    );
                 }
                 Object::Volume(volume) => {
                     first.push(Volume { publish_status: Vec::new(), ..Arc::unwrap_or_clone(volume) }.into());

@@ -79,6 +79,7 @@ impl BenchmarkCluster {
                     addresses: vec![(NETWORK, address())],
                     serving: true,
                     other_names: Vec::new(),
+                    own_targets: skep_model::target::Targets::new(),
                 }));
             }
             many.add(NetworkObject::Service(OverlayService { id, name, networks: vec![joined], ports: Vec::new() }));

@@ -11,6 +11,7 @@ use skep_model::overlay::{
     ServiceNetwork, best_ranked,
 };
 use skep_model::port::{PortConfig, Protocol};
+use skep_model::target::{Frontend, Targets};
 use skep_model::{AttachmentId, IpSubnet, NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
 use skep_name_server::Zone;
 
@@ -131,6 +132,16 @@ impl DataPlaneInputs<'_> {
             task.addresses.iter().map(move |&(network, address)| ((task.service, network), rank, address))
         });
         best_ranked(addresses).into_iter().map(|(key, all)| (key, all.into_iter().collect())).collect()
+    }
+
+    fn own_targets(&self, ingress: NetworkId) -> OwnTargets<'_> {
+        let mut all = OwnTargets::new();
+        for task in self.tasks().filter(|task| !task.own_targets.is_empty()) {
+            if let Some(&(_, address)) = task.addresses.iter().find(|(network, _)| *network == ingress) {
+                all.insert((task.service, address), &task.own_targets);
+            }
+        }
+        all
     }
 
     /// Returns the services, tasks and containers of each network.
@@ -285,6 +296,9 @@ fn for_each_family<T>(
 /// Addresses of the tasks that receive connections, by service and network.
 pub(crate) type Backends = BTreeMap<(ServiceId, NetworkId), BTreeSet<Ipv4Addr>>;
 
+/// The [`OverlayTask::own_targets`] of the tasks that have any, by service and address in the ingress network.
+type OwnTargets<'a> = BTreeMap<(ServiceId, Ipv4Addr), &'a Targets>;
+
 pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
     let backends = input.backends();
     let live_addresses = input.container_addresses().map(|(_, _, address)| address).collect();
@@ -398,6 +412,7 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
         .tasks()
         .filter(|task| task.node == input.own)
         .for_each(|task| own_tasks.entry(task.service).or_default().push(task));
+    let own_targets = ingress.map(|ingress| input.own_targets(ingress.id)).unwrap_or_default();
     for service in input.services() {
         for joined in &service.networks {
             add_vip(input, &mut rules, (service, joined), backends);
@@ -406,7 +421,7 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
             }
         }
         if let Some(ingress) = ingress {
-            add_service_ports(&mut rules, ingress, service, backends);
+            add_service_ports(&mut rules, ingress, service, backends, &own_targets);
         }
     }
     rules
@@ -651,10 +666,21 @@ fn host_rules(input: &DataPlaneInputs<'_>, family: Family) -> Table {
 }
 
 /// Adds the rules that forward a service's published ports to its tasks on any node.
-fn add_service_ports(rules: &mut Table, ingress: &OverlayNetwork, service: &OverlayService, backends: &Backends) {
+fn add_service_ports(
+    rules: &mut Table,
+    ingress: &OverlayNetwork,
+    service: &OverlayService,
+    backends: &Backends,
+    own_targets: &OwnTargets<'_>,
+) {
     let Some(backend_ips) = backends.get(&(service.id, ingress.id)) else { return };
     for port in service.ports.iter().filter(|port| port.published_port != 0) {
-        let (name, chain) = port_chain(rules.family, ingress, port, backend_ips);
+        let frontend = Frontend::Port(port.protocol, port.published_port);
+        let with_port = |&host: &Ipv4Addr| {
+            let own = own_targets.get(&(service.id, host)).and_then(|targets| targets.get(&frontend));
+            (host, own.map_or(port.target_port, |target| target.port))
+        };
+        let (name, chain) = port_chain(rules.family, ingress, port, backend_ips.iter().map(with_port));
         publish(rules, (port.protocol, port.published_port), name, chain);
     }
 }
@@ -669,16 +695,16 @@ fn add_container_ports(rules: &mut Table, address: IpAddr, ports: &[HostPublishe
 }
 
 /// Returns the name and content of the chain that distributes connections to a published port. The
-/// content is `None` if no task receives connections. `backend_ips` are the IPv4 addresses of the
-/// tasks in the ingress network.
+/// content is `None` if no task receives connections. `backends` has the IPv4 address of each task in
+/// the ingress network, and its port.
 fn port_chain(
     family: Family,
     ingress: &OverlayNetwork,
     port: &PortConfig,
-    backend_ips: &BTreeSet<Ipv4Addr>,
+    backends: impl Iterator<Item = (Ipv4Addr, u16)>,
 ) -> (String, Option<Chain>) {
-    let targets = backend_ips.iter().filter_map(|&host| address_in(family, ingress, host));
-    let targets: Vec<_> = targets.map(|address| DnatTarget { address, port: Some(port.target_port) }).collect();
+    let target = |(host, port)| Some(DnatTarget { address: address_in(family, ingress, host)?, port: Some(port) });
+    let targets: Vec<_> = backends.filter_map(target).collect();
     let name = format!("port-{}-{}", port.protocol.as_str(), port.published_port);
     (name, (!targets.is_empty()).then(|| distribute(Some(port.protocol), targets)))
 }

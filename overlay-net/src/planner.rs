@@ -191,9 +191,13 @@ mod tests {
     use skep_model::scaling::Locality;
     use skep_model::{AttachmentId, OverlayIpv6, ServiceId, Subnet, TaskId};
 
+    use skep_host_net::nftables::DnatTarget;
+    use skep_model::target::{Frontend, Target, Targets};
+
     use super::*;
     use crate::path::message::DnsZoneKey;
     use crate::plan::{HostPublishedPort, NetworkAddress};
+    use crate::rules::distribute;
 
     const TASKS: u128 = 3;
     const THIS_NODE: NodeId = NodeId::from_u128(1);
@@ -248,6 +252,7 @@ mod tests {
             addresses: (0..3).map(|n| (NetworkId::from_u128(n), address(n, service, number))).collect(),
             serving,
             other_names: Vec::new(),
+            own_targets: Targets::new(),
         })
     }
 
@@ -278,6 +283,18 @@ mod tests {
         }
     }
 
+    #[test]
+    fn published_port_leads_to_the_port_of_each_task() {
+        let mut objects = objects(&[true, true], &[]);
+        let Some(NetworkObject::Task(old)) = objects.get_mut(&NetworkObjectKey::Task(TaskId::from_u128(1))) else {
+            panic!("the task exists")
+        };
+        old.own_targets.insert(Frontend::Port(Protocol::Tcp, 8080), Target { port: 70, ..Target::default() });
+        let rules = plan(&input(&objects, &BTreeMap::new(), &BTreeMap::new(), &[])).overlay_rules.v4;
+        let target = |number, port| DnatTarget { address: address(0, 0, number).into(), port: Some(port) };
+        assert_eq!(rules.chains["port-tcp-8080"], distribute(Some(Protocol::Tcp), vec![target(0, 80), target(1, 70)]));
+    }
+
     /// Returns a network and an address in it. There are so few that parts often share one.
     fn any_address() -> impl Strategy<Value = (NetworkId, Ipv4Addr)> {
         (0..3u128, 0..12u128).prop_map(|(network, host)| (NetworkId::from_u128(network), address(network, 0, host)))
@@ -300,7 +317,8 @@ mod tests {
         let task = (0..8u128, id(), any_name(), node(), vec(any_address(), 0..3), any::<bool>(), vec(any_name(), 0..2));
         let task = task.prop_map(|(id, service, name, node, addresses, serving, other_names)| {
             let (id, service) = (TaskId::from_u128(id), ServiceId::from_u128(service));
-            NetworkObject::Task(OverlayTask { id, service, name, node, addresses, serving, other_names })
+            let own_targets = Targets::new();
+            NetworkObject::Task(OverlayTask { id, service, name, node, addresses, serving, other_names, own_targets })
         });
         let attachment = (id(), node(), any_address(), vec(any_name(), 0..2));
         let attachment = attachment.prop_map(|(id, node, (network, address), names)| {

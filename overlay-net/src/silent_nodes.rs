@@ -71,6 +71,7 @@ mod tests {
                 addresses: vec![address],
                 serving,
                 other_names: Vec::new(),
+                own_targets: skep_model::target::Targets::new(),
             })
         };
         let objects = [task(1, true), task(2, false), task(3, true)].map(|object| (object.key(), object)).into();

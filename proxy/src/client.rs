@@ -87,8 +87,7 @@ impl ProxyClient {
         Self { channel, config: None, backends: None, problems: Vec::new() }
     }
 
-    /// Sends what has changed. Returns once the proxy uses it, and has no more requests open to the
-    /// tasks that were removed, or after 1.5 s.
+    /// Sends what has changed. Returns once the proxy uses it.
     pub async fn apply(&mut self, config: &ProxyConfig, backends: &Backends) -> io::Result<()> {
         let new_config = (self.config.as_ref() != Some(config)).then_some(config);
         let new_backends = (self.backends.as_ref() != Some(backends)).then_some(backends);

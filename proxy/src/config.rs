@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use skep_model::Extensible;
 use skep_model::proxy::{ProxySettings, ServedCertificate, ServiceRoutes};
+use skep_model::target::Targets;
 
 /// The routes and certificates of a proxy.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
@@ -12,7 +13,11 @@ pub struct ProxyConfig {
     pub settings: ProxySettings,
     pub services: Vec<ServiceRoutes>,
     pub certificates: Vec<ServedCertificate>,
+    /// The targets in which tasks of an earlier version differ from their routes, by the tasks' addresses.
+    #[added]
+    pub own_targets: BTreeMap<Ipv4Addr, Targets>,
 }
 
-/// The addresses of the tasks that get new requests, by the name of their service.
+/// The addresses of the tasks that get new requests, by the name of their service. A service whose
+/// tasks are all starting or stopping has an empty set, and one without tasks is missing.
 pub type Backends = BTreeMap<String, BTreeSet<Ipv4Addr>>;

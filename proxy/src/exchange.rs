@@ -8,21 +8,22 @@ use http::header::{
     WWW_AUTHENTICATE,
 };
 use http::request::Parts;
-use http::uri::PathAndQuery;
+use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
 use skep_model::route::Route;
+use skep_model::target;
 use tokio::time::Instant;
 
 use crate::basic_auth::Refusal;
 use crate::client_limits::{CountedRequest, RetryAfter};
 use crate::compression::{self, Encoder};
 use crate::origin::{self, Origin, Peer};
-use crate::pool::Endpoint;
 use crate::request_body::RequestBody;
 use crate::response_body::{ResponseBody, status_response};
 use crate::routing::{ActiveRoute, AuthService, RouteOptions};
+use crate::targets::RouteTargets;
 use crate::tasks::{Lease, Preference, TaskSet};
 use crate::upstream::Upstream;
 use crate::{headers, tunnel};
@@ -129,10 +130,12 @@ impl Exchange<'_> {
         if let Some((protocol, _)) = &upgrade {
             headers::set_upgrade(request.headers_mut(), protocol.clone());
         }
-        let tls_name = route.container_https.then_some(self.target.host);
-        let endpoint = Endpoint { port: route.port, is_http2: is_grpc, tls_name };
-        let mut upstream = self.upstream(&self.active.tasks, endpoint, sticky);
-        let (mut response, lease) = upstream.send(request).await?;
+        let mut upstream = self.upstream(&self.active.tasks, &self.active.targets, is_grpc, sticky);
+        let mut built_for = route.target();
+        let adapt = |request: &mut Request<RequestBody>, target| {
+            if std::mem::replace(&mut built_for, target) == target { Ok(()) } else { self.retarget(request, target) }
+        };
+        let (mut response, lease) = upstream.send(request, adapt).await?;
         if !route.sticky_cookie.is_empty() && sticky != Some(lease.task.address) {
             response.headers_mut().append(SET_COOKIE, self.sticky_cookie(&lease)?);
         }
@@ -140,7 +143,15 @@ impl Exchange<'_> {
             Some((protocol, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 self.start_tunnel(response, lease, &protocol, client, counted.take())
             }
-            Some(_) | None => self.client_response(response, lease, may_compress),
+            Some(_) | None => {
+                // Browsers open such a stream again by themselves. A stream that answers a POST has an end.
+                let is_endless = head.method == Method::GET && headers::is_event_stream(response.headers());
+                let mut response = self.client_response(response, lease, may_compress)?;
+                if is_endless {
+                    response.body_mut().end_with_last_task();
+                }
+                Ok(response)
+            }
         }
     }
 
@@ -182,9 +193,8 @@ impl Exchange<'_> {
         let host = header_value(self.target.host.to_owned())?;
         check.headers_mut().insert(HOST, host.clone());
         check.headers_mut().insert(origin::FORWARDED_HOST, host);
-        let endpoint = Endpoint { port: service.port, is_http2: false, tls_name: None };
-        let mut upstream = self.upstream(&service.tasks, endpoint, None);
-        let (response, lease) = upstream.send(check).await?;
+        let mut upstream = self.upstream(&service.tasks, &service.targets, false, None);
+        let (response, lease) = upstream.send(check, |_, _| Ok(())).await?;
         if !response.status().is_success() {
             return self.client_response(response, lease, false).map(Some);
         }
@@ -196,9 +206,23 @@ impl Exchange<'_> {
         Ok(None)
     }
 
-    fn upstream<'a>(&self, tasks: &'a TaskSet, endpoint: Endpoint<'a>, sticky: Option<Ipv4Addr>) -> Upstream<'a> {
-        let (preference, timeouts) = (Preference { sticky, failed: None }, self.active.timeouts);
-        Upstream { tasks, endpoint, preference, timeouts, task_timeout: self.task_timeout, thread: self.thread }
+    fn upstream<'a>(
+        &'a self,
+        tasks: &'a TaskSet,
+        targets: &'a RouteTargets,
+        is_http2: bool,
+        sticky: Option<Ipv4Addr>,
+    ) -> Upstream<'a> {
+        Upstream {
+            tasks,
+            targets,
+            host: self.target.host,
+            is_http2,
+            preference: Preference { sticky, failed: None },
+            timeouts: self.active.timeouts,
+            task_timeout: self.task_timeout,
+            thread: self.thread,
+        }
     }
 
     /// Builds the request for the task. Takes the headers out of `head`.
@@ -221,13 +245,7 @@ impl Exchange<'_> {
             None if is_grpc || body.is_end_stream() => headers.remove(CONTENT_LENGTH),
             None => headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
         };
-        let mut path_and_query = self.target.path_and_query.clone();
-        if route.strip_prefix {
-            let rest = &path_and_query.as_str()[route.path.len()..];
-            let rest = format!("/{}", rest.strip_prefix('/').unwrap_or(rest));
-            path_and_query = rest.try_into().map_err(|_| StatusCode::BAD_REQUEST)?;
-            headers.insert(FORWARDED_PREFIX, header_value(route.path.clone())?);
-        }
+        let path_and_query = self.task_path(route.strip_prefix, &mut headers)?;
         options.request_headers.apply(&mut headers);
         // The client of a streaming call may be silent for a long time, as with a WebSocket.
         let idle_timeout = if is_grpc { self.active.timeouts.stream_idle } else { self.active.timeouts.client_idle };
@@ -248,6 +266,30 @@ impl Exchange<'_> {
         // hyper keeps the original case of header names there.
         *request.extensions_mut() = std::mem::take(&mut head.extensions);
         Ok(request)
+    }
+
+    /// Returns the path and the query for a task. If that lacks the route's path, adds a header with it.
+    fn task_path(&self, strips_prefix: bool, headers: &mut HeaderMap) -> Result<PathAndQuery, StatusCode> {
+        let (whole, prefix) = (&self.target.path_and_query, &self.route().path);
+        if !strips_prefix {
+            return Ok(whole.clone());
+        }
+        headers.insert(FORWARDED_PREFIX, header_value(prefix.clone())?);
+        let rest = &whole.as_str()[prefix.len()..];
+        format!("/{}", rest.strip_prefix('/').unwrap_or(rest)).try_into().map_err(|_| StatusCode::BAD_REQUEST)
+    }
+
+    /// Changes a request for a task whose version has other settings.
+    fn retarget(&self, request: &mut Request<RequestBody>, target: target::Target) -> Result<(), StatusCode> {
+        request.headers_mut().remove(FORWARDED_PREFIX);
+        let mut uri = request.uri().clone().into_parts();
+        uri.path_and_query = Some(self.task_path(target.strip_prefix, request.headers_mut())?);
+        uri.scheme = uri.scheme.map(|_| if target.https { Scheme::HTTPS } else { Scheme::HTTP });
+        *request.uri_mut() = Uri::from_parts(uri).map_err(|_| StatusCode::BAD_REQUEST)?;
+        if let Ok(options) = &self.active.options {
+            options.request_headers.apply(request.headers_mut());
+        }
+        Ok(())
     }
 
     fn sticky_task(&self, headers: &HeaderMap) -> Option<Ipv4Addr> {

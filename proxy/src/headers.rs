@@ -100,6 +100,11 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     matches!(rest, Some([] | [b'+' | b';', ..]))
 }
 
+/// Returns whether a response consists of server-sent events.
+pub(crate) fn is_event_stream(headers: &HeaderMap) -> bool {
+    headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream"))
+}
+
 /// The headers that a route sets or, if their value is empty, removes.
 #[derive(Default)]
 pub(crate) struct HeaderChanges(Vec<(HeaderName, HeaderValue)>);

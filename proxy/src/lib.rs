@@ -9,7 +9,7 @@
 //! - The process: `process` gets the `listeners`, applies the `confinement` and runs the `server`.
 //!   Its threads share the `state`, which has the current `routing`.
 //! - The way of a request: `connection`, `request`, `exchange`, and `upstream`, which picks one of
-//!   the `tasks` and a connection from its `pool`. That connection uses a `task_socket`.
+//!   the `tasks`, its `targets` and a connection from its `pool`. That connection uses a `task_socket`.
 //! - Decisions without I/O: `path`, `route_table`, `balancer`, `origin`, `headers`, `admission`,
 //!   `client_limits`, `framing`, `response_head` and `proxy_protocol`.
 
@@ -48,6 +48,7 @@ mod route_table;
 mod routing;
 mod server;
 mod state;
+mod targets;
 mod task_socket;
 mod tasks;
 #[cfg(test)]

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::activity::OpenRequest;
 use crate::client_limits::CountedRequest;
@@ -34,7 +35,9 @@ struct Download {
     encoder: Option<Box<Encoder>>,
     timeouts: RouteTimeouts,
     timer: LazyTimer,
-    _lease: Lease,
+    lease: Lease,
+    /// Ends the body early: see [`ResponseBody::end_with_last_task`].
+    end: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 /// Returns a response of the proxy with plain text.
@@ -58,8 +61,15 @@ impl ResponseBody {
         encoder: Option<Box<Encoder>>,
         timeouts: RouteTimeouts,
     ) -> Self {
-        let download = Download { body, encoder, timeouts, timer: LazyTimer::default(), _lease: lease };
+        let download = Download { body, encoder, timeouts, timer: LazyTimer::default(), lease, end: None };
         Self { download: Some(download), last_frame: None, request: None, counted: None }
+    }
+
+    /// Ends this endless stream once its task is withdrawn and no other serves.
+    pub(crate) fn end_with_last_task(&mut self) {
+        if let Some(download) = &mut self.download {
+            download.end = Some(Box::pin(download.lease.task.end_streams.clone().cancelled_owned()));
+        }
     }
 
     pub(crate) fn is_from_task(&self) -> bool {
@@ -100,6 +110,9 @@ impl ResponseBody {
 
 impl Download {
     fn poll_task(&mut self, cx: &mut Context<'_>) -> NextFrame {
+        if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
+            return Poll::Ready(None);
+        }
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
             self.timer.stop();
             return Poll::Ready(frame.map(|frame| frame.map_err(io::Error::other)));

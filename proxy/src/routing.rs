@@ -1,12 +1,15 @@
 //! The configuration, prepared for serving requests.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use http::{HeaderName, Uri};
 use rustls::sign::CertifiedKey;
 use skep_model::proxy::{ServedRoute, ServiceRoutes};
-use skep_model::route::{AddressRange, CHECK_TOKEN, ForwardAuth, Route};
+use skep_model::route::{AddressRange, CHECK_TOKEN, ForwardAuth, Route, drain_timeout};
+use skep_model::target::{Target, Targets};
+use skep_model::units::Nanos;
 use skep_model::{ServiceId, with_causes};
 
 use crate::basic_auth::Users;
@@ -15,7 +18,8 @@ use crate::config::{Backends, ProxyConfig};
 use crate::headers::HeaderChanges;
 use crate::metrics::Counters;
 use crate::route_table::RouteTable;
-use crate::tasks::{Task, TaskSet};
+use crate::targets::RouteTargets;
+use crate::tasks::TaskSet;
 use crate::tickets::TicketKeys;
 use crate::timeout::RouteTimeouts;
 use crate::tls::CertificateCache;
@@ -50,6 +54,7 @@ pub(crate) struct ActiveRoute {
     pub(crate) service: String,
     pub(crate) service_id: ServiceId,
     pub(crate) tasks: Arc<TaskSet>,
+    pub(crate) targets: Arc<RouteTargets>,
     pub(crate) timeouts: RouteTimeouts,
     pub(crate) counters: Arc<Counters>,
     /// The error is the reason why the route is disabled. Its requests then get status 503.
@@ -74,7 +79,7 @@ pub(crate) struct RouteOptions {
 /// The parsed form of [`ForwardAuth`].
 pub(crate) struct AuthService {
     pub(crate) tasks: Arc<TaskSet>,
-    pub(crate) port: u16,
+    pub(crate) targets: RouteTargets,
     pub(crate) uri: Uri,
     pub(crate) headers: Vec<HeaderName>,
 }
@@ -97,8 +102,10 @@ impl RoutingBuilder {
         let mut certificates = HashMap::new();
         let mut routes = Vec::new();
         for mut service in config.services {
+            let drain_timeout = drain_timeout(service.routes.iter().map(|served| &served.route)).map(Nanos::duration);
             for served in std::mem::take(&mut service.routes) {
-                let mut route = self.activate(&service, served, previous);
+                let mut route = self.activate(&service, served, &config.own_targets, previous);
+                route.timeouts.drain = drain_timeout.unwrap_or_default();
                 if route.served.route.certificate.is_some() {
                     match self.certificates.parse(route.served.certificate_pem.expose()) {
                         Ok(own) => drop(certificates.entry(route.served.route.host.clone()).or_insert(own)),
@@ -127,12 +134,21 @@ impl RoutingBuilder {
         (Routing { routes: RouteTable::new(routes), trusted_proxies, challenges, ticket_keys, certificates }, problems)
     }
 
-    fn activate(&mut self, service: &ServiceRoutes, served: ServedRoute, previous: &Routing) -> ActiveRoute {
+    fn activate(
+        &mut self,
+        service: &ServiceRoutes,
+        served: ServedRoute,
+        own_targets: &BTreeMap<Ipv4Addr, Targets>,
+        previous: &Routing,
+    ) -> ActiveRoute {
         let (host, path) = (&served.route.host, &served.route.path);
         let old = previous.routes.of_host(host).find(|old| {
             old.service == service.name && old.served.route.host == *host && old.served.route.path == *path
         });
+        let targets = old.map(|old| Arc::clone(&old.targets)).unwrap_or_default();
+        targets.update(&served.route, own_targets);
         ActiveRoute {
+            targets,
             service: service.name.clone(),
             service_id: service.id,
             tasks: self.tasks_of(&service.name),
@@ -164,7 +180,7 @@ impl RoutingBuilder {
     fn auth_service(&mut self, auth: &ForwardAuth) -> Result<AuthService, http::Error> {
         Ok(AuthService {
             tasks: self.tasks_of(&auth.service),
-            port: auth.port,
+            targets: RouteTargets::new(Target { port: auth.port, ..Target::default() }),
             uri: if auth.path.is_empty() { Uri::default() } else { auth.path.parse()? },
             headers: auth.headers.iter().map(HeaderName::try_from).collect::<Result<_, _>>()?,
         })
@@ -174,20 +190,18 @@ impl RoutingBuilder {
         Arc::clone(self.services.entry(service.to_owned()).or_default())
     }
 
-    /// Replaces the tasks of all services, and returns the withdrawn ones.
-    pub(crate) fn set_backends(&mut self, backends: &Backends) -> Vec<Arc<Task>> {
-        let mut withdrawn = Vec::new();
+    /// Replaces the tasks of all services.
+    pub(crate) fn set_backends(&mut self, backends: &Backends) {
         for (service, addresses) in backends {
-            withdrawn.extend(self.tasks_of(service).replace(addresses));
+            self.tasks_of(service).replace(addresses);
         }
         self.services.retain(|service, tasks| {
             if !backends.contains_key(service) {
-                withdrawn.extend(tasks.replace(&BTreeSet::new()));
+                tasks.clear();
             }
             // Routes and waiting requests must see the tasks that the service gets later.
             backends.contains_key(service) || Arc::strong_count(tasks) > 1
         });
-        withdrawn
     }
 
     pub(crate) fn close_idle_connections(&self) {

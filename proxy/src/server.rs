@@ -49,7 +49,7 @@ impl Server {
         let mut daemon = Channel::new(daemon, DECODED_LEN_MAX);
         daemon.send(&Reply::Ready).await?;
         let Some(Command::Apply { config, backends }) = daemon.receive().await? else { return Ok(()) };
-        let problems = state.apply(config, backends).await;
+        let problems = state.apply(config, backends);
         // Clients of a Unix socket are told the ID of the process that last called `listen`.
         listeners.control.listen(BACKLOG)?;
         let listeners = Arc::new(listeners);
@@ -183,7 +183,7 @@ async fn serve_control(state: Arc<SharedState>, listeners: Arc<Listeners>, socke
 async fn answer_commands(state: &SharedState, mut channel: Channel) -> io::Result<()> {
     while let Some(command) = channel.receive().await? {
         let reply = match command {
-            Command::Apply { config, backends } => Reply::Applied { problems: state.apply(config, backends).await },
+            Command::Apply { config, backends } => Reply::Applied { problems: state.apply(config, backends) },
             Command::Metrics => Reply::Metrics { routes: state.metrics() },
             Command::Follow { host } => return send_requests(state, channel, &host).await,
         };

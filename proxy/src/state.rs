@@ -3,7 +3,6 @@
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use rustls::server::{ClientHello, ProducesTickets, ResolvesServerCert};
@@ -17,9 +16,6 @@ use crate::metrics::RouteMetrics;
 use crate::request_feed::RequestFeed;
 use crate::routing::{Routing, RoutingBuilder};
 use crate::timeout::ServerTimeouts;
-
-/// The time for which a change waits for the open requests to the tasks that it withdraws.
-const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(crate) struct SharedState {
     pub(crate) routing: ArcSwap<Routing>,
@@ -46,25 +42,17 @@ impl SharedState {
         })
     }
 
-    /// Applies the parts that are given, and waits for the requests to withdrawn tasks. Returns the
-    /// reasons why parts of `config` are unusable.
-    pub(crate) async fn apply(&self, config: Option<ProxyConfig>, backends: Option<Backends>) -> Vec<String> {
-        let (withdrawn, problems) = {
-            let mut builder = self.builder();
-            let problems = config.map(|config| {
-                let (routing, problems) = builder.build(config, &self.routing.load());
-                self.routing.store(Arc::new(routing));
-                problems
-            });
-            (backends.map(|backends| builder.set_backends(&backends)), problems)
-        };
-        let drained = async {
-            for task in withdrawn.iter().flatten() {
-                task.drained().await;
-            }
-        };
-        // Longer requests continue until their task stops.
-        let _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, drained).await;
+    /// Applies the parts that are given. Returns the reasons why parts of `config` are unusable.
+    pub(crate) fn apply(&self, config: Option<ProxyConfig>, backends: Option<Backends>) -> Vec<String> {
+        let mut builder = self.builder();
+        let problems = config.map(|config| {
+            let (routing, problems) = builder.build(config, &self.routing.load());
+            self.routing.store(Arc::new(routing));
+            problems
+        });
+        if let Some(backends) = backends {
+            builder.set_backends(&backends);
+        }
         problems.unwrap_or_default()
     }
 

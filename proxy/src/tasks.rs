@@ -1,4 +1,4 @@
-//! The tasks of a service, the requests that are open to them, and their withdrawal (ADR 9).
+//! The tasks of a service, the requests that are open to them, and their withdrawal (ADR 59).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -13,6 +13,7 @@ use ring::hmac;
 use skep_model::ServiceId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::balancer::{self, Rank};
 use crate::pool::{self, Endpoint, Pool, TaskConnection};
@@ -28,6 +29,8 @@ pub(crate) struct TaskSet {
     tasks: ArcSwap<Vec<Arc<Task>>>,
     turn: AtomicUsize,
     changed: Notify,
+    /// The time at which the last task was withdrawn, until one serves again or all have stopped.
+    emptied_at: Mutex<Option<Instant>>,
 }
 
 /// The wishes of a request for its task.
@@ -40,21 +43,43 @@ pub(crate) struct Preference {
 }
 
 impl TaskSet {
-    /// Replaces the tasks, and returns the withdrawn ones. These get no more requests.
-    pub(crate) fn replace(&self, addresses: &BTreeSet<Ipv4Addr>) -> Vec<Arc<Task>> {
+    /// Replaces the tasks. Withdrawn ones get no more requests, and each connection to them is closed as
+    /// soon as it has no request. That tells their nodes when to stop them.
+    pub(crate) fn replace(&self, addresses: &BTreeSet<Ipv4Addr>) {
         let current = self.tasks.load_full();
         if current.iter().map(|task| &task.address).eq(addresses) {
-            return Vec::new();
+            return;
         }
         let mut old: BTreeMap<_, _> = current.iter().map(|task| (task.address, Arc::clone(task))).collect();
         let tasks = addresses.iter().map(|address| old.remove(address).unwrap_or_else(|| Task::new(*address)));
+        *self.emptied_at() = addresses.is_empty().then(Instant::now);
         self.tasks.store(Arc::new(tasks.collect()));
         self.changed.notify_waiters();
         for task in old.values() {
             task.is_withdrawn.store(true, Ordering::SeqCst);
             task.close_idle(Duration::ZERO);
+            if addresses.is_empty() {
+                task.end_streams.cancel();
+            }
         }
-        old.into_values().collect()
+    }
+
+    /// Removes all tasks of a service that has none that could start or stop, either.
+    pub(crate) fn clear(&self) {
+        self.replace(&BTreeSet::new());
+        if self.emptied_at().take().is_some() {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Returns the time until which the last task may still be busy with its requests. Its replacement may
+    /// not start before then.
+    pub(crate) fn drained_by(&self, drain_timeout: Duration) -> Option<Instant> {
+        self.emptied_at().and_then(|at| at.checked_add(drain_timeout))
+    }
+
+    fn emptied_at(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.emptied_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Opens a request to the best task. Returns `None` if there is no task.
@@ -68,11 +93,9 @@ impl TaskSet {
         loop {
             let tasks = self.tasks.load();
             let task = balancer::choose(&tasks, self.turn.fetch_add(1, Ordering::Relaxed), rank)?;
-            // Count first: then either the withdrawal sees this request, or the request sees it.
-            task.open_requests.fetch_add(1, Ordering::SeqCst);
-            let lease = Lease { task: Arc::clone(task), thread, connection: None };
             if !task.is_withdrawn() {
-                return Some(lease);
+                task.open_requests.fetch_add(1, Ordering::Relaxed);
+                return Some(Lease { task: Arc::clone(task), thread, connection: None });
             }
         }
     }
@@ -105,8 +128,9 @@ pub(crate) struct Task {
     avoided_until_millis: AtomicU64,
     open_requests: AtomicUsize,
     is_withdrawn: AtomicBool,
-    /// Notified when the last request to a withdrawn task ends.
-    drained: Notify,
+    /// Cancelled if the task is withdrawn, and no other serves. WebSockets and event streams never end by
+    /// themselves, and would keep all new requests waiting for the replacement.
+    pub(crate) end_streams: CancellationToken,
     sticky_value: OnceLock<String>,
     pools: [Mutex<Pool>; THREADS_MAX],
 }
@@ -119,7 +143,7 @@ impl Task {
             avoided_until_millis: AtomicU64::new(0),
             open_requests: AtomicUsize::new(0),
             is_withdrawn: AtomicBool::new(false),
-            drained: Notify::new(),
+            end_streams: CancellationToken::new(),
             sticky_value: OnceLock::new(),
             pools: Default::default(),
         })
@@ -138,13 +162,6 @@ impl Task {
 
     pub(crate) fn is_withdrawn(&self) -> bool {
         self.is_withdrawn.load(Ordering::SeqCst)
-    }
-
-    /// Waits until this withdrawn task has no open requests.
-    pub(crate) async fn drained(&self) {
-        while self.open_requests.load(Ordering::SeqCst) > 0 {
-            self.drained.notified().await;
-        }
     }
 
     /// Returns the value of the sticky cookie for this task. It is the same on all nodes. Clients do
@@ -197,8 +214,6 @@ impl Drop for Lease {
                 pool.put(connection, Instant::now());
             }
         }
-        if self.task.open_requests.fetch_sub(1, Ordering::SeqCst) == 1 && self.task.is_withdrawn() {
-            self.task.drained.notify_one();
-        }
+        self.task.open_requests.fetch_sub(1, Ordering::Relaxed);
     }
 }

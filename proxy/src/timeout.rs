@@ -51,6 +51,8 @@ pub(crate) struct RouteTimeouts {
     pub(crate) client_idle: Duration,
     /// The time for which a task may stop sending or reading a body, and a stream may be silent.
     pub(crate) stream_idle: Duration,
+    /// The time for which a stopping task may finish its requests. It depends on all routes of the service.
+    pub(crate) drain: Duration,
 }
 
 impl RouteTimeouts {
@@ -58,6 +60,7 @@ impl RouteTimeouts {
         response: Duration::from_secs(60),
         client_idle: Duration::from_secs(60),
         stream_idle: Duration::from_secs(3600),
+        drain: Duration::ZERO,
     };
 
     pub(crate) fn new(route: &Route) -> Self {
@@ -65,6 +68,7 @@ impl RouteTimeouts {
             response: route.response_timeout.map_or(Self::DEFAULT.response, Nanos::duration),
             client_idle: route.idle_timeout.map_or(Self::DEFAULT.client_idle, Nanos::duration),
             stream_idle: route.idle_timeout.map_or(Self::DEFAULT.stream_idle, Nanos::duration),
+            drain: Self::DEFAULT.drain,
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::{Request, Response, StatusCode};
 use hyper::body::{Body as _, Incoming};
+use skep_model::target::Target;
 use skep_model::with_causes;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -12,6 +13,7 @@ use tokio::time::{Instant, timeout};
 use crate::log;
 use crate::pool::{self, Endpoint, TaskConnection};
 use crate::request_body::{Progress, RequestBody};
+use crate::targets::RouteTargets;
 use crate::tasks::{Lease, Preference, TaskSet};
 use crate::timeout::RouteTimeouts;
 
@@ -26,20 +28,25 @@ const RECENT_USE: Duration = Duration::from_secs(1);
 /// The destination of a request.
 pub(crate) struct Upstream<'a> {
     pub(crate) tasks: &'a TaskSet,
-    pub(crate) endpoint: Endpoint<'a>,
+    pub(crate) targets: &'a RouteTargets,
+    /// The host of the request, for tasks that expect HTTPS.
+    pub(crate) host: &'a str,
+    pub(crate) is_http2: bool,
     pub(crate) preference: Preference,
     pub(crate) timeouts: RouteTimeouts,
-    /// The time for which the request waits for a task. Then it gets status 503.
+    /// The time for which the request waits for a task, once the last one is drained. Then it gets status 503.
     pub(crate) task_timeout: Duration,
     /// The index of the current thread.
     pub(crate) thread: usize,
 }
 
 impl Upstream<'_> {
-    /// Returns the task's response, or the status with which the proxy has to answer.
+    /// Returns the task's response, or the status with which the proxy has to answer. `adapt` fits the
+    /// request to the target of the chosen task.
     pub(crate) async fn send(
         &mut self,
         mut request: Request<RequestBody>,
+        mut adapt: impl FnMut(&mut Request<RequestBody>, Target) -> Result<(), StatusCode>,
     ) -> Result<(Response<Incoming>, Lease), StatusCode> {
         let mut progress = request.body().progress();
         let is_repeatable = request.method().is_idempotent() && request.body().is_end_stream();
@@ -49,6 +56,7 @@ impl Upstream<'_> {
                 Ok(pooled) => pooled,
                 Err(lease) => Box::pin(self.connect(lease, idle_max)).await?,
             };
+            adapt(&mut request, self.targets.of(lease.task.address))?;
             let copy = is_repeatable.then(|| copy_head(&request));
             let result = self.await_response(pin!(connection.send(request)), progress.as_mut()).await?;
             let mut error = match result {
@@ -70,11 +78,16 @@ impl Upstream<'_> {
         Err(StatusCode::BAD_GATEWAY)
     }
 
+    fn endpoint(&self, lease: &Lease) -> Endpoint<'_> {
+        let target = self.targets.of(lease.task.address);
+        Endpoint { port: target.port, is_http2: self.is_http2, tls_name: target.https.then_some(self.host) }
+    }
+
     /// Chooses a task and takes a connection from its pool. The error has the task, if there is one.
     fn take_pooled(&self, idle_max: Duration) -> Result<(Lease, TaskConnection), Option<Lease>> {
         let now = Instant::now();
         let lease = self.tasks.lease(self.preference, self.thread, now).ok_or(None)?;
-        match lease.take_pooled(self.endpoint, idle_max, now) {
+        match lease.take_pooled(self.endpoint(&lease), idle_max, now) {
             Some(connection) => Ok((lease, connection)),
             None => Err(Some(lease)),
         }
@@ -86,23 +99,29 @@ impl Upstream<'_> {
         mut chosen: Option<Lease>,
         idle_max: Duration,
     ) -> Result<(Lease, TaskConnection), StatusCode> {
-        let deadline = Instant::now() + self.task_timeout;
+        let start = Instant::now();
         loop {
             let has_task = chosen.is_some();
             if let Some(lease) = chosen {
-                let (task, port) = (&lease.task, self.endpoint.port);
-                let result = TaskConnection::open(task.address, self.endpoint).await;
+                let (task, endpoint) = (&lease.task, self.endpoint(&lease));
+                let result = TaskConnection::open(task.address, endpoint).await;
                 if let Err(error) = &result
                     && !task.is_avoided(Instant::now())
                 {
-                    log::write(format_args!("cannot connect to {}:{port}: {}", task.address, with_causes(error)));
+                    log::write(format_args!(
+                        "cannot connect to {}:{}: {}",
+                        task.address,
+                        endpoint.port,
+                        with_causes(error)
+                    ));
                 }
                 task.set_reachable(result.is_ok());
                 if let Some(connection) = result.ok().filter(|_| !task.is_withdrawn()) {
                     return Ok((lease, connection));
                 }
             }
-            let time_left = deadline - Instant::now();
+            let waits_since = self.tasks.drained_by(self.timeouts.drain).map_or(start, |end| end.max(start));
+            let time_left = waits_since + self.task_timeout - Instant::now();
             if time_left.is_zero() {
                 return Err(StatusCode::SERVICE_UNAVAILABLE);
             }

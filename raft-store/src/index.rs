@@ -50,7 +50,7 @@ pub enum Key {
     Routes,
     /// The services that are scaled automatically.
     Autoscaled,
-    /// The applications that are being deployed or removed.
+    /// The applications that are being deployed or removed, or have a release on probation.
     Changing,
     /// The networks that are not encrypted.
     Unencrypted,
@@ -148,7 +148,8 @@ impl Indexed for NamedVolume {
 
 impl Indexed for Application {
     fn keys(&self) -> Vec<Key> {
-        those_that_apply([(self.removed || self.rollout.is_some(), Key::Changing)]).collect()
+        let is_changing = self.removed || self.rollout.is_some() || !self.probations.is_empty();
+        those_that_apply([(is_changing, Key::Changing)]).collect()
     }
 }
 

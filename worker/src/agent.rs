@@ -31,7 +31,7 @@ use crate::leases::Leases;
 use crate::networks::NetworkUpdateAssembler;
 use crate::proxy::ProxyStatus;
 use crate::reporter::TaskStatusReporter;
-use crate::runner::TaskRunner;
+use crate::runner::{RunnerHandle, TaskRunner};
 use crate::shutdown::ShutdownNotice;
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
@@ -116,7 +116,7 @@ pub struct Agent {
     payloads: SecretAndConfigStore,
     images: ImagePuller,
     reporter: TaskStatusReporter,
-    runners: BTreeMap<TaskId, watch::Sender<TaskState>>,
+    runners: BTreeMap<TaskId, RunnerHandle>,
     tasks: TaskTracker,
     stopping: StoppingContainers,
     leases: Leases,
@@ -358,8 +358,8 @@ impl Agent {
             self.config.work.apply(update.volume_orders);
         }
         for id in removed {
-            if let Some(desired) = self.runners.remove(&id) {
-                desired.send_replace(TaskState::Remove);
+            if let Some(runner) = self.runners.remove(&id) {
+                runner.desired.send_replace(TaskState::Remove);
             }
             self.reporter.forget(id);
         }
@@ -369,20 +369,16 @@ impl Agent {
         }
         for task in update.tasks {
             let id = task.id;
-            if let Some(desired) = self.runners.get(&id) {
-                desired.send_if_modified(|before| {
-                    let further = task.desired_state > *before;
-                    *before = task.desired_state.max(*before);
-                    further
-                });
+            if let Some(runner) = self.runners.get(&id) {
+                runner.update(&task);
                 continue;
             }
-            let (sender, desired) = watch::channel(task.desired_state);
-            self.runners.insert(id, sender);
+            let handle = RunnerHandle::new(&task);
             let runner = TaskRunner {
                 task,
                 node: self.config.node,
                 engine: self.config.engine.clone(),
+                overlay: self.config.overlay.clone(),
                 payloads: self.payloads.clone(),
                 images: self.images.clone(),
                 volumes: self.config.volumes.clone(),
@@ -391,8 +387,10 @@ impl Agent {
                 stopping: self.stopping.clone(),
                 leases: self.leases.clone(),
                 exits: self.config.exits.clone(),
-                desired,
+                desired: handle.desired.subscribe(),
+                drain_timeout: handle.drain_timeout.subscribe(),
             };
+            self.runners.insert(id, handle);
             self.tasks.spawn(runner.run());
         }
     }

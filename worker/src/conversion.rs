@@ -86,7 +86,8 @@ pub(crate) fn container_config(
         limits: limits(task),
         stop_signal: spec.stop_signal.clone(),
         stop_timeout: spec.stop_grace_period.map(Nanos::duration),
-        health: health_check(spec.healthcheck.as_ref(), image.healthcheck.as_ref()),
+        health: health_check(spec.healthcheck.as_ref(), image.healthcheck.as_ref())
+            .map(|check| HealthCheck { probes_early: true, ..check }),
         hosts: hosts(spec, task),
         dns: dns.nameservers,
         dns_search: dns.search,
@@ -262,6 +263,7 @@ pub fn health_check(service: Option<&HealthConfig>, image: Option<&HealthConfig>
         retries: u32::try_from(retries).ok().filter(|&retries| retries > 0).unwrap_or(3),
         start_period: time(own.start_period, image.start_period, 0),
         start_interval: time(own.start_interval, image.start_interval, 5),
+        probes_early: false,
     })
 }
 

@@ -10,6 +10,7 @@ mod attachments;
 mod backups;
 mod conversion;
 mod copies;
+mod draining;
 mod exits;
 mod host_state;
 mod images;

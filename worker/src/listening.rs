@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Once;
 
 use skep_host_net::Netns;
-use skep_host_net::tcp_sockets;
+use skep_host_net::tcp_sockets::{self, TcpConnection};
 use skep_model::with_causes;
 
 /// The first port that the kernel chooses for a socket, by default. Such ports change with each start.
@@ -54,6 +54,17 @@ pub(crate) async fn is_server(pid: i32) -> bool {
 /// accepted yet.
 pub(crate) async fn has_backlog(pid: i32) -> bool {
     inside(pid, tcp_sockets::has_backlog).await
+}
+
+/// Returns the TCP connections that other containers and hosts have opened to the container of process `pid`.
+pub(crate) async fn incoming_connections(pid: i32) -> Vec<TcpConnection> {
+    let ports: BTreeSet<u16> = listeners(pid).await.into_iter().map(|(port, _)| port).collect();
+    if ports.is_empty() {
+        return Vec::new();
+    }
+    let mut connections = inside(pid, tcp_sockets::connections).await;
+    connections.retain(|connection| ports.contains(&connection.local_port) && !connection.peer.ip().is_loopback());
+    connections
 }
 
 /// Returns the port of each listening socket, and whether it is bound to a loopback address. Leaves out

@@ -2,7 +2,7 @@
 //!
 //! The proxy has a network namespace with an address in the ingress network, like a container. A
 //! revision only counts as applied once the proxy has it, too. No task is therefore stopped while
-//! the proxy still sends requests to it.
+//! the proxy still sends new requests to it.
 
 mod state;
 

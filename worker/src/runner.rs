@@ -9,8 +9,11 @@ use skep_images::store::ImageConfig;
 use skep_model::container::ContainerSpec;
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::port::{PortConfig, Protocol};
+use skep_model::route::DRAIN_TIMEOUT_DEFAULT;
 use skep_model::task::{ContainerStatus, FailureKind, Interruption, PortStatus};
+use skep_model::units::Nanos;
 use skep_model::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
+use skep_overlay_net::Overlay;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
@@ -23,7 +26,7 @@ use crate::reporter::TaskStatusReporter;
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
-use crate::{listening, network_owner};
+use crate::{draining, listening, network_owner};
 
 /// Maximum length of a task's error message in bytes. The limit is needed because the message may
 /// include text of any length from an image or a container.
@@ -41,11 +44,6 @@ const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a task that does not listen on its ports yet is reported as started.
 const LISTEN_REPORT_DELAY: Duration = Duration::from_secs(2);
 const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a task keeps listening after its endpoint was withdrawn. On a busy host, the first packet of
-/// a connection can wait in the data path for longer than the withdrawal takes.
-const IN_FLIGHT_TIME: Duration = Duration::from_millis(200);
-/// How long a task may take to accept its waiting connections before it is stopped anyway.
-const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// The message of a task that stopped itself. Such a task is replaced regardless of its restart
 /// policy, and does not count as a failure.
 const NETWORK_LOST: &str = "shutdown, because the task whose network it used has stopped";
@@ -56,6 +54,7 @@ pub(crate) struct TaskRunner {
     pub(crate) task: Task,
     pub(crate) node: NodeId,
     pub(crate) engine: Arc<Engine>,
+    pub(crate) overlay: Arc<Overlay>,
     pub(crate) payloads: SecretAndConfigStore,
     pub(crate) images: ImagePuller,
     pub(crate) volumes: ClusterVolumeMounter,
@@ -65,6 +64,30 @@ pub(crate) struct TaskRunner {
     pub(crate) leases: Leases,
     pub(crate) exits: TaskExits,
     pub(crate) desired: watch::Receiver<TaskState>,
+    /// The latest [`Task::drain_timeout`].
+    pub(crate) drain_timeout: watch::Receiver<Option<Nanos>>,
+}
+
+/// The agent's side of a [`TaskRunner`]. Dropping it ends the runner, and leaves the container running.
+pub(crate) struct RunnerHandle {
+    pub(crate) desired: watch::Sender<TaskState>,
+    pub(crate) drain_timeout: watch::Sender<Option<Nanos>>,
+}
+
+impl RunnerHandle {
+    pub(crate) fn new(task: &Task) -> Self {
+        Self { desired: watch::Sender::new(task.desired_state), drain_timeout: watch::Sender::new(task.drain_timeout) }
+    }
+
+    /// Passes on the leader's latest version of the task. The desired state never moves back.
+    pub(crate) fn update(&self, task: &Task) {
+        self.drain_timeout.send_replace(task.drain_timeout);
+        self.desired.send_if_modified(|before| {
+            let is_further = task.desired_state > *before;
+            *before = task.desired_state.max(*before);
+            is_further
+        });
+    }
 }
 
 impl TaskRunner {
@@ -308,9 +331,9 @@ impl TaskRunner {
             self.report_error(TaskState::Failed, "starting", error + &self.foreign_platform());
             return;
         }
+        let started = Instant::now();
         if self.engine.containers().inspect(&self.name()).is_ok_and(|inspection| is_starting(&inspection.state)) {
-            // Other services may depend on this one with the condition `service_started`. This
-            // report allows them to start.
+            // Services that join this task's network namespace wait for this report.
             self.report(TaskState::Starting, "waiting until the container is healthy");
         }
         // A container with a health check counts as running once it is healthy.
@@ -327,6 +350,7 @@ impl TaskRunner {
                     self.report(TaskState::Starting, "waiting until the container listens on its ports");
                     let _ = tokio::time::timeout_at(deadline, self.await_listening(running.pid)).await;
                 }
+                self.await_exposed_port(running.pid, started).await;
                 self.report(TaskState::Running, "started");
             }
             ContainerWaitOutcome::State(state) => self.report_end(&state).await,
@@ -363,6 +387,29 @@ impl TaskRunner {
             // The container has ended.
             _ = self.await_state(has_ended) => {}
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => {}
+        }
+    }
+
+    /// Waits until a task that has passed an early health check listens on a TCP port, if its image exposes
+    /// one. While PostgreSQL and MySQL create a database, they run a temporary server without a port, which
+    /// passes the usual checks. Gives up when the first regular check is due, or after [`LISTEN_TIMEOUT`].
+    async fn await_exposed_port(&self, pid: i32, started: Instant) {
+        let Ok(container) = self.engine.containers().inspect(&self.name()) else { return };
+        let Some(check) = &container.config.health else { return };
+        let Ok(image) = self.engine.images().get(&container.config.image_id) else { return };
+        if self.task.networks.is_empty() || image.config.exposed_ports.keys().all(|port| port.ends_with("/udp")) {
+            return;
+        }
+        let timeout = check.interval.saturating_sub(started.elapsed()).min(LISTEN_TIMEOUT);
+        let listens = async {
+            while !listening::is_server(pid).await {
+                tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            _ = tokio::time::timeout(timeout, listens) => {}
+            // The container has ended, or the task should stop.
+            _ = self.await_state(has_ended) => {}
         }
     }
 
@@ -509,26 +556,18 @@ impl TaskRunner {
         if output.is_empty() { output } else { format!(": {output}") }
     }
 
-    /// Waits until the task has accepted the connections that reached it before its endpoint was
-    /// withdrawn. Most servers close their listening socket when they get the stop signal, and the
-    /// kernel then resets the connections in its queue.
-    async fn await_empty_backlog(&self) {
-        if self.task.networks.is_empty() {
-            return;
-        }
+    /// Waits until the task, which no longer gets new connections, has answered its open requests.
+    async fn drain(&self) {
         let state = self.engine.containers().inspect(&self.name()).map(|container| container.state);
         let Ok(ContainerState::Running(running)) = state else { return };
-        let deadline = Instant::now() + BACKLOG_TIMEOUT;
-        if listening::is_server(running.pid).await {
-            tokio::time::sleep(IN_FLIGHT_TIME).await;
-        }
-        while listening::has_backlog(running.pid).await && Instant::now() < deadline {
-            tokio::time::sleep(LISTEN_POLL_INTERVAL).await;
+        if !self.task.networks.is_empty() {
+            let timeout = self.drain_timeout.borrow().unwrap_or(DRAIN_TIMEOUT_DEFAULT);
+            draining::drain(&self.overlay, &self.task, running.pid, timeout.duration()).await;
         }
     }
 
     async fn stop(&mut self, message: &str) {
-        self.await_empty_backlog().await;
+        self.drain().await;
         match self.engine.containers().retire(&self.name()).await {
             Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, message),
             Err(error) => self.report_error(TaskState::Failed, "shutting down", with_causes(&error)),

@@ -8,9 +8,11 @@ use std::time::Duration;
 use skep_manager::Manager;
 use skep_manager::applications::{self, Deployment, RolloutOptions};
 use skep_manager::control::Command;
+use skep_model::Task;
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::application::{ApplicationService, ApplicationSpec, ReleaseState};
 use skep_model::service::{UpdateConfig, UpdateOrder};
+use skep_model::task::Interruption;
 use skep_model::units::Nanos;
 use skep_raft_store::Tables;
 use tokio::time::Instant;
@@ -21,6 +23,11 @@ use crate::{faults, services};
 const NAME: &str = "shop";
 /// The image whose containers exit at once with an error.
 pub(crate) const BAD_IMAGE: &str = "shop:bad";
+/// The image whose containers exit after [`CRASH_DELAY`], when their release has already succeeded.
+const CRASHING_IMAGE: &str = "shop:crashing";
+const CRASH_DELAY: Duration = Duration::from_secs(4);
+/// One in this many runs ends with such a release.
+const RUNS_PER_CRASHING_RELEASE: u32 = 4;
 const FAULTS_DURATION: Duration = Duration::from_secs(8);
 const PAUSE_MILLIS: Range<u64> = 100..3000;
 /// Time in which a rollout must end after the faults have ended.
@@ -48,7 +55,42 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     faults::end(cluster);
     wait_until_ended(cluster).await?;
     cluster.recover().await?;
-    wait_until_ended(cluster).await.map(|()| faults)
+    wait_until_ended(cluster).await?;
+    if rand::random_ratio(1, RUNS_PER_CRASHING_RELEASE) {
+        deploy_crashing_release(cluster).await?;
+    }
+    Ok(faults)
+}
+
+/// Checks that a release whose service keeps crashing is rolled back, although daemons restart meanwhile.
+async fn deploy_crashing_release(cluster: &Cluster) -> Result<(), String> {
+    let deployment = Box::new(Deployment { force: true, ..*deployment(0, [CRASHING_IMAGE, "shop:0"]) });
+    let deployed = cluster.first_manager().await?.execute(Command::Deploy { deployment }).await;
+    deployed.map_err(|error| format!("cannot deploy: {error}"))?;
+    faults::restart_daemons(cluster, FAULTS_DURATION).await;
+    let deadline = Instant::now() + ROLLOUT_TIMEOUT;
+    while cluster.checks.tables().services.iter().any(|it| it.spec.task_template.container.image == CRASHING_IMAGE) {
+        if Instant::now() > deadline {
+            return Err("a release whose service keeps crashing was not rolled back".to_owned());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    cluster.recover().await?;
+    wait_until_ended(cluster).await
+}
+
+/// Returns when the program of a running task crashes by itself. Most never do.
+pub(crate) async fn crash(task: &Task) {
+    if task.spec.container.image != CRASHING_IMAGE {
+        std::future::pending::<()>().await;
+    }
+    tokio::time::sleep(CRASH_DELAY).await;
+}
+
+/// Returns the reason for the end of a task of the application. Only faults of the host end its good images.
+pub(crate) fn interruption(task: &Task) -> Option<Interruption> {
+    let is_good = ![BAD_IMAGE, CRASHING_IMAGE].contains(&task.spec.container.image.as_str());
+    (task.service_name.starts_with(NAME) && is_good).then_some(Interruption::HostFailure)
 }
 
 /// Returns a deployment of two services. Some releases have a third one.

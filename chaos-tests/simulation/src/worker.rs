@@ -310,7 +310,8 @@ async fn run_task(
         let timestamp = Timestamp::from_system(clock.now());
         let exit_code = containers.exit_code(id);
         let container_status = exit_code.map(|exit_code| ContainerStatus { exit_code, ..ContainerStatus::default() });
-        reporter.report(id, TaskStatus { timestamp, state, container_status, ..TaskStatus::default() });
+        let interruption = crate::applications::interruption(&task).filter(|_| state.is_terminal());
+        reporter.report(id, TaskStatus { timestamp, state, container_status, interruption, ..TaskStatus::default() });
         state
     };
     if !observed.is_terminal() && containers.watch(id).is_some() {
@@ -355,6 +356,7 @@ async fn run_task(
                         });
                     }
                     changed = desired.changed() => if changed.is_err() { return },
+                    () = crate::applications::crash(&task) => containers.exit(id, 1),
                 }
             }
             TaskStep::Stop => {

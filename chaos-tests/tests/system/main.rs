@@ -75,3 +75,4 @@ mod user_namespaces;
 mod versions;
 mod volumes;
 mod why;
+mod zero_downtime;

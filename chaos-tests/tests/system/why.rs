@@ -209,6 +209,13 @@ fn alerts_report_each_problem_once_also_across_a_change_of_leader() {
             &format!("service create --name {name} --update-monitor 100ms --constraint node.hostname==n4 skep/whoami"),
         );
     }
+    let rolled_back = "Problem: the update of service web has failed, and was rolled back";
+    skep(
+        first,
+        "service update -d --update-order start-first --update-failure-action rollback --entrypoint /missing web",
+    );
+    hooks.await_text(rolled_back);
+    first.await_update("web", "rollback_completed");
     worker.kill_daemon();
     let (begun, ended) = ("Problem: node n4 is down", "Resolved: node n4 is down");
     assert!(hooks.await_text(begun).contains("affected services: db, web"));
@@ -228,8 +235,8 @@ fn alerts_report_each_problem_once_also_across_a_change_of_leader() {
     worker.start_daemon();
     hooks.await_text(ended);
     assert_eq!(
-        [begun, ended, "Problem: service web"].map(|text| hooks.with(text).len()),
-        [1, 1, 0],
+        [begun, ended, "Problem: service web", rolled_back].map(|text| hooks.with(text).len()),
+        [1, 1, 0, 1],
         "{:#?}",
         hooks.with("POST")
     );

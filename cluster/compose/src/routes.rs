@@ -44,6 +44,7 @@ fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resul
         max_body: keys.bytes("max_body")?.filter(|size| !size.is_zero()),
         response_timeout: keys.duration("response_timeout")?,
         idle_timeout: keys.duration("idle_timeout")?,
+        drain_timeout: keys.duration("drain_timeout")?,
         sticky_cookie: keys.take("sticky").map(|field| sticky_cookie(&field)).transpose()?.unwrap_or_default(),
         compress: keys.flag("compress")?,
         http_only: keys.flag("http_only")?,

@@ -5,7 +5,7 @@ use skep_model::{ServiceMode, ServiceSpec, Timestamp};
 
 use crate::document::YamlMapReader;
 
-/// Applies `x-schedule`: a cron expression, or a map with `cron`, `timezone` and `overlap`.
+/// Applies `x-schedule`: a cron expression, or a map with `cron`, `timezone`, `overlap` and `timeout`.
 pub(crate) fn apply(spec: &mut ServiceSpec, keys: &mut YamlMapReader<'_>) -> anyhow::Result<()> {
     let Some(field) = keys.take("x-schedule") else { return Ok(()) };
     let schedule = if field.node.map().is_some() {
@@ -13,9 +13,10 @@ pub(crate) fn apply(spec: &mut ServiceSpec, keys: &mut YamlMapReader<'_>) -> any
         let cron = keys.text("cron")?;
         let time_zone = keys.text("timezone")?.unwrap_or_default();
         let overlap = keys.flag("overlap")?;
+        let timeout = keys.duration("timeout")?.filter(|timeout| !timeout.is_zero());
         keys.finish()?;
         let cron = cron.ok_or_else(|| field.error_here("cron is missing"))?;
-        Schedule { cron, time_zone, overlap }
+        Schedule { cron, time_zone, overlap, timeout }
     } else {
         Schedule { cron: field.text()?, ..Schedule::default() }
     };

@@ -84,7 +84,7 @@ fn backup(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<(
     let mut keys = field.keys()?;
     let (cron, time_zone, service) = (keys.text("schedule")?, keys.text("timezone")?, keys.text("service")?);
     let policy = BackupPolicy {
-        schedule: cron.map(|cron| Schedule { cron, time_zone: time_zone.unwrap_or_default(), overlap: false }),
+        schedule: cron.map(|cron| Schedule { cron, time_zone: time_zone.unwrap_or_default(), ..Schedule::default() }),
         keep: keys.take("keep").map(|field| retention(&field)).transpose()?,
         live: keys.flag("live")?,
         max_pause: duration(&mut keys, "max-pause")?,

@@ -8,6 +8,7 @@ use skep_model_derive::Extensible;
 use crate::SecretBytes;
 use crate::id::ids;
 use crate::meta::Meta;
+use crate::problem::Problem;
 use crate::units::Nanos;
 
 ids! {
@@ -25,6 +26,10 @@ pub struct AlertReceiver {
     pub open: BTreeMap<String, OpenAlert>,
     /// The reason why the last message could not be sent. Empty if it was sent.
     pub error: String,
+    /// The events that the receiver has not got yet, oldest first. An event, such as a rollback, is sent
+    /// once and has no end.
+    #[added]
+    pub events: Vec<Problem>,
 }
 
 /// The settings of an [`AlertReceiver`].

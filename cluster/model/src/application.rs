@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_model_derive::Extensible;
@@ -28,6 +29,8 @@ pub const SINCE: ClusterVersion = ClusterVersion(2);
 pub const RELEASES_MAX: usize = 10;
 /// The default for [`Rollout::timeout`].
 pub const TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(300);
+/// The length of a [`Probation`].
+pub const PROBATION_PERIOD: Duration = Duration::from_secs(300);
 
 /// A group of services that are deployed and rolled back together.
 #[derive(Clone, Debug, PartialEq, Extensible)]
@@ -43,6 +46,21 @@ pub struct Application {
     /// networks, secrets and configs once its tasks have stopped.
     #[added]
     pub removed: bool,
+    /// The releases that have succeeded recently, oldest first.
+    #[added]
+    pub probations: Vec<Probation>,
+}
+
+/// The time after a successful rollout in which a crashing service still fails the release.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct Probation {
+    /// The number of the release.
+    pub release: u64,
+    pub started_at: Timestamp,
+    /// The names of the services that the release has changed.
+    pub services: BTreeSet<String>,
+    /// The state to return to if the release fails. `None` keeps the failed state.
+    pub fallback: Option<Fallback>,
 }
 
 /// The update of an application's services to its current release.
@@ -151,6 +169,10 @@ pub struct ReleaseFailure {
     /// The problem that the failed service had. A rollback usually ends it.
     #[added]
     pub problem: Option<Box<crate::problem::Problem>>,
+    /// The number of the release to which the cluster has returned after the release had already
+    /// succeeded. No client has seen such a rollback.
+    #[added]
+    pub late_rollback_to: Option<u64>,
 }
 
 impl ApplicationSpec {

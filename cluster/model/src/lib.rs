@@ -58,6 +58,7 @@ pub mod secret;
 pub mod service;
 pub mod spec_error;
 mod spec_limits;
+pub mod target;
 pub mod task;
 pub mod user;
 pub mod volume;

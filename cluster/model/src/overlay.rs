@@ -17,6 +17,7 @@ use crate::port::PortConfig;
 use crate::proxy::{ProxySettings, ServedCertificate, ServiceRoutes};
 use crate::scaling::Locality;
 use crate::subnet::Subnet;
+use crate::target::Targets;
 
 /// The key of a network object. A new object replaces the previous one with the same key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Extensible)]
@@ -224,6 +225,9 @@ pub struct OverlayTask {
     pub serving: bool,
     /// The container's host name and short ID, if known.
     pub other_names: Vec<String>,
+    /// The targets in which the task differs from the current spec of its service. Usually empty.
+    #[added]
+    pub own_targets: Targets,
 }
 
 impl OverlayTask {
@@ -274,6 +278,7 @@ mod tests {
             addresses,
             serving,
             other_names: Vec::new(),
+            own_targets: Targets::new(),
         })
     }
 

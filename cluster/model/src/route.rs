@@ -12,6 +12,7 @@ use skep_model_derive::Extensible;
 
 use crate::name::check_service_name;
 use crate::spec_error::ServiceSpecError;
+use crate::target::Target;
 use crate::units::{ByteSize, Nanos};
 use crate::version::ClusterVersion;
 use crate::{SecretId, ServiceSpec};
@@ -29,6 +30,8 @@ pub const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 pub const CHECK_TOKEN: &str = "skep-check";
 /// The path that every proxy answers with status 200 for any host, for the health checks of load balancers.
 pub const HEALTH_PATH: &str = "/.well-known/skep-health";
+/// The default for [`Route::drain_timeout`].
+pub const DRAIN_TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(30);
 
 const ROUTES_MAX: usize = 1000;
 const HOST_LEN_MAX: usize = 253;
@@ -109,6 +112,11 @@ pub struct Route {
     #[added]
     #[serde(skip_serializing_if = "is_default")]
     pub concurrency_limit: Option<NonZeroU32>,
+    /// Maximum time for which a task that should stop may finish its requests before it gets its stop
+    /// signal. The longest time of a service's routes applies to all of them. Default: 30 s.
+    #[serde(skip_serializing_if = "is_default")]
+    #[added]
+    pub drain_timeout: Option<Nanos>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -293,6 +301,11 @@ impl Route {
         self.basic_auth.is_some() || self.forward_auth.is_some() || !self.allow.is_empty() || limits_clients
     }
 
+    #[must_use]
+    pub const fn target(&self) -> Target {
+        Target { port: self.port, strip_prefix: self.strip_prefix, https: self.container_https }
+    }
+
     pub fn secrets(&self) -> impl Iterator<Item = &RouteSecret> {
         self.basic_auth.iter().chain(&self.certificate)
     }
@@ -358,6 +371,9 @@ impl Route {
         if [self.response_timeout, self.idle_timeout].into_iter().flatten().any(|timeout| timeout.0 <= 0) {
             return Err("time-outs must be positive".into());
         }
+        if self.drain_timeout.is_some_and(|timeout| timeout.0 < 0) {
+            return Err("drain_timeout must not be negative".into());
+        }
         if self.max_body.is_some_and(|size| size.0 < 0) {
             return Err("max_body must not be negative".into());
         }
@@ -407,6 +423,12 @@ fn check_header_name(name: &str) -> Result<(), String> {
     if is_token(name) { Ok(()) } else { Err(format!("{name:?} is not a valid name for a header")) }
 }
 
+/// Returns the longest [`Route::drain_timeout`] of a service's routes, or `None` if none leads to its tasks.
+pub fn drain_timeout<'a>(routes: impl Iterator<Item = &'a Route>) -> Option<Nanos> {
+    let served = routes.filter(|route| route.port != 0);
+    served.map(|route| route.drain_timeout.unwrap_or(DRAIN_TIMEOUT_DEFAULT)).max()
+}
+
 /// Returns whether no public CA serves this name, so that the cluster's own CA has to.
 #[must_use]
 pub fn is_private_name(host: &str) -> bool {
@@ -453,6 +475,12 @@ impl ServiceSpec {
     /// Returns the secrets that the service's routes need.
     pub fn route_secrets(&self) -> impl Iterator<Item = &RouteSecret> {
         self.routes.iter().flat_map(Route::secrets)
+    }
+
+    /// Returns the [`drain_timeout`] of the service's routes.
+    #[must_use]
+    pub fn drain_timeout(&self) -> Option<Nanos> {
+        drain_timeout(self.routes.iter())
     }
 
     pub(crate) fn validate_routes(&self) -> Result<(), ServiceSpecError> {

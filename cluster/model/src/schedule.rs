@@ -6,7 +6,11 @@ use serde::{Deserialize, Serialize};
 use skep_model_derive::Extensible;
 
 use crate::spec_error::ServiceSpecError;
-use crate::{Service, ServiceSpec, Timestamp};
+use crate::units::Nanos;
+use crate::{ClusterVersion, Service, ServiceSpec, Timestamp};
+
+/// The cluster version that introduced [`Schedule::timeout`].
+pub const TIMEOUT_SINCE: ClusterVersion = ClusterVersion(7);
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 const CRON_LEN_MAX: usize = 256;
@@ -23,6 +27,11 @@ pub struct Schedule {
     /// Whether a run may start before the previous one has ended. Otherwise, it waits.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub overlap: bool,
+    /// The time after which a run is stopped and counts as failed, measured from the start of its first
+    /// task. Default: no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[added]
+    pub timeout: Option<Nanos>,
 }
 
 impl Schedule {
@@ -93,6 +102,9 @@ pub struct JobRun {
     pub started_at: Timestamp,
     pub ended_at: Option<Timestamp>,
     pub state: RunState,
+    /// Whether the run has failed because it reached [`Schedule::timeout`].
+    #[added]
+    pub timed_out: bool,
 }
 
 /// The state of a [`JobRun`].
@@ -113,8 +125,14 @@ impl Service {
     pub fn begin_run(&mut self, due: Option<Timestamp>, now: Timestamp) {
         let Some(job) = &mut self.job_status else { return };
         *job = job.next(now);
-        let run = JobRun { number: job.iteration, due, started_at: now, ended_at: None, state: RunState::Active };
-        self.schedule_status.runs.push(run);
+        self.schedule_status.runs.push(JobRun {
+            number: job.iteration,
+            due,
+            started_at: now,
+            ended_at: None,
+            state: RunState::Active,
+            timed_out: false,
+        });
     }
 }
 
@@ -125,6 +143,9 @@ impl ServiceSpec {
             return Err(ServiceSpecError::Invalid(
                 "only a job can have a schedule: use the mode replicated-job or global-job".into(),
             ));
+        }
+        if schedule.timeout.is_some_and(|timeout| timeout.0 <= 0) {
+            return Err(ServiceSpecError::Invalid("the timeout of a schedule must be positive".into()));
         }
         schedule.next_after(Timestamp::NEVER).map(drop)
     }
@@ -149,7 +170,7 @@ mod tests {
             ("0 0 30 2 *", "", "0", "invalid schedule"),
             ("0 3 * * *", "Mars/Olympus", "0", "unknown time zone"),
         ] {
-            let schedule = Schedule { cron: cron.into(), time_zone: time_zone.into(), overlap: false };
+            let schedule = Schedule { cron: cron.into(), time_zone: time_zone.into(), ..Schedule::default() };
             let next = schedule.next_after(Timestamp::parse(after).unwrap());
             let got = next.map_or_else(|error| error.to_string(), |time| time.to_string());
             assert!(got.contains(want), "{cron} in {time_zone} after {after}: {got}");

@@ -19,6 +19,7 @@ use crate::route::Route;
 use crate::schedule::{Schedule, ScheduleStatus};
 use crate::spec_error::ServiceSpecError;
 use crate::spec_limits::check_size;
+use crate::target::{Frontend, Target, Targets};
 use crate::task::{ADDRESS_OPTION, TaskSpec};
 use crate::timestamp::Timestamp;
 use crate::units::Nanos;
@@ -76,7 +77,7 @@ pub struct Dependency {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DependencyCondition {
-    /// A task has started.
+    /// A task has started, and the name of its service answers.
     #[default]
     ServiceStarted,
     /// A task is running. If it has a health check, this has succeeded.
@@ -480,6 +481,20 @@ impl ServiceSpec {
         let routed: BTreeSet<u16> = self.routes.iter().map(|route| route.port).filter(|&port| port != 0).collect();
         let published = self.ingress_ports().map(|port| (port.protocol, port.target_port));
         published.chain(routed.into_iter().map(|port| (Protocol::Tcp, port)))
+    }
+
+    /// Returns the targets of the routes, and of the published ports that have a fixed number.
+    #[must_use]
+    pub fn targets(&self) -> Targets {
+        let mut targets = Targets::new();
+        for route in self.routes.iter().filter(|route| route.port != 0) {
+            targets.insert(Frontend::Route(route.address()), route.target());
+        }
+        for port in self.ingress_ports().filter(|port| port.published_port != 0) {
+            let target = Target { port: port.target_port, ..Target::default() };
+            targets.insert(Frontend::Port(port.protocol, port.published_port), target);
+        }
+        targets
     }
 
     fn ports(&self) -> impl Iterator<Item = &PortConfig> {

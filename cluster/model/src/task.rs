@@ -12,6 +12,7 @@ use crate::id::{NetworkId, NodeId, ServiceId, TaskId, VolumeId};
 use crate::meta::Meta;
 use crate::port::{PortConfig, Protocol};
 use crate::resources::{Platform, Resources};
+use crate::target::Targets;
 use crate::timestamp::Timestamp;
 use crate::units::{ByteSize, NanoCpus, Nanos, is_zero};
 
@@ -411,6 +412,16 @@ pub struct Task {
     #[serde(skip)]
     #[added]
     pub awaited_ports: Vec<u16>,
+    /// How routes and published ports reach the task. They follow the service's spec until an update
+    /// makes the task outdated.
+    #[serde(skip)]
+    #[added]
+    pub targets: Targets,
+    /// The longest time for which the stop signal waits for open requests. The leader sets it when it
+    /// stops the task. Default: [`DRAIN_TIMEOUT_DEFAULT`](crate::route::DRAIN_TIMEOUT_DEFAULT).
+    #[serde(skip)]
+    #[added]
+    pub drain_timeout: Option<Nanos>,
 }
 
 impl Task {

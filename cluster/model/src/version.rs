@@ -65,7 +65,8 @@ impl ClusterVersion {
     /// 4. Named volumes, backups and exclusive services.
     /// 5. Users, alerts and join tokens with limits.
     /// 6. Rebalancing, autoscaling, and the preference for nearby tasks.
-    pub const LATEST: Self = Self(6);
+    /// 7. Targets for each task, and time-outs for scheduled runs.
+    pub const LATEST: Self = Self(7);
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

@@ -174,6 +174,8 @@ fn task() -> Task {
         volumes: Vec::new(),
         own_names: Vec::new(),
         awaited_ports: Vec::new(),
+        targets: BTreeMap::new(),
+        drain_timeout: None,
     }
 }
 

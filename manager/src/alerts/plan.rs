@@ -23,11 +23,13 @@ pub struct Message {
     pub begun: Vec<Problem>,
     /// The problems that have ended, by their keys.
     pub ended: BTreeMap<String, OpenAlert>,
+    /// See [`AlertReceiver::events`].
+    pub events: Vec<Problem>,
 }
 
 impl Message {
     pub(super) fn is_empty(&self) -> bool {
-        self.begun.is_empty() && self.ended.is_empty()
+        self.begun.is_empty() && self.ended.is_empty() && self.events.is_empty()
     }
 
     /// Updates the open alerts of a receiver that has got this message.
@@ -75,6 +77,7 @@ impl Observations {
         let (mut message, own_key) =
             (self.message(&receiver.open, receiver.spec.delay.duration()), receiver_key(&receiver.spec.name));
         message.begun.retain(|problem| problem.key != own_key);
+        message.events.clone_from(&receiver.events);
         if !receiver.error.is_empty() {
             let cause = format!("alerts did not reach this receiver: {}", receiver.error);
             message.ended.insert(own_key, OpenAlert { cause, node: String::new() });
@@ -96,7 +99,11 @@ impl Observations {
         });
         // A problem that has only just vanished may come back, whatever else has ended.
         let gone = gone.filter(|(.., age)| *age >= GAP_MAX.max(delay / 2));
-        Message { begun, ended: due(gone.collect(), delay).map(|(key, alert)| (key.clone(), alert.clone())).collect() }
+        Message {
+            begun,
+            ended: due(gone.collect(), delay).map(|(key, alert)| (key.clone(), alert.clone())).collect(),
+            events: Vec::new(),
+        }
     }
 }
 

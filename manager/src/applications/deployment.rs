@@ -170,8 +170,8 @@ pub(super) fn check_no_rollout(tables: &Tables, application: &Application, advic
     Err(ControlError::new(ControlErrorKind::Conflict, message))
 }
 
-/// Returns the transaction that creates the release `id` as a copy of release `to`. The default is
-/// the last successful release before the current one. A rollback replaces any unfinished release.
+/// Returns the transaction that creates the release `id` as a copy of release `to`. For the default,
+/// see [`previous_good`]. A rollback replaces any unfinished release.
 pub(crate) fn roll_back(
     tables: &Tables,
     id: ReleaseId,
@@ -182,11 +182,11 @@ pub(crate) fn roll_back(
 ) -> Result<Transaction, ControlError> {
     let application = tables.applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
     let all = releases(tables, application);
-    let is_target = |found: &&&Arc<Release>| match to {
-        Some(number) => found.number == number,
-        None => found.number < application.current && found.state == ReleaseState::Succeeded,
+    let target = match to {
+        Some(number) => release(tables, application, number),
+        None => previous_good(&all, application.current),
     };
-    let Some(target) = all.iter().rev().find(is_target) else {
+    let Some(target) = target else {
         let missing = to.map_or_else(|| "earlier successful release".to_owned(), |number| format!("release {number}"));
         return Err(ControlError::invalid(format!(
             "application {name} has no {missing}: see 'skep releases -p {name}'"
@@ -199,6 +199,28 @@ pub(crate) fn roll_back(
     let origin = Origin { commit: target.origin.commit.clone(), ..options.origin.clone() };
     start_release(&mut draft, tables, &application.name, new, &RolloutOptions { origin, ..options.clone() })?;
     Ok(draft.finish())
+}
+
+/// Returns the last successful release before the one that runs. A rollback counts as the release that it
+/// has restored, so each further rollback goes further back, and never to a release that one has left.
+fn previous_good<'a>(all: &[&'a Arc<Release>], current: u64) -> Option<&'a Arc<Release>> {
+    let find = |number: u64| all.iter().copied().find(|release| release.number == number);
+    let mut original = current;
+    while let Some(rollback @ Release { reason: ReleaseReason::Rollback(to), .. }) = find(original).map(AsRef::as_ref) {
+        // The user repeats a command that has not ended.
+        if rollback.state == ReleaseState::Deploying {
+            return find(*to);
+        }
+        original = *to;
+    }
+    let was_left = |number: u64| {
+        let mut rollbacks = all.iter().filter(|release| !matches!(release.state, ReleaseState::Failed(_)));
+        rollbacks.any(
+            |release| matches!(release.reason, ReleaseReason::Rollback(to) if to < number && number < release.number),
+        )
+    };
+    let mut earlier = all.iter().copied().filter(|release| release.number < original);
+    earlier.rfind(|release| release.state == ReleaseState::Succeeded && !was_left(release.number))
 }
 
 /// Changes the services back to an earlier spec. Returns the names of the services that must become ready.
@@ -256,8 +278,15 @@ pub(super) fn start_release(
     let (meta, origin, state) = (Meta::default(), options.origin.clone(), ReleaseState::Deploying);
     draft.put(Release { id, meta, application, number, spec: Arc::new(spec), origin, reason, state })?;
     let needed = rollout.fallback.as_ref().map(|fallback| fallback.release);
-    let (rollout, removed) = (Some(rollout), false);
-    draft.put(Application { id: application, meta, name: name.to_owned(), current: number, rollout, removed })?;
+    draft.put(Application {
+        id: application,
+        meta,
+        name: name.to_owned(),
+        current: number,
+        rollout: Some(rollout),
+        removed: false,
+        probations: existing.map(|existing| existing.probations.clone()).unwrap_or_default(),
+    })?;
 
     let last_good = earlier.iter().rfind(|release| release.state == ReleaseState::Succeeded).map(|good| good.number);
     let old = &earlier[..earlier.len().saturating_sub(RELEASES_MAX - 1)];

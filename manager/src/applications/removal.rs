@@ -19,7 +19,12 @@ pub(crate) fn start(tables: &Tables, transaction: &mut Transaction, name: &str) 
     for release in releases(tables, application) {
         transaction.delete(ObjectKey::Release(release.id), release.meta.version);
     }
-    transaction.update(Application { rollout: None, removed: true, ..Application::clone(application) });
+    transaction.update(Application {
+        rollout: None,
+        removed: true,
+        probations: Vec::new(),
+        ..Application::clone(application)
+    });
     Ok(Outcome::Done)
 }
 

@@ -3,18 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_model::alert::ReceiverSpec;
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::application::{ApplicationService, ApplicationSpec, Origin, ReleaseState};
 use skep_model::container::{FileTarget, SecretReference};
 use skep_model::port::PortConfig;
 use skep_model::resources::Resources;
-use skep_model::service::{Dependency, DependencyCondition, UpdateConfig, UpdateOrder};
+use skep_model::schedule::Schedule;
+use skep_model::service::{Dependency, DependencyCondition, FailureAction, UpdateConfig, UpdateOrder};
 use skep_model::task::{NetworkAttachmentConfig, RestartCondition, RestartPolicy};
-use skep_model::units::ByteSize;
-use skep_model::{NetworkSpec, SecretBytes, SecretId, SecretSpec, ServiceMode, ServiceSpec, TaskState};
+use skep_model::units::{ByteSize, Nanos};
+use skep_model::{
+    NetworkSpec, SecretBytes, SecretId, SecretSpec, ServiceMode, ServiceSpec, Task, TaskState, TaskStatus,
+};
 use skep_raft_store::Action;
 
 use super::*;
+use crate::alerts::AlertCommand;
 use crate::control::{Command, ControlError, Outcome, RequestId, change, network};
 use crate::orchestrator::tests::{World, replicated};
 use crate::quorum::Quorum;
@@ -398,4 +403,209 @@ fn deployment_keeps_the_number_of_an_autoscaled_service() {
     up(&mut world, vec![api]);
     roll_back(&mut world, None);
     assert_eq!(stored(&world).spec.mode, ServiceMode::Replicated { replicas: 5 });
+}
+
+#[test]
+fn each_rollback_goes_further_back_and_never_to_a_release_that_one_has_left() {
+    let mut world = cluster();
+    for image in ["1", "2", "3"] {
+        up(&mut world, vec![service("api", image)]);
+    }
+    for image in ["api:2", "api:1"] {
+        roll_back(&mut world, None);
+        assert!(state(&world).ends_with(image), "{}", state(&world));
+    }
+    let command = || Command::RollBackApplication { name: "shop".into(), to: None, options: RolloutOptions::default() };
+    assert!(execute(&mut world, command()).unwrap_err().message.contains("no earlier successful release"));
+
+    // A repeated command goes no further while the first one is on its way.
+    up(&mut world, vec![service("api", "6")]);
+    up(&mut world, vec![service("api", "7")]);
+    execute(&mut world, command()).unwrap();
+    roll_back(&mut world, None);
+    assert!(state(&world).ends_with("api:6"), "{}", state(&world));
+    roll_back(&mut world, None);
+    assert!(state(&world).ends_with("api:1"), "{}", state(&world));
+}
+
+/// Lets time pass, during which tasks with the image `dies-after-SECONDS` fail after that time.
+fn watch(world: &mut World, seconds: u64) {
+    for _ in 0..seconds {
+        let is_due = |task: &&Arc<Task>| {
+            let lifetime = task.spec.container.image.strip_prefix("dies-after-").map(|text| text.parse().unwrap());
+            let age = task.running_since.map(|since| world.now.since(since).as_secs());
+            task.is_runnable() && lifetime.zip(age).is_some_and(|(lifetime, age): (u64, u64)| age >= lifetime)
+        };
+        let due: Vec<_> = world.tables.tasks.iter().filter(is_due).cloned().collect();
+        due.iter().for_each(|task| crash(world, task));
+        world.pass(Duration::from_secs(1));
+        world.write(rollout::plan(&world.tables, u64::MAX, world.now).0.actions);
+    }
+}
+
+fn crash(world: &mut World, task: &Task) {
+    let status =
+        TaskStatus { state: TaskState::Failed, error: "exit 1".into(), timestamp: world.now, ..TaskStatus::default() };
+    world.write(vec![Action::Update(Task { status, ..task.clone() }.into())]);
+}
+
+/// Returns a cluster with a receiver of alerts, and a first release of `api` and `worker`.
+fn deployed() -> World {
+    let mut world = cluster();
+    let spec = ReceiverSpec { name: "hook".into(), delay: Nanos::from_secs(60), ..ReceiverSpec::default() };
+    execute(&mut world, Command::Alerts { command: AlertCommand::Add { spec } }).unwrap();
+    up(&mut world, vec![service("api", "1"), service("worker", "1")]);
+    world
+}
+
+fn events(world: &World) -> Vec<&str> {
+    world.tables.alert_receivers.iter().flat_map(|receiver| &receiver.events).map(|event| &*event.cause).collect()
+}
+
+fn problems(world: &World) -> Vec<String> {
+    crate::problems::find(&world.tables, &[].into(), world.now).into_iter().map(|problem| problem.cause).collect()
+}
+
+#[test]
+fn service_that_keeps_crashing_after_its_release_has_succeeded_fails_it() {
+    let mut not_restarted = service("api", "dies-after-20");
+    Arc::make_mut(&mut not_restarted.task_template).restart_policy = job("", "").task_template.restart_policy.clone();
+    for (api, cause) in [
+        (service("api", "dies-after-8"), "service api keeps crashing: exit 1"),
+        (service("api", "dies-after-120"), "service api keeps crashing: exit 1"),
+        (not_restarted, "service api has crashed, and is not restarted: exit 1"),
+    ] {
+        let mut world = deployed();
+        up(&mut world, vec![api, service("worker", "2")]);
+        assert!(state(&world).starts_with("at 2; Succeeded Succeeded;"), "{}", state(&world));
+        watch(&mut world, 310);
+        assert_eq!(state(&world), format!("at 1; Succeeded ({cause}); api:1 worker:1"));
+        let text = format!("release 2 of shop was rolled back to release 1: {cause}");
+        assert_eq!(events(&world), [&text]);
+        assert_eq!(problems(&world), [text]);
+        up(&mut world, vec![service("api", "3")]);
+        assert_eq!(problems(&world), [""; 0]);
+    }
+}
+
+#[test]
+fn probation_ends_and_blocks_no_other_release() {
+    let mut world = deployed();
+    up(&mut world, vec![service("api", "dies-after-200")]);
+    watch(&mut world, 700);
+    assert!(state(&world).starts_with("at 2; Succeeded Succeeded;"), "{}", state(&world));
+    assert!(!world.tables.applications.has(Key::Changing));
+
+    // The next release corrects the service.
+    up(&mut world, vec![service("api", "dies-after-8")]);
+    up(&mut world, vec![service("api", "4")]);
+    watch(&mut world, 100);
+    assert_eq!((state(&world).contains('('), events(&world).len()), (false, 0), "{}", state(&world));
+
+    // The next release changes another service, which keeps its new version.
+    up(&mut world, vec![service("api", "dies-after-8")]);
+    up(&mut world, vec![service("worker", "6")]);
+    watch(&mut world, 100);
+    assert!(
+        state(&world).ends_with("(service api keeps crashing: exit 1) Succeeded; api:4 worker:6"),
+        "{}",
+        state(&world)
+    );
+}
+
+#[test]
+fn crashes_while_a_dependency_is_down_do_not_fail_a_release() {
+    let mut world = deployed();
+    let depends_on = vec![Dependency { service: "worker".into(), ..Dependency::default() }];
+    up(&mut world, vec![ServiceSpec { depends_on, ..service("api", "dies-after-8") }]);
+    let id = world.tables.services.by_name("worker").unwrap().id;
+    execute(&mut world, Command::StopService { id }).unwrap();
+    watch(&mut world, 100);
+    assert!(state(&world).starts_with("at 2; Succeeded Succeeded;"), "{}", state(&world));
+}
+
+#[test]
+fn power_cuts_do_not_fail_a_release() {
+    let mut world = deployed();
+    up(&mut world, vec![service("api", "2")]);
+    for _ in 0..3 {
+        let task = world.tables.tasks.iter().find(|task| task.is_runnable() && task.service_name == "api").unwrap();
+        let interruption = Some(skep_model::task::Interruption::HostFailure);
+        let status = TaskStatus { state: TaskState::Failed, interruption, ..TaskStatus::default() };
+        world.write(vec![Action::Update(Task { status, ..Task::clone(task) }.into())]);
+        watch(&mut world, 30);
+    }
+    assert_eq!(state(&world), "at 2; Succeeded Succeeded; api:2 worker:1");
+}
+
+#[test]
+fn each_automatic_rollback_is_one_event_for_the_receivers() {
+    let mut world = deployed();
+    let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::ABSENT };
+    let rolls_back = ServiceSpec { update_config: Some(config), ..service("api", "bad") };
+    up(&mut world, vec![service("api", "bad")]);
+    up(&mut world, vec![rolls_back.clone()]);
+    let api = world.tables.services.by_name("api").unwrap().clone();
+    let change = crate::control::ServiceChange::Spec(Box::new(rolls_back));
+    execute(&mut world, Command::UpdateService { id: api.id, version: api.meta.version, change }).unwrap();
+    world.pass(Duration::from_secs(60));
+    let starts: Vec<_> = events(&world).into_iter().map(|cause| cause.split(':').next().unwrap()).collect();
+    assert_eq!(
+        starts,
+        [
+            "release 2 of shop was rolled back to release 1",
+            "release 3 of shop was rolled back to release 1",
+            "the update of service api has failed, and was rolled back",
+        ]
+    );
+}
+
+#[test]
+fn scheduled_job_never_runs_the_version_whose_migration_has_failed() {
+    let mut world = cluster();
+    let version = |migration: &str, image: &str| {
+        let condition = DependencyCondition::ServiceCompletedSuccessfully;
+        let depends_on = vec![Dependency { service: "migrate".into(), condition, optional: false }];
+        let schedule = Some(Schedule { cron: "*/10 * * * * *".into(), ..Schedule::default() });
+        vec![job("migrate", migration), ServiceSpec { depends_on, schedule, ..job("cron", image) }]
+    };
+    up(&mut world, version("1", "1"));
+    let second = deployment(&world, version("bad", "2"));
+    submit(&mut world, second).unwrap();
+    world.pass(Duration::from_secs(15));
+    finish(&mut world);
+    world.pass(Duration::from_secs(15));
+    let cron = world.tables.services.by_name("cron").unwrap();
+    let images: Vec<_> = world.tables.tasks_of_service(cron.id).map(|task| &*task.spec.container.image).collect();
+    assert!(images.len() >= 2 && images.iter().all(|image| *image == "1"), "{images:?}");
+}
+
+#[test]
+fn outdated_task_keeps_its_port_and_gets_the_current_time_for_draining() {
+    let mut world = cluster();
+    let version = |image: &str, route: &str| {
+        let config = UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::ABSENT };
+        ServiceSpec { update_config: Some(config), ..with_route(service("api", image), route) }
+    };
+    let ports = |world: &World| {
+        let live = world.tables.tasks.iter().filter(|task| task.is_runnable());
+        let targets =
+            live.flat_map(|task| task.targets.values().map(|target| (task.spec.container.image.clone(), target.port)));
+        Vec::from_iter(std::collections::BTreeSet::from_iter(targets))
+    };
+    // A correction of the port alone applies to the running task.
+    up(&mut world, vec![version("1", "shop.test:81")]);
+    up(&mut world, vec![version("1", "shop.test:80")]);
+    assert_eq!(ports(&world), [("1".into(), 80)]);
+
+    let mut second = version("2", "shop.test:90");
+    second.routes[0].drain_timeout = Some(Nanos::from_secs(7));
+    let second = deployment(&world, vec![second]);
+    submit(&mut world, second).unwrap();
+    let plan = crate::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+    world.write(plan.transaction.actions);
+    assert_eq!(ports(&world), [("1".into(), 80), ("2".into(), 90)]);
+    finish(&mut world);
+    let old = world.tables.tasks.iter().find(|task| task.spec.container.image == "1").unwrap();
+    assert_eq!((old.desired_state, old.drain_timeout), (TaskState::Shutdown, Some(Nanos::from_secs(7))));
 }

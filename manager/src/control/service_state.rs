@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skep_model::schedule::ScheduleStatus;
+use skep_model::schedule::{ScheduleStatus, TIMEOUT_SINCE};
 use skep_model::{ClusterVersion, Service, ServiceId, ServiceSpec, TaskState, Timestamp};
 use skep_raft_store::{Tables, Transaction, TransactionError};
 
@@ -15,7 +15,13 @@ pub(super) fn require_support(tables: &Tables, feature: &str) -> Result<(), Cont
 
 /// Fails if the spec has a schedule, and some node is too old for that.
 pub(super) fn check_schedule(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
-    if spec.schedule.is_some() { require_support(tables, "a scheduled job") } else { Ok(()) }
+    let Some(schedule) = &spec.schedule else { return Ok(()) };
+    if schedule.timeout.is_some() {
+        tables
+            .require_version(TIMEOUT_SINCE, "the timeout of a scheduled job")
+            .map_err(TransactionError::UpgradeNeeded)?;
+    }
+    require_support(tables, "a scheduled job")
 }
 
 /// Returns a copy of a service that has not been removed.

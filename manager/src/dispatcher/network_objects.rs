@@ -17,6 +17,7 @@ use skep_model::overlay::{
     OverlayTask, Peer, ServiceNetwork,
 };
 use skep_model::port::PortConfig;
+use skep_model::target::Targets;
 use skep_model::{
     Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Service, Task, TaskId, TaskState, encoding, scaling,
 };
@@ -388,6 +389,7 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
         addresses,
         serving,
         other_names: other_names(tables, task, node),
+        own_targets: own_targets(tables, task),
     };
     (!object.addresses.is_empty()).then_some(object)
 }
@@ -395,6 +397,16 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
 /// Returns whether the containers of a node can be expected to answer.
 pub(super) fn keeps_containers(node: &Node) -> bool {
     node.status.state != NodeState::Down && !node.description.is_shutting_down
+}
+
+/// Returns the targets in which a task differs from its service.
+fn own_targets(tables: &Tables, task: &Task) -> Targets {
+    let Some(service) = tables.services.get(task.service_id).filter(|_| !task.targets.is_empty()) else {
+        return Targets::new();
+    };
+    let (current, mut own) = (service.spec.targets(), task.targets.clone());
+    own.retain(|frontend, target| current.get(frontend).is_some_and(|current| current != target));
+    own
 }
 
 /// Returns the additional DNS names of a task: the host name and the short id of its container.

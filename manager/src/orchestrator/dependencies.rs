@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use skep_model::service::{Dependency, DependencyCondition, UpdateState};
-use skep_model::task::RestartCondition;
+use skep_model::task::{FailureKind, RestartCondition};
 use skep_model::{Service, ServiceMode, Task, TaskState};
 use skep_raft_store::Tables;
 
@@ -34,7 +34,7 @@ fn first_unmet<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a Depende
         let other = tables.services.by_name(&dependency.service);
         other.is_some_and(|job| job.spec.mode.is_job() && job.stopped && job.meta.version <= service.meta.spec_version)
     };
-    service.spec.depends_on.iter().filter(|it| !is_skipped(it)).find_map(|it| Some((it, unmet(tables, it)?)))
+    service.spec.depends_on.iter().filter(|it| !is_skipped(it)).find_map(|it| Some((it, unmet(tables, service, it)?)))
 }
 
 /// Returns whether any stored task of the service has reached RUNNING. Always returns `false` for
@@ -46,7 +46,7 @@ pub(crate) fn has_run(tables: &Tables, service: &Service) -> bool {
     !service.spec.mode.is_job() && tables.tasks_of_service(service.id).any(|task| task.running_since.is_some())
 }
 
-/// Returns a copy of `service` with the task template and ports of its previous spec. The
+/// Returns a copy of `service` with the task template, ports and routes of its previous spec. The
 /// orchestrator creates tasks from this copy while the service's update waits for a dependency.
 ///
 /// Returns `None` if no update is in progress, if the update has already created tasks, or if there
@@ -61,12 +61,13 @@ pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Optio
     let previous = service.previous_spec.take()?;
     service.spec.task_template = previous.task_template;
     service.spec.endpoint_spec = previous.endpoint_spec;
+    service.spec.routes = previous.routes;
     Some(Arc::new(service))
 }
 
 /// Checks one dependency of a service. Returns a message such as "waits until db is healthy" and
 /// a suffix with the last failure, or `None` if the service need not wait for this dependency.
-fn unmet(tables: &Tables, dependency: &Dependency) -> Option<(String, String)> {
+fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<(String, String)> {
     let name = &dependency.service;
     let Some(service) = tables.services.by_name(name) else {
         return (!dependency.optional)
@@ -76,6 +77,14 @@ fn unmet(tables: &Tables, dependency: &Dependency) -> Option<(String, String)> {
     let is_updating = service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress());
     let is_leaving = |task: &Task| (is_updating || service.spec.mode.is_job()) && is_dirty(service, task);
     let tasks: Vec<&Arc<Task>> = tables.tasks_of_service(service.id).filter(|task| !is_leaving(task)).collect();
+    // A service that joins the other's network needs no name, and the other may only be ready with its help.
+    let joins_network = waiting.spec.task_template.network_owner() == Some(name);
+    if joins_network
+        && dependency.condition == DependencyCondition::ServiceStarted
+        && tasks.iter().any(|task| has_process(task))
+    {
+        return None;
+    }
     if is_met(dependency.condition, service, &tasks) || (dependency.optional && has_given_up(service, &tasks)) {
         return None;
     }
@@ -98,9 +107,10 @@ fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>
     }
     match condition {
         DependencyCondition::ServiceStarted => tasks.iter().any(|task| {
-            // A container with a process counts as started, even if it is not healthy yet.
-            let has_process = task.status.container_status.as_ref().is_some_and(|status| status.pid != 0);
-            has_process || task.status.state == TaskState::Complete || task.running_since.is_some()
+            // The name of a service answers once a task is running. If its health check never passes, the
+            // check may need the waiting service, which Compose would have started.
+            let was_never_healthy = task.status.failure == FailureKind::Unhealthy;
+            task.running_since.is_some() || task.status.state == TaskState::Complete || was_never_healthy
         }),
         // A service also counts as healthy if one of its tasks was healthy and then completed.
         DependencyCondition::ServiceHealthy => tasks.iter().any(|task| {
@@ -119,6 +129,10 @@ fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>
     }
 }
 
+fn has_process(task: &Task) -> bool {
+    task.status.container_status.as_ref().is_some_and(|status| status.pid != 0)
+}
+
 fn has_failed(task: &Task) -> bool {
     matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
 }
@@ -132,7 +146,7 @@ fn has_given_up(service: &Service, tasks: &[&Arc<Task>]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::task::RestartPolicy;
+    use skep_model::task::{ContainerStatus, RestartPolicy};
     use skep_model::{JobStatus, NodeState, ServiceId, ServiceSpec, TaskId, TaskStatus};
     use skep_raft_store::Action;
 
@@ -200,6 +214,28 @@ mod tests {
         world.settle();
         let replaced = |task: &Arc<Task>| task.node_id != Some(lost) && task.status.state == TaskState::Running;
         assert!(tasks(&world).iter().any(replaced), "{:?}", tasks(&world));
+    }
+
+    #[test]
+    fn dependency_has_started_once_its_name_answers_or_its_health_check_has_given_up() {
+        for (state, failure) in [(TaskState::Running, FailureKind::Other), (TaskState::Failed, FailureKind::Unhealthy)]
+        {
+            let mut world = world(DependencyCondition::ServiceStarted, false);
+            world.create_other(ServiceMode::default());
+            world.plan_once();
+            let report = |world: &mut World, state, failure| {
+                let mut task = Task::clone(world.tables.tasks_of_service(OTHER).next().unwrap());
+                let container_status = Some(ContainerStatus { pid: 7, ..ContainerStatus::default() });
+                task.status = TaskStatus { state, failure, container_status, ..TaskStatus::default() };
+                task.running_since = (state == TaskState::Running).then_some(world.now);
+                world.write(vec![Action::Update(task.into())]);
+                world.plan_once();
+            };
+            report(&mut world, TaskState::Starting, FailureKind::Other);
+            assert_eq!(world.state(), "waits until db has started");
+            report(&mut world, state, failure);
+            assert_eq!(world.state(), "assigned");
+        }
     }
 
     #[test]

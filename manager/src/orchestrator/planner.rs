@@ -3,8 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use skep_model::problem::Problem;
 use skep_model::{Object, ObjectKey, Service, TaskId, TaskState, Timestamp};
-use skep_raft_store::{Action, Tables, Transaction};
+use skep_raft_store::{Action, Key, Tables, Transaction};
 
 use super::room::Room;
 use super::scope::{Event, Scope, Timer, awaited_events, takes_something};
@@ -14,8 +15,8 @@ use super::{
     ClusterSnapshot, NextWakeup, Plan, StoreOperation, TaskChange, TaskIdGenerator, addressing, placement, reconcile,
     volumes,
 };
-use crate::allocator;
 use crate::named_volumes::{self, Catalog};
+use crate::{alert_events, allocator};
 
 /// The orchestrator's memory. It is only a cache: it holds nothing that does not follow from the store.
 #[derive(Default)]
@@ -209,8 +210,30 @@ fn rollback_plan(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc
             }
         }
     }
+    announce_rollback(cluster.tables, &mut transaction, before, &after);
     transaction.update(Object::Service(after));
     Plan { transaction, next_run: Some(cluster.now) }
+}
+
+/// Tells the receivers of alerts that an update has failed. If it belongs to a release, that fails next and
+/// has an alert of its own.
+fn announce_rollback(tables: &Tables, tx: &mut Transaction, before: &Service, after: &Service) {
+    let name = &after.spec.name;
+    let mut rollouts = tables.applications.find(Key::Changing).filter_map(|application| application.rollout.as_ref());
+    if rollouts.any(|rollout| rollout.services.contains(name)) {
+        return;
+    }
+    let tasks = tables.tasks_of_service(after.id).filter(|task| task.spec == before.spec.task_template);
+    let failed = tasks.filter(|task| !task.status.error.is_empty()).max_by_key(|task| task.meta.updated_at);
+    let event = Problem {
+        key: format!("rollback/{name}/{}", before.meta.version),
+        cause: format!("the update of service {name} has failed, and was rolled back"),
+        evidence: Vec::from_iter(failed.map(|task| format!("{}: {}", task.slot_name(), task.status.error))),
+        remedy: format!("Read the log with 'skep logs {name}'."),
+        services: vec![name.clone()],
+        ..Problem::default()
+    };
+    alert_events::queue(tables, tx, &event);
 }
 
 /// Writes a service if it has changed, and deletes a removed one once it has no tasks. Returns whether it

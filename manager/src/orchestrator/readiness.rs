@@ -59,6 +59,8 @@ pub struct ServiceProgress {
     pub stable_at: Option<Timestamp>,
     /// The time at which a slot last got its first running or completed task of the current spec.
     pub(crate) last_progress: Timestamp,
+    /// Whether a task has failed, and the restart policy allows no other.
+    pub(crate) has_given_up: bool,
 }
 
 /// The number of slots in each state.
@@ -106,6 +108,7 @@ pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, si
         failed,
         stable_at,
         last_progress: first_runs.into_values().max().unwrap_or_default(),
+        has_given_up: counts.given_up.is_some(),
     }
 }
 

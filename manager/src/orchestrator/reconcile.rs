@@ -38,6 +38,7 @@ pub(super) fn reconcile_service(
         plan.stop_misplaced_tasks(cluster, wakeup);
         colocation::stop_separated_tasks(plan, cluster);
         plan.stop_duplicates();
+        plan.update_targets();
         let wanted = plan.desired_slots(cluster);
         plan.remove_surplus_slots(&wanted);
         if let Some(reason) = dependency.filter(|_| dependencies::has_run(cluster.tables, &plan.service)) {
@@ -51,6 +52,7 @@ pub(super) fn reconcile_service(
             restart::start_replacements(plan, cluster, wakeup);
         }
     }
+    plan.set_drain_timeouts();
     // Scheduled jobs limit their history in `schedule::reconcile`.
     if plan.service.removed || plan.service.spec.schedule.is_none() {
         reaper::reap(plan, cluster);

@@ -12,11 +12,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_model::service::UpdateOrder;
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Task, TaskState, Timestamp};
 
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator};
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
 use crate::named_volumes::mounts::uses_local_volumes;
 
 const DELAY: Duration = Duration::from_secs(5);
@@ -182,10 +183,18 @@ pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapsh
         // node. It must not start before the old task has ended, even if that node is lost.
         let waits_for_node = change.task.node_id.is_none() && uses_local_volumes(&change.task);
         let may_run = |task: &Task| !task.status.state.is_terminal() && task.node_id.is_some();
-        let occupied = history.iter().any(|other| {
-            other.task.id != change.task.id
-                && (blocks_slot(cluster, &other.task) || (waits_for_node && may_run(&other.task)))
-        });
+        // A task on a drained node may need a while for its open requests. New ones should not wait for it.
+        let may_overlap = |task: &Task| {
+            let is_evicted =
+                !task.desired_state.is_wanted() && task.node_id.is_some_and(|node| cluster.must_evict_tasks(node));
+            is_evicted
+                && !task.spec.exclusive
+                && !uses_local_volumes(task)
+                && update_config::effective(cluster, &plan.service, false).order == UpdateOrder::StartFirst
+        };
+        let mut others = history.iter().map(|other| &*other.task).filter(|other| other.id != change.task.id);
+        let occupied = others
+            .any(|other| (blocks_slot(cluster, other) && !may_overlap(other)) || (waits_for_node && may_run(other)));
         if !occupied {
             startable.push(index);
         }

@@ -47,7 +47,7 @@ pub(super) fn reconcile(
         let mut changes = by_run.remove(&Some(run.number)).unwrap_or_default();
         if run.state == RunState::Active {
             let mut part = plan.with_changes(changes);
-            advance_run(&mut part, run, cluster, ids, wakeup);
+            advance_run(&mut part, run, schedule, cluster, ids, wakeup);
             changes = part.changes;
         }
         kept.extend(changes);
@@ -98,6 +98,7 @@ fn start_due_run(plan: &mut ServicePlan, schedule: &Schedule, cluster: &ClusterS
 fn advance_run(
     plan: &mut ServicePlan,
     run: &mut JobRun,
+    schedule: &Schedule,
     cluster: &ClusterSnapshot<'_>,
     ids: TaskIdGenerator<'_>,
     wakeup: &mut NextWakeup,
@@ -108,8 +109,22 @@ fn advance_run(
         (run.state, run.ended_at) = (RunState::Stopped, Some(cluster.now));
         return;
     }
+    let first_start = plan.changes.iter().filter_map(|change| change.task.running_since).min();
+    let is_working = plan.changes.iter().any(|change| !change.task.is_done());
+    if let Some((start, timeout)) = first_start.zip(schedule.timeout).filter(|_| is_working) {
+        let deadline = start.plus(timeout.duration());
+        if cluster.now >= deadline {
+            plan.stop_all_tasks();
+            reaper::reap(plan, cluster);
+            run.timed_out = true;
+            (run.state, run.ended_at) = (RunState::Failed, Some(cluster.now));
+            return;
+        }
+        wakeup.request(deadline);
+    }
     Arc::make_mut(&mut plan.service).job_status =
         Some(JobStatus { iteration: run.number, last_execution: run.started_at });
+    plan.remove_outdated_waiting_tasks();
     plan.stop_misplaced_tasks(cluster, wakeup);
     plan.stop_duplicates();
     let wanted = plan.desired_slots(cluster);

@@ -176,6 +176,36 @@ impl ServicePlan {
         }
     }
 
+    /// Gives the service's current targets to the tasks of the current spec. Outdated tasks keep theirs,
+    /// because their program may listen on another port.
+    pub(super) fn update_targets(&mut self) {
+        let targets = self.service.spec.targets();
+        for change in self.changes.iter_mut().filter(|change| change.is_live()) {
+            if change.task.targets != targets && !has_other_settings(&self.service, &change.task) {
+                change.modify(|task| task.targets = targets.clone());
+            }
+        }
+    }
+
+    /// Gives the tasks that this plan stops the time that the routes allow for open requests.
+    pub(super) fn set_drain_timeouts(&mut self) {
+        for change in self.changes.iter_mut().filter(|change| change.operation == StoreOperation::Update) {
+            if !change.task.desired_state.is_wanted() {
+                change.modify(|task| task.drain_timeout = self.service.spec.drain_timeout());
+            }
+        }
+    }
+
+    /// Removes the tasks of a job that were created with another spec, and have no node yet. Such a task
+    /// may have waited for a migration that has failed.
+    pub(super) fn remove_outdated_waiting_tasks(&mut self) {
+        for change in self.changes.iter_mut().filter(|change| change.is_live()) {
+            if change.task.status.state < TaskState::Assigned && change.task.spec != self.service.spec.task_template {
+                change.advance_desired_state(TaskState::Remove);
+            }
+        }
+    }
+
     fn constraints(&self) -> Vec<Constraint> {
         let texts = &self.service.spec.task_template.placement.constraints;
         texts.iter().filter_map(|text| text.parse().ok()).collect()
@@ -333,6 +363,8 @@ impl ServicePlan {
             volumes: Vec::new(),
             own_names: own_names(spec),
             awaited_ports: Vec::new(),
+            targets: spec.targets(),
+            drain_timeout: None,
         };
         TaskChange { task: Arc::new(task), operation: StoreOperation::Create }
     }
@@ -381,9 +413,11 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
     if let Some(job) = service.job_status {
         return task.job_iteration != Some(job.iteration);
     }
-    if service.moving.contains(&task.id) {
-        return true;
-    }
+    service.moving.contains(&task.id) || has_other_settings(service, task)
+}
+
+/// Returns whether a task lacks a setting of the service that only a new task can get.
+fn has_other_settings(service: &Service, task: &Task) -> bool {
     // When a service gets its first ingress port or route, its tasks must be replaced to get an
     // address in the ingress network. With its last one, they must leave that network. Other changes
     // of these do not affect tasks.

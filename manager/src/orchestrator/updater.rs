@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_model::container::{Mount, MountKind};
+use skep_model::container::MountKind;
 use skep_model::resources::Resources;
 use skep_model::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use skep_model::task::{RestartCondition, Slot};
@@ -18,9 +18,9 @@ use super::readiness::has_health_check;
 use super::restart::{assign_global_task, may_restart};
 use super::room::Room;
 use super::service_plan::ServicePlan;
-use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, colocation};
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
 use crate::control::check_rollback;
-use crate::named_volumes::mounts::{allows_fresh_volumes, uses_local_volumes};
+use crate::named_volumes::mounts::uses_local_volumes;
 
 /// The progress of an update.
 #[derive(Default)]
@@ -68,7 +68,7 @@ pub(super) fn advance(
     }
     let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
     let rolling_back = state == Some(UpdateState::RollbackStarted);
-    let config = config(cluster, &plan.service, rolling_back);
+    let config = update_config::effective(cluster, &plan.service, rolling_back);
     let progress = measure_progress(plan, cluster, &config, started_at, wakeup);
     if too_many_failures(&progress, &config) && handle_failure(plan, cluster, &config, rolling_back) {
         return;
@@ -126,28 +126,6 @@ pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, m
     service.moving.clear();
     service.update_status =
         Some(UpdateStatus { state, started_at: now, completed_at: None, message: message.to_owned() });
-}
-
-/// Returns the service's update configuration, or its rollback configuration if `rolling_back`.
-///
-/// Forces the order stop-first if the tasks write to a local volume, unless the service allows
-/// fresh volumes. With start-first, the old and the new task would write to the same files, which
-/// corrupts a database.
-///
-/// Services that share a network namespace are also updated stop-first. Two tasks in one namespace
-/// cannot listen on the same port, and a new namespace is empty until the other tasks have moved.
-fn config(cluster: &ClusterSnapshot<'_>, service: &Service, rolling_back: bool) -> UpdateConfig {
-    let config = if rolling_back { &service.spec.rollback_config } else { &service.spec.update_config };
-    let mut config = config.clone().unwrap_or(UpdateConfig::ABSENT);
-    let writes_to_volume = |mount: &Mount| !mount.read_only && mount.local_volume().is_some();
-    if service.spec.task_template.container.mounts.iter().any(writes_to_volume) && !allows_fresh_volumes(&service.spec)
-    {
-        config.order = UpdateOrder::StopFirst;
-    }
-    if service.spec.task_template.exclusive || colocation::shares_network(cluster, service) {
-        config.order = UpdateOrder::StopFirst;
-    }
-    config
 }
 
 fn monitor(config: &UpdateConfig) -> Duration {

@@ -23,7 +23,11 @@ pub(super) fn wrong_port(tables: &Tables, service: &Service, tasks: &[&Task], no
     }
     let running = tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running);
     let has_ports = |task: &&&Task| !task.networks.is_empty() || !task.ports.is_empty();
-    running.filter(has_ports).find_map(|task| {
+    // An outdated task is reached at its own ports.
+    let targets = spec.targets();
+    let has_current_targets =
+        |task: &&&Task| task.targets.iter().all(|(frontend, own)| targets.get(frontend) == Some(own));
+    running.filter(has_ports).filter(has_current_targets).find_map(|task| {
         let (open, loopback) = (&task.status.listening_ports, &task.status.loopback_ports);
         let is_open = |port: &u16| open.contains(port);
         let local = published.iter().chain(&routed).find(|port| loopback.contains(port));

@@ -14,7 +14,7 @@ use skep_model::{Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState,
 use skep_raft_store::Tables;
 
 use super::placement::Refusals;
-use super::{failures, ports};
+use super::{failures, ports, runs};
 use crate::orchestrator::dependencies;
 
 /// Maximum length of a chain of dependencies that is followed to its cause.
@@ -128,6 +128,11 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
             reason.remedy = reason.remedy.trim_start().to_owned();
         }
         add("update", format!("service {name} has an unfinished update"), reason);
+    }
+    if let Some(reason) = runs::overdue(service, now) {
+        add("runs", format!("job {name} is overdue"), reason);
+    } else if let Some(reason) = runs::timed_out(service) {
+        add("runs", format!("job {name} has failed"), reason);
     }
     if let Some(reason) = ports::wrong_port(tables, service, &tasks, now) {
         add("ports", format!("service {name} cannot be reached"), reason);

@@ -80,6 +80,7 @@ impl TestProxy {
             },
             services: vec![ServiceRoutes { id: ServiceId::from_u128(1), name: "web".into(), routes }],
             certificates: Vec::new(),
+            own_targets: std::collections::BTreeMap::new(),
         };
         let (backends, roots) = (Backends::new(), RootCertStore::empty());
         let mut proxy = Self { dir, config, backends, client, server, ports, timeouts, roots };

@@ -1,10 +1,11 @@
 //! Tasks that come and go, the handover to a successor, and the daemon's queries.
 
 use std::io::ErrorKind;
-use std::pin::pin;
 
 use http::Request;
 use skep_model::route::Route;
+use skep_model::target::{Frontend, Target};
+use skep_model::units::Nanos;
 use tokio::time::timeout;
 
 use super::fixture::{
@@ -19,7 +20,7 @@ const POST: &str = "POST / HTTP/1.1|Host: a.test|Connection: close|Content-Lengt
 const OK: &str = "HTTP/1.1 200 OK|Content-Length: 2||ok";
 
 #[tokio::test]
-async fn withdrawal_waits_for_open_requests_and_closes_connections() {
+async fn connections_to_a_withdrawn_task_are_closed_as_soon_as_they_have_no_request() {
     let task = ManualTask::new().await;
     start_echo((TASK_2, task.port)).await;
     let mut proxy = TestProxy::start([plain("a.test", task.port)]).await;
@@ -27,17 +28,69 @@ async fn withdrawal_waits_for_open_requests_and_closes_connections() {
     let (mut other, mut pooled) = (proxy.send(GET).await, task.accept().await.0);
     write(&mut pooled, OK).await;
     read_until(&mut other, "ok").await;
-    let mut withdrawal = pin!(proxy.set_tasks([TASK_2]));
-    tokio::select! {
-        () = &mut withdrawal => panic!("a request is still open"),
-        rest = read_to_end(&mut pooled) => assert_eq!(rest, ""),
-    }
+    proxy.set_tasks([TASK_2]).await;
+    assert_eq!(read_to_end(&mut pooled).await, "");
     write(&mut other, GET).await;
     read_until(&mut other, "task: 127.0.45.2|").await;
     write(&mut busy, OK).await;
-    withdrawal.await;
     read_until(&mut waiting, "ok").await;
     assert_eq!(read_to_end(&mut busy).await, "");
+}
+
+#[tokio::test]
+async fn endless_streams_only_end_when_their_service_has_no_other_task() {
+    let upgrade = "Connection: upgrade|Upgrade: websocket|";
+    let events = "200 OK|Content-Type: text/event-stream|Transfer-Encoding: chunked|".to_owned();
+    for (headers, response, data) in [(upgrade, format!("101 Switching|{upgrade}"), "data"), ("", events, "4|data|")] {
+        for has_other_task in [true, false] {
+            let task = ManualTask::new().await;
+            let mut proxy = TestProxy::start([plain("a.test", task.port)]).await;
+            let mut client = proxy.send(&format!("GET / HTTP/1.1|Host: a.test|{headers}|")).await;
+            let (mut stream, _) = task.accept().await;
+            write(&mut stream, &format!("HTTP/1.1 {response}|{data}")).await;
+            read_until(&mut client, "data").await;
+            proxy.set_tasks(has_other_task.then_some(TASK_2)).await;
+            if has_other_task {
+                write(&mut stream, data).await;
+                read_until(&mut client, "data").await;
+            } else {
+                assert_eq!(read_to_end(&mut stream).await, "");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn request_waits_while_the_last_task_is_drained_but_not_after_it_has_stopped() {
+    let route = Route { drain_timeout: Some(Nanos::from_secs(600)), ..plain("a.test", 1) };
+    let mut proxy = TestProxy::with_timeouts([route], ServerTimeouts { task: SHORT, ..ServerTimeouts::DEFAULT }).await;
+    proxy.set_tasks([]).await;
+    let mut client = proxy.send(POST).await;
+    assert!(timeout(SHORT * 3, client.peek(&mut [0])).await.is_err());
+    proxy.backends.clear();
+    proxy.apply().await;
+    check(&read_to_end(&mut client).await, &["503 Service Unavailable"]);
+}
+
+#[tokio::test]
+async fn each_task_is_reached_with_the_settings_of_its_own_version() {
+    let (old_port, new_port) = (start_echo((TASK_1, 0)).await, start_echo((TASK_2, 0)).await);
+    let mut proxy = TestProxy::start([plain("a.test/api", new_port)]).await;
+    let old = Target { port: old_port, strip_prefix: true, https: false };
+    proxy.config.own_targets.insert(TASK_1, [(Frontend::Route("a.test/api".into()), old)].into());
+    proxy.apply().await;
+    check(&proxy.get("a.test/api/x", "").await, &["task: 127.0.45.1|", ">GET /x ", ">x-forwarded-prefix: /api|"]);
+    proxy.set_tasks([TASK_2]).await;
+    check(&proxy.get("a.test/api/x", "").await, &["task: 127.0.45.2|", ">GET /api/x ", "!x-forwarded-prefix"]);
+
+    // A request that waits during a rollback gets the settings of the task that comes.
+    proxy.set_tasks([]).await;
+    let mut client = proxy.send(&POST.replace("POST /", "POST /api/x")).await;
+    assert!(timeout(SHORT, client.peek(&mut [0])).await.is_err());
+    proxy.config.own_targets.clear();
+    proxy.route(0).route = Route { strip_prefix: true, ..plain("a.test/api", old_port) };
+    proxy.set_tasks([TASK_1]).await;
+    check(&read_to_end(&mut client).await, &["task: 127.0.45.1|", ">POST /x "]);
 }
 
 #[tokio::test]

@@ -176,7 +176,10 @@ fn of_application(tables: &Tables, all: &[Problem], name: &str) -> Explanation {
     if let Some(application) = tables.applications.by_name(name) {
         summary += &format!(", at release {}", application.current);
         let newest = applications::releases(tables, application).pop().filter(|it| it.number != application.current);
-        if let Some((number, ReleaseState::Failed(failure))) = newest.map(|release| (release.number, &release.state)) {
+        if let Some((number, ReleaseState::Failed(failure))) = newest.map(|release| (release.number, &release.state))
+            // `all` has late rollbacks.
+            && failure.late_rollback_to.is_none()
+        {
             let then = failure.problem.as_deref().cloned().unwrap_or_else(|| Problem::new("", &failure.cause));
             problems.push(Problem { cause: format!("release {number} was rolled back: {}", then.cause), ..then });
         }

@@ -105,7 +105,8 @@ async fn send(receiver: &ReceiverSpec, cluster: &str, message: &Message) -> Resu
         AlertFormat::Slack => client().await?.post(url).json(&text.slack()),
         AlertFormat::Discord => client().await?.post(url).json(&text.discord()),
         AlertFormat::Ntfy => {
-            let (priority, tags) = if message.begun.is_empty() { ("3", "white_check_mark") } else { ("4", "warning") };
+            let is_good = message.begun.is_empty() && message.events.is_empty();
+            let (priority, tags) = if is_good { ("3", "white_check_mark") } else { ("4", "warning") };
             let request =
                 client().await?.post(url).query(&[("title", &*text.title), ("priority", priority), ("tags", tags)]);
             request.body(text.ntfy())

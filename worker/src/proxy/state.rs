@@ -38,12 +38,26 @@ impl ProxyState {
             NetworkObject::Attachment(attachment) if attachment.node == node => Some(attachment.clone()),
             _ => None,
         })?;
-        let mut config = ProxyConfig { settings: settings.clone(), services: Vec::new(), certificates: Vec::new() };
+        let mut config = ProxyConfig {
+            settings: settings.clone(),
+            services: Vec::new(),
+            certificates: Vec::new(),
+            own_targets: BTreeMap::new(),
+        };
         for object in objects.values() {
             match object {
                 NetworkObject::Routes(routes) => config.services.push(routes.clone()),
                 NetworkObject::Certificate(certificate) => config.certificates.push(certificate.clone()),
                 _ => {}
+            }
+        }
+        for object in &network {
+            if let NetworkObject::Task(task) = object
+                && !task.own_targets.is_empty()
+            {
+                config
+                    .own_targets
+                    .extend(task.addresses.first().map(|&(_, address)| (address, task.own_targets.clone())));
             }
         }
         let serving = network.iter().filter_map(|object| {
@@ -53,14 +67,21 @@ impl ProxyState {
             };
             Some((&service.name, task.rank(objects, avoided), task.addresses.first()?.1))
         });
-        let backends =
+        let mut backends: Backends =
             best_ranked(serving).into_iter().map(|(name, all)| (name.clone(), all.into_iter().collect())).collect();
+        for object in &network {
+            if let NetworkObject::Task(task) = object
+                && let Some(NetworkObject::Service(service)) = objects.get(&NetworkObjectKey::Service(task.service))
+            {
+                backends.entry(service.name.clone()).or_default();
+            }
+        }
         Some(Self { attachment, config, backends, network })
     }
 
     /// Returns the network objects with which `node` can serve after a reboot. Its own tasks have ended.
     pub(super) fn after_reboot(&self, node: NodeId) -> Vec<NetworkObject> {
-        let ProxyConfig { settings, services, certificates } = self.config.clone();
+        let ProxyConfig { settings, services, certificates, own_targets: _ } = self.config.clone();
         let is_own_task = |object: &NetworkObject| matches!(object, NetworkObject::Task(task) if task.node == node);
         let mut objects: Vec<_> = self.network.iter().filter(|object| !is_own_task(object)).cloned().collect();
         objects.push(NetworkObject::ProxySettings(settings));

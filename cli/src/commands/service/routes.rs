@@ -67,6 +67,7 @@ fn set_option(route: &mut Route, key: &str, value: &str) -> anyhow::Result<()> {
         "max-body" => route.max_body = Some(ByteSize(size(value)?)).filter(|size| !size.is_zero()),
         "response-timeout" => route.response_timeout = Some(Nanos(duration(value)?)),
         "idle-timeout" => route.idle_timeout = Some(Nanos(duration(value)?)),
+        "drain-timeout" => route.drain_timeout = Some(Nanos(duration(value)?)),
         "sticky" => match value {
             "true" => DEFAULT_STICKY_COOKIE.clone_into(&mut route.sticky_cookie),
             "false" => route.sticky_cookie.clear(),

@@ -9,11 +9,12 @@ use serde::Serialize;
 use skep_api_types::commands::JobRun;
 use skep_api_types::service::Service;
 use skep_model::schedule::RunState;
+use skep_model::units::Nanos;
 use skep_model::{ServiceSpec, Timestamp};
 
 use crate::client::{Client, read_json};
 use crate::commands::logs::print_frames;
-use crate::commands::values::replace;
+use crate::commands::values::{duration, replace};
 use crate::names::Names;
 use crate::output::{ListArgs, print_error, print_line, print_note};
 use crate::streams::exit_code;
@@ -32,6 +33,9 @@ pub(super) struct ScheduleArgs {
     /// Start a scheduled run even if the previous one has not ended
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     schedule_overlap: Option<bool>,
+    /// Stop a run that takes longer than this, such as 30m; 0 for no limit
+    #[arg(long, value_name = "TIME")]
+    schedule_timeout: Option<String>,
 }
 
 impl ScheduleArgs {
@@ -39,10 +43,13 @@ impl ScheduleArgs {
         if let Some(cron) = &self.schedule {
             spec.schedule.get_or_insert_default().cron.clone_from(cron);
         }
-        if self.schedule_timezone.is_some() || self.schedule_overlap.is_some() {
+        if self.schedule_timezone.is_some() || self.schedule_overlap.is_some() || self.schedule_timeout.is_some() {
             let schedule = spec.schedule.as_mut().context("the service has no schedule: add --schedule")?;
             replace(&mut schedule.time_zone, self.schedule_timezone.clone());
             replace(&mut schedule.overlap, self.schedule_overlap);
+            if let Some(text) = &self.schedule_timeout {
+                schedule.timeout = Some(Nanos(duration(text)?)).filter(|timeout| !timeout.is_zero());
+            }
         }
         Ok(())
     }

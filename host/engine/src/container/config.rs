@@ -537,6 +537,10 @@ pub struct HealthCheck {
     pub retries: u32,
     pub start_period: Duration,
     pub start_interval: Duration,
+    /// Whether the check also runs every second until its first success. Failures of these additional
+    /// checks do not count. Tasks use this, because they are unreachable until they are healthy.
+    #[serde(default)]
+    pub probes_early: bool,
 }
 
 /// The driver that creates root file systems.

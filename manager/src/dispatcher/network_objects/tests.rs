@@ -172,7 +172,7 @@ fn change_at_random(random: &mut StdRng, tables: &Tables, tx: &mut Transaction) 
             let port = PortConfig {
                 publish_mode: PublishMode::Ingress,
                 published_port: 80,
-                target_port: 80,
+                target_port: random.random_range(80..=81),
                 ..PortConfig::default()
             };
             service.endpoint.ports = Vec::from_iter(random.random::<bool>().then_some(port));
@@ -191,7 +191,8 @@ fn change_at_random(random: &mut StdRng, tables: &Tables, tx: &mut Transaction) 
             tx.update(service);
         }
         _ => {
-            let new = task(random.random_range(1..=8), number, network);
+            let targets = tables.services.iter().next().unwrap().spec.targets();
+            let new = Task { targets, ..task(random.random_range(1..=8), number, network) };
             match tables.tasks.get(new.id) {
                 Some(old) if old.is_runnable() => {
                     tx.update(Task { desired_state: TaskState::Shutdown, ..Task::clone(old) })

@@ -7,8 +7,10 @@ use skep_model::container::Mount;
 use skep_model::node::NodeVolume;
 use skep_model::one_off::{OneOff, OneOffSpec};
 use skep_model::schedule::{RunState, Schedule};
+use skep_model::service::{UpdateConfig, UpdateOrder};
 use skep_model::task::{RestartCondition, RestartPolicy};
-use skep_model::{ServiceId, ServiceMode, ServiceSpec, Task, TaskState};
+use skep_model::units::Nanos;
+use skep_model::{Availability, ServiceId, ServiceMode, ServiceSpec, Task, TaskState};
 
 use super::World;
 use crate::control::{Command, ControlError, Outcome, RequestId, ServiceChange, change};
@@ -85,7 +87,7 @@ fn with_volume() -> World {
 
 /// Returns a cluster with a job that runs every ten minutes. Its first run is due in 200 s.
 fn scheduled(overlap: bool) -> World {
-    let schedule = Some(Schedule { cron: "*/10 * * * *".into(), time_zone: String::new(), overlap });
+    let schedule = Some(Schedule { cron: "*/10 * * * *".into(), overlap, ..Schedule::default() });
     let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
     let mut world = World::new(1, ServiceSpec { schedule, mode, ..spec() });
     world.settle();
@@ -153,6 +155,47 @@ fn runs_only_overlap_if_the_schedule_allows_it() {
         assert!(execute(&mut world, Command::TriggerJob { id, number }).is_err(), "a command only counts once");
         stop(&mut world);
         assert!(world.running().is_empty() && states(&world).iter().all(|state| *state == RunState::Stopped));
+    }
+}
+
+#[test]
+fn hung_run_is_a_problem_until_a_timeout_ends_it() {
+    let mut world = scheduled(false);
+    let problems = |world: &World| {
+        let found = crate::problems::of_service(&world.tables, world.service(), world.now);
+        found.into_iter().map(|problem| problem.cause).collect::<Vec<_>>().join("; ")
+    };
+    world.pass(14 * MINUTE);
+    assert_eq!(problems(&world), "");
+    world.pass(MINUTE);
+    assert_eq!(problems(&world), "job app is overdue: run 1 has not ended after 11 min");
+
+    world.change(|service| service.spec.schedule.as_mut().unwrap().timeout = Some(Nanos::from_secs(120)));
+    world.pass(MINUTE);
+    assert_eq!(states(&world), [RunState::Failed, RunState::Active]);
+    assert_eq!(
+        (world.running().as_str(), problems(&world).as_str()),
+        ("n1:1", "job app has failed: run 1 was stopped at its timeout")
+    );
+    world.pass(MINUTE);
+    assert_eq!((states(&world), world.running().as_str()), (vec![RunState::Failed; 2], ""));
+    world.outcome = |_| TaskState::Complete;
+    world.pass(10 * MINUTE);
+    assert_eq!((states(&world).pop(), problems(&world).as_str()), (Some(RunState::Succeeded), ""));
+}
+
+#[test]
+fn replacement_only_waits_for_a_task_on_a_drained_node_if_both_must_not_run_at_once() {
+    for (order, desired) in [(UpdateOrder::StartFirst, TaskState::Running), (UpdateOrder::StopFirst, TaskState::Ready)]
+    {
+        let update_config = Some(UpdateConfig { order, ..UpdateConfig::ABSENT });
+        let mut world = World::new(2, ServiceSpec { update_config, ..spec() });
+        world.settle();
+        let node = world.tables.tasks.iter().find_map(|task| task.node_id).unwrap();
+        world.node(u128::from_be_bytes(node.to_bytes()), |node| node.spec.availability = Availability::Drain);
+        let plan = crate::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+        world.write(plan.transaction.actions);
+        assert_eq!(world.tables.tasks.iter().find(|task| task.is_runnable()).unwrap().desired_state, desired);
     }
 }
 

@@ -41,6 +41,8 @@ const HARMLESS_TEXTS: [&str; 18] = [
     "working_dir",
     "x-routes.",
 ];
+/// The endings of the settings whose numbers are nanoseconds.
+const DURATION_ENDINGS: [&str; 6] = ["timeout", "interval", "period", "delay", "monitor", "window"];
 /// Number of characters that are shown of a digest or an id.
 const SHORT_LEN: usize = 12;
 /// Names of the Engine API, each with its name in Compose files. Other names are converted to snake case.
@@ -226,6 +228,9 @@ fn flatten(all: &mut Settings, path: &str, value: &Value) {
         let renamed = COMPOSE_NAMES.iter().find_map(|(api, name)| Some(format!("{name}{}", path.strip_prefix(api)?)));
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let name = renamed.unwrap_or_else(|| path.to_owned());
+        if let Some(nanos) = value.as_i64().filter(|_| DURATION_ENDINGS.iter().any(|ending| name.ends_with(ending))) {
+            return add(all, name, format!("{:?}", Nanos(nanos).duration()));
+        }
         let has_text = value.is_string() || value.is_array();
         if has_text && !HARMLESS_TEXTS.iter().any(|start| name.starts_with(start)) {
             return add_private(all, name, text);

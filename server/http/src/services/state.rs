@@ -64,7 +64,10 @@ fn describe(tables: &Tables, service: &Service, run: &JobRun) -> api::JobRun {
             RunState::Failed => container.map(|container| container.exit_code).filter(|code| *code != 0),
             RunState::Active | RunState::Stopped => None,
         },
-        error: problem.map(|status| status.error.clone()).unwrap_or_default(),
+        error: match run.timed_out {
+            true => "it was stopped at its timeout".to_owned(),
+            false => problem.map(|status| status.error.clone()).unwrap_or_default(),
+        },
         tasks: tasks.iter().map(|task| task.id.to_string()).collect(),
     }
 }

@@ -26,6 +26,7 @@ pub(super) struct JsonAlert<'a> {
     text: &'a str,
     begun: &'a [Problem],
     ended: Vec<Problem>,
+    events: &'a [Problem],
 }
 
 #[derive(Serialize)]
@@ -55,7 +56,7 @@ impl Text {
         let is_effect =
             |problem: &&Problem| problem.key.starts_with("service/") && nodes.contains(problem.node.as_str());
         let mut paragraphs = Vec::new();
-        for problem in message.begun.iter().filter(|problem| !is_effect(problem)) {
+        for problem in message.events.iter().chain(message.begun.iter().filter(|problem| !is_effect(problem))) {
             let effects = message
                 .begun
                 .iter()
@@ -83,7 +84,14 @@ impl Text {
     pub(super) fn json<'a>(&'a self, cluster: &'a str, message: &'a Message) -> JsonAlert<'a> {
         let ended =
             message.ended.iter().map(|(key, it)| Problem { node: it.node.clone(), ..Problem::new(key, &it.cause) });
-        JsonAlert { cluster, title: &self.title, text: &self.body, begun: &message.begun, ended: ended.collect() }
+        JsonAlert {
+            cluster,
+            title: &self.title,
+            text: &self.body,
+            begun: &message.begun,
+            ended: ended.collect(),
+            events: &message.events,
+        }
     }
 
     /// Returns the body, after the name of the cluster.
