@@ -387,6 +387,7 @@ impl Agent {
                 stopping: self.stopping.clone(),
                 leases: self.leases.clone(),
                 exits: self.config.exits.clone(),
+                shutdown: self.config.shutdown.clone(),
                 desired: handle.desired.subscribe(),
                 drain_timeout: handle.drain_timeout.subscribe(),
             };

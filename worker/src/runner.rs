@@ -23,6 +23,7 @@ use crate::exits::TaskExits;
 use crate::images::ImagePuller;
 use crate::leases::Leases;
 use crate::reporter::TaskStatusReporter;
+use crate::shutdown::{self, ShutdownNotice};
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
@@ -63,6 +64,7 @@ pub(crate) struct TaskRunner {
     pub(crate) stopping: StoppingContainers,
     pub(crate) leases: Leases,
     pub(crate) exits: TaskExits,
+    pub(crate) shutdown: ShutdownNotice,
     pub(crate) desired: watch::Receiver<TaskState>,
     /// The latest [`Task::drain_timeout`].
     pub(crate) drain_timeout: watch::Receiver<Option<Nanos>>,
@@ -467,6 +469,7 @@ impl TaskRunner {
         let outcome = tokio::select! {
             outcome = self.await_state(has_ended) => outcome,
             never = self.report_listening_ports() => never,
+            never = self.drain_before_shutdown() => never,
         };
         match outcome {
             ContainerWaitOutcome::State(state) => self.report_end(&state).await,
@@ -557,17 +560,23 @@ impl TaskRunner {
     }
 
     /// Waits until the task, which no longer gets new connections, has answered its open requests.
-    async fn drain(&self) {
+    async fn drain(&self, timeout: Duration) {
         let state = self.engine.containers().inspect(&self.name()).map(|container| container.state);
         let Ok(ContainerState::Running(running)) = state else { return };
         if !self.task.networks.is_empty() {
-            let timeout = self.drain_timeout.borrow().unwrap_or(DRAIN_TIMEOUT_DEFAULT);
-            draining::drain(&self.overlay, &self.task, running.pid, timeout.duration()).await;
+            draining::drain(&self.overlay, &self.task, running.pid, timeout).await;
         }
     }
 
+    /// Lets a shutdown of the host wait for the task's open requests. Never returns.
+    async fn drain_before_shutdown(&self) -> ContainerWaitOutcome {
+        self.shutdown.drain_when_confirmed(self.drain(shutdown::DRAIN_TIMEOUT)).await;
+        std::future::pending().await
+    }
+
     async fn stop(&mut self, message: &str) {
-        self.drain().await;
+        let timeout = self.drain_timeout.borrow().unwrap_or(DRAIN_TIMEOUT_DEFAULT);
+        self.drain(timeout.duration()).await;
         match self.engine.containers().retire(&self.name()).await {
             Ok(()) | Err(EngineError::NoContainer(_)) => self.report(TaskState::Shutdown, message),
             Err(error) => self.report_error(TaskState::Failed, "shutting down", with_causes(&error)),

@@ -7,18 +7,20 @@ use tokio::sync::watch;
 /// How long a node waits for the leader's confirmation. There may be no leader, for example if the whole cluster
 /// shuts down. The leases of exclusive tasks are then running out, and these tasks need the time to stop.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time for the requests that were sent just before the confirmation.
-const IN_FLIGHT_TIME: Duration = Duration::from_millis(500);
+/// The longest time for which a shutdown waits for open requests, whatever the routes allow.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The notice to the leader that this node is about to stop all its containers.
 #[derive(Clone, Debug, Default)]
 pub struct ShutdownNotice {
     is_given: watch::Sender<bool>,
+    /// Each running task has a receiver until it has answered its requests.
     is_confirmed: watch::Sender<bool>,
 }
 
 impl ShutdownNotice {
-    /// Lets the agent send the notice, and waits until no node sends new connections to this node's tasks.
+    /// Lets the agent send the notice, and waits until no node sends new connections to this node's tasks,
+    /// and they have answered their open requests.
     pub async fn announce(&self) {
         self.is_given.send_replace(true);
         let mut is_confirmed = self.is_confirmed.subscribe();
@@ -26,7 +28,16 @@ impl ShutdownNotice {
             return tracing::warn!("no leader has confirmed the shutdown: requests to this node's tasks may fail");
         }
         tracing::info!("the cluster sends no new connections to this node's tasks");
-        tokio::time::sleep(IN_FLIGHT_TIME).await;
+        drop(is_confirmed);
+        // The tasks give up by themselves at this time.
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.is_confirmed.closed()).await;
+    }
+
+    /// Runs `drain` once the leader has confirmed the notice. The shutdown waits for it.
+    pub(crate) async fn drain_when_confirmed(&self, drain: impl Future<Output = ()>) {
+        let mut is_confirmed = self.is_confirmed.subscribe();
+        drop(is_confirmed.wait_for(|&it| it).await);
+        drain.await;
     }
 
     pub(crate) fn is_given(&self) -> watch::Receiver<bool> {

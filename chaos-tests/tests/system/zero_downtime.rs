@@ -1,4 +1,4 @@
-//! Tests that releases and drains lose no request, even a slow one, and even if the port changes.
+//! Tests that releases, drains and shutdowns lose no request, even a slow one, and even if the port changes.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -89,4 +89,10 @@ fn releases_and_drains_wait_for_slow_requests_and_reach_each_task_at_its_own_por
     during_slow_requests(host, &[80], || drop(host.ok(&["node", "update", "--availability", "drain", node.trim()])));
     host.await_replicas("shop_web", "1/1");
     during_slow_requests(host, &[80], || drop(host.ok(&["service", "scale", "-d", "shop_web=0"])));
+
+    // Only the other worker is left for the task.
+    host.ok(&["service", "scale", "shop_web=1"]);
+    let worker = cluster.hosts().skip(1).find(|worker| worker.name() != node.trim()).unwrap();
+    let [data, run] = [worker.data(), worker.dir().join("run")].map(|path| path.display().to_string());
+    during_slow_requests(host, &[80], || drop(worker.ok(&["shutdown", "--data-root", &data, "--exec-root", &run])));
 }
