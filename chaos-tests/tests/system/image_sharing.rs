@@ -42,8 +42,21 @@ fn image_of_one_node_runs_on_all_nodes() {
     build(host, "1");
 
     let start = Instant::now();
-    let create =
-        [&CREATE[..], &["--mode", "global", "--update-parallelism", "0", "--update-monitor", "1s", "shop"]].concat();
+    let create = [
+        &CREATE[..],
+        &[
+            "--mode",
+            "global",
+            "--update-parallelism",
+            "0",
+            "--update-monitor",
+            "1s",
+            "--rollback-monitor",
+            "1s",
+            "shop",
+        ],
+    ]
+    .concat();
     let output = if has_docker() { host.docker(&create) } else { host.ok(&create) };
     assert!(!output.contains("could not be accessed") && !output.contains("cannot resolve"), "{output}");
     assert!(
@@ -78,6 +91,13 @@ fn image_of_one_node_runs_on_all_nodes() {
     let force = ["service", "update", "-d", "--force", "shop"];
     let _ = if has_docker() { host.docker(&force) } else { host.ok(&force) };
     await_logs(host, "version 3", 3);
+
+    // It does not undo a rollback.
+    host.await_update("shop", "completed");
+    host.ok(&["service", "rollback", "-d", "shop"]);
+    host.await_update("shop", "rollback_completed");
+    host.ok(&force);
+    assert_eq!(image(), second_image);
 }
 
 #[test]

@@ -23,7 +23,7 @@ use skep_model::port::{PortConfig, Protocol};
 use skep_model::service::UpdateConfig;
 use skep_model::task::RestartPolicy;
 use skep_model::units::Nanos;
-use skep_model::{SecretBytes, Service, ServiceSpec};
+use skep_model::{SecretBytes, Service, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
 use super::images::{registry_auth, unpublished_warning};
@@ -114,9 +114,11 @@ async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<Option<Strin
 }
 
 /// Gives a forced update the images that their local tags have now, as after `docker build -t app .`.
-/// Docker does the same, because it stores such tags without a digest. Returns a warning for each change.
+/// Docker does the same, because it stores such tags without a digest. A tag that is older than
+/// `chosen_at` may still name the image that a rollback has left, so it is ignored. Returns a warning in both cases.
 async fn follow_local_tags(
     state: &State,
+    chosen_at: Timestamp,
     spec: &mut ServiceSpec,
     before: &ServiceSpec,
 ) -> Result<Vec<String>, ApiError> {
@@ -138,12 +140,28 @@ async fn follow_local_tags(
             continue;
         }
         let pinned = images.pinned(tag).await?;
-        if pinned.split('@').nth(1) != name.split('@').nth(1) {
+        if pinned.split('@').nth(1) == name.split('@').nth(1) {
+            continue;
+        }
+        if images.get(tag).is_ok_and(|image| image.tagged_at < chosen_at) {
+            warnings.push(format!("the service keeps its image, because {tag} on this host is from before its last deployment or rollback: to use it anyway, add --image {tag}"));
+        } else {
             warnings.push(format!("the image {tag} has changed on this host: the service now uses {pinned}"));
             *name = pinned;
         }
     }
     Ok(warnings)
+}
+
+/// Returns the last known time at which a release or an update has chosen the image of a service.
+fn image_chosen_at(tables: &Tables, service: &Service) -> Timestamp {
+    let image = &service.spec.task_template.container.image;
+    let replaced = tables.tasks_of_service(service.id).filter(|task| task.spec.container.image != *image);
+    let application = service.spec.application().and_then(|name| tables.applications.by_name(name));
+    let releases =
+        application.into_iter().flat_map(|application| skep_manager::applications::releases(tables, application));
+    let times = replaced.map(|task| task.meta.created_at).chain(releases.map(|release| release.meta.created_at));
+    times.max().unwrap_or_default()
 }
 
 /// Returns the tag in an image's reference, unless the reference has only a digest, or one from a
@@ -361,7 +379,8 @@ pub(super) async fn update(
             check_ports(&state, &spec, &[&before.spec])?;
             let is_forced = spec.task_template.force_update != before.spec.task_template.force_update;
             if is_forced && !parse_flag("keepImage", &query.keep_image)? {
-                warnings.extend(follow_local_tags(&state, &mut spec, &before.spec).await?);
+                let chosen_at = image_chosen_at(&tables, before);
+                warnings.extend(follow_local_tags(&state, chosen_at, &mut spec, &before.spec).await?);
             }
             // Only add a digest if the update changes the image.
             if spec.task_template.container.image != before.spec.task_template.container.image {
