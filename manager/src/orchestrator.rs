@@ -39,6 +39,7 @@ use skep_raft_store::{Tables, Transaction};
 use crate::named_volumes::holds::Holds;
 use crate::wakeup::NextWakeup;
 pub(crate) use planner::Planner;
+pub(crate) use reaper::CRASHES_MAX;
 pub(crate) use updater::{roll_back, start_rollback, start_update};
 
 /// Generates the ids of new tasks. Tests use a fixed sequence to make runs repeatable.

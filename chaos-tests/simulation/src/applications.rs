@@ -26,8 +26,6 @@ pub(crate) const BAD_IMAGE: &str = "shop:bad";
 /// The image whose containers exit after [`CRASH_DELAY`], when their release has already succeeded.
 const CRASHING_IMAGE: &str = "shop:crashing";
 const CRASH_DELAY: Duration = Duration::from_secs(4);
-/// One in this many runs ends with such a release.
-const RUNS_PER_CRASHING_RELEASE: u32 = 4;
 const FAULTS_DURATION: Duration = Duration::from_secs(8);
 const PAUSE_MILLIS: Range<u64> = 100..3000;
 /// Time in which a rollout must end after the faults have ended.
@@ -55,19 +53,21 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     faults::end(cluster);
     wait_until_ended(cluster).await?;
     cluster.recover().await?;
-    wait_until_ended(cluster).await?;
-    if rand::random_ratio(1, RUNS_PER_CRASHING_RELEASE) {
-        deploy_crashing_release(cluster).await?;
-    }
-    Ok(faults)
+    wait_until_ended(cluster).await.map(|()| faults)
 }
 
 /// Checks that a release whose service keeps crashing is rolled back, although daemons restart meanwhile.
-async fn deploy_crashing_release(cluster: &Cluster) -> Result<(), String> {
-    let deployment = Box::new(Deployment { force: true, ..*deployment(0, [CRASHING_IMAGE, "shop:0"]) });
-    let deployed = cluster.first_manager().await?.execute(Command::Deploy { deployment }).await;
-    deployed.map_err(|error| format!("cannot deploy: {error}"))?;
-    faults::restart_daemons(cluster, FAULTS_DURATION).await;
+/// Removes the application afterwards, and returns the number of restarts.
+pub(crate) async fn run_crashing_release(cluster: &Cluster) -> Result<u64, String> {
+    let execute = async |command| {
+        let result = cluster.first_manager().await?.execute(command).await;
+        result.map_err(|error| format!("cannot change the application: {error}"))
+    };
+    execute(Command::Deploy { deployment: deployment(0, ["shop:0"; 2]) }).await?;
+    wait_until_ended(cluster).await?;
+    execute(Command::Deploy { deployment: deployment(1, [CRASHING_IMAGE, "shop:1"]) }).await?;
+    let restarts = faults::restart_daemons(cluster, 3 * FAULTS_DURATION).await;
+
     let deadline = Instant::now() + ROLLOUT_TIMEOUT;
     while cluster.checks.tables().services.iter().any(|it| it.spec.task_template.container.image == CRASHING_IMAGE) {
         if Instant::now() > deadline {
@@ -76,7 +76,9 @@ async fn deploy_crashing_release(cluster: &Cluster) -> Result<(), String> {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     cluster.recover().await?;
-    wait_until_ended(cluster).await
+    wait_until_ended(cluster).await?;
+    execute(Command::RemoveApplication { name: NAME.into() }).await?;
+    cluster.recover().await.map(|()| restarts)
 }
 
 /// Returns when the program of a running task crashes by itself. Most never do.

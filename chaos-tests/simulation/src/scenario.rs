@@ -32,6 +32,9 @@ const RUNS_PER_DISTANT_RUN: u32 = 8;
 const RUNS_PER_SCHEDULED_JOB: u32 = 4;
 /// One in this many runs orders certificates. It does so first, while the clocks of all hosts agree.
 const RUNS_PER_CERTIFICATES: u32 = 16;
+/// One in this many runs has a release that crashes late. It also needs clocks that agree: a leader whose clock is
+/// minutes ahead ends the probation.
+const RUNS_PER_CRASHING_RELEASE: u32 = 40;
 /// One in this many runs sends alerts.
 const RUNS_PER_ALERTS: u32 = 12;
 const ROUND_TRIP_MILLIS: Range<u64> = 40..301;
@@ -48,6 +51,9 @@ pub(crate) async fn run() -> Result<Summary, String> {
         distance::check_stable(&cluster, DISTANCE_DURATION).await?;
     }
     let mut faults = if rand::random_ratio(1, RUNS_PER_CERTIFICATES) { certificates::run(&cluster).await? } else { 0 };
+    if rand::random_ratio(1, RUNS_PER_CRASHING_RELEASE) {
+        faults += applications::run_crashing_release(&cluster).await?;
+    }
     if rand::random_ratio(1, RUNS_PER_ALERTS) {
         faults += alerts::run(&cluster).await?;
     }

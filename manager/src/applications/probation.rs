@@ -10,10 +10,8 @@ use skep_model::{Application, NodeState, Service, Task, TaskState, Timestamp};
 use skep_raft_store::Tables;
 
 use super::{release, services};
-use crate::orchestrator::readiness;
+use crate::orchestrator::{CRASHES_MAX, readiness};
 
-/// Number of crashes of one replica that fail a release.
-const CRASHES_MAX: usize = 3;
 /// Two crashes suffice if both tasks ran for this long, because a third may not fit into the period.
 const LONG_RUN: Duration = Duration::from_secs(60);
 
@@ -39,17 +37,17 @@ pub(super) fn find_crash(
 
 fn crash_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now: Timestamp) -> Option<Crash> {
     let period = probation.started_at..=probation.started_at.plus(PROBATION_PERIOD);
-    let has_ended = |task: &Arc<Task>| {
-        matches!(task.status.state, TaskState::Failed | TaskState::Complete) && period.contains(&task.meta.updated_at)
-    };
-    if service.spec.mode.is_job() || service.stopped || !tables.tasks_of_service(service.id).any(has_ended) {
+    // Exit code 0 is no crash: many queue workers exit after a while on purpose, and rely on their restart.
+    let has_crashed =
+        |task: &Arc<Task>| task.status.state == TaskState::Failed && period.contains(&task.meta.updated_at);
+    if service.spec.mode.is_job() || service.stopped || !tables.tasks_of_service(service.id).any(has_crashed) {
         return None;
     }
 
     let progress = readiness::assess(tables, service, now, 0);
     let blamed_since = dependencies_up_since(tables, service)?;
     let mut slots: BTreeMap<Slot, Vec<&Arc<Task>>> = BTreeMap::new();
-    for task in progress.failed.iter().filter(|task| has_ended(task) && task.status.interruption.is_none()) {
+    for task in progress.failed.iter().filter(|task| has_crashed(task) && task.status.interruption.is_none()) {
         if task.running_since.unwrap_or(task.meta.created_at) >= blamed_since {
             slots.entry(task.slot).or_default().push(task);
         }
@@ -65,8 +63,7 @@ fn crash_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now:
         _ if progress.has_given_up => "has crashed, and is not restarted",
         _ => return None,
     };
-    let error = if task.status.error.is_empty() { "its command has exited with code 0" } else { &task.status.error };
-    let cause = format!("service {} {verdict}: {error}", service.spec.name);
+    let cause = format!("service {} {verdict}: {}", service.spec.name, task.status.error);
     Some(Crash { service: service.clone(), task, cause })
 }
 

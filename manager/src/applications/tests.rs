@@ -476,6 +476,9 @@ fn service_that_keeps_crashing_after_its_release_has_succeeded_fails_it() {
         (not_restarted, "service api has crashed, and is not restarted: exit 1"),
     ] {
         let mut world = deployed();
+        let mut settings = skep_model::Cluster::clone(world.tables.cluster().unwrap());
+        settings.spec.orchestration.task_history_retention_limit = 1;
+        world.write(vec![Action::Update(settings.into())]);
         up(&mut world, vec![api, service("worker", "2")]);
         assert!(state(&world).starts_with("at 2; Succeeded Succeeded;"), "{}", state(&world));
         watch(&mut world, 310);
@@ -525,17 +528,33 @@ fn crashes_while_a_dependency_is_down_do_not_fail_a_release() {
 }
 
 #[test]
-fn power_cuts_do_not_fail_a_release() {
-    let mut world = deployed();
-    up(&mut world, vec![service("api", "2")]);
-    for _ in 0..3 {
-        let task = world.tables.tasks.iter().find(|task| task.is_runnable() && task.service_name == "api").unwrap();
-        let interruption = Some(skep_model::task::Interruption::HostFailure);
-        let status = TaskStatus { state: TaskState::Failed, interruption, ..TaskStatus::default() };
-        world.write(vec![Action::Update(Task { status, ..Task::clone(task) }.into())]);
-        watch(&mut world, 30);
+fn power_cuts_and_exits_with_code_0_do_not_fail_a_release() {
+    let power_cut = Some(skep_model::task::Interruption::HostFailure);
+    for (end, interruption) in [(TaskState::Failed, power_cut), (TaskState::Complete, None)] {
+        let mut world = deployed();
+        up(&mut world, vec![service("api", "2")]);
+        for _ in 0..3 {
+            let task = world.tables.tasks.iter().find(|task| task.is_runnable() && task.service_name == "api").unwrap();
+            let status = TaskStatus { state: end, interruption, ..TaskStatus::default() };
+            world.write(vec![Action::Update(Task { status, ..Task::clone(task) }.into())]);
+            watch(&mut world, 30);
+        }
+        assert_eq!(state(&world), "at 2; Succeeded Succeeded; api:2 worker:1");
     }
-    assert_eq!(state(&world), "at 2; Succeeded Succeeded; api:2 worker:1");
+}
+
+#[test]
+fn release_says_that_it_waits_for_an_old_task() {
+    let mut world = deployed();
+    let second = deployment(&world, vec![service("api", "2")]);
+    submit(&mut world, second).unwrap();
+    let plan = crate::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+    world.write(plan.transaction.actions);
+    let all = progress(&world.tables, world.tables.applications.by_name("shop").unwrap(), world.now);
+    let details = all.into_iter().map(|(_, progress)| progress.detail).collect::<String>();
+    for text in [details, problems(&world).concat()] {
+        assert!(text.contains("old task has finished its requests"), "{text}");
+    }
 }
 
 #[test]

@@ -20,6 +20,8 @@ const FAILURES_MAX: usize = 4;
 /// The longest time for which the first tasks of a service are monitored if they have a health check
 /// or a published TCP port. Such tasks have already shown that they work.
 const CHECKED_MONITOR_PERIOD: Duration = Duration::from_secs(1);
+/// Describes a task for which [`waits_for_old_task`] is true.
+pub(crate) const WAITING_FOR_OLD_TASK: &str = "waiting until the old task has finished its requests and stopped";
 
 /// The state of a service as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,6 +136,9 @@ fn count_slots(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, may_finish: bo
             }
             TaskState::Running if task.is_runnable() && !plan.is_job() => counts.running += 1,
             TaskState::Running if task.is_runnable() => counts.waiting = Some("the job is running".to_owned()),
+            TaskState::Assigned | TaskState::Accepted | TaskState::Ready if waits_for_old_task(task, &tasks) => {
+                counts.waiting = Some(WAITING_FOR_OLD_TASK.to_owned());
+            }
             TaskState::Preparing => counts.waiting = Some("getting the image".to_owned()),
             TaskState::Starting if task.status.container_status.as_ref().is_some_and(|status| status.pid != 0) => {
                 counts.waiting = Some(task.status.message.clone());
@@ -184,6 +189,12 @@ fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (R
         _ => last_error.map_or_else(|| "starting".to_owned(), |error| format!("restarting after {error}")),
     };
     (Readiness::Starting, detail)
+}
+
+/// Returns whether a task may not start, because another of the tasks in its slot is still stopping.
+pub(crate) fn waits_for_old_task(task: &Task, slot: &[&Task]) -> bool {
+    let is_stopping = |other: &&Task| other.status.state == TaskState::Running && !other.desired_state.is_wanted();
+    task.desired_state == TaskState::Ready && slot.iter().any(is_stopping)
 }
 
 fn is_paused(service: &Service) -> bool {

@@ -5,11 +5,15 @@ use std::collections::BTreeMap;
 
 use skep_model::TaskState;
 use skep_model::task::Slot;
+use skep_raft_store::Key;
 
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, StoreOperation};
 use crate::leases::may_hold_lease;
 use crate::named_volumes::mounts::uses_local_volumes;
+
+/// Number of crashes of one replica that fail a release on probation.
+pub(crate) const CRASHES_MAX: usize = 3;
 
 pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
     for change in &mut plan.changes {
@@ -27,7 +31,11 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
     // Keep at least `max_attempts + 1` tasks per slot, because the restart policy counts a slot's
     // ended tasks to enforce `max_attempts`.
     let counted = attempts.map_or(0, |attempts| usize::try_from(attempts).unwrap_or(usize::MAX).saturating_add(1));
-    let limit = usize::try_from(cluster.history_limit).unwrap_or(0).max(counted).max(1);
+    let mut limit = usize::try_from(cluster.history_limit).unwrap_or(0).max(counted).max(1);
+    // The probation of a release counts crashes in the same way.
+    if limit <= CRASHES_MAX && is_on_probation(plan, cluster) {
+        limit = CRASHES_MAX + 1;
+    }
     let mut per_slot: BTreeMap<Slot, usize> = BTreeMap::new();
     for change in plan.changes.iter_mut().rev().filter(|change| change.operation != StoreOperation::Delete) {
         let seen = per_slot.entry(change.task.slot).or_default();
@@ -42,4 +50,10 @@ pub(super) fn reap(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
             change.operation = StoreOperation::Delete;
         }
     }
+}
+
+fn is_on_probation(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> bool {
+    let mut probations =
+        cluster.tables.applications.find(Key::Changing).flat_map(|application| &application.probations);
+    probations.any(|probation| probation.services.contains(&plan.service.spec.name))
 }

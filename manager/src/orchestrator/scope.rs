@@ -132,9 +132,13 @@ impl Scope {
             Object::Cluster(_) | Object::Volume(_) | Object::NamedVolume(_) | Object::BackupTarget(_) => {
                 self.events.insert(Event::Volumes);
             }
+            Object::Application(application) => {
+                let watched = application.probations.iter().flat_map(|probation| &probation.services);
+                self.services
+                    .extend(watched.filter_map(|name| tables.services.by_name(name)).map(|service| service.id));
+            }
             Object::Secret(_)
             | Object::Config(_)
-            | Object::Application(_)
             | Object::Release(_)
             | Object::Certificate(_)
             | Object::User(_)

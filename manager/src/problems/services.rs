@@ -15,7 +15,7 @@ use skep_raft_store::Tables;
 
 use super::placement::Refusals;
 use super::{failures, ports, runs};
-use crate::orchestrator::dependencies;
+use crate::orchestrator::{dependencies, readiness};
 
 /// Maximum length of a chain of dependencies that is followed to its cause.
 const DEPENDENCY_DEPTH_MAX: usize = 8;
@@ -207,6 +207,8 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
     }
     let Some((task, lost)) = latest else {
         let message = starting.filter(|task| task.status.state == TaskState::Starting).map(|task| &task.status.message);
+        let is_held = starting.is_some_and(|task| readiness::waits_for_old_task(task, &slots[&task.slot]));
+        let message = if is_held { Some(readiness::WAITING_FOR_OLD_TASK) } else { message.map(String::as_str) };
         let detail = message.filter(|text| *text != "starting").map(|text| format!(" ({text})")).unwrap_or_default();
         return (starting.is_some() || finished == 0)
             .then(|| Problem::new("", format!("its tasks are starting{detail}")));

@@ -14,7 +14,9 @@ use skep_raft_store::Tables;
 /// The file names of the sockets that serve the Engine API without a token.
 const SOCKET_NAMES: [&str; 3] = ["docker.sock", "skep.sock", "read-only.sock"];
 /// The beginnings of the labels with which containers register with a proxy.
-const PROXY_LABELS: [&str; 2] = ["traefik.http.", "traefik.enable"];
+const PROXY_LABELS: [&str; 2] = ["traefik.", "caddy"];
+/// The variable with which containers register with nginx-proxy.
+const PROXY_VARIABLE: &str = "VIRTUAL_HOST=";
 
 /// Returns a warning if a service mounts the daemon's socket, and may miss containers on other nodes.
 #[must_use]
@@ -34,7 +36,7 @@ pub fn socket_warning(tables: &Tables, spec: &ServiceSpec) -> Option<String> {
     let wants_manager =
         constraints.iter().any(|text| text.trim().starts_with("node.role")) && own.iter().all(is_manager);
     let is_global = matches!(spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
-    if (is_global || wants_manager) && !others.into_iter().any(has_proxy_labels) {
+    if (is_global || wants_manager) && !others.into_iter().any(registers_with_proxy) {
         return None;
     }
     Some(format!(
@@ -52,8 +54,10 @@ fn is_socket(mount: &Mount) -> bool {
     mount.kind == MountKind::Bind && SOCKET_NAMES.iter().any(|socket| name == Some(socket.as_ref()))
 }
 
-fn has_proxy_labels(spec: &ServiceSpec) -> bool {
-    spec.task_template.container.labels.keys().any(|key| PROXY_LABELS.iter().any(|start| key.starts_with(start)))
+fn registers_with_proxy(spec: &ServiceSpec) -> bool {
+    let container = &spec.task_template.container;
+    container.labels.keys().any(|key| PROXY_LABELS.iter().any(|start| key.starts_with(start)))
+        || container.env.iter().any(|variable| variable.starts_with(PROXY_VARIABLE))
 }
 
 /// Returns the nodes that satisfy the constraints of a service.

@@ -283,6 +283,7 @@ fn tool_with_the_socket_gets_a_warning_until_it_follows_a_remedy() {
     let (one, manager, first) = (ServiceMode::default(), "node.role==manager", "node.hostname==n1");
     assert!(warns(3, one, "", "", "any") && warns(3, one, first, "", "any"));
     assert!(warns(3, one, manager, "", "traefik.enable") && warns(3, ServiceMode::Global, "", "", "traefik.enable"));
+    assert!(warns(3, one, manager, "", "traefik.tcp.routers.db.rule") && warns(3, one, manager, "", "caddy"));
     assert!(!warns(1, one, "", "", "traefik.enable") && !warns(3, one, first, first, "traefik.enable"));
     assert!(!warns(3, one, manager, "", "any") && !warns(3, ServiceMode::Global, "", "", "any"));
 }
