@@ -87,6 +87,13 @@ pub(crate) fn token() -> Option<String> {
 }
 
 impl ConnectionArgs {
+    /// Returns whether the options name a daemon that may run on another host.
+    #[cfg(feature = "daemon")]
+    pub(crate) fn may_be_remote(&self) -> bool {
+        let is_remote_host = self.host.as_ref().is_some_and(|host| !host.starts_with("unix://"));
+        is_remote_host || self.context.as_ref().is_some_and(|name| name != "default")
+    }
+
     /// Returns the name of the selected context.
     pub(crate) fn context(&self) -> anyhow::Result<String> {
         match (&self.context, &self.host) {

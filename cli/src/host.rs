@@ -13,6 +13,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory as _;
 
+use crate::client::ConnectionArgs;
 use crate::{Cli, Command, output};
 
 /// Returns whether [`run`] implements a command.
@@ -21,13 +22,14 @@ pub(crate) fn has_command(command: &Command) -> bool {
     matches!(command, Check | ClusterVersion | Daemon(_) | Demo | Setup(_) | Shutdown(_) | Uninstall(_))
 }
 
-/// Runs a command for which [`has_command`] is true. `host` is the value of `--host`.
-pub(crate) fn run(command: Command, host: Option<String>) -> anyhow::Result<ExitCode> {
+/// Runs a command for which [`has_command`] is true.
+pub(crate) fn run(command: Command, target: ConnectionArgs) -> anyhow::Result<ExitCode> {
+    check_target(&command, &target)?;
     let done = match command {
         Command::Check => return Ok(if setup::check()? { ExitCode::SUCCESS } else { ExitCode::FAILURE }),
         Command::ClusterVersion => output::print_line(&skep_daemon::supported_version().to_string()),
         // With `daemon`, --host is the address to listen on.
-        Command::Daemon(args) => return run_daemon(*args, host),
+        Command::Daemon(args) => return run_daemon(*args, target.host),
         Command::Demo => demo::run(),
         Command::Setup(args) => setup::run(&args, Cli::command()),
         Command::Shutdown(args) => shutdown::run(args),
@@ -35,6 +37,15 @@ pub(crate) fn run(command: Command, host: Option<String>) -> anyhow::Result<Exit
         _ => unreachable!("main passes all other commands to the client"),
     };
     done.map(|()| ExitCode::SUCCESS)
+}
+
+/// Fails if the user probably means another host, because the command would work on this one.
+fn check_target(command: &Command, target: &ConnectionArgs) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        matches!(command, Command::Daemon(_)) || !target.may_be_remote(),
+        "this command only works on the host on which it runs: log in there, and leave out --host and --context"
+    );
+    Ok(())
 }
 
 /// Turns the command line `skepd …` into `skep daemon …`. Returns others unchanged.
@@ -97,4 +108,24 @@ fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow
         .build()?;
     skep_daemon::run(&runtime, config, &set_log_level)?;
     Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[test]
+    fn command_for_this_host_is_refused_if_it_names_another() {
+        for (line, is_allowed) in [
+            ("skep -H ssh://n2 shutdown", false),
+            ("skep --context production uninstall", false),
+            ("skep -H unix:///run/skep.sock shutdown", true),
+            ("skep -H tcp://127.0.0.1:2375 daemon", true),
+        ] {
+            let cli = Cli::try_parse_from(line.split(' ')).unwrap();
+            assert_eq!(check_target(&cli.command, &cli.target).is_ok(), is_allowed, "{line}");
+        }
+    }
 }

@@ -251,7 +251,7 @@ fn main() -> ExitCode {
             Err(anyhow::anyhow!("this command cannot be used with --node: run it on that host"))
         }
         #[cfg(feature = "daemon")]
-        command if host::has_command(&command) => host::run(command, cli.target.host),
+        command if host::has_command(&command) => host::run(command, cli.target),
         Command::Context(command) => cli
             .target
             .context()

@@ -160,6 +160,7 @@ pub(super) fn load_files(sources: &ComposeSources, interpolates: bool) -> anyhow
     for name in &loaded.unset_variables {
         print_note(format!("variable {name} is not set: using an empty string"));
     }
+    loaded.warnings.iter().for_each(print_warning);
     Ok(loaded)
 }
 

@@ -106,8 +106,12 @@ fn labels(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::R
     let mut labels = BTreeMap::new();
     if let Some(field) = keys.take("label_file") {
         for file in field.texts()? {
-            let entries =
-                environment::read_file(scope.reader, &field.resolve(&file), &|name| labels.get(name).cloned());
+            let entries = environment::read_file(
+                scope.reader,
+                &field.resolve(&file),
+                &|name| labels.get(name).cloned(),
+                &mut scope.warnings.borrow_mut(),
+            );
             labels.extend(field.with_location(entries)?.into_iter().filter_map(|(name, value)| Some((name, value?))));
         }
     }
@@ -157,7 +161,7 @@ fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyh
         let entries = if is_raw {
             environment::read_raw_file(scope.reader, &path)
         } else {
-            environment::read_file(scope.reader, &path, &lookup)
+            environment::read_file(scope.reader, &path, &lookup, &mut scope.warnings.borrow_mut())
         };
         let complete =
             |(name, value): (String, Option<String>)| value.or_else(|| lookup(&name)).map(|value| (name, Some(value)));

@@ -10,6 +10,8 @@ use crate::interpolation::{InterpolationError, VariableLookup, expand};
 #[derive(Clone, Debug, Default)]
 pub struct ComposeEnvironment {
     pub(crate) variables: BTreeMap<String, String>,
+    /// The warnings about the env files that were added.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl ComposeEnvironment {
@@ -23,7 +25,8 @@ impl ComposeEnvironment {
     pub(crate) fn add_files(&mut self, files: &dyn FileReader, paths: &[PathBuf]) -> anyhow::Result<()> {
         let mut added: BTreeMap<String, String> = BTreeMap::new();
         for path in paths {
-            let entries = read_file(files, path, &|name| self.get(name).or_else(|| added.get(name).cloned()))?;
+            let lookup = |name: &str| self.variables.get(name).or_else(|| added.get(name)).cloned();
+            let entries = read_file(files, path, &lookup, &mut self.warnings)?;
             added.extend(entries.into_iter().filter_map(|(name, value)| Some((name, value?))));
         }
         added.append(&mut self.variables);
@@ -35,14 +38,22 @@ impl ComposeEnvironment {
 /// A variable's name and value. The value is `None` if the env file contains only the name.
 pub(crate) type EnvFileEntry = (String, Option<String>);
 
-/// Reads a file with one variable per line.
+/// Reads a file with one variable per line. Adds a warning for each value that refers to an unset variable.
 pub(crate) fn read_file(
     files: &dyn FileReader,
     path: &Path,
     lookup: VariableLookup<'_>,
+    warnings: &mut Vec<String>,
 ) -> anyhow::Result<Vec<EnvFileEntry>> {
-    let text = files.read_text(path)?;
-    parse(&text, lookup).map_err(|reason| anyhow::anyhow!("cannot parse {}: {reason}", path.display()))
+    let (text, mut found) = (files.read_text(path)?, Vec::new());
+    let entries = parse(&text, lookup, &mut found)
+        .map_err(|reason| anyhow::anyhow!("cannot parse {}: {reason}", path.display()))?;
+    for warning in found.into_iter().map(|reason| format!("{}, {reason}", path.display())) {
+        if !warnings.contains(&warning) {
+            warnings.push(warning);
+        }
+    }
+    Ok(entries)
 }
 
 /// Reads an env file with `format: raw`, whose values have no quotes, comments or variables.
@@ -56,8 +67,8 @@ pub(crate) fn read_raw_file(files: &dyn FileReader, path: &Path) -> anyhow::Resu
 }
 
 /// Parses an env file in Compose format. Values may be quoted, and variables are expanded except
-/// within single quotes. Errors never quote the file, which usually has passwords.
-fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<EnvFileEntry>, String> {
+/// within single quotes. Errors and warnings never quote the file, which usually has passwords.
+fn parse(text: &str, lookup: VariableLookup<'_>, warnings: &mut Vec<String>) -> Result<Vec<EnvFileEntry>, String> {
     let mut variables: Vec<EnvFileEntry> = Vec::new();
     // Some editors begin a file with a byte-order mark.
     let mut rest = text.trim_start_matches('\u{feff}').trim_start();
@@ -85,9 +96,10 @@ fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<EnvFileEntry>, St
             let earlier = variables.iter().rev().find(|(known, _)| known == name);
             lookup(name).or_else(|| earlier?.1.clone())
         };
+        let mut unset = Vec::new();
         let value = match value {
             EnvFileValue::Literal(text) => text,
-            EnvFileValue::WithVariables(text) => expand(&text, &earlier, &mut Vec::new()).map_err(|error| match error {
+            EnvFileValue::WithVariables(text) => expand(&text, &earlier, &mut unset).map_err(|error| match error {
                 InterpolationError::Required(reason) => format!("line {}: {reason}", number()),
                 InterpolationError::Syntax(_) => format!(
                     "line {}: the value of {name} has an invalid ${{…}}: correct it, or put the value in single quotes",
@@ -95,6 +107,13 @@ fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<Vec<EnvFileEntry>, St
                 ),
             })?,
         };
+        if !unset.is_empty() {
+            warnings.push(format!(
+                "line {}: the value of {name} refers to an unset variable, which is left out: for a literal $, put the value \
+                 in single quotes",
+                number()
+            ));
+        }
         variables.push((name.to_owned(), Some(value)));
         rest = after.trim_start();
     }
@@ -150,7 +169,7 @@ mod tests {
     fn check(text: &str, want: &[(&str, Option<&str>)]) {
         let lookup = |name: &str| (name == "HOST").then(|| "db".to_owned());
         let want: Vec<_> = want.iter().map(|(name, value)| ((*name).to_owned(), value.map(str::to_owned))).collect();
-        assert_eq!(parse(text, &lookup).unwrap(), want, "{text}");
+        assert_eq!(parse(text, &lookup, &mut Vec::new()).unwrap(), want, "{text}");
     }
 
     #[test]
@@ -163,6 +182,14 @@ mod tests {
     }
 
     #[test]
+    fn password_with_a_dollar_sign_is_not_shortened_without_a_warning() {
+        let mut warnings = Vec::new();
+        parse("A='pa$sesame'\nB=pa$sesame\nC=$A${D:-}", &|_| None, &mut warnings).unwrap();
+        let [warning] = &warnings[..] else { panic!("{warnings:?}") };
+        assert!(warning.starts_with("line 2: the value of B") && !warning.contains("sesame"), "{warning}");
+    }
+
+    #[test]
     fn invalid_lines_are_reported_without_their_values() {
         for (text, want) in [
             ("A=1\n\nsesame open", "line 3: expected NAME=VALUE"),
@@ -171,7 +198,7 @@ mod tests {
             ("A=${sesame!}", "line 1: the value of A has an invalid ${…}"),
             ("A=sesame${B:?}", "line 1: required variable B is missing"),
         ] {
-            let error = parse(text, &|_| None).unwrap_err();
+            let error = parse(text, &|_| None, &mut Vec::new()).unwrap_err();
             assert!(error.starts_with(want) && !error.contains("sesame"), "{error}");
         }
     }

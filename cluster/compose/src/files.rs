@@ -39,6 +39,8 @@ pub struct MergedComposeFiles {
     pub files: Vec<PathBuf>,
     /// The variables that were replaced with an empty string, because they are not set.
     pub unset_variables: Vec<String>,
+    /// The warnings about the `.env` files.
+    pub warnings: Vec<String>,
 }
 
 impl MergedComposeFiles {
@@ -86,7 +88,7 @@ impl ComposeSources {
         };
         let mut files: Vec<PathBuf> = files.iter().map(|path| absolute(path)).collect();
         let mut env_files: Vec<PathBuf> = env_files.iter().map(|path| absolute(path)).collect();
-        let mut environment = ComposeEnvironment { variables: host.variables.clone() };
+        let mut environment = ComposeEnvironment { variables: host.variables.clone(), warnings: Vec::new() };
         if let Some(list) = environment.get("COMPOSE_ENV_FILES").filter(|list| !list.is_empty() && env_files.is_empty())
         {
             env_files = list.split(',').map(|path| absolute(Path::new(path))).collect();
@@ -177,7 +179,12 @@ impl ComposeSources {
             .insert(NAME_VARIABLE.to_owned(), self.name_with(name.filter(|name| !name.is_empty())));
         let content = reader.read_all(&self.files, &self.dir)?;
         let files = reader.texts.into_keys().filter(|path| path.is_absolute()).collect();
-        Ok(MergedComposeFiles { content, files, unset_variables: reader.unset })
+        Ok(MergedComposeFiles {
+            content,
+            files,
+            unset_variables: reader.unset,
+            warnings: self.environment.warnings.clone(),
+        })
     }
 }
 

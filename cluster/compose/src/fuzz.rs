@@ -55,7 +55,7 @@ fn check_networks(content: YamlNode) {
         "stack",
         &sources,
         &settings,
-        &MergedComposeFiles { content, files: Vec::new(), unset_variables: Vec::new() },
+        &MergedComposeFiles { content, files: Vec::new(), unset_variables: Vec::new(), warnings: Vec::new() },
     ) else {
         return;
     };
