@@ -1,5 +1,6 @@
 //! Sends a request to a task: waits for one, connects, and retries if that is safe.
 
+use std::io::ErrorKind;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
@@ -116,6 +117,10 @@ impl Upstream<'_> {
                     ));
                 }
                 task.set_reachable(result.is_ok());
+                // The task has answered, but not with TLS that the proxy understands. Waiting will not change that.
+                if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData) {
+                    return Err(StatusCode::BAD_GATEWAY);
+                }
                 if let Some(connection) = result.ok().filter(|_| !task.is_withdrawn()) {
                     return Ok((lease, connection));
                 }

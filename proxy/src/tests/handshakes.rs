@@ -120,3 +120,13 @@ async fn container_that_only_speaks_https_is_reached_under_each_name() {
     drop(server);
     check(&read_to_end(&mut client).await, &["200 OK", "|ok|0||"]);
 }
+
+#[tokio::test]
+async fn task_that_does_not_speak_tls_gets_status_502_at_once() {
+    let task = ManualTask::new().await;
+    let proxy = TestProxy::start([Route { container_https: true, ..plain("a.test", task.port) }]).await;
+    let mut client = proxy.send("GET / HTTP/1.1|Host: a.test|Connection: close||").await;
+    let (mut server, _) = soon(task.listener.accept()).await.unwrap();
+    write(&mut server, "HTTP/1.1 400 Bad Request||").await;
+    check(&read_to_end(&mut client).await, &["502 Bad Gateway"]);
+}
