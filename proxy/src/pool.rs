@@ -65,7 +65,7 @@ impl TaskConnection {
             let mut builder = http1::Builder::new();
             builder.max_buf_size(BUFFER_LEN_MAX).max_headers(headers::COUNT_MAX);
             builder.preserve_header_case(true).title_case_headers(true);
-            // The proxy writes all headers anew, so the client never sees these mistakes.
+            // The proxy writes all headers itself, so the client never sees these mistakes.
             builder.allow_spaces_after_header_name_in_responses(true);
             builder.allow_obsolete_multiline_headers_in_responses(true).ignore_invalid_headers_in_responses(true);
             let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;

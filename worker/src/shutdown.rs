@@ -7,7 +7,7 @@ use tokio::sync::watch;
 /// How long a node waits for the leader's confirmation. There may be no leader, for example if the whole cluster
 /// shuts down. The leases of exclusive tasks are then running out, and these tasks need the time to stop.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest time for which a shutdown waits for open requests, whatever the routes allow.
+/// The longest time for which a shutdown waits for open requests, even if a route allows more.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The notice to the leader that this node is about to stop all its containers.

@@ -97,7 +97,7 @@ impl Observations {
             let last_seen = self.seen.get(key).map_or(self.start, |&(_, last)| last);
             ((key, alert), alert.node.as_str(), self.now - last_seen)
         });
-        // A problem that has only just vanished may come back, whatever else has ended.
+        // A problem that has just vanished may come back, even if other problems of its node have ended.
         let gone = gone.filter(|(.., age)| *age >= GAP_MAX.max(delay / 2));
         Message {
             begun,

@@ -1,4 +1,4 @@
-//! Finds the problems of which nobody can tell at the moment whether they have ended.
+//! Finds the problems that cannot be observed at the moment, so that their alerts stay open.
 //!
 //! [`find`](super::find) only reports what it sees. A node that is down reports no full disk, and a task
 //! that has just started has not crashed yet. The absence of such a problem is therefore no good news.
