@@ -7,7 +7,7 @@ TARGET = $$(rustc -vV | sed -n 's/^host: //p')
 STATIC := LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$$(scripts/libdir)" \
 	RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static"
 
-PROTO := $(wildcard cluster/rpc/proto/*.proto host/buildkit-protocol/proto/*.proto cluster/csi/proto/*.proto)
+PROTO := $(wildcard model/rpc/proto/*.proto host/buildkit-protocol/proto/*.proto volumes/csi/proto/*.proto)
 
 PROFILE = quick
 FEATURES = $(if $(filter release,$(PROFILE)),cloud-logs)
@@ -72,7 +72,7 @@ fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 compare-compose: ## Record the answers of docker compose 5 again, and compare on random files
 	@scripts/bootstrap build
 	@mkdir -p target
-	scripts/record-compose cluster/compose/tests/cases/*.txt
+	scripts/record-compose model/compose/tests/cases/*.txt
 	scripts/record-compose --generate $(SEED) 500 target/generated-compose.txt
 	SKEP_UPDATE_DOCS=1 SKEP_GENERATED_CASES=$(CURDIR)/target/generated-compose.txt \
 		cargo test --locked --package skep-compose comparison

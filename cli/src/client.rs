@@ -15,13 +15,12 @@ use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use skep_api_types::{ErrorMessage, json};
+pub(crate) use skep_model::escape;
 
 use crate::context::ContextStore;
 use crate::credentials::{DEFAULT_CONTEXT, DockerCliConfig};
 use crate::endpoint::{DaemonEndpoint, DaemonStream, TlsFiles};
 use crate::pipes::{Body, full_body};
-
-pub(crate) use skep_model::escape;
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
 /// The socket that any account may open, and on which requests need a token.

@@ -32,7 +32,6 @@ use std::process::ExitCode;
 use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-
 use converge::release::Interrupted;
 
 /// Run applications on one host or on a cluster, with the Docker Engine API
@@ -414,7 +413,7 @@ mod tests {
     fn all_commands_and_options_that_messages_suggest_exist() {
         use clap::error::ErrorKind::{ArgumentConflict, InvalidSubcommand, UnknownArgument};
         let mut texts = Vec::new();
-        for dir in ["cli", "cluster", "manager", "server", "worker"] {
+        for dir in ["cli", "manager", "model", "server", "volumes", "worker"] {
             read_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(dir), &mut texts);
         }
         let quoted = texts.iter().flat_map(|text| text.split(" 'skep ").skip(1)).filter_map(|it| it.split_once('\''));

@@ -12,9 +12,9 @@ use console::StyledObject;
 use serde::Serialize;
 use serde_json::Value;
 use skep_model::Timestamp;
+use table::Table;
 
 use crate::client::escape;
-use table::Table;
 
 /// Whether the command continues after its standard output was closed.
 static CONTINUES_WITHOUT_READER: AtomicBool = AtomicBool::new(false);

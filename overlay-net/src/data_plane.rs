@@ -2,11 +2,10 @@
 //! that the daemon needs after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
 use skep_host_net::RuleWatch;
 use skep_host_net::conntrack::{UdpForwards, keep_half_closed_connections};

@@ -3,10 +3,9 @@
 //! A new key is announced to the peers before it is used, and the old one remains valid for a while
 //! afterwards. So there always is a tunnel that both sides accept.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use boringtun::x25519::{PublicKey, StaticSecret};
 use skep_model::SecretBytes;

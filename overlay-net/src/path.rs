@@ -21,17 +21,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use serde::{Deserialize, Serialize};
-use skep_host_net::Netns;
-use tokio::net::{UnixListener, UnixStream};
-
-use crate::sys;
 pub(crate) use message::TunnelStatus;
 use message::{DataPathRequest, DataPathResponse, DataPathState, DnsZoneKey, receive, send};
 use queue::TapQueue;
+use serde::{Deserialize, Serialize};
+use skep_host_net::Netns;
 use skep_name_server::NameServers;
+use tokio::net::{UnixListener, UnixStream};
 pub use traffic::DATA_PATH_QUEUES_MAX;
 use tunnels::Tunnels;
+
+use crate::sys;
 
 /// Name of the TAP device through which packets enter and leave the encrypted tunnels.
 pub(crate) const DEVICE: &str = "wire0";

@@ -186,13 +186,12 @@ fn visit_resources(input: &DataPlaneInputs<'_>, mut visit: impl FnMut(&Part, Res
 mod tests {
     use proptest::collection::{btree_map, vec};
     use proptest::prelude::*;
+    use skep_host_net::nftables::DnatTarget;
     use skep_model::overlay::{OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer, ServiceNetwork};
     use skep_model::port::{PortConfig, Protocol};
     use skep_model::scaling::Locality;
-    use skep_model::{AttachmentId, OverlayIpv6, ServiceId, Subnet, TaskId};
-
-    use skep_host_net::nftables::DnatTarget;
     use skep_model::target::{Frontend, Target, Targets};
+    use skep_model::{AttachmentId, OverlayIpv6, ServiceId, Subnet, TaskId};
 
     use super::*;
     use crate::path::message::DnsZoneKey;

@@ -4,10 +4,9 @@
 //! this case, `swarm init --force-new-cluster` recovers the state from the backup, which may lack
 //! the latest changes.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+use std::{fs, io};
 
 use bytes::Bytes;
 use skep_model::encoding;

@@ -15,10 +15,6 @@ mod disk;
 mod seal;
 mod watermark;
 
-mod index;
-pub mod tables;
-pub mod transaction;
-
 mod activity;
 mod backup;
 mod config;
@@ -37,16 +33,14 @@ mod store;
 pub use activity::ActivityCounts;
 pub use config::{OpenError, StoreConfig};
 pub use disk::{Disk, KeyRange, PART_LEN, Syncing, Table as DiskTable};
-pub use index::{Indexed, Key};
 pub use leadership::Leadership;
 pub use loading::DataLoss;
 pub use peers::{PeerError, Peers, RpcKind, WrongRecipient};
 pub use raft_types::RaftId;
 pub use rpc::SnapshotHeader;
 pub use seal::{DataKey, DataKeyError};
+pub use skep_tables::{Action, Change, Commit, Indexed, Key, Table, Tables, Transaction, TransactionError};
 pub use store::{AddMemberError, ProposeError, Store, UpdateError};
-pub use tables::{Table, Tables};
-pub use transaction::{Action, Change, Commit, Transaction, TransactionError};
 
 /// Runs blocking or slow work on a separate thread.
 ///

@@ -11,13 +11,12 @@ use openraft::storage::{EntryResponder, RaftLogStorage as _, RaftSnapshotBuilder
 use openraft::{BasicNode, EntryPayload, Membership, OptionalSend, RaftLogReader as _};
 use skep_model::Object;
 use skep_model::encoding::{self, ListEncoder};
+use skep_tables::{Commit, Tables, Transaction, TransactionError};
 use tokio::sync::{broadcast, watch};
 
 use crate::blocking;
 use crate::log::LogStore;
 use crate::raft_types::{LogId, Proposal, RaftId, Snapshot, SnapshotMeta, SnapshotParts, StoredMembership, TypeConfig};
-use crate::tables::Tables;
-use crate::transaction::{Commit, Transaction, TransactionError};
 
 /// Number of commits that are buffered for slow watchers. If a watcher falls further behind, it is
 /// notified that it missed some.

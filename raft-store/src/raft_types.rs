@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-
-use crate::transaction::TransactionError;
+use skep_tables::TransactionError;
 
 /// The ID of a member in the Raft group. A node gets a new one each time it becomes a manager.
 pub type RaftId = u64;

@@ -15,6 +15,7 @@ use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{BasicNode, ChangeMembers, Instant as _, ReadPolicy, SnapshotPolicy};
 use skep_model::{encoding, with_causes};
+use skep_tables::{Commit, Tables, Transaction, TransactionError};
 use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, broadcast, watch};
 use tokio::time::Instant;
 
@@ -31,9 +32,7 @@ use crate::pacemaker::{Pacemaker, SharedTimers, end_lease};
 use crate::peers::{Peers, RpcKind, WrongRecipient};
 use crate::raft_types::{Proposal, RaftId, Snapshot, TypeConfig};
 use crate::rpc::{PeerFactory, SnapshotHeader};
-use crate::tables::Tables;
 use crate::timers::Timers;
-use crate::transaction::{Commit, Transaction, TransactionError};
 
 /// Maximum length of an encoded transaction in bytes. It is half of what the decoder accepts, so
 /// that all managers can decode the log entry.

@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_model::node::testing;
 use skep_model::task::TaskSpec;
-use skep_model::{ServiceId, TaskId, node::testing};
+use skep_model::{ServiceId, TaskId};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, place};
 
 fn cluster(nodes: u128, labels: bool) -> ClusterView {

@@ -8,7 +8,7 @@ use skep_model::generic_resource::{GenericResource, count_of};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::resources::Resources;
 use skep_model::task::{TaskSpec, VolumeAttachment};
-use skep_model::{Node, NodeId, ServiceId, Volume};
+use skep_model::{CsiVolume, Node, NodeId, ServiceId};
 
 use crate::volumes::Volumes;
 
@@ -164,7 +164,7 @@ impl ClusterView {
     }
 
     /// Adds a cluster volume that no task uses yet.
-    pub fn set_volume(&mut self, volume: Arc<Volume>) {
+    pub fn set_volume(&mut self, volume: Arc<CsiVolume>) {
         self.volumes.set(volume);
     }
 

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::container::{Mount, MountKind};
-use skep_model::id::VolumeId;
+use skep_model::csi_volume::{GROUP_PREFIX, Scope, Sharing};
+use skep_model::id::CsiVolumeId;
 use skep_model::node::Availability;
 use skep_model::task::{TaskSpec, VolumeAttachment};
-use skep_model::volume::{GROUP_PREFIX, Scope, Sharing};
-use skep_model::{Node, NodeId, Volume};
+use skep_model::{CsiVolume, Node, NodeId};
 
 /// The cluster volumes and the tasks that use them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Volumes(BTreeMap<VolumeId, VolumeView>);
+pub(crate) struct Volumes(BTreeMap<CsiVolumeId, VolumeView>);
 
 /// A cluster volume and its current use by tasks.
 #[derive(Clone, Debug)]
 struct VolumeView {
-    volume: Arc<Volume>,
+    volume: Arc<CsiVolume>,
     /// One entry per task that uses the volume: the task's node, and whether the task may write.
     uses: Vec<(NodeId, bool)>,
 }
@@ -28,7 +28,7 @@ pub(crate) fn mounts(spec: &TaskSpec) -> impl Iterator<Item = &Mount> {
 }
 
 impl Volumes {
-    pub(crate) fn set(&mut self, volume: Arc<Volume>) {
+    pub(crate) fn set(&mut self, volume: Arc<CsiVolume>) {
         self.0.insert(volume.id, VolumeView { volume, uses: Vec::new() });
     }
 
@@ -134,7 +134,7 @@ impl VolumeView {
     /// Returns a message with the error that the storage driver last reported for this volume, or
     /// `None` if there is no error.
     fn driver_error(&self) -> Option<String> {
-        let Volume { spec, problem, .. } = &*self.volume;
+        let CsiVolume { spec, problem, .. } = &*self.volume;
         (!problem.is_empty()).then(|| format!("volume {}: {problem}", spec.name))
     }
 

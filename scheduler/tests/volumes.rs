@@ -6,21 +6,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::container::{Driver, Mount, MountKind};
-use skep_model::node::{NodeCsiInfo, testing};
-use skep_model::task::TaskSpec;
-use skep_model::volume::{
+use skep_model::csi_volume::{
     AccessMode, ClusterVolumeSpec, MountAccess, PublishState, PublishStatus, Scope, Sharing, VolumeInfo,
 };
-use skep_model::{Availability, Meta, NodeId, ServiceId, TaskId, Volume, VolumeId, VolumeSpec};
+use skep_model::node::{NodeCsiInfo, testing};
+use skep_model::task::TaskSpec;
+use skep_model::{Availability, CsiVolume, CsiVolumeId, CsiVolumeSpec, Meta, NodeId, ServiceId, TaskId};
 use skep_scheduler::{ClusterView, Group, Plan, TaskRequirements, place};
 
-fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> Volume {
+fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> CsiVolume {
     let access_mode = AccessMode { scope, sharing, mount_volume: Some(MountAccess::default()), block_volume: None };
     let cluster = ClusterVolumeSpec { group: "pool".into(), access_mode, ..ClusterVolumeSpec::default() };
-    Volume {
-        id: VolumeId::from_u128(number),
+    CsiVolume {
+        id: CsiVolumeId::from_u128(number),
         meta: Meta::default(),
-        spec: VolumeSpec { name: name.into(), driver: Driver::named("disks"), cluster, ..VolumeSpec::default() },
+        spec: CsiVolumeSpec { name: name.into(), driver: Driver::named("disks"), cluster, ..CsiVolumeSpec::default() },
         info: Some(VolumeInfo { volume_id: name.into(), ..VolumeInfo::default() }),
         publish_status: Vec::new(),
         pending_delete: false,
@@ -30,7 +30,7 @@ fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> Volume {
 
 /// Returns a cluster with two nodes that run the storage driver, and one that does not. The driver
 /// attaches at most `volumes_max` volumes per node; 0 means no limit.
-fn cluster(volumes: Vec<Volume>, volumes_max: i64) -> ClusterView {
+fn cluster(volumes: Vec<CsiVolume>, volumes_max: i64) -> ClusterView {
     let mut view = ClusterView::default();
     for number in 1..=3 {
         let mut node = testing::node(number);
@@ -97,17 +97,17 @@ fn volumes_are_shared_according_to_their_access_mode() {
 fn tasks_get_different_volumes_of_a_group_on_nodes_with_capacity() {
     let pool = || vec![volume(1, "one", Scope::Single, Sharing::None), volume(2, "two", Scope::Single, Sharing::None)];
     let plan = place_tasks(&mut cluster(pool(), 0), "group:pool", false, 3);
-    let given: BTreeSet<VolumeId> = plan.volumes.values().map(|given| given[0].id).collect();
+    let given: BTreeSet<CsiVolumeId> = plan.volumes.values().map(|given| given[0].id).collect();
     assert_eq!((plan.placements.len(), given.len()), (2, 2), "{plan:?}");
     // If the driver attaches only one volume per node, the tasks run on two nodes.
-    let both: Vec<Volume> = pool().into_iter().chain([volume(3, "three", Scope::Single, Sharing::None)]).collect();
+    let both: Vec<CsiVolume> = pool().into_iter().chain([volume(3, "three", Scope::Single, Sharing::None)]).collect();
     let plan = place_tasks(&mut cluster(both, 1), "group:pool", false, 3);
     assert_eq!((plan.placements.len(), nodes(&plan).len()), (2, 2), "{plan:?}");
 }
 
 #[test]
 fn unavailable_volume_is_reported_with_the_reason() {
-    type Change = fn(&mut Volume);
+    type Change = fn(&mut CsiVolume);
     let table: [(Change, &str); 6] = [
         (|volume| volume.info = None, "volume data is not created yet"),
         (|volume| volume.spec.cluster.availability = Availability::Pause, "volume data is paused"),

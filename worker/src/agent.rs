@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_engine::{ContainerState, Engine, LocalVolume, RemoveOptions};
-use skep_model::named_volume::CopyId;
+use skep_model::managed_volume::CopyId;
 use skep_model::node::{DiskUsage, NodeCsiInfo, NodeVolume, TlsInfo};
 use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, with_causes};
 use skep_overlay_net::Overlay;

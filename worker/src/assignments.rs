@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex};
 use skep_engine::InMemoryFile;
 use skep_model::config::CONFIG_LEN_MAX;
 use skep_model::container::{ContainerSpec, FileTarget};
+use skep_model::csi_volume::VolumeAssignment;
 use skep_model::expansion::{LookupResult, TemplateContext, TemplateNode};
 use skep_model::secret::SECRET_LEN_MAX;
-use skep_model::volume::VolumeAssignment;
 use skep_model::work::VolumeOrders;
 use skep_model::{
-    Config, ConfigId, ConfigSpec, Secret, SecretBytes, SecretId, SecretSpec, Task, TaskId, VolumeId, encoding,
+    Config, ConfigId, ConfigSpec, CsiVolumeId, Secret, SecretBytes, SecretId, SecretSpec, Task, TaskId, encoding,
 };
 use skep_rpc::grpc::Assignments;
 
@@ -44,7 +44,7 @@ pub(crate) struct AssignmentsUpdate {
     pub(crate) tasks: Vec<Task>,
     pub(crate) removed: Vec<TaskId>,
     pub(crate) volumes: Vec<VolumeAssignment>,
-    pub(crate) removed_volumes: Vec<VolumeId>,
+    pub(crate) removed_volumes: Vec<CsiVolumeId>,
     /// `None` if the orders have not changed, or in a cluster before version 4.
     pub(crate) volume_orders: Option<VolumeOrders>,
 }
@@ -199,7 +199,7 @@ impl AssignmentsAssembler {
         for bytes in &part.volumes {
             update.volumes.push(encoding::decode(bytes)?);
         }
-        update.removed_volumes.extend(part.removed_volumes.iter().filter_map(|bytes| VolumeId::from_bytes(bytes)));
+        update.removed_volumes.extend(part.removed_volumes.iter().filter_map(|bytes| CsiVolumeId::from_bytes(bytes)));
         if !part.volume_orders.is_empty() {
             update.volume_orders = Some(encoding::decode(&part.volume_orders)?);
         }

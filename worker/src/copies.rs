@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use skep_engine::{Engine, EngineError, LocalVolume};
-use skep_model::named_volume::{CopyId, CopyReport, CopyState};
+use skep_model::managed_volume::{CopyId, CopyReport, CopyState};
 use skep_model::with_causes;
 use skep_model::work::{CopyOrder, WorkError};
 use skep_volume_copy::{CopyError, Observer};

@@ -17,11 +17,10 @@ use skep_model::proxy::ATTACHMENT_NAME;
 use skep_model::{NodeId, encoding, with_causes};
 use skep_overlay_net::{ContainerNetworkConfig, NetworkAddress, NetworkObjectsUpdate, Overlay};
 use skep_proxy::ProxyClient;
+use state::ProxyState;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-use state::ProxyState;
 
 /// Interval for saving the state, and for checking that the proxy runs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use skep_csi::Drivers;
 use skep_engine::{ContainerState, Engine, MountSource};
+use skep_model::csi_volume::VolumeAssignment;
 use skep_model::node::NodeCsiInfo;
 use skep_model::task::VolumeAttachment;
-use skep_model::volume::VolumeAssignment;
-use skep_model::{VolumeId, encoding};
+use skep_model::{CsiVolumeId, encoding};
 use skep_rpc::grpc::VolumesReleased;
 use tokio::sync::{Notify, watch};
 
@@ -43,10 +43,10 @@ struct SharedMounterState {
     dir: PathBuf,
     mounts: PathBuf,
     /// The desired state of each volume.
-    desired: Mutex<BTreeMap<VolumeId, watch::Sender<DesiredMountState>>>,
-    states: watch::Sender<BTreeMap<VolumeId, MountState>>,
+    desired: Mutex<BTreeMap<CsiVolumeId, watch::Sender<DesiredMountState>>>,
+    states: watch::Sender<BTreeMap<CsiVolumeId, MountState>>,
     /// Unmounted volumes that still have to be reported to the managers.
-    released: Mutex<BTreeSet<VolumeId>>,
+    released: Mutex<BTreeSet<CsiVolumeId>>,
     updates: Notify,
     driver_infos: watch::Sender<Vec<NodeCsiInfo>>,
 }
@@ -84,18 +84,18 @@ impl ClusterVolumeMounter {
         }))
     }
 
-    fn desired(&self) -> MutexGuard<'_, BTreeMap<VolumeId, watch::Sender<DesiredMountState>>> {
+    fn desired(&self) -> MutexGuard<'_, BTreeMap<CsiVolumeId, watch::Sender<DesiredMountState>>> {
         self.0.desired.lock().expect("no thread panics while holding the lock")
     }
 
-    fn released(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
+    fn released(&self) -> MutexGuard<'_, BTreeSet<CsiVolumeId>> {
         self.0.released.lock().expect("no thread panics while holding the lock")
     }
 
     /// Applies an update from the managers. A complete update contains all volumes that should be
     /// mounted.
-    pub(crate) fn apply(&self, complete: bool, assigned: Vec<VolumeAssignment>, removed: &[VolumeId]) {
-        let mut gone: BTreeSet<VolumeId> = removed.iter().copied().collect();
+    pub(crate) fn apply(&self, complete: bool, assigned: Vec<VolumeAssignment>, removed: &[CsiVolumeId]) {
+        let mut gone: BTreeSet<CsiVolumeId> = removed.iter().copied().collect();
         if complete {
             gone.extend(self.desired().keys().copied());
             gone.extend(self.recorded_volumes());
@@ -109,7 +109,7 @@ impl ClusterVolumeMounter {
         }
     }
 
-    fn set_desired(&self, id: VolumeId, desired: DesiredMountState) {
+    fn set_desired(&self, id: CsiVolumeId, desired: DesiredMountState) {
         let mut wanted = self.desired();
         if let Some(sender) = wanted.get(&id) {
             sender.send_if_modified(|before| {
@@ -126,12 +126,12 @@ impl ClusterVolumeMounter {
     }
 
     /// Returns the volumes recorded on disk, including those from before a daemon restart.
-    fn recorded_volumes(&self) -> Vec<VolumeId> {
+    fn recorded_volumes(&self) -> Vec<CsiVolumeId> {
         let Ok(entries) = std::fs::read_dir(&self.0.dir) else { return Vec::new() };
         entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
-    fn set_state(&self, id: VolumeId, state: Option<MountState>) {
+    fn set_state(&self, id: CsiVolumeId, state: Option<MountState>) {
         self.0.states.send_modify(|states| match state {
             Some(state) => drop(states.insert(id, state)),
             None => drop(states.remove(&id)),
@@ -139,7 +139,7 @@ impl ClusterVolumeMounter {
     }
 
     /// Reconciles one volume with its desired state until the volume is unmounted for good.
-    async fn reconcile(self, id: VolumeId, mut changes: watch::Receiver<DesiredMountState>) {
+    async fn reconcile(self, id: CsiVolumeId, mut changes: watch::Receiver<DesiredMountState>) {
         let mut delay = BACKOFF.0;
         loop {
             let desired = changes.borrow_and_update().clone();
@@ -185,13 +185,13 @@ impl ClusterVolumeMounter {
         }
     }
 
-    fn dir_of(&self, id: VolumeId) -> PathBuf {
+    fn dir_of(&self, id: CsiVolumeId) -> PathBuf {
         self.0.dir.join(id.to_string())
     }
 
     /// Returns two directories of a volume: the one where the CSI driver first mounts ("stages")
     /// the volume, and the one that is mounted into the containers of tasks.
-    fn directories_of(&self, id: VolumeId) -> [PathBuf; 2] {
+    fn directories_of(&self, id: CsiVolumeId) -> [PathBuf; 2] {
         ["staging", "mount"].map(|name| self.0.mounts.join(id.to_string()).join(name))
     }
 
@@ -210,7 +210,7 @@ impl ClusterVolumeMounter {
         published.map_err(|error| error.to_string())
     }
 
-    async fn unmount(&self, id: VolumeId) -> Result<(), String> {
+    async fn unmount(&self, id: CsiVolumeId) -> Result<(), String> {
         let (dir, [staging, mount_point]) = (self.dir_of(id), self.directories_of(id));
         let failed = |error: std::io::Error| format!("{}: {error}", dir.display());
         let record = match std::fs::read(dir.join(RECORD)) {
@@ -234,7 +234,7 @@ impl ClusterVolumeMounter {
 
     /// Removes the directories of a volume. To protect the volume's data, fails if a directory
     /// contains other files or is still a mount point.
-    fn remove(&self, id: VolumeId) -> std::io::Result<()> {
+    fn remove(&self, id: CsiVolumeId) -> std::io::Result<()> {
         let (dir, [staging, mount_point]) = (self.dir_of(id), self.directories_of(id));
         for dir in [&staging, &mount_point, &self.0.mounts.join(id.to_string())] {
             remove_dir(dir)?;

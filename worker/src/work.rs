@@ -6,22 +6,21 @@ mod streams;
 mod transfer;
 mod writers;
 
-pub use context::{Snapshot, WorkContext};
-pub use streams::{PeerConnector, PeerStream};
-
 use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+pub use context::{Snapshot, WorkContext};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use skep_engine::Engine;
-use skep_model::named_volume::{CopyId, CopyState};
+use skep_model::managed_volume::{CopyId, CopyState};
 use skep_model::operation::OperationId;
 use skep_model::work::{Action, Progress, VolumeOrders, Work, WorkError, WorkId, WorkOutput, WorkResult};
 use skep_model::{NodeId, encoding};
+pub use streams::{PeerConnector, PeerStream};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -4,8 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use skep_manager::alerts::{self, AlertCommand, AlertSender, Message};
-use skep_manager::control::Command;
+use skep_manager::alerts;
+use skep_manager::alerts::AlertSender;
+use skep_manager_core::alerts::{AlertCommand, Message};
+use skep_manager_core::control::Command;
 use skep_model::alert::ReceiverSpec;
 use skep_model::units::Nanos;
 use tokio::time::Instant;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_manager::Manager;
-use skep_manager::control::Command;
+use skep_manager_core::control::Command;
 use skep_model::TaskState;
 use skep_model::port::PublishMode;
 use skep_raft_store::Tables;

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_manager::Manager;
-use skep_manager::applications::{self, Deployment, RolloutOptions};
-use skep_manager::control::Command;
+use skep_manager_core::applications;
+use skep_manager_core::applications::{Deployment, RolloutOptions};
+use skep_manager_core::control::Command;
 use skep_model::Task;
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::application::{ApplicationService, ApplicationSpec, ReleaseState};

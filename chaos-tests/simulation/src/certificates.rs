@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_manager::control::Command;
+use skep_manager_core::control::Command;
 use skep_model::ServiceSpec;
 use skep_model::route::Route;
 use tokio::time::Instant;

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skep_manager::Manager;
-use skep_manager::control::{Command, ControlError, ControlErrorKind};
+use skep_manager_core::control::Command;
+use skep_manager_core::outcome::{ControlError, ControlErrorKind};
 use skep_model::{Config, ConfigSpec, SecretBytes};
 use skep_raft_store::Tables;
 use tokio::task::JoinSet;

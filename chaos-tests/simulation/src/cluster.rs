@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_manager::Manager;
-use skep_manager::control::Command;
+use skep_manager_core::control::Command;
 use skep_model::cluster::RootCa;
 use skep_model::node::testing;
 use skep_model::{Availability, Cluster as ClusterObject, ClusterId, Node, NodeId, NodeRole, NodeSpec, SecretBytes};

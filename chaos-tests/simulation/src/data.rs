@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_manager::Manager;
-use skep_manager::control::Command;
-use skep_manager::named_volumes::{CopySelection, DrainMode, RestoreScope, VolumeCommand};
+use skep_manager_core::control::Command;
+use skep_manager_core::managed_volumes::{CopySelection, DrainMode, RestoreScope, VolumeCommand};
 use skep_model::backup::{Location, S3Location};
 use skep_model::container::Mount;
 use skep_model::units::{ByteSize, Nanos};
@@ -122,7 +122,7 @@ async fn remove(cluster: &Cluster) -> Result<(), String> {
     let command = VolumeCommand::Remove { volumes: vec![VOLUME.into()], copies: CopySelection::All };
     wait_until(cluster, "the database stops", |tables| tables.tasks.iter().all(|it| it.service_name != "db")).await?;
     execute(cluster, Command::Volumes { command }).await?;
-    let is_gone = |tables: &Tables| tables.named_volumes.iter().all(|volume| volume.copies.is_empty());
+    let is_gone = |tables: &Tables| tables.managed_volumes.iter().all(|volume| volume.copies.is_empty());
     wait_until(cluster, "all copies are deleted", |tables| is_gone(tables) && !cluster.checks.storage.has_files()).await
 }
 

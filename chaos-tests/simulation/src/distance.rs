@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use skep_manager::Manager;
-use skep_manager::control::Command;
+use skep_manager_core::control::Command;
 use skep_model::{ConfigSpec, SecretBytes};
 use tokio::time::Instant;
 

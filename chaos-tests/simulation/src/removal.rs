@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_manager::control::Command;
+use skep_manager_core::control::Command;
 use skep_model::node::NodeRemoval;
 use skep_model::units::Nanos;
 use skep_model::{NodeId, NodeRole, NodeState, TaskState};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_manager::Manager;
-use skep_manager::control::{Command, ControlError};
+use skep_manager_core::control::Command;
+use skep_manager_core::outcome::ControlError;
 use skep_model::schedule::{JobRun, Schedule};
 use skep_model::{ServiceMode, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;

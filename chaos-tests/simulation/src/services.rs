@@ -7,7 +7,8 @@
 use std::sync::Arc;
 
 use skep_manager::Manager;
-use skep_manager::control::{Command, ControlError, Outcome, ServiceChange};
+use skep_manager_core::control::{Command, ServiceChange};
+use skep_manager_core::outcome::{ControlError, Outcome};
 use skep_model::container::{ConfigReference, FileTarget, SecretReference};
 use skep_model::port::{PortConfig, PublishMode};
 use skep_model::service::{EndpointSpec, UpdateConfig, UpdateOrder};

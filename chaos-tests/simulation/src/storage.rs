@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use skep_model::backup::Backup;
-use skep_model::named_volume::{CopyReport, CopyState};
+use skep_model::managed_volume::{CopyReport, CopyState};
 use skep_model::node::NodeVolume;
 use skep_model::operation::Request;
 use skep_model::work::{Action, Consistency, CopyOrder, Work, WorkError, WorkId, WorkOutput};

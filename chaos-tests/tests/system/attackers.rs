@@ -293,7 +293,7 @@ fn compromised_worker_cannot_hold_the_resources_of_a_manager() {
 }
 
 /// Returns a request of `worker` for the documents of an image, with a ticket that `signer` has
-/// signed. The types are copies of those in `cluster/transport`.
+/// signed. The types are copies of those in `server/transport`.
 fn image_request(worker: &NodeIdentity, signer: NodeIdentity) -> Vec<u8> {
     #[derive(Extensible)]
     enum ImageRequest {

@@ -3,19 +3,19 @@
 pub(crate) mod repository;
 
 use hyper::Method;
+use repository::RepositoryArgs;
 use serde::Serialize;
 use skep_api_types::backup::{Backup, BackupKey, BackupList, BackupLocation, BackupRequest, TargetRequest};
-use skep_api_types::named_volume::NamedVolume;
+use skep_api_types::managed_volume::ManagedVolume;
 use skep_api_types::operation::{Operation, OperationKind};
-use skep_model::named_volume::CopyState;
+use skep_model::managed_volume::CopyState;
 
 use super::service::schedule::format_time;
 use super::stats::bytes;
-use super::volume::copies::named_volumes;
+use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
 use crate::operations::{self, DetachArg, format_duration, print_escaped};
 use crate::output::{ListArgs, escape_controls, print_line, print_note, print_warning};
-use repository::RepositoryArgs;
 
 pub(super) const BACKUPS_PATH: &str = "/skep/v1/backups";
 pub(super) const CANCEL_COMMAND: &str = "skep backup cancel";
@@ -96,7 +96,7 @@ async fn init(client: &Client, request: &TargetRequest) -> anyhow::Result<()> {
     print_note(format!("Backups now go to {location}. This is their key:"));
     print_key(client).await?;
     print_note("Keep the key outside of this cluster, for example in a password manager. A restore needs it.");
-    let mut found = named_volumes(client).await?;
+    let mut found = managed_volumes(client).await?;
     found.retain(|volume| volume.backup_count > 0);
     if !found.is_empty() {
         let names = escape_controls(&found.into_iter().map(|volume| volume.name).collect::<Vec<_>>().join(", "));
@@ -122,9 +122,9 @@ async fn maintain(client: &Client, wait: DetachArg, action: &str) -> anyhow::Res
 }
 
 async fn back_up(client: &Client, wait: DetachArg, request: BackupRequest) -> anyhow::Result<()> {
-    let volumes = if request.volumes.is_empty() { named_volumes(client).await? } else { Vec::new() };
+    let volumes = if request.volumes.is_empty() { managed_volumes(client).await? } else { Vec::new() };
     let started = client.post_json(BACKUPS_PATH, &request).await?;
-    let is_left_out = |volume: &&NamedVolume| {
+    let is_left_out = |volume: &&ManagedVolume| {
         let has_policy = volume.policies.values().any(|policy| policy.backup.is_some());
         !has_policy && !volume.services.is_empty() && volume.copies_in(CopyState::Current).next().is_some()
     };

@@ -11,8 +11,7 @@ use hyper_util::rt::TokioIo;
 use skep_api_types::service::Service;
 use skep_api_types::team::{Credential, LinkRequest};
 use skep_model::container::{Mount, MountKind};
-use skep_model::route::DASHBOARD_SERVICE;
-use skep_model::route::Route;
+use skep_model::route::{DASHBOARD_SERVICE, Route};
 use skep_model::{ServiceSpec, TaskSpec};
 use tokio::net::{TcpListener, TcpStream};
 

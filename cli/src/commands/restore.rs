@@ -3,16 +3,16 @@
 use std::io::IsTerminal as _;
 
 use skep_api_types::backup::{ClusterRestoreRequest, ClusterRestoreSummary, RestoreRequest};
-use skep_api_types::named_volume::{NamedVolume, VolumeCopy};
+use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
 use skep_api_types::operation::Started;
 use skep_model::SecretBytes;
-use skep_model::named_volume::CopyState;
+use skep_model::managed_volume::CopyState;
 
 use super::backup::repository::RepositoryArgs;
 use super::backup::{BACKUPS_PATH, CANCEL_COMMAND};
 use super::service::schedule::format_time;
 use super::stats::bytes;
-use super::volume::copies::named_volumes;
+use super::volume::copies::managed_volumes;
 use crate::client::{Client, from_environment};
 use crate::confirmation::confirm;
 use crate::operations::{self, DetachArg, print_escaped};
@@ -82,10 +82,10 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> anyhow::Result<()
     };
     let consequence = format!("This replaces the data of {subject}. All writes since the backup are lost.");
     if args.backup.is_none() && args.new_name.is_none() {
-        let is_restored = |it: &&NamedVolume| {
+        let is_restored = |it: &&ManagedVolume| {
             args.all || args.volume.as_ref() == Some(&it.name) || args.app.as_ref() == Some(&it.application)
         };
-        named_volumes(client).await?.iter().filter(is_restored).filter_map(newer_standby).for_each(print_warning);
+        managed_volumes(client).await?.iter().filter(is_restored).filter_map(newer_standby).for_each(print_warning);
     }
     confirm(args.yes || args.new_name.is_some(), &consequence)?;
     let request = RestoreRequest {
@@ -100,7 +100,7 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> anyhow::Result<()
 }
 
 /// Returns a warning if a volume's node is lost, and its standby copy is newer than its backups.
-fn newer_standby(volume: &NamedVolume) -> Option<String> {
+fn newer_standby(volume: &ManagedVolume) -> Option<String> {
     let is_lost = !volume.copies_in(CopyState::Current).any(VolumeCopy::is_on_ready_node);
     let time = volume.copies_in(CopyState::Standby).next().filter(|_| is_lost)?.data_time?;
     let name = escape_controls(&volume.name);

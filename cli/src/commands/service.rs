@@ -20,19 +20,17 @@ use skep_model::port::PortConfig;
 use skep_model::task::{RestartCondition, RestartPolicy};
 use skep_model::{ServiceMode, ServiceSpec};
 use spec::ServiceCreateArgs;
-
-use crate::client::{Client, read_json};
-use crate::converge::{self, WaitArgs};
-use crate::names::Names;
-use crate::output::{
-    CollectedErrors, Filters, FormatArg, ListArgs, ago, natural_key, print_line, print_warning, short_id,
-    terminal_width,
-};
 pub(super) use spec::{resolve_digest, with_digest};
 use update::{ServiceUpdateArgs, update};
 
+use crate::client::{Client, read_json};
 use crate::commands::logs::{LogOptions, print_frames};
-use crate::output::capitalize;
+use crate::converge::{self, WaitArgs};
+use crate::names::Names;
+use crate::output::{
+    CollectedErrors, Filters, FormatArg, ListArgs, ago, capitalize, natural_key, print_line, print_warning, short_id,
+    terminal_width,
+};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum ServiceCommand {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use skep_api_types::managed_volume::{ManagedVolume, ManagedVolumeList};
 use skep_api_types::monitoring::{ClusterTotals, Explanation};
-use skep_api_types::named_volume::{NamedVolume, NamedVolumeList};
 use skep_api_types::node::Node;
 use skep_api_types::service::Service;
 use skep_api_types::system::Info;
 use skep_api_types::task::Task;
-use skep_model::named_volume::CopyState;
+use skep_model::managed_volume::CopyState;
 use skep_model::{Availability, TaskState};
 
 use super::service::schedule::format_time;
@@ -80,7 +80,7 @@ async fn print_tables(client: &Client, local_id: &str) -> anyhow::Result<()> {
         print_line("")?;
         print_services(&services)?;
     }
-    let volumes: NamedVolumeList = client.find(VOLUMES_PATH).await?.unwrap_or_default();
+    let volumes: ManagedVolumeList = client.find(VOLUMES_PATH).await?.unwrap_or_default();
     print_standby_copies(&volumes.volumes)
 }
 
@@ -153,7 +153,7 @@ fn print_services(services: &[Service]) -> anyhow::Result<()> {
 }
 
 /// Prints the age of each standby copy. Prints nothing if no volume has or needs one.
-fn print_standby_copies(volumes: &[NamedVolume]) -> anyhow::Result<()> {
+fn print_standby_copies(volumes: &[ManagedVolume]) -> anyhow::Result<()> {
     let mut table = vec![["VOLUME", "NODE", "STANDBY ON", "COPIED"].map(str::to_owned).to_vec()];
     for volume in volumes {
         let time = volume.copies_in(CopyState::Standby).find_map(|copy| copy.data_time);

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use skep_api_types::container::{EndpointIpamConfig, EndpointSettings};
+pub(crate) use skep_compose::values::{duration, parse_enum, size, words};
 use skep_model::container::{BindOptions, HealthConfig, ImageOptions, Mount, TmpfsOptions, VolumeOptions};
 use skep_model::units::{ByteSize, Nanos, parse_duration};
-
-pub(crate) use skep_compose::values::{duration, parse_enum, size, words};
 
 /// Reads files with one variable or label per line, without comments and empty lines.
 pub(crate) fn file_lines(files: &[PathBuf]) -> anyhow::Result<Vec<String>> {

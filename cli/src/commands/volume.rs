@@ -5,10 +5,10 @@ mod relocation;
 
 use serde::Serialize;
 use skep_api_types::volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeUpdate};
-use skep_model::node::Topology;
-use skep_model::volume::{
+use skep_model::csi_volume::{
     AccessMode, BlockAccess, CapacityRange, ClusterVolumeSpec, MountAccess, TopologyRequirement, VolumeSecret,
 };
+use skep_model::node::Topology;
 
 use crate::client::{Client, escape};
 use crate::commands::prune::{self, PruneAllArgs};

@@ -2,11 +2,10 @@
 //! by `.dockerignore`.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use sha2::{Digest as _, Sha256};
 use skep_dockerfile::ignore::{IgnoreRules, glob, has_wildcard, pattern, read_patterns};

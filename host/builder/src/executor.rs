@@ -155,8 +155,9 @@ fn read_dockerfile(context: &Path, name: &str) -> Result<Dockerfile, BuildError>
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fs;
+
+    use super::*;
 
     #[test]
     fn all_instructions_are_checked_before_a_build() {

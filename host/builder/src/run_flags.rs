@@ -259,8 +259,9 @@ pub(super) fn origins(instruction: &Instruction) -> impl Iterator<Item = String>
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use skep_dockerfile::parse;
+
+    use super::*;
 
     #[test]
     fn mounts_are_parsed_with_defaults() {

@@ -23,26 +23,24 @@ mod session;
 use std::path::Path;
 use std::sync::Arc;
 
+pub use context_dir::ContextDir;
+use directories::ContextCache;
 use hyper::HeaderMap;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use job::Jobs;
+pub use job::{BuildJob, RunningJob};
+pub use output::Output;
+pub use request::{HOST_NETWORK, allows_host_network, extra_hosts};
+use session::{KEEPALIVE_INTERVAL, Sessions, WINDOW_LEN};
+use skep_buildkit_protocol::SolveRequest;
 use skep_buildkit_protocol::control_server::ControlServer;
 use skep_buildkit_protocol::frontend::llb_bridge_server::LlbBridgeServer;
 use skep_engine::{BuildCache, Engine, EngineError};
 use skep_model::Timestamp;
-use tonic::service::Routes;
-
-pub use context_dir::ContextDir;
-pub use job::{BuildJob, RunningJob};
-pub use output::Output;
-pub use request::{HOST_NETWORK, allows_host_network, extra_hosts};
-
-use directories::ContextCache;
-use job::Jobs;
-use session::{KEEPALIVE_INTERVAL, Sessions, WINDOW_LEN};
-use skep_buildkit_protocol::SolveRequest;
 use tonic::Status;
+use tonic::service::Routes;
 
 /// The maximum size of a gRPC message. All build arguments and labels must fit into one.
 const CALL_LEN_MAX: usize = 16 << 20;

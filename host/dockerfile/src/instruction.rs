@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
+use skep_image_spec::HealthConfig;
 use skep_image_spec::config::{EmptyObject, ImageConfig};
 use skep_image_spec::signal::parse_signal;
-use skep_model::container::HealthConfig;
-use skep_model::units::Nanos;
+use skep_units::Nanos;
 
 use crate::parse::{self, Instruction};
 use crate::words;
@@ -207,8 +207,8 @@ fn health_check(instruction: &Instruction, shell: Vec<String>) -> Result<HealthC
     let mut check = HealthConfig { test, ..HealthConfig::default() };
     for (flag, value) in &instruction.flags {
         let duration = || {
-            let parsed = skep_model::units::parse_duration(value)
-                .ok_or_else(|| format!("invalid duration --{flag}={value:?}"))?;
+            let parsed =
+                skep_units::parse_duration(value).ok_or_else(|| format!("invalid duration --{flag}={value:?}"))?;
             Ok::<_, String>(Nanos(i64::try_from(parsed.as_nanos()).unwrap_or(i64::MAX)))
         };
         match flag.as_str() {

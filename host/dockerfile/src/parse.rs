@@ -1,6 +1,6 @@
 //! Splits a Dockerfile into instructions.
 
-use skep_model::suggestion::suggest;
+use skep_errors::suggestion::suggest;
 
 use crate::words;
 

@@ -33,7 +33,11 @@ mod runtimes;
 mod table;
 mod volumes;
 
-pub use crate::container::attached_streams::{AttachedStreams, InputWriter, OutputReader};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
 pub use config::{ContainerDefaults, EngineConfig};
 pub use container::{ContainerDetails, HealthCheckResult};
 pub use containers::{Containers, RemoveOptions};
@@ -49,18 +53,12 @@ pub use layers::{ImageFiles, MountedLayers};
 pub use links::parse_link;
 pub use network_spec::LocalNetworkSpec;
 pub use networks::{NetworkRef, Networks};
-pub use volumes::{CopyInventory, VolumeCopies, Volumes};
-
-use std::fmt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
-
 use skep_helper_process::HelperProgram;
 use skep_images::builtin;
 use skep_images::store::ImageStore;
 use skep_model::{Timestamp, with_causes};
 use tokio_util::task::TaskTracker;
+pub use volumes::{CopyInventory, VolumeCopies, Volumes};
 
 use self::dirs::create_dirs;
 use self::error::disk_error;
@@ -68,6 +66,7 @@ use self::launch::Launcher;
 use self::mounter::RootfsMounter;
 use self::runtimes::Runtimes;
 use self::table::ContainerTable;
+pub use crate::container::attached_streams::{AttachedStreams, InputWriter, OutputReader};
 use crate::container::config::StorageDriver;
 
 /// The image name of the containers that run the steps of a build. It is not a valid image name, so

@@ -38,7 +38,6 @@ pub use container::shim::{exec_main, shim_main, watch_main};
 pub use container::spec::is_capability;
 pub use container::state::{ContainerExit, ContainerState, ExitCause, RunningState};
 pub use container::targets::is_reserved_mount_target;
-
 pub use container::usage::{BlockIoCounter, ResourceUsage, UsageTotals};
 pub use container::user::{UserError, resolve as resolve_user};
 pub use engine::{

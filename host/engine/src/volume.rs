@@ -2,14 +2,13 @@
 
 mod copies;
 
-pub use copies::StagingDir;
-
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::{fs, io};
 
+pub use copies::StagingDir;
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 use skep_host_files::mounts::{is_mounted, unmount, unmount_below};
@@ -17,7 +16,7 @@ use skep_host_files::tree::copy_attributes;
 use skep_host_files::{disk, quota};
 use skep_images::layer;
 use skep_images::unpack::{self, UnpackOptions};
-use skep_model::named_volume::CopyId;
+use skep_model::managed_volume::CopyId;
 use skep_model::units::parse_size;
 use skep_model::{Timestamp, with_causes};
 

@@ -10,8 +10,8 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use skep_errors::with_causes;
 use skep_host_files::root;
-use skep_model::with_causes;
 
 use crate::attestation::{self, Attestation, AttestationManifest};
 use crate::digest::Digest;

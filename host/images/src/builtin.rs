@@ -8,12 +8,11 @@ use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 use skep_image_spec::name::WHOAMI;
+pub use skep_image_spec::name::is_builtin;
 use skep_init::PROGRAM;
 
 use crate::platform::Platform;
 use crate::store::{ConfigBlob, HistoryEntry, ImageConfig, ImageStore, RootFs};
-
-pub use skep_image_spec::name::is_builtin;
 
 /// Returns whether `name` is in the repository of the built-in image. On Docker Hub, anybody could
 /// own this name, so nothing may be pulled from it.

@@ -5,7 +5,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{DecodeError, Engine as _};
 use serde::Deserialize;
 use serde_json::{Map, Value};
-use skep_model::SecretBytes;
+use skep_secret_bytes::SecretBytes;
 
 /// URL-safe base64 with optional padding, because some clients omit it.
 const ANY_PADDING: GeneralPurpose = GeneralPurpose::new(

@@ -11,8 +11,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
+use skep_errors::with_causes;
 use skep_host_files::disk;
-use skep_model::with_causes;
 
 use crate::digest::Digest;
 use crate::layer::LayerBlob;

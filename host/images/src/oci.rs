@@ -6,11 +6,10 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
+pub use skep_image_spec::config::EmptyObject;
 
 use crate::digest::Digest;
 use crate::platform::Platform;
-
-pub use skep_image_spec::config::EmptyObject;
 
 /// The document that a tag refers to.
 #[derive(Clone, Debug, Deserialize)]

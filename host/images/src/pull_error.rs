@@ -1,7 +1,7 @@
 //! The reasons why an image could not be pulled or pushed.
 
 use reqwest::StatusCode;
-use skep_model::with_causes;
+use skep_errors::with_causes;
 
 use crate::registry::RegistryError;
 use crate::unpack::UnpackError;

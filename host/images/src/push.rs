@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use oci_spec::distribution::Reference;
 use sha2::{Digest as _, Sha256};
-use skep_model::with_causes;
+use skep_errors::with_causes;
 use tokio::sync::mpsc;
 
 use crate::credentials::Credentials;

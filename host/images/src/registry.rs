@@ -13,21 +13,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use auth::Authorization;
+use certs::RegistryCerts;
+use config::RegistryConfig;
+pub(crate) use error::RegistryError;
 use futures::TryFutureExt as _;
 use oci_spec::distribution::Reference;
 use reqwest::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, LINK, LOCATION, RANGE};
 use reqwest::{Body, Method, NoProxy, Proxy, RequestBuilder, Response, StatusCode, Url};
+use response::{header, read_body, require_success};
 use serde::Deserialize;
 use tokio_util::io::ReaderStream;
 
 use crate::credentials::Credentials;
 use crate::digest::Digest;
 use crate::redirects;
-use auth::Authorization;
-use certs::RegistryCerts;
-use config::RegistryConfig;
-pub(crate) use error::RegistryError;
-use response::{header, read_body, require_success};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which a registry must start to respond.

@@ -24,7 +24,10 @@ use std::time::Duration;
 use download::{LayerDownload, LayerError};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
-use skep_model::with_causes;
+use partial::{LAYER_LEN_MAX, PartialLayer, PartialLayers, read_piece};
+pub use partial::{PIECE_LEN, SharedLayer};
+pub use pieces::PieceSet;
+use skep_errors::with_causes;
 
 use crate::digest::Digest;
 use crate::incoming::IncomingLayer;
@@ -32,12 +35,8 @@ use crate::manifest_fetch::select_variant;
 use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex};
 use crate::platform::Platform;
 use crate::pull::ImageTransfer;
-use crate::store::{ConfigBlob, Image, ImageStore, ManifestsAndConfigs};
-use partial::{LAYER_LEN_MAX, PartialLayer, PartialLayers, read_piece};
-pub use partial::{PIECE_LEN, SharedLayer};
-
 use crate::pull_error::PullError;
-pub use pieces::PieceSet;
+use crate::store::{ConfigBlob, Image, ImageStore, ManifestsAndConfigs};
 
 /// The maximum total size of the manifests and configuration of an image shared between nodes, in
 /// bytes. A few kilobytes are typical.

@@ -15,22 +15,22 @@ use std::sync::{Mutex, Weak};
 use std::time::SystemTime;
 use std::{fs, io};
 
+pub use documents::ManifestsAndConfigs;
+pub use leases::ImageLease;
 use serde::{Deserialize, Serialize};
+use skep_errors::with_causes;
 use skep_host_files::disk;
 use skep_host_files::mounts::unmount_below;
-use skep_model::{Timestamp, with_causes};
+pub use skep_image_spec::config::ImageConfig;
+use skep_units::Timestamp;
 
 use crate::attestation::Attestation;
 use crate::digest::{Digest, DigestError};
 use crate::layer::{LayerBlob, pack_into};
 use crate::layer_store::LayerStore;
+pub use crate::oci::RootFs;
 use crate::platform::Platform;
 use crate::unpack;
-
-pub use crate::oci::RootFs;
-pub use documents::ManifestsAndConfigs;
-pub use leases::ImageLease;
-pub use skep_image_spec::config::ImageConfig;
 
 /// A stored image.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -11,9 +11,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::attributes::{PaxRecordParser, PaxRecords};
 use crate::digest::Digest;
-use crate::entries::OPAQUE;
 pub use crate::entries::UnpackOptions;
-use crate::entries::{self, Unpacker};
+use crate::entries::{self, OPAQUE, Unpacker};
 use crate::mount_points::MountPoints;
 
 /// The maximum length of a layer's uncompressed archive, in bytes. Prevents a small malicious

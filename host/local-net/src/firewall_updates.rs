@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use skep_errors::with_causes;
 use skep_host_net::conntrack::UdpForwards;
 use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::nftables::{Family, Table};
 use skep_host_net::{firewall, has_ipv6};
-use skep_model::port::Protocol;
-use skep_model::with_causes;
+use skep_ip::Protocol;
 
 use crate::lease::AddressLease;
 use crate::ruleset::{published, published_v6, ruleset, ruleset_v6};

@@ -15,9 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+pub use server::forward_main;
+use skep_errors::with_causes;
 use skep_helper_process::HelperProgram;
-use skep_model::port::Protocol;
-use skep_model::with_causes;
+use skep_ip::Protocol;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -25,8 +26,6 @@ use tokio::sync::{mpsc, oneshot};
 use super::{GATEWAY_MODE, GATEWAY_MODE_V6, LocalNetwork};
 use crate::PublishedPort;
 use crate::lease::AddressLease;
-
-pub use server::forward_main;
 
 const SOCKET: &str = "ports.sock";
 const START_TIMEOUT: Duration = Duration::from_secs(5);

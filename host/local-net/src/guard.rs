@@ -5,9 +5,9 @@ use std::io;
 use std::sync::Weak;
 use std::time::Duration;
 
+use skep_errors::with_causes;
 use skep_host_net::nfnetlink::PacketFilter;
 use skep_host_net::nftables::{Family, table_exists};
-use skep_model::with_causes;
 
 use super::LocalNetworks;
 use super::firewall_updates::WrittenRules;

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use skep_model::{IpSubnet, SubnetUsage};
+use skep_ip::{IpSubnet, SubnetUsage};
 
 use crate::{LocalNetwork, PublishedPort};
 
@@ -211,7 +211,7 @@ fn conflicts(a: &PublishedPort, b: &PublishedPort) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::port::Protocol;
+    use skep_ip::Protocol;
 
     use super::*;
     use crate::{Ipv4Subnet, Ipv6Subnet};

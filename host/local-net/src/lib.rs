@@ -28,27 +28,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
-use skep_helper_process::{HelperProgram, pin_network};
-use skep_host_net::conntrack::keep_half_closed_connections;
-use skep_host_net::nfnetlink::Batch;
-use skep_host_net::nftables::{Family, delete_table};
-use skep_host_net::{
-    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, forward_ipv6, has_ipv6,
-    ignore_already_exists, link_index,
-};
-use skep_model::{IpSubnet, SubnetUsage, with_causes};
-use skep_name_server::NameServers;
-use tokio::sync::watch;
-
-use crate::endpoint::interface_name;
-use crate::firewall_updates::WrittenRules;
-use crate::forwarder::{PortProxy, host_port_problem};
-use crate::lease::{AddressLease, LeasedEndpoint, pick_address, pick_address_v6, pick_ports, taken_addresses};
-use crate::links::{create_bridge, create_veth};
-use crate::names::LinksByNetwork;
-use crate::ruleset::TABLE;
-
 pub use cluster_ports::ClusterPorts;
 pub use endpoint::{Endpoint, EndpointSpec, MacAddress, ProviderEndpoint};
 pub use forwarder::forward_main;
@@ -62,7 +41,28 @@ pub use provider::{ConnectParams, NetworkProvider, ProvidedNetwork, ProviderFutu
 pub use published_port::PublishedPort;
 pub use records::load_networks;
 pub use removal::remove_all;
+use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
+use skep_errors::with_causes;
+use skep_helper_process::{HelperProgram, pin_network};
+use skep_host_net::conntrack::keep_half_closed_connections;
+use skep_host_net::nfnetlink::Batch;
+use skep_host_net::nftables::{Family, delete_table};
+use skep_host_net::{
+    Ipv6Prefix, LOOPBACK_INDEX, Netlink, Netns, add_ipv6_address, allow_ipv6_in, forward_ipv6, has_ipv6,
+    ignore_already_exists, link_index,
+};
+use skep_ip::{IpSubnet, SubnetUsage};
+use skep_name_server::NameServers;
 pub use subnets::{AddressPool, HostRoutes, SubnetConflict};
+use tokio::sync::watch;
+
+use crate::endpoint::interface_name;
+use crate::firewall_updates::WrittenRules;
+use crate::forwarder::{PortProxy, host_port_problem};
+use crate::lease::{AddressLease, LeasedEndpoint, pick_address, pick_address_v6, pick_ports, taken_addresses};
+use crate::links::{create_bridge, create_veth};
+use crate::names::LinksByNetwork;
+use crate::ruleset::TABLE;
 
 /// The prefix length of link-local addresses (RFC 3927).
 const LINK_LOCAL_PREFIX_LEN: u8 = 16;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
-use skep_model::{Subnet, SubnetV6, Timestamp};
+use skep_ip::{Subnet, SubnetV6};
+use skep_units::Timestamp;
 
 use super::Parent;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_model::with_causes;
+use skep_errors::with_causes;
 use skep_name_server::{NameServerConfig, Zone};
 
 use super::lease::AddressLease;

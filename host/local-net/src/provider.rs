@@ -5,7 +5,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use skep_model::Subnet;
+use skep_ip::Subnet;
 use skep_name_server::Zone;
 
 use super::{Endpoint, EndpointSpec};
@@ -49,7 +49,7 @@ pub struct ProvidedNetwork {
     pub name: String,
     pub subnet: Subnet,
     pub gateway: Ipv4Addr,
-    pub v6: Option<skep_model::OverlayIpv6>,
+    pub v6: Option<skep_ip::OverlayIpv6>,
     /// Whether the network is isolated from other networks.
     pub internal: bool,
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use skep_model::port::Protocol;
+use skep_ip::Protocol;
 
 /// A port of a container that is published on the host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

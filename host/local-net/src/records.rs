@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use skep_errors::with_causes;
 use skep_host_files::disk;
-use skep_model::{Subnet, with_causes};
+use skep_ip::Subnet;
 
 use crate::{AddressPool, BridgeConfig, DEFAULT_NETWORK, Ipv4Subnet, LocalNetwork};
 

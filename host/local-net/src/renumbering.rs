@@ -8,7 +8,7 @@ use futures::TryStreamExt as _;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use skep_host_net::{Netlink, Netns, link_index};
-use skep_model::Subnet;
+use skep_ip::Subnet;
 
 use crate::endpoint::interface_name;
 use crate::lease::{LeasedEndpoint, pick_address, taken_addresses};

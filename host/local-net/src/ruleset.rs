@@ -316,7 +316,7 @@ pub(super) fn published_v6(
 mod tests {
     use std::net::Ipv4Addr;
 
-    use skep_model::port::Protocol;
+    use skep_ip::Protocol;
 
     use super::*;
     use crate::lease::LeasedEndpoint;

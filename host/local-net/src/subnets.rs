@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::{fmt, io};
 
 use skep_host_net::routes::{self, Route};
-use skep_model::{IpSubnet, Subnet, SubnetV6};
+use skep_ip::{IpSubnet, Subnet, SubnetV6};
 
 use crate::local::{DEFAULT_NETWORK, GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, LocalNetwork};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_model::units::parse_size;
+use skep_units::parse_size;
 
 #[cfg(feature = "cloud")]
 use super::forward::cloud::aws::{self, CloudWatchConfig};

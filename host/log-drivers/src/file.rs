@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use skep_model::Timestamp;
+use skep_units::Timestamp;
 
 use super::config::{FileFormat, LogConfig};
 use super::{LogLine, Stream};

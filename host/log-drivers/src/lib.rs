@@ -13,7 +13,7 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use skep_model::Timestamp;
+use skep_units::Timestamp;
 
 use self::config::LogConfig;
 use self::file::LogFile;

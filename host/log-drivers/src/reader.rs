@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flate2::read::GzDecoder;
-use skep_model::{Timestamp, with_causes};
+use skep_errors::with_causes;
+use skep_units::Timestamp;
 use tokio::sync::mpsc;
 
 use super::config::FileFormat;

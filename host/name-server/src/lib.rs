@@ -11,15 +11,14 @@
 mod fuzz;
 mod server;
 
-pub use server::{ADDRESS, NameServerConfig, NameServers};
-
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use skep_model::encoding::{Decode, Encode};
+pub use server::{ADDRESS, NameServerConfig, NameServers};
+use skep_encoding::{Decode, Encode};
 
 /// Time to live of replies. It is short, because tasks are often replaced.
 const TTL_SECS: u32 = 5;

@@ -9,10 +9,10 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
+use skep_encoding::{Decode, Encode};
 use skep_host_net::Netns;
 use skep_host_net::nfnetlink::{Batch, commit};
 use skep_host_net::nftables::{Expression, Family, Field, Hook, HookPoint, TCP, Table, UDP, Value};
-use skep_model::encoding::{Decode, Encode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;

@@ -1,9 +1,8 @@
 //! IPv6 support, addresses and forwarding.
 
-use std::fs;
-use std::io;
 use std::net::Ipv6Addr;
 use std::path::Path;
+use std::{fs, io};
 
 use rtnetlink::Handle;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags};

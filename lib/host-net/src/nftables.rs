@@ -12,15 +12,15 @@ mod rule;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-pub use existing::{BaseChain, ForeignRule, base_chains, device_names, foreign_rules, table_exists};
-pub use rule::{DnatTarget, Expression, Field, ICMP, ICMPV6, Rule, SCTP, TCP, UDP, Value};
-
-use crate::nfnetlink::{Batch, nested, number, text};
 use encode::{
     Element, NFT_MSG_NEWSET, NFT_MSG_NEWSETELEM, NFT_SET_CONCAT, NFT_SET_INTERVAL, NFT_SET_MAP, NFTA_LIST_ELEM,
     NLM_F_CREATE, TYPE_MARK, byte_orders, field_lens, key_layout, push_elements,
 };
 use existing::ExistingTable;
+pub use existing::{BaseChain, ForeignRule, base_chains, device_names, foreign_rules, table_exists};
+pub use rule::{DnatTarget, Expression, Field, ICMP, ICMPV6, Rule, SCTP, TCP, UDP, Value};
+
+use crate::nfnetlink::{Batch, nested, number, text};
 
 const NFT_MSG_NEWTABLE: u16 = 0;
 const NFT_MSG_DELTABLE: u16 = 2;

@@ -7,7 +7,6 @@ use nix::errno::Errno;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, setsockopt, socket, sockopt,
 };
-
 use tokio::io::unix::AsyncFd;
 
 use crate::nfnetlink::{GENERIC_LEN, attributes, messages_with_ports};

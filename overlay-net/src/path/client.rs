@@ -1,12 +1,11 @@
 //! The daemon's connection to the data path process. It starts the process if necessary, and sends
 //! it the configuration.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

@@ -6,9 +6,9 @@ const BUILDKIT: [&str; 6] =
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (files, sources, output) in [
-        (&["swarm.proto"][..], "cluster/rpc/proto", "cluster/rpc/generated"),
+        (&["swarm.proto"][..], "model/rpc/proto", "model/rpc/generated"),
         (&BUILDKIT[..], "host/buildkit-protocol/proto", "host/buildkit-protocol/generated"),
-        (&["csi.proto"][..], "cluster/csi/proto", "cluster/csi/generated"),
+        (&["csi.proto"][..], "volumes/csi/proto", "volumes/csi/generated"),
     ] {
         let descriptors = protox::compile(files, [sources])?;
         tonic_prost_build::configure().out_dir(output).compile_fds(descriptors)?;

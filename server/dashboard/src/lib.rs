@@ -27,6 +27,8 @@ use axum::http::header;
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::Response;
 use axum::routing::{get, post};
+use budget::ConnectionBudget;
+use guard::Entrance;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use skep_http::{BrowserConnection, DaemonState, Peer};
@@ -35,9 +37,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
 use tokio::sync::{Semaphore, mpsc};
 use tower::ServiceExt as _;
-
-use budget::ConnectionBudget;
-use guard::Entrance;
 
 /// Maximum number of connections to the socket for users. Further ones wait. Anonymous clients can
 /// only use half of them.

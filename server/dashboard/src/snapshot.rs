@@ -90,7 +90,8 @@ impl Shared {
             *answers = Answers { is_asking: answers.is_asking, ..Answers::default() };
         }
         let reachable = answers.reachable.clone().unwrap_or_else(|| manager.store().voters());
-        let mut problems = skep_manager::problems::find(&tables, &reachable, Timestamp::from_system(SystemTime::now()));
+        let mut problems =
+            skep_manager_core::problems::find(&tables, &reachable, Timestamp::from_system(SystemTime::now()));
         problems.iter_mut().for_each(|it| it.log = answers.logs.get(&it.key).cloned().unwrap_or_default());
         let (loads, leader) =
             (skep_http::node_loads(&self.daemon, &tables), manager.store().leadership().borrow().leader);

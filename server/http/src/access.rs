@@ -22,12 +22,11 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use hyper::body::Body as _;
+use peer::{Caller, Peer};
+pub(crate) use rules::{ExecOwners, may_tag};
 use skep_model::user::Role;
 
 use crate::{ApiError, BODY_LEN_MAX, State};
-use peer::{Caller, Peer};
-
-pub(crate) use rules::{ExecOwners, may_tag};
 
 /// The parts of a request that decide whether it is allowed, and how it is recorded.
 struct Call {
@@ -106,7 +105,7 @@ async fn serve(
     let mut request = Request::from_parts(call.head, body);
     request.extensions_mut().insert(caller);
     let Some(id) = user.as_ref().map(|user| user.id) else { return Ok(next.run(request).await) };
-    let mut response = skep_manager::access::act_as(id, next.run(request)).await;
+    let mut response = skep_manager_core::access::act_as(id, next.run(request)).await;
     if let Some((user, redaction)) = redaction.filter(|_| response.status().is_success()) {
         response = redaction.apply(state, user, response).await?;
     }

@@ -7,13 +7,16 @@ use std::time::SystemTime;
 
 use axum::extract::Path;
 use axum::{Extension, Json};
+use differences::Values;
 use serde::Deserialize;
 use skep_api_types::application as api;
 use skep_api_types::payload::PayloadSpec;
 use skep_images::credentials::Credentials;
-use skep_manager::applications::{self, Deployment, Preview, Readiness, RolloutOptions};
-use skep_manager::control::{Command, Outcome};
-use skep_manager::problems::{socket_warning, waiting_reason};
+use skep_manager_core::applications;
+use skep_manager_core::applications::{Deployment, Preview, Readiness, RolloutOptions};
+use skep_manager_core::control::Command;
+use skep_manager_core::outcome::Outcome;
+use skep_manager_core::problems::{socket_warning, waiting_reason};
 use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
@@ -21,7 +24,6 @@ use skep_raft_store::Tables;
 use crate::json::{JsonBody, normalize_service, parse};
 use crate::query::{Query, is_on};
 use crate::{ApiError, Caller, State, networks, routes, services, volumes};
-use differences::Values;
 
 /// The label with the name of a service's image in its Compose file.
 const IMAGE_LABEL: &str = "com.docker.stack.image";
@@ -183,7 +185,7 @@ fn preview(
             }
         }
         warnings.extend(service.spec.warnings());
-        warnings.extend(skep_manager::named_volumes::empty_start_warnings(tables, &service.spec));
+        warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(tables, &service.spec));
     }
     let deployed = applications::services_of(&preview.tables, &deployment.application);
     warnings.extend(deployed.filter_map(|service| socket_warning(&preview.tables, &service.spec)));

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use skep_api_types::monitoring::{MetricKind, MetricQuery, MetricRange};
-use skep_manager::autoscaling::ServiceLoad;
-use skep_manager::control::Command;
+use skep_manager_core::autoscaling::ServiceLoad;
+use skep_manager_core::control::Command;
 use skep_model::route::Route;
 use skep_model::{NodeState, Service, with_causes};
 use skep_monitoring::INTERVAL;

@@ -3,7 +3,7 @@
 use axum::Json;
 use skep_api_types::backup::{self as api, BackupLocation, Repository};
 use skep_api_types::operation::Started;
-use skep_manager::named_volumes::{RestoreScope, VolumeCommand, target};
+use skep_manager_core::managed_volumes::{RestoreScope, VolumeCommand, target};
 use skep_membership::{InitRequest, RestoreRequest, RestoreSource, RestoreSummary};
 use skep_model::backup::{Location, S3Location};
 use skep_raft_store::Tables;
@@ -56,7 +56,7 @@ fn read_location(repository: &Repository) -> Result<(RestoreSource, String), Api
 pub(super) async fn list(state: State) -> Result<Json<api::BackupList>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
     let Some(target) = target(&tables) else { return Ok(Json(api::BackupList::default())) };
-    let backups = tables.named_volumes.iter().flat_map(|volume| &volume.backups).chain(&target.cluster_backups);
+    let backups = tables.managed_volumes.iter().flat_map(|volume| &volume.backups).chain(&target.cluster_backups);
     let mut backups: Vec<api::Backup> = backups.map(Into::into).collect();
     backups.sort_by(|a, b| (a.time, &a.volume).cmp(&(b.time, &b.volume)));
     let location = Some(describe(&tables, &target.location));

@@ -41,7 +41,7 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
             }
             done.insert(node.id, (Instant::now(), percent));
             let Ok(current) = manager.read().await else { break };
-            let body = serde_json::to_vec(&skep_manager::kept_images(&current)).unwrap_or_default();
+            let body = serde_json::to_vec(&skep_manager_core::images::kept_images(&current)).unwrap_or_default();
             if let Err(error) = node_calls::call(&state, node, Method::POST, "/skep/v1/cleanup", body.into()).await {
                 tracing::warn!(node = %node.id, reason = error.to_string(), "cannot clean up the disk of a node");
             }

@@ -24,7 +24,6 @@ use serde::Deserialize;
 use skep_api_types::container::{Container, ContainerSummary};
 use skep_engine::{ContainerDetails, ContainerState, Engine, MountSource, NetworkMode};
 use skep_images::familiar;
-
 pub(super) use summary::{add_size, summary};
 
 use super::query::{Query, is_on};

@@ -7,7 +7,7 @@ use skep_api_types::ErrorMessage;
 use skep_engine::{EngineError, VolumeError};
 use skep_images::pull_error::PullError;
 use skep_manager::ReadError;
-use skep_manager::control::{ControlError, ControlErrorKind};
+use skep_manager_core::outcome::{ControlError, ControlErrorKind};
 use skep_membership::SwarmError;
 
 /// An error response for a client.

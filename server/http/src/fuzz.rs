@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, Uri};
 use serde::de::DeserializeOwned;
 use skep_api_types::swarm::SwarmSpec;
 use skep_images::Platform;
-use skep_model::volume::ClusterVolumeSpec;
+use skep_model::csi_volume::ClusterVolumeSpec;
 use skep_model::{ClusterSpec, ConfigSpec, NodeSpec, SecretSpec, encoding};
 
 use super::{build, events, json, networks};

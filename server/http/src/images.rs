@@ -12,10 +12,10 @@ use axum::body::Body;
 use axum::extract::{Path, Request};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+pub(super) use list::{list, summary};
 use serde::Deserialize;
 use skep_api_types::container::GraphDriver;
-use skep_api_types::image::DeletedItem;
-use skep_api_types::image::LocalImageUse;
+use skep_api_types::image::{DeletedItem, LocalImageUse};
 use skep_api_types::progress::{Aux, Progress, ProgressDetail};
 use skep_api_types::system::{AuthConfig, AuthResponse};
 use skep_api_types::{Empty, image as api, json};
@@ -29,8 +29,6 @@ use skep_images::store::{Image, ImageConfig};
 use skep_images::{Platform, familiar};
 use skep_model::{SecretBytes, with_causes};
 use tokio::sync::mpsc;
-
-pub(super) use list::{list, summary};
 
 use super::json::parse;
 use super::query::{Query, is_on};
@@ -493,7 +491,10 @@ pub(super) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Resu
     let until = filters.until().map_err(ApiError::bad_request)?;
     // Workers may have no credentials for the registry, and then fetch images from the managers.
     let tables = state.swarm.manager().await.ok().map(|manager| manager.stale_view()).unwrap_or_default();
-    let needed = skep_manager::service_images(&tables).into_keys().filter_map(skep_images::name_with_digest).collect();
+    let needed = skep_manager_core::images::service_images(&tables)
+        .into_keys()
+        .filter_map(skep_images::name_with_digest)
+        .collect();
     let is_selected = |image: &Image| {
         (!dangling || image.tags.is_empty())
             && image.digests.is_disjoint(&needed)

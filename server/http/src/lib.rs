@@ -21,8 +21,8 @@ mod hijack;
 mod images;
 mod json;
 mod logs;
+mod managed_volumes;
 mod metrics;
-mod named_volumes;
 mod names;
 mod networks;
 mod node_calls;
@@ -45,25 +45,24 @@ mod volumes;
 
 use std::sync::Arc;
 
+pub use access::connections::{BrowserConnection, connect};
+pub use access::peer::{Caller, Peer, Source, forwarded_origin, revocation, user_with_token};
+pub use access::sessions::{SESSION_LIFETIME, Session};
+pub use applications::describe_application;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, delete, get, head, post};
-use tower::Layer as _;
-use tower::util::{BoxCloneSyncService, MapRequestLayer};
-
-pub use access::connections::{BrowserConnection, connect};
-pub use access::peer::{Caller, Peer, Source, forwarded_origin, revocation, user_with_token};
-pub use access::sessions::{SESSION_LIFETIME, Session};
-pub use applications::describe_application;
 pub(crate) use error::ApiError;
+pub use managed_volumes::describe_volumes;
 pub use metrics::{NodeLoads, node_loads};
-pub use named_volumes::describe_volumes;
 pub use problems::{last_lines, of_services};
 pub use routes::describe_routes;
 pub use state::DaemonState;
+use tower::Layer as _;
+use tower::util::{BoxCloneSyncService, MapRequestLayer};
 
 /// The newest supported API version. Newer clients downgrade to it.
 pub(crate) const API_VERSION: &str = "1.56";

@@ -95,7 +95,7 @@ fn nodes_with(tables: &Tables, MetricQuery { kind, name, .. }: &MetricQuery) -> 
             ids.into_iter().filter_map(|id| tables.nodes.get(id).cloned()).collect()
         }
         (MetricKind::Service, _) => tables.nodes.iter().cloned().collect(),
-        (MetricKind::Route, _) => skep_manager::routes::selected_nodes(tables).into_iter().cloned().collect(),
+        (MetricKind::Route, _) => skep_manager_core::routes::selected_nodes(tables).into_iter().cloned().collect(),
     })
 }
 

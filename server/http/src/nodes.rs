@@ -7,9 +7,9 @@ use axum::extract::Path;
 use serde::Deserialize;
 use skep_api_types::node as api;
 use skep_api_types::operation::Started;
-use skep_manager::control::Command;
-use skep_manager::named_volumes::{DrainMode, VolumeCommand};
-use skep_manager::rebalance;
+use skep_manager_core::control::Command;
+use skep_manager_core::managed_volumes::{DrainMode, VolumeCommand};
+use skep_manager_core::orchestrator::rebalance;
 use skep_model::{Node, NodeSpec};
 use skep_raft_store::Tables;
 
@@ -25,7 +25,7 @@ use crate::operations;
 fn describe(tables: &Tables, node: &Node, leader: Option<u64>, reachable: &BTreeSet<u64>) -> api::Node {
     let mut described = api::Node::from(node);
     described.description.engine.plugins = node_plugins();
-    let problems = skep_manager::problems::network_problems(tables, node);
+    let problems = skep_manager_core::problems::network_problems(tables, node);
     if !problems.is_empty() {
         described.status.message = problems.join("; ");
     }

@@ -8,12 +8,13 @@ use axum::extract::Path;
 use axum::http::Method;
 use serde::Deserialize;
 use skep_api_types::operation::{self as api, OperationKind, Started};
-use skep_manager::control::{Command, Outcome};
-use skep_manager::named_volumes::{VolumeCommand, target};
+use skep_manager_core::control::Command;
+use skep_manager_core::managed_volumes::{VolumeCommand, target};
+use skep_manager_core::outcome::Outcome;
 use skep_model::backup::Backup;
 use skep_model::operation::{Phase, Request};
 use skep_model::work::Progress;
-use skep_model::{NamedVolumeId, NodeId, NodeState, Operation, OperationId};
+use skep_model::{ManagedVolumeId, NodeId, NodeState, Operation, OperationId};
 use skep_raft_store::Tables;
 
 use crate::query::Query;
@@ -100,7 +101,7 @@ fn backups_of<'a>(tables: &'a Tables, operation: &Operation) -> Vec<&'a Backup> 
     };
     match &operation.request {
         Request::BackUp { volumes, replica } => {
-            let volumes = volumes.iter().filter_map(|name| tables.named_volumes.get(NamedVolumeId::of(name)));
+            let volumes = volumes.iter().filter_map(|name| tables.managed_volumes.get(ManagedVolumeId::of(name)));
             volumes.filter_map(|volume| last(&volume.backups, replica)).collect()
         }
         Request::BackUpCluster => target(tables).and_then(|it| last(&it.cluster_backups, "")).into_iter().collect(),

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use skep_api_types::CreatedObject;
 use skep_api_types::application::RotateRequest;
 use skep_api_types::payload::Payload;
-use skep_manager::control::{Command, ControlError, ControlErrorKind};
-
+use skep_manager_core::control::Command;
+use skep_manager_core::outcome::{ControlError, ControlErrorKind};
 use skep_model::{Config, ConfigSpec, Secret, SecretSpec};
 use skep_raft_store::Table;
 

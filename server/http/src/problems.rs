@@ -6,9 +6,10 @@ use std::time::Duration;
 use axum::Json;
 use serde::Deserialize;
 use skep_api_types::monitoring::{ClusterTotals, Explanation};
-use skep_manager::applications::{self, services_of};
-use skep_manager::problems::{self, TaskCounts, task_counts};
-use skep_manager::{autoscaling, rebalance};
+use skep_manager_core::applications::services_of;
+use skep_manager_core::orchestrator::rebalance;
+use skep_manager_core::problems::{TaskCounts, task_counts};
+use skep_manager_core::{applications, autoscaling, problems};
 use skep_model::application::ReleaseState;
 use skep_model::problem::Problem;
 use skep_model::suggestion::suggest;
@@ -62,7 +63,7 @@ fn service_notes<'a>(tables: &Tables, services: impl Iterator<Item = &'a Arc<Ser
     let notes = services.filter(|service| !service.removed && service.one_off.is_none()).flat_map(|service| {
         [problems::interruption_note(tables, service, now()), problems::socket_warning(tables, &service.spec)]
     });
-    problems::shortened(notes.flatten())
+    skep_model::list::shortened(notes.flatten())
 }
 
 fn totals(tables: &Tables) -> ClusterTotals {

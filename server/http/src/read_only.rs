@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, Method, Uri};
 use axum::response::Response;
 use axum::routing::{any, get};
 use axum::{Extension, Json, Router};
+use fields::PublicFields;
 use serde::Deserialize;
 use skep_api_types::container::{Container, ContainerSummary};
 use skep_api_types::network::Network;
@@ -24,7 +25,6 @@ use crate::filters::Filters;
 use crate::query::{Query, is_on};
 use crate::state::DaemonState;
 use crate::{ApiError, RequestedVersion, State, containers, events, networks, nodes, services, system, tasks};
-use fields::PublicFields;
 
 /// The filters for containers that do not test a hidden field.
 const CONTAINER_FILTERS: [&str; 7] = ["health", "id", "is-task", "label", "name", "network", "status"];

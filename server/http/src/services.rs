@@ -16,8 +16,9 @@ use serde::Deserialize;
 use skep_api_types::service as api;
 use skep_host_net::port_use::{is_in_use, port_owner};
 use skep_images::store::Image;
-use skep_manager::control::{Command, Outcome, ServiceChange};
-use skep_manager::problems::{TaskCounts, task_counts};
+use skep_manager_core::control::{Command, ServiceChange};
+use skep_manager_core::outcome::Outcome;
+use skep_manager_core::problems::{TaskCounts, task_counts};
 use skep_model::container::{Mount, MountKind};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::service::UpdateConfig;
@@ -159,7 +160,7 @@ fn image_chosen_at(tables: &Tables, service: &Service) -> Timestamp {
     let replaced = tables.tasks_of_service(service.id).filter(|task| task.spec.container.image != *image);
     let application = service.spec.application().and_then(|name| tables.applications.by_name(name));
     let releases =
-        application.into_iter().flat_map(|application| skep_manager::applications::releases(tables, application));
+        application.into_iter().flat_map(|application| skep_manager_core::applications::releases(tables, application));
     let times = replaced.map(|task| task.meta.created_at).chain(releases.map(|release| release.meta.created_at));
     times.max().unwrap_or_default()
 }
@@ -226,8 +227,8 @@ pub(super) async fn create(
     let mut warnings = Vec::from_iter(pin_image(&state, &mut spec).await?);
     warnings.extend(warnings::for_spec(&state, &spec, None));
     let tables = state.swarm.manager().await?.stale_view();
-    warnings.extend(skep_manager::named_volumes::empty_start_warnings(&tables, &spec));
-    warnings.extend(skep_manager::problems::socket_warning(&tables, &spec));
+    warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&tables, &spec));
+    warnings.extend(skep_manager_core::problems::socket_warning(&tables, &spec));
     platforms::restrict(&state, &tables, &mut spec).await;
     let outcome = state.swarm.manager().await?.execute(Command::CreateService { spec }).await?;
     Ok((axum::http::StatusCode::CREATED, Json(api::CreateResponse { id: created(outcome), warnings })))

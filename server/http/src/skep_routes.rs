@@ -14,7 +14,7 @@ use skep_api_types as api;
 
 use crate::access::{audit, connections, sessions, users};
 use crate::{
-    DaemonState, alerts, applications, backups, build, cleanup, containers, images, metrics, named_volumes, names,
+    DaemonState, alerts, applications, backups, build, cleanup, containers, images, managed_volumes, metrics, names,
     networks, node_calls, nodes, operations, payloads, problems, routes, services, task_logs,
 };
 
@@ -175,15 +175,15 @@ routes! {
     /// Removes a user, and closes the user's connections.
     delete "/users/{name}" => users::remove [];
     /// Deletes copies of volumes on any node. A node that is down deletes its copies when it returns.
-    post "/volume-removals" => named_volumes::remove [body: api::named_volume::RemoveRequest];
+    post "/volume-removals" => managed_volumes::remove [body: api::managed_volume::RemoveRequest];
     /// Lists the local volumes of all nodes.
-    get "/volumes" => named_volumes::list [returns: api::named_volume::NamedVolumeList];
+    get "/volumes" => managed_volumes::list [returns: api::managed_volume::ManagedVolumeList];
     /// Returns a local volume of any node, with all its copies.
-    get "/volumes/{name}" => named_volumes::inspect [returns: api::named_volume::NamedVolume];
+    get "/volumes/{name}" => managed_volumes::inspect [returns: api::managed_volume::ManagedVolume];
     /// Starts to move a volume to another node.
-    post "/volumes/{name}/move" => named_volumes::move_to
-        [body: api::named_volume::MoveRequest, returns: api::operation::Started];
+    post "/volumes/{name}/move" => managed_volumes::move_to
+        [body: api::managed_volume::MoveRequest, returns: api::operation::Started];
     /// Starts to make a standby or outdated copy the current one.
-    post "/volumes/{name}/promote" => named_volumes::promote
-        [body: api::named_volume::PromoteRequest, returns: api::operation::Started];
+    post "/volumes/{name}/promote" => managed_volumes::promote
+        [body: api::managed_volume::PromoteRequest, returns: api::operation::Started];
 }

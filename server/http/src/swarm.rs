@@ -7,7 +7,7 @@ use axum::Json;
 use serde::Deserialize;
 use skep_api_types::swarm::{JoinTokens, Swarm, SwarmSpec, UnlockKey};
 use skep_api_types::{Version, swarm as api};
-use skep_manager::control::Command;
+use skep_manager_core::control::Command;
 use skep_membership::{InitRequest, JoinRequest};
 use skep_model::node::TlsInfo;
 use skep_model::{Cluster, ClusterSpec, SecretBytes};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use skep_engine::CopyInventory;
-use skep_model::named_volume::{CopyId, CopyReport, CopyState};
+use skep_model::managed_volume::{CopyId, CopyReport, CopyState};
 use skep_model::units::ByteSize;
 use skep_model::work::CopyOrder;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use skep_model::named_volume::CopyId;
+use skep_model::managed_volume::CopyId;
 
 /// The delay before a new copy is measured. A new database has written its first files by then.
 const FIRST_DELAY: Duration = Duration::from_secs(3);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_engine::{Engine, StagingDir};
-use skep_model::named_volume::CopyId;
+use skep_model::managed_volume::CopyId;
 use skep_model::with_causes;
 use skep_model::work::{Consistency, Peer, Progress, WorkError, WorkId};
 use skep_volume_copy::{CopyError, Observer, Writers as _};

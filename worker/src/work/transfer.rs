@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use skep_model::named_volume::CopyId;
+use skep_model::managed_volume::CopyId;
 use skep_model::units::{ByteSize, Nanos};
 use skep_model::work::{Consistency, NeededImage, Peer, WorkError, WorkOutput};
 use skep_model::{NodeId, with_causes};

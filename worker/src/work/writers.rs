@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skep_engine::{Engine, FreezeError, StagingDir, WriteHold};
-use skep_model::named_volume::CopyId;
+use skep_model::managed_volume::CopyId;
 use skep_model::with_causes;
 use skep_model::work::Consistency;
 use skep_volume_copy::{CopyError, Hold, Writers};

@@ -3,15 +3,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use skep_api_types::named_volume::VolumeCopy;
+use skep_api_types::managed_volume::VolumeCopy;
 use skep_api_types::node::{Node, Removal, RemovalRequest};
-use skep_model::named_volume::CopyState;
+use skep_model::managed_volume::CopyState;
 use skep_model::units::Nanos;
 
 use super::{drain, roles};
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
-use crate::commands::volume::copies::named_volumes;
+use crate::commands::volume::copies::managed_volumes;
 use crate::output::{escape_controls, print_line, print_note, print_warning};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,7 +38,7 @@ pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result
     let request = RemovalRequest { force: args.force, timeout, move_volumes: args.move_volumes };
     let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
     let before: Vec<Node> = client.get("/nodes").await?;
-    let volumes = named_volumes(client).await?;
+    let volumes = managed_volumes(client).await?;
     let started = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), &request).await?;
     if args.move_volumes {
         drain::wait_for_volumes(client, &node, &started).await?;

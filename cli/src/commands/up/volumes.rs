@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use skep_api_types::named_volume::{NamedVolume, RemoveRequest};
+use skep_api_types::managed_volume::{ManagedVolume, RemoveRequest};
 use skep_api_types::system::Info;
 use skep_api_types::volume::{Volume, VolumeList};
 use skep_compose::project::ComposeProject;
@@ -13,7 +13,7 @@ use skep_model::container::MountKind;
 
 use crate::client::{Client, escape, is_not_found};
 use crate::commands::stack::services;
-use crate::commands::volume::copies::{delete_copies, named_volumes};
+use crate::commands::volume::copies::{delete_copies, managed_volumes};
 use crate::confirmation::confirm;
 use crate::operations::print_escaped;
 use crate::output::CollectedErrors;
@@ -88,11 +88,11 @@ struct StackVolumes {
 }
 
 async fn find(client: &Client, stack: &str, mounted: &MountedVolumes) -> anyhow::Result<StackVolumes> {
-    let is_own = |volume: &NamedVolume| {
+    let is_own = |volume: &ManagedVolume| {
         let is_own = volume.application == stack || mounted.own.contains(&volume.name);
         is_own && !mounted.external.contains(&volume.name)
     };
-    let named = named_volumes(client).await?.into_iter().filter(|volume| volume.is_recorded() && is_own(volume));
+    let named = managed_volumes(client).await?.into_iter().filter(|volume| volume.is_recorded() && is_own(volume));
     let recorded: Vec<String> = named.map(|volume| volume.name).collect();
     let VolumeList { volumes: mut others, .. } = client.get("/volumes?nodes=all").await?;
     others.retain(|volume| belongs_to_stack(volume, stack, mounted) && !recorded.contains(&volume.name));

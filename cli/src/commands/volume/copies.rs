@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use skep_api_types::named_volume::{NamedVolume, NamedVolumeList, RemoveRequest, VolumeCopy};
+use skep_api_types::managed_volume::{ManagedVolume, ManagedVolumeList, RemoveRequest, VolumeCopy};
 use skep_api_types::system::Info;
 use skep_api_types::volume::{Volume, VolumeList};
-use skep_model::named_volume::CopyState;
+use skep_model::managed_volume::CopyState;
 
 use crate::client::{Client, escape, is_not_found};
 use crate::commands::stats::bytes;
 use crate::confirmation::confirm;
 use crate::operations::POLL_INTERVAL;
-use crate::output::{CollectedErrors, Filters, FormatArg, ListArgs, ago, escape_controls};
-use crate::output::{print_line, print_note, print_warning};
+use crate::output::{
+    CollectedErrors, Filters, FormatArg, ListArgs, ago, escape_controls, print_line, print_note, print_warning,
+};
 
 pub(crate) const VOLUMES_PATH: &str = "/skep/v1/volumes";
 /// How long to wait until the nodes that are ready have deleted their copies.
@@ -38,11 +39,11 @@ pub(crate) struct VolumeRemoveArgs {
 
 /// Returns the volumes of all nodes. Returns none if the daemon is not a manager, or if the user has
 /// selected one node with `--node`.
-pub(crate) async fn named_volumes(client: &Client) -> anyhow::Result<Vec<NamedVolume>> {
+pub(crate) async fn managed_volumes(client: &Client) -> anyhow::Result<Vec<ManagedVolume>> {
     if client.has_node() || !client.get::<Info>("/info").await?.swarm.control_available {
         return Ok(Vec::new());
     }
-    Ok(client.find::<NamedVolumeList>(VOLUMES_PATH).await?.unwrap_or_default().volumes)
+    Ok(client.find::<ManagedVolumeList>(VOLUMES_PATH).await?.unwrap_or_default().volumes)
 }
 
 /// Returns the names of the nodes that have these copies, separated by commas.
@@ -68,7 +69,7 @@ struct VolumeRow {
 }
 
 impl VolumeRow {
-    fn new(volume: &Volume, named: Option<&NamedVolume>) -> Self {
+    fn new(volume: &Volume, named: Option<&ManagedVolume>) -> Self {
         let services: Vec<&str> = volume.services.iter().flatten().map(String::as_str).collect();
         let row = Self {
             id: escape_controls(&volume.name),
@@ -96,7 +97,7 @@ pub(super) async fn list(client: &Client, list: &ListArgs) -> anyhow::Result<()>
     let (query, nodes) = (list.query()?, if list.is_quiet() { "" } else { "&nodes=all" });
     let VolumeList { mut volumes, .. } = client.get(&format!("/volumes?{query}{nodes}")).await?;
     // Without a leader, the list has only the volumes of this node.
-    let named = if list.is_quiet() { Vec::new() } else { named_volumes(client).await.unwrap_or_default() };
+    let named = if list.is_quiet() { Vec::new() } else { managed_volumes(client).await.unwrap_or_default() };
     // No node reports a volume whose copies are all older or lost.
     for found in named.iter().filter(|found| found.is_recorded() && query == Filters::default().query()) {
         if volumes.iter().all(|volume| volume.name != found.name) {
@@ -124,7 +125,7 @@ pub(super) async fn list(client: &Client, list: &ListArgs) -> anyhow::Result<()>
 
 /// Prints the fields of Docker's API for a volume of this node, and the cluster's record.
 pub(super) async fn inspect(client: &Client, names: &[String], format: &FormatArg) -> anyhow::Result<()> {
-    let (named, mut found) = (named_volumes(client).await.unwrap_or_default(), Vec::new());
+    let (named, mut found) = (managed_volumes(client).await.unwrap_or_default(), Vec::new());
     for name in names {
         let record = named.iter().find(|volume| volume.name == *name && volume.kept_copies().next().is_some());
         found.push(match (client.get_unparsed(&format!("/volumes/{}", escape(name))).await, record) {
@@ -143,7 +144,7 @@ pub(super) async fn inspect(client: &Client, names: &[String], format: &FormatAr
 }
 
 pub(super) async fn remove(client: &Client, args: &VolumeRemoveArgs) -> anyhow::Result<()> {
-    let named = named_volumes(client).await.unwrap_or_else(|error| {
+    let named = managed_volumes(client).await.unwrap_or_else(|error| {
         print_warning(format!("cannot list the volumes of other nodes: {error:#}"));
         Vec::new()
     });
@@ -164,16 +165,16 @@ async fn remove_one(
     client: &Client,
     args: &VolumeRemoveArgs,
     name: &str,
-    named: Option<&NamedVolume>,
+    named: Option<&ManagedVolume>,
 ) -> anyhow::Result<()> {
     let request = RemoveRequest { volumes: vec![name.to_owned()], node: args.on.clone(), outdated: args.outdated };
-    let mut copies: Vec<&VolumeCopy> = named.into_iter().flat_map(NamedVolume::kept_copies).collect();
+    let mut copies: Vec<&VolumeCopy> = named.into_iter().flat_map(ManagedVolume::kept_copies).collect();
     if let Some(node) = &args.on {
         copies.retain(|copy| copy.node == *node || copy.node_id == *node);
     } else if args.outdated {
         copies.retain(|copy| copy.state == CopyState::Outdated);
     } else {
-        let (path, is_recorded) = (format!("/volumes/{}", escape(name)), named.is_some_and(NamedVolume::is_recorded));
+        let (path, is_recorded) = (format!("/volumes/{}", escape(name)), named.is_some_and(ManagedVolume::is_recorded));
         // Volumes that no service has used have nothing in common but their name.
         let is_local = |it: Volume| !is_recorded || it.cluster_volume.is_some() || it.options.contains_key("device");
         if copies.is_empty() || client.find(&path).await?.is_some_and(is_local) {
@@ -192,7 +193,7 @@ pub(crate) async fn delete_copies(client: &Client, request: &RemoveRequest) -> a
     client.update("/skep/v1/volume-removals", request).await?;
     let start = Instant::now();
     loop {
-        let NamedVolumeList { mut volumes, .. } = client.get(VOLUMES_PATH).await?;
+        let ManagedVolumeList { mut volumes, .. } = client.get(VOLUMES_PATH).await?;
         volumes.retain(|volume| request.volumes.contains(&volume.name));
         let left = |is_ready: bool| {
             let deleted = volumes.iter().flat_map(|volume| volume.copies_in(CopyState::Deleted));

@@ -2,11 +2,11 @@
 
 use std::time::SystemTime;
 
-use skep_api_types::named_volume::{MoveRequest, NamedVolume, PromoteRequest, VolumeCopy};
+use skep_api_types::managed_volume::{ManagedVolume, MoveRequest, PromoteRequest, VolumeCopy};
 use skep_api_types::node::Node;
 use skep_api_types::operation::{Operation, OperationKind};
 use skep_model::Timestamp;
-use skep_model::named_volume::CopyState;
+use skep_model::managed_volume::CopyState;
 
 use super::copies::VOLUMES_PATH;
 use crate::client::{Client, escape};
@@ -78,7 +78,7 @@ pub(super) async fn move_volume(client: &Client, args: MoveArgs) -> anyhow::Resu
 
 pub(super) async fn promote(client: &Client, args: PromoteArgs) -> anyhow::Result<()> {
     let (name, path) = (&args.volume, format!("{VOLUMES_PATH}/{}", escape(&args.volume)));
-    let volume: NamedVolume = client.get(&path).await?;
+    let volume: ManagedVolume = client.get(&path).await?;
     let node = match &args.on {
         Some(node) => Some(client.get::<Node>(&format!("/nodes/{}", escape(node))).await?.id),
         None => None,

@@ -4,14 +4,13 @@
 mod create;
 mod lifecycle;
 
-pub use lifecycle::RemoveOptions;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
 use libcgroups::common::CgroupManager as _;
+pub use lifecycle::RemoveOptions;
 use skep_images::digest::Digest;
 use skep_log_drivers::config::{LogConfig, LogConfigError};
 use skep_log_drivers::reader::{self, LogReadOptions, LogStream};

@@ -2,8 +2,6 @@
 
 mod commit;
 
-pub use commit::{CommitOptions, FileChange};
-
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -11,6 +9,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::{fmt, fs, io};
 
+pub use commit::{CommitOptions, FileChange};
 use skep_helper_process::HelperProgram;
 use skep_host_files::{disk, root};
 use skep_images::mount_points::MountPoint;

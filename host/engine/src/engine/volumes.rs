@@ -2,14 +2,13 @@
 
 mod copies;
 
-pub use copies::{CopyInventory, VolumeCopies};
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::{fmt, io};
 
+pub use copies::{CopyInventory, VolumeCopies};
 use skep_host_files::disk;
 use skep_model::with_causes;
 use tokio::sync::watch;

@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use skep_host_files::disk;
 use skep_host_files::mounts::unmount_below;
-use skep_model::named_volume::CopyId;
+use skep_model::managed_volume::CopyId;
 use skep_model::with_causes;
 
 use super::{DATA, LocalVolume, RECORD, RemovedVolume, VolumeError, VolumeStore, check_options, is_name};

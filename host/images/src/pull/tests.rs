@@ -89,7 +89,7 @@ async fn content_with_a_wrong_digest_is_refused() {
                 *value.pointer_mut(pointer).unwrap() = hostile;
             }
         });
-        let error = skep_model::with_causes(&pulled.await.unwrap_err());
+        let error = skep_errors::with_causes(&pulled.await.unwrap_err());
         assert!(error.contains(want), "{pointer}: {error}");
         assert!(store.list().is_empty());
     }

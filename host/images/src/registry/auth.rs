@@ -7,7 +7,7 @@ use http_auth::{ChallengeParser, ChallengeRef};
 use reqwest::header::{HeaderMap, WWW_AUTHENTICATE};
 use reqwest::{RequestBuilder, Url};
 use serde::Deserialize;
-use skep_model::SecretBytes;
+use skep_secret_bytes::SecretBytes;
 
 use super::error::RegistryError;
 use super::response::{read_body, require_success};

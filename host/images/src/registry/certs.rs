@@ -12,7 +12,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use skep_model::with_causes;
+use skep_errors::with_causes;
 
 const DIRS: [&str; 2] = ["/etc/skep/certs.d", "/etc/docker/certs.d"];
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use skep_model::IpSubnet;
+use skep_ip::IpSubnet;
 
 /// Settings for connections to registries and for the transfer of images.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use skep_model::SecretBytes;
+use skep_secret_bytes::SecretBytes;
 
 use super::*;
 

@@ -84,7 +84,7 @@ impl ImageStore {
             image.digests.extend(names.clone());
             image.unpublished.extend(names);
             image.tags.extend(tags.iter().cloned());
-            image.tagged_at = skep_model::Timestamp::from_system(std::time::SystemTime::now());
+            image.tagged_at = skep_units::Timestamp::from_system(std::time::SystemTime::now());
             self.save_record(image)?;
         }
         Ok(())

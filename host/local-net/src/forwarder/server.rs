@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use skep_model::port::Protocol;
+use skep_ip::Protocol;
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufStream};
 use tokio::net::{TcpStream, UnixListener, UnixStream};

@@ -15,7 +15,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, channel, sync_chan
 use std::time::{Duration, Instant};
 
 use regex::Regex;
-use skep_model::{Timestamp, with_causes};
+use skep_errors::with_causes;
+use skep_units::Timestamp;
 use tokio::runtime::Runtime;
 
 use super::Line;

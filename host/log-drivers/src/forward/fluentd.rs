@@ -8,8 +8,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use rmp::encode;
 use serde::{Deserialize, Serialize};
-use skep_model::Timestamp;
-use skep_model::units::parse_size;
+use skep_units::{Timestamp, parse_size};
 
 use super::connection::{LogConnection, LogServerAddress, with_port};
 use super::protocol::{ContainerMetadata, Line, LogProtocol};
@@ -53,7 +52,7 @@ impl FluentdConfig {
             ["fluentd-retry-wait", "fluentd-async-reconnect-interval", "fluentd-write-timeout", "fluentd-read-timeout"]
         {
             let text = options.get(key);
-            if !text.is_empty() && skep_model::units::parse_duration(text).is_none() {
+            if !text.is_empty() && skep_units::parse_duration(text).is_none() {
                 return Err(options.invalid(key, "must be a duration such as 500ms or 1s"));
             }
         }

@@ -177,7 +177,7 @@ fn datagrams(message: &[u8], id: u64) -> Vec<Vec<u8>> {
 mod tests {
     use std::io::Read as _;
 
-    use skep_model::Timestamp;
+    use skep_units::Timestamp;
 
     use super::*;
     use crate::Stream;

@@ -73,7 +73,7 @@ fn field_name(name: &str) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
-    use skep_model::Timestamp;
+    use skep_units::Timestamp;
 
     use super::*;
     use crate::Stream;

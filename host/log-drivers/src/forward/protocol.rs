@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use serde::{Deserialize, Serialize};
-use skep_model::Timestamp;
+use skep_units::Timestamp;
 
 use super::connection::{LogConnection, LogServerAddress};
 use crate::Stream;

@@ -278,7 +278,7 @@ fn read_more(connection: &mut LogConnection, response: &mut Vec<u8>) -> io::Resu
 
 #[cfg(test)]
 mod tests {
-    use skep_model::Timestamp;
+    use skep_units::Timestamp;
 
     use super::*;
     use crate::Stream;

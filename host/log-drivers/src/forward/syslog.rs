@@ -163,7 +163,7 @@ impl LogProtocol for Encoder {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::Timestamp;
+    use skep_units::Timestamp;
 
     use super::*;
 

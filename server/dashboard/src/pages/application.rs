@@ -2,7 +2,7 @@
 
 use askama::Template;
 use skep_api_types::application::{ServiceState, ServiceStatus};
-use skep_manager::applications::services_of;
+use skep_manager_core::applications::services_of;
 use skep_model::application::{ReleaseReason, ReleaseState};
 
 use super::parts::{BAD, BUSY, Badge, GOOD, IDLE, Problems, ServiceTable, Time};

@@ -1,10 +1,10 @@
 //! The lists of volumes, routes and scheduled jobs.
 
 use askama::Template;
-use skep_api_types::named_volume::{NamedVolume, VolumeCopy};
+use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
 use skep_api_types::route::{RouteCertificateState, RouteStatus};
 use skep_model::Service;
-use skep_model::named_volume::CopyState;
+use skep_model::managed_volume::CopyState;
 use skep_model::schedule::{RunState, Schedule};
 use skep_model::units::ByteSize;
 use skep_raft_store::Tables;
@@ -16,7 +16,7 @@ use crate::snapshot::Snapshot;
 #[template(path = "volumes.html")]
 pub(super) struct VolumeList {
     problems: Problems,
-    volumes: Vec<NamedVolume>,
+    volumes: Vec<ManagedVolume>,
 }
 
 impl VolumeList {
@@ -37,7 +37,7 @@ impl VolumeList {
         }
     }
 
-    fn size(volume: &NamedVolume) -> String {
+    fn size(volume: &ManagedVolume) -> String {
         let bytes = volume.copies_in(CopyState::Current).map(|copy| copy.size).max().filter(|&bytes| bytes > 0);
         bytes.map(|bytes| ByteSize(bytes.try_into().unwrap_or(i64::MAX)).to_string()).unwrap_or_default()
     }
@@ -68,7 +68,7 @@ impl RouteList {
 }
 
 pub(super) fn route_charts(tables: &Tables) -> Option<Charts> {
-    let mut names: Vec<_> = skep_manager::routes::all(tables).map(|(_, route)| route.address()).collect();
+    let mut names: Vec<_> = skep_manager_core::routes::all(tables).map(|(_, route)| route.address()).collect();
     names.sort();
     (!names.is_empty()).then(|| Charts::new("route", names))
 }

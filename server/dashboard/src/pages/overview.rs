@@ -38,7 +38,7 @@ impl<'a> Overview<'a> {
         let services: usize = by_application.values().map(Vec::len).sum();
         let group = |((_, application), services): ((_, Option<&'a str>), Vec<_>)| {
             let stored = application.and_then(|name| tables.applications.by_name(name));
-            let release = stored.and_then(|it| skep_manager::applications::release(tables, it, it.current));
+            let release = stored.and_then(|it| skep_manager_core::applications::release(tables, it, it.current));
             let release = release.map(|it| (it.number, release_state(&it.state), Time(Some(it.meta.created_at))));
             Group { application, release, services: ServiceTable::new(snapshot, services) }
         };

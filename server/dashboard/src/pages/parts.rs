@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use askama::Template;
 use askama::filters::HtmlSafe;
-use skep_manager::problems::{TaskCounts, task_counts};
+use skep_manager_core::problems::{TaskCounts, task_counts};
 use skep_model::port::Protocol;
 use skep_model::problem::Problem;
 use skep_model::task::Slot;

@@ -85,7 +85,7 @@ fn subject(path: &str, body: &[u8]) -> Option<String> {
         let CommandLine { entrypoint, args } = parse(body).ok()?;
         return Some(format!("-- {}", [entrypoint, args].concat().join(" ")));
     } else if path.ends_with("/volume-removals") {
-        return Some(parse::<skep_api_types::named_volume::RemoveRequest>(body).ok()?.volumes.join(" "));
+        return Some(parse::<skep_api_types::managed_volume::RemoveRequest>(body).ok()?.volumes.join(" "));
     }
     parse::<Subject>(body).ok().map(|subject| subject.name).filter(|name| !name.is_empty())
 }

@@ -10,14 +10,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_api_types::Created;
 use skep_api_types::application::{Changes, FieldChange};
-use skep_api_types::named_volume::NamedVolumeList;
+use skep_api_types::managed_volume::ManagedVolumeList;
 use skep_api_types::network::Network;
 use skep_api_types::payload::Payload;
 use skep_api_types::service::Service;
 use skep_api_types::system::Info;
 use skep_api_types::task::Task;
 use skep_api_types::volume::{Volume, VolumeList};
-use skep_manager::access::{application_of, owner};
+use skep_manager_core::access::{application_of, owner};
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::container::ContainerSpec;
 use skep_model::route::Route;
@@ -43,7 +43,7 @@ pub(super) enum Redaction {
     Network,
     Networks,
     Volumes,
-    NamedVolumes,
+    ManagedVolumes,
     Payload,
     Payloads,
     Differences,
@@ -65,7 +65,7 @@ impl Redaction {
             Self::Network => map(response, |it| Some(network(it))).await,
             Self::Networks => map_list(response, |it| Some(network(it))).await,
             Self::Volumes => map(response, |it| Some(volumes(it))).await,
-            Self::NamedVolumes => map(response, |it| Some(named_volumes(it))).await,
+            Self::ManagedVolumes => map(response, |it| Some(managed_volumes(it))).await,
             Self::Payload => map(response, |it| view.payload(it)).await,
             Self::Payloads => map_list(response, |it| view.payload(it)).await,
             Self::Differences => map(response, |it| Some(differences(it))).await,
@@ -193,7 +193,7 @@ fn volumes(list: VolumeList) -> VolumeList {
     VolumeList { volumes: list.volumes.into_iter().map(volume).collect(), warnings: Vec::new() }
 }
 
-fn named_volumes(mut list: NamedVolumeList) -> NamedVolumeList {
+fn managed_volumes(mut list: ManagedVolumeList) -> ManagedVolumeList {
     for volume in &mut list.volumes {
         (volume.labels, volume.options) = (BTreeMap::new(), BTreeMap::new());
         for backup in volume.policies.values_mut().filter_map(|policy| policy.backup.as_mut()) {

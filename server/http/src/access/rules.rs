@@ -78,7 +78,7 @@ const RULES: &[Rule] = &[
     ("GET", "/skep/v1/routes/ca", Viewer, Condition::None, Redaction::None),
     ("GET", "/skep/v1/routes/logs", Viewer, Condition::None, Redaction::None),
     ("GET", "/skep/v1/services/{id}/runs", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/volumes", Viewer, Condition::None, Redaction::NamedVolumes),
+    ("GET", "/skep/v1/volumes", Viewer, Condition::None, Redaction::ManagedVolumes),
 
     ("DELETE", "/skep/v1/applications/{name}", Deployer, Condition::OwnApplication, Redaction::None),
     ("POST", "/skep/v1/applications/{name}/deploy", Deployer, Condition::OwnApplication, Redaction::None),
@@ -166,7 +166,7 @@ fn check_task(tables: &Tables, user: &UserSpec, call: &Call) -> Result<(), Strin
     let task =
         name.rsplit_once('.').and_then(|(_, id)| tables.tasks.get(id.parse().ok()?)).filter(|it| it.name() == name);
     let task = task.ok_or_else(|| format!("{name} is not a task of your applications: use the name of a service"))?;
-    skep_manager::access::check_exec(tables, user, task)?;
+    skep_manager_core::access::check_exec(tables, user, task)?;
     match call.body.as_ref().map(|body| parse::<ExecConfig>(body)) {
         Some(Ok(ExecConfig { privileged: true, .. })) => Err("only admins may use --privileged".to_owned()),
         Some(Err(error)) => Err(error.to_string()),

@@ -3,8 +3,8 @@
 use axum::Json;
 use axum::extract::Path;
 use skep_api_types::team::{self as api, Credential};
-use skep_manager::access::AccessCommand;
-use skep_manager::control::Command;
+use skep_manager_core::access::AccessCommand;
+use skep_manager_core::control::Command;
 use skep_model::cluster::TemporaryToken;
 use skep_model::user::TokenDigest;
 use skep_model::{NodeRole, SecretBytes};

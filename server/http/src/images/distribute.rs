@@ -8,7 +8,7 @@ use axum::response::Response;
 use futures::StreamExt as _;
 use skep_api_types::progress::{Progress, ProgressDetail};
 use skep_images::normalize;
-use skep_manager::choose_sources;
+use skep_manager_core::images::choose_sources;
 use skep_model::{Node, NodeState, encoding, with_causes};
 use skep_transport::FetchOrder;
 use tokio::sync::{mpsc, watch};

@@ -8,7 +8,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use skep_api_types::network::{CreateResponse, IpamConfig, NetworkCreate};
 use skep_engine::{Ipv6Subnet, LocalNetworkSpec};
-use skep_manager::control::Command;
+use skep_manager_core::control::Command;
 use skep_model::container::Driver;
 use skep_model::network::Ipam;
 use skep_model::{NetworkSpec, Subnet, SubnetV6};

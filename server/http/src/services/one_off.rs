@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use skep_api_types::commands::OneOffStatus;
 use skep_manager::Manager;
-use skep_manager::control::Command;
+use skep_manager_core::control::Command;
 use skep_model::one_off::OneOff;
 use skep_model::{ServiceId, TaskState, TaskStatus, with_causes};
 use skep_raft_store::Tables;

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::Path;
 use skep_api_types::commands as api;
-use skep_manager::control::Command;
+use skep_manager_core::control::Command;
 use skep_model::schedule::{JobRun, RunState};
 use skep_model::{Service, TaskState};
 use skep_raft_store::Tables;

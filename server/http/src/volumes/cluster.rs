@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use skep_api_types::{Version, volume as api};
 use skep_engine::Engine;
-use skep_manager::control::{Command, Outcome};
+use skep_manager_core::control::Command;
+use skep_manager_core::outcome::Outcome;
 use skep_model::container::Driver;
-use skep_model::volume::ClusterVolumeSpec;
-use skep_model::{Volume, VolumeSpec};
+use skep_model::csi_volume::ClusterVolumeSpec;
+use skep_model::{CsiVolume, CsiVolumeSpec};
 use skep_raft_store::Tables;
 
 use super::super::{ApiError, State};
@@ -17,8 +18,8 @@ use crate::filters::Filters;
 pub(super) const SINCE: u32 = 42;
 
 /// Converts a volume for a client.
-fn describe(volume: &Volume) -> api::Volume {
-    let Volume { id, meta, spec, info, publish_status, problem, .. } = volume;
+fn describe(volume: &CsiVolume) -> api::Volume {
+    let CsiVolume { id, meta, spec, info, publish_status, problem, .. } = volume;
     api::Volume {
         name: spec.name.clone(),
         driver: spec.driver.name.clone(),
@@ -44,19 +45,19 @@ fn describe(volume: &Volume) -> api::Volume {
 pub(super) async fn list(state: &State, filters: &Filters) -> Vec<api::Volume> {
     let Ok(manager) = state.swarm.manager().await else { return Vec::new() };
     let Ok(tables) = manager.read().await else { return Vec::new() };
-    let is_used = |volume: &Volume| !volume.publish_status.is_empty();
+    let is_used = |volume: &CsiVolume| !volume.publish_status.is_empty();
     let dangling = filters.flag("dangling").ok().flatten();
-    let wanted = |volume: &&Arc<Volume>| {
+    let wanted = |volume: &&Arc<CsiVolume>| {
         filters.any("name", |pattern| Engine::name_matches(pattern, &volume.spec.name))
             && filters.labels("label", &volume.spec.labels)
             && filters.any("driver", |driver| volume.spec.driver.name == driver)
             && dangling.is_none_or(|dangling| dangling != is_used(volume))
     };
-    tables.volumes.iter().filter(wanted).map(|volume| describe(volume)).collect()
+    tables.csi_volumes.iter().filter(wanted).map(|volume| describe(volume)).collect()
 }
 
 /// Converts a request to the spec of a cluster volume.
-pub(crate) fn spec(body: api::VolumeCreate) -> VolumeSpec {
+pub(crate) fn spec(body: api::VolumeCreate) -> CsiVolumeSpec {
     let mut cluster = body.cluster_volume_spec.unwrap_or_default();
     // Treat empty values as unset, because clients send fields such as `CapacityRange` even if they
     // are empty.
@@ -65,7 +66,7 @@ pub(crate) fn spec(body: api::VolumeCreate) -> VolumeSpec {
         .accessibility_requirements
         .filter(|wanted| !wanted.requisite.is_empty() || !wanted.preferred.is_empty());
     let driver = Driver { name: body.driver, options: body.driver_opts };
-    VolumeSpec { name: body.name, labels: body.labels, driver, cluster }
+    CsiVolumeSpec { name: body.name, labels: body.labels, driver, cluster }
 }
 
 pub(super) async fn create(
@@ -82,10 +83,10 @@ pub(super) async fn create(
 }
 
 /// Finds a volume by id, name or unique id prefix.
-fn find<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<Volume>> {
-    let by_id = name.parse().ok().and_then(|id| tables.volumes.get(id));
-    by_id.or_else(|| tables.volumes.by_name(name)).or_else(|| {
-        let mut matching = tables.volumes.iter().filter(|volume| volume.id.to_string().starts_with(name));
+fn find<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<CsiVolume>> {
+    let by_id = name.parse().ok().and_then(|id| tables.csi_volumes.get(id));
+    by_id.or_else(|| tables.csi_volumes.by_name(name)).or_else(|| {
+        let mut matching = tables.csi_volumes.iter().filter(|volume| volume.id.to_string().starts_with(name));
         matching.next().filter(|_| matching.next().is_none())
     })
 }
@@ -119,7 +120,7 @@ pub(super) async fn update(
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
     let volume = find(&tables, name).ok_or_else(|| not_found(name))?;
-    let spec = VolumeSpec { cluster, ..volume.spec.clone() };
+    let spec = CsiVolumeSpec { cluster, ..volume.spec.clone() };
     manager.execute(Command::UpdateVolume { id: volume.id, version, spec }).await?;
     Ok(())
 }

@@ -3,7 +3,7 @@
 
 use skep_api_types::volume as api;
 use skep_engine::Engine;
-use skep_manager::named_volumes::Catalog;
+use skep_manager_core::managed_volumes::Catalog;
 
 use super::super::State;
 use crate::filters::Filters;

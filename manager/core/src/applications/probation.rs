@@ -1,0 +1,116 @@
+//! Finds the services that keep crashing soon after their release has succeeded (ADR 47).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::application::{ApplicationSpec, Fallback, PROBATION_PERIOD, Probation};
+use skep_model::task::Slot;
+use skep_model::{Application, NodeState, Service, Task, TaskState, Timestamp};
+use skep_tables::Tables;
+
+use super::{release, services};
+use crate::orchestrator::{CRASHES_MAX, readiness};
+
+/// Two crashes suffice if both tasks ran for this long, because a third may not fit into the period.
+const LONG_RUN: Duration = Duration::from_secs(60);
+
+/// A service that fails its release.
+pub(super) struct Crash {
+    pub(super) service: Arc<Service>,
+    /// The task that has crashed last.
+    pub(super) task: Arc<Task>,
+    pub(super) cause: String,
+}
+
+/// Returns a service that the release has changed, and that keeps crashing or stays down after a crash.
+pub(super) fn find_crash(
+    tables: &Tables,
+    application: &Application,
+    probation: &Probation,
+    now: Timestamp,
+) -> Option<Crash> {
+    let changed = probation.services.iter().filter_map(|name| tables.services.by_name(name));
+    let mut crashes = changed.filter_map(|service| crash_of(tables, service, probation, now));
+    crashes.find(|crash| has_released_version(tables, application, probation, &crash.service))
+}
+
+fn crash_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now: Timestamp) -> Option<Crash> {
+    let period = probation.started_at..=probation.started_at.plus(PROBATION_PERIOD);
+    // Exit code 0 is no crash: many queue workers exit after a while on purpose, and rely on their restart.
+    let has_crashed =
+        |task: &Arc<Task>| task.status.state == TaskState::Failed && period.contains(&task.meta.updated_at);
+    if service.spec.mode.is_job() || service.stopped || !tables.tasks_of_service(service.id).any(has_crashed) {
+        return None;
+    }
+
+    let progress = readiness::assess(tables, service, now, 0);
+    let blamed_since = dependencies_up_since(tables, service)?;
+    let mut slots: BTreeMap<Slot, Vec<&Arc<Task>>> = BTreeMap::new();
+    for task in progress.failed.iter().filter(|task| has_crashed(task) && task.status.interruption.is_none()) {
+        if task.running_since.unwrap_or(task.meta.created_at) >= blamed_since {
+            slots.entry(task.slot).or_default().push(task);
+        }
+    }
+
+    let crashes = slots.into_values().max_by_key(Vec::len)?;
+    let task = Arc::clone(crashes.last()?);
+    let ran_long =
+        |task: &&Arc<Task>| task.running_since.is_some_and(|since| task.meta.updated_at.since(since) >= LONG_RUN);
+    let verdict = match crashes.len() {
+        CRASHES_MAX.. => "keeps crashing",
+        2 if crashes.iter().all(ran_long) => "keeps crashing",
+        _ if progress.has_given_up => "has crashed, and is not restarted",
+        _ => return None,
+    };
+    let cause = format!("service {} {verdict}: {}", service.spec.name, task.status.error);
+    Some(Crash { service: service.clone(), task, cause })
+}
+
+/// Returns the time since which all dependencies of a service have been running, or `None` if one is down.
+/// A program that exits while its database is away is no reason for a rollback.
+fn dependencies_up_since(tables: &Tables, service: &Service) -> Option<Timestamp> {
+    let mut since = Timestamp::NEVER;
+    let dependencies =
+        service.spec.depends_on.iter().filter_map(|dependency| tables.services.by_name(&dependency.service));
+    for other in dependencies.filter(|other| !other.spec.mode.is_job()) {
+        let live = || tables.tasks_of_service(other.id).filter(|task| task.is_runnable());
+        let up_since = |task: &Arc<Task>| {
+            let node = tables.nodes.get(task.node_id?).filter(|node| node.status.state == NodeState::Ready)?;
+            Some(task.running_since?.max(node.status.since))
+        };
+        match live().filter_map(up_since).min() {
+            Some(start) => since = since.max(start),
+            None if other.stopped || live().next().is_some() => return None,
+            // It has finished, like a migration.
+            None => {}
+        }
+    }
+    Some(since)
+}
+
+/// Returns whether neither a later release nor a user has changed the tasks of a service.
+fn has_released_version(tables: &Tables, application: &Application, probation: &Probation, service: &Service) -> bool {
+    let template = |spec: &ApplicationSpec| Some(spec.service(&service.spec.name)?.spec.task_template.clone());
+    let released = release(tables, application, probation.release).and_then(|release| template(&release.spec));
+    released == template(&services::snapshot(tables, &application.name, &[]))
+}
+
+/// Returns the state to restore after a crash. If a later release has changed other services, they stay as
+/// they are, and only the crashing service returns to its earlier version.
+pub(super) fn state_to_restore(
+    tables: &Tables,
+    application: &Application,
+    probation: &Probation,
+    crash: &Crash,
+) -> Option<Fallback> {
+    let fallback = probation.fallback.as_ref()?;
+    if application.current == probation.release {
+        return Some(fallback.clone());
+    }
+    let earlier = fallback.spec.service(&crash.service.spec.name)?;
+    let current = release(tables, application, application.current)?;
+    let mut spec = services::snapshot(tables, &application.name, &[&current.spec]);
+    spec.services.iter_mut().find(|service| service.spec.name == earlier.spec.name)?.clone_from(earlier);
+    Some(Fallback { release: application.current, spec: Arc::new(spec) })
+}

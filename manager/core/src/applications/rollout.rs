@@ -1,0 +1,289 @@
+//! Ends rollouts: a release succeeds once its services are ready. If one of them fails or the
+//! rollout times out, the application returns to its last good release. It also does so if a service
+//! keeps crashing during the probation that follows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::application::{
+    Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
+};
+use skep_model::problem::Problem;
+use skep_model::service::UpdateState;
+use skep_model::units::Nanos;
+use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
+use skep_tables::{Key, Tables, Transaction};
+
+use super::deployment::return_to;
+use super::{probation, release, removal, services_of};
+use crate::draft::Draft;
+use crate::orchestrator::readiness::{self, Readiness, ServiceProgress};
+use crate::outcome::ControlError;
+use crate::wakeup::NextWakeup;
+use crate::{alert_events, problems, routes};
+
+/// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
+const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);
+const ROUTING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time that clients get to read the log of a failed task before a rollback removes its service.
+const LOG_DELAY: Duration = Duration::from_secs(2);
+/// Maximum number of probations of one application. A further one ends the oldest.
+const PROBATIONS_MAX: usize = 4;
+
+/// Returns the state of each service of an application.
+#[must_use]
+pub fn progress(tables: &Tables, application: &Application, now: Timestamp) -> Vec<(Arc<Service>, ServiceProgress)> {
+    let assess = |service: &Arc<Service>| readiness::assess(tables, service, now, application.meta.spec_version);
+    services_of(tables, &application.name).map(|service| (service.clone(), assess(service))).collect()
+}
+
+/// Takes the next step of each rollout and removal. All connected nodes have applied the state of the
+/// overlay networks up to the log index `routed`.
+pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextWakeup) {
+    let (mut draft, mut wakeup) = (Draft::new(tables, now), NextWakeup::default());
+    for application in tables.applications.find(Key::Changing) {
+        if application.removed
+            && let Err(error) = removal::finish(&mut draft, application)
+        {
+            tracing::error!(application.name, error = with_causes(&error), "cannot remove an application");
+        }
+        let mut attempt = draft.clone();
+        let step = match &application.rollout {
+            Some(rollout) => match result(tables, application, rollout, (routed, now), &mut wakeup) {
+                Some(result) => end(&mut attempt, application, rollout, result),
+                None => continue,
+            },
+            None => check_probations(&mut attempt, application, &mut wakeup),
+        };
+        match step {
+            Ok(()) => draft = attempt,
+            Err(error) => tracing::error!(application.name, error = with_causes(&error), "cannot end a rollout"),
+        }
+    }
+    (draft.finish(), wakeup)
+}
+
+/// The result of a rollout.
+enum RolloutResult {
+    Succeeded,
+    Failed(ReleaseFailure),
+    /// A user has removed this service. A rollback would create it again.
+    Cancelled(String),
+}
+
+/// Returns the result of a rollout, or `None` if it has not ended.
+fn result(
+    tables: &Tables,
+    application: &Application,
+    rollout: &Rollout,
+    (routed, now): (u64, Timestamp),
+    wakeup: &mut NextWakeup,
+) -> Option<RolloutResult> {
+    if let Some(name) = rollout.services.iter().find(|name| tables.services.by_name(name).is_none()) {
+        return Some(RolloutResult::Cancelled(name.clone()));
+    }
+    let mut all = progress(tables, application, now);
+    all.retain(|(service, _)| rollout.services.contains(&service.spec.name));
+    // Report a service that has a problem before one that only waits for it.
+    all.sort_by_key(|(service, _)| service.awaits_dependencies);
+    for (service, progress) in &all {
+        let has_rolled_back = service.meta.spec_version > application.meta.spec_version
+            && service.update_status.as_ref().is_some_and(|status| is_rollback(status.state));
+        let cause = match progress.readiness {
+            Readiness::Failed => format!("service {} failed: {}", service.spec.name, progress.detail),
+            _ if has_rolled_back => format!("service {} failed, and has rolled itself back", service.spec.name),
+            _ => continue,
+        };
+        let task = progress.failed.last();
+        let is_new = rollout.fallback.as_ref().is_some_and(|good| good.spec.service(&service.spec.name).is_none());
+        if let Some(at) = task.and_then(|task| now.end_of_wait(task.meta.updated_at, LOG_DELAY)).filter(|_| is_new) {
+            wakeup.request(at);
+            return None;
+        }
+        return Some(RolloutResult::Failed(failure(cause, task, problems::of_service(tables, service, now))));
+    }
+    all.iter().filter_map(|(_, progress)| progress.stable_at).for_each(|at| wakeup.request(at));
+    let Some((service, waiting)) = all.iter().find(|(_, progress)| !progress.readiness.is_up()) else {
+        let is_routed = all.iter().all(|(service, _)| is_routed(tables, service, routed, now));
+        if !is_routed {
+            wakeup.request(now.plus(ROUTING_POLL_INTERVAL));
+        }
+        let is_stable = all.iter().all(|(_, progress)| progress.stable_at.is_none());
+        return (is_routed && is_stable).then_some(RolloutResult::Succeeded);
+    };
+    let timeout = rollout.timeout.duration();
+    let last_progress = all.iter().map(|(_, progress)| progress.last_progress).fold(rollout.started_at, Ord::max);
+    let allowed = all.iter().map(|(service, _)| planned_delay(service)).max().unwrap_or_default();
+    if let Some(deadline) = now.end_of_wait(last_progress, timeout.saturating_add(allowed)) {
+        wakeup.request(deadline);
+        return None;
+    }
+    let cause = format!("service {} is not ready after {timeout:?}: {}", service.spec.name, waiting.detail);
+    let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.created_at);
+    Some(RolloutResult::Failed(failure(
+        cause,
+        waiting.failed.last().or(newest),
+        problems::of_service(tables, service, now),
+    )))
+}
+
+/// Returns whether all nodes know the service's tasks and routes, or had enough time to learn them.
+fn is_routed(tables: &Tables, service: &Service, routed: u64, now: Timestamp) -> bool {
+    let tasks = tables.tasks_of_service(service.id).filter(|task| !task.networks.is_empty()).map(|task| task.meta);
+    let routes = routes::proxies(tables).map(|proxy| proxy.meta).chain([service.meta]);
+    let mut changes = tasks.chain(routes.filter(|_| !service.spec.routes.is_empty()));
+    changes.all(|meta| meta.version <= routed || now.end_of_wait(meta.updated_at, ROUTING_TIMEOUT).is_none())
+}
+
+const fn is_rollback(state: UpdateState) -> bool {
+    matches!(state, UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted)
+}
+
+fn failure(cause: String, task: Option<&Arc<Task>>, problems: Vec<Problem>) -> ReleaseFailure {
+    let problem = problems.into_iter().next().map(Box::new);
+    ReleaseFailure { cause, task: task.map(|task| task.id), problem, ..ReleaseFailure::default() }
+}
+
+/// Returns the time without progress that the settings of a service ask for.
+fn planned_delay(service: &Service) -> Duration {
+    let (update, check) = (&service.spec.update_config, &service.spec.task_template.container.healthcheck);
+    let delays = update.iter().flat_map(|update| [update.delay, update.monitor.unwrap_or_default()]);
+    let delays = delays.chain(check.as_ref().map(|check| check.start_period)).chain(service.spec.drain_timeout());
+    delays.fold(Duration::ZERO, |sum, delay| sum.saturating_add(delay.duration()))
+}
+
+/// Stores the result of a rollout, and starts the rollback after a failure.
+fn end(
+    draft: &mut Draft<'_>,
+    application: &Application,
+    rollout: &Rollout,
+    result: RolloutResult,
+) -> Result<(), ControlError> {
+    let number = rollout.undoes.unwrap_or(application.current);
+    let mut ended = Application { rollout: None, ..application.clone() };
+    let failure = match result {
+        RolloutResult::Succeeded if rollout.undoes.is_some() => None,
+        RolloutResult::Succeeded => {
+            start_probation(draft, &mut ended, rollout);
+            None
+        }
+        RolloutResult::Failed(mut failure) => {
+            if let Some(fallback) = rollout.fallback.as_ref().filter(|_| rollout.undoes.is_none()) {
+                start_rollback(draft, &mut ended, (number, &mut failure), fallback, rollout.timeout);
+                announce_rollback(draft, &ended, (number, &failure), fallback.release)?;
+            }
+            Some(failure)
+        }
+        RolloutResult::Cancelled(name) => Some(failure(format!("service {name} was removed"), None, Vec::new())),
+    };
+    record_result(draft, application, number, failure)?;
+    draft.put(ended)
+}
+
+/// Stores the result of release `number`. If it has already failed, `failure` is that of its rollback.
+fn record_result(
+    draft: &mut Draft<'_>,
+    application: &Application,
+    number: u64,
+    failure: Option<ReleaseFailure>,
+) -> Result<(), ControlError> {
+    let Some(found) = release(draft.tables(), application, number) else { return Ok(()) };
+    let state = match (&found.state, failure) {
+        (ReleaseState::Failed(first), second) => {
+            let rollback_error = second.map(|second| second.cause).unwrap_or_default();
+            ReleaseState::Failed(ReleaseFailure { rollback_error, ..first.clone() })
+        }
+        (_, Some(failure)) => ReleaseState::Failed(failure),
+        (_, None) => ReleaseState::Succeeded,
+    };
+    draft.put(Release { state, ..Release::clone(found) })
+}
+
+/// Returns the services to `fallback` after release `number` has failed, and gives `application` a rollout for
+/// that. If that is not possible, only records the reason in `failure`.
+fn start_rollback(
+    draft: &mut Draft<'_>,
+    application: &mut Application,
+    (number, failure): (u64, &mut ReleaseFailure),
+    fallback: &Fallback,
+    timeout: Nanos,
+) {
+    let mut attempt = draft.clone();
+    match return_to(&mut attempt, application, &fallback.spec) {
+        Ok(services) => {
+            *draft = attempt;
+            application.current = fallback.release;
+            application.rollout = Some(Rollout {
+                started_at: draft.now(),
+                timeout: timeout.max(TIMEOUT_DEFAULT),
+                services,
+                fallback: Some(fallback.clone()),
+                undoes: Some(number),
+            });
+        }
+        Err(error) => failure.rollback_error = error.message,
+    }
+}
+
+/// Tells the receivers of alerts that release `number` is being rolled back to the release `to`.
+fn announce_rollback(
+    draft: &mut Draft<'_>,
+    application: &Application,
+    (number, failure): (u64, &ReleaseFailure),
+    to: u64,
+) -> Result<(), ControlError> {
+    let event = problems::releases::rollback(application, number, to, failure);
+    draft.change(|tables, tx| {
+        alert_events::queue(tables, tx, &event);
+        Ok(())
+    })
+}
+
+/// Begins the probation of the current release, whose rollout has just succeeded.
+fn start_probation(draft: &Draft<'_>, application: &mut Application, rollout: &Rollout) {
+    if rollout.services.is_empty() {
+        return;
+    }
+    // After `skep rollback`, the fallback is the release that the user has just left.
+    let current = release(draft.tables(), application, application.current);
+    let is_rollback = current.is_some_and(|current| matches!(current.reason, ReleaseReason::Rollback(_)));
+    if application.probations.len() >= PROBATIONS_MAX {
+        application.probations.remove(0);
+    }
+    application.probations.push(Probation {
+        release: application.current,
+        started_at: draft.now(),
+        services: rollout.services.clone(),
+        fallback: rollout.fallback.clone().filter(|_| !is_rollback),
+    });
+}
+
+/// Fails a release whose service keeps crashing, or else ends the probations that are over.
+fn check_probations(
+    draft: &mut Draft<'_>,
+    application: &Application,
+    wakeup: &mut NextWakeup,
+) -> Result<(), ControlError> {
+    let (now, mut checked) = (draft.now(), application.clone());
+    for (index, on_probation) in application.probations.iter().enumerate().rev() {
+        let (tables, number) = (draft.tables(), on_probation.release);
+        if let Some(crash) = probation::find_crash(tables, application, on_probation, now) {
+            checked.probations.remove(index);
+            let mut failure =
+                failure(crash.cause.clone(), Some(&crash.task), problems::of_service(tables, &crash.service, now));
+            let restored = probation::state_to_restore(tables, application, on_probation, &crash);
+            if let Some((restored, fallback)) = restored.zip(on_probation.fallback.as_ref()) {
+                start_rollback(draft, &mut checked, (number, &mut failure), &restored, TIMEOUT_DEFAULT);
+                failure.late_rollback_to = Some(fallback.release);
+                announce_rollback(draft, application, (number, &failure), fallback.release)?;
+            }
+            record_result(draft, application, number, Some(failure))?;
+            return draft.put(checked);
+        }
+        match now.end_of_wait(on_probation.started_at, PROBATION_PERIOD) {
+            Some(end) => wakeup.request(end),
+            None => drop(checked.probations.remove(index)),
+        }
+    }
+    if checked.probations.len() == application.probations.len() { Ok(()) } else { draft.put(checked) }
+}

@@ -1,0 +1,222 @@
+//! Changes the services of an application to match a spec.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use skep_model::application::{ApplicationService, ApplicationSpec};
+use skep_model::container::MountKind;
+use skep_model::port::PortConfig;
+use skep_model::{CsiVolumeId, NetworkId, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState};
+use skep_tables::Tables;
+
+use super::{application_name, services_of};
+use crate::draft::Draft;
+use crate::objects::service::ServiceChange;
+use crate::objects::{csi_volume, network, service};
+use crate::outcome::{ControlError, ControlErrorKind};
+
+/// Whether services move to a new version or to an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    /// Changed jobs run again, and services wait for their dependencies.
+    Forward,
+    /// No job runs, no service waits, and services keep their registry credentials.
+    Back,
+}
+
+/// Creates the missing networks and volumes of `spec`, removes the services `removed`, and creates
+/// or updates those of `spec`. Returns the names of the created and updated services.
+pub(super) fn apply(
+    draft: &mut Draft<'_>,
+    application: &str,
+    spec: &ApplicationSpec,
+    removed: &[String],
+    direction: Direction,
+) -> Result<BTreeSet<String>, ControlError> {
+    for wanted in &spec.networks {
+        if draft.tables().networks.by_name(&wanted.name).is_none() {
+            draft.change(|tables, tx| network::create(tables, tx, NetworkId::random(), wanted.clone()))?;
+        }
+    }
+    for wanted in &spec.volumes {
+        if draft.tables().csi_volumes.by_name(&wanted.name).is_none() {
+            draft.change(|tables, tx| csi_volume::create(tables, tx, CsiVolumeId::random(), wanted.clone()))?;
+        }
+    }
+    for existing in services_of(draft.tables(), application).cloned().collect::<Vec<_>>() {
+        let wanted = spec.service(&existing.spec.name).map(|wanted| &wanted.spec);
+        // The mode of a service cannot change, so the service is created again.
+        let has_other_mode = wanted.is_some_and(|wanted| wanted.mode.as_str() != existing.spec.mode.as_str());
+        if has_other_mode || (wanted.is_none() && removed.contains(&existing.spec.name)) {
+            draft.change(|tables, tx| service::remove(tables, tx, existing.id))?;
+        } else if wanted.is_some() {
+            free_moved_ports(draft, &existing, spec)?;
+        }
+    }
+    let mut changed = BTreeSet::new();
+    // Create services with fixed addresses first. Otherwise, another service could get such an address.
+    let is_fixed =
+        |spec: &ServiceSpec| spec.task_template.networks.iter().any(|it| matches!(it.address(), Ok(Some(_))));
+    let (fixed, others): (Vec<_>, Vec<_>) = spec.services.iter().partition(|service| is_fixed(&service.spec));
+    for ApplicationService { spec, .. } in fixed.into_iter().chain(others) {
+        let name = &spec.name;
+        let is_changed = apply_one(draft, application, spec.clone(), direction)
+            .map_err(|error| ControlError::new(error.reason, format!("cannot deploy service {name}: {error}")))?;
+        changed.extend(is_changed.then(|| name.clone()));
+    }
+    Ok(changed)
+}
+
+/// Fails if a new service would write to the same files as a service that the spec no longer has,
+/// but that stays. That happens after a rename, and two databases would then destroy their data.
+pub(super) fn check_orphans(
+    before: &Tables,
+    after: &Tables,
+    application: &str,
+    spec: &ApplicationSpec,
+) -> Result<(), ControlError> {
+    let written = |spec: &ServiceSpec| -> BTreeSet<String> {
+        let mounts = spec.task_template.container.mounts.iter().filter(|mount| !mount.read_only);
+        let shared = mounts.filter(|mount| matches!(mount.kind, MountKind::Volume | MountKind::Bind));
+        let files =
+            shared.filter(|it| !it.source.is_empty() && !it.source.contains("{{") && !it.source.ends_with(".sock"));
+        files.map(|mount| mount.source.clone()).collect()
+    };
+    let orphans = services_of(after, application).filter(|it| spec.service(&it.spec.name).is_none());
+    for orphan in orphans.filter(|orphan| !orphan.stopped && !runs_once(&orphan.spec)) {
+        let added = spec.services.iter().map(|it| &it.spec).filter(|it| before.services.by_name(&it.name).is_none());
+        for new in added {
+            if let Some(source) = written(new).intersection(&written(&orphan.spec)).next() {
+                return Err(ControlError::new(
+                    ControlErrorKind::Conflict,
+                    format!(
+                        "the new service {} would write to {source} while {} still does, which is no longer in the \
+                         files: add --remove-orphans if you have renamed it",
+                        new.name, orphan.spec.name
+                    ),
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Frees the published ports of `existing` that another service of `spec` takes over. Two services
+/// can then swap their ports.
+fn free_moved_ports(draft: &mut Draft<'_>, existing: &Service, spec: &ApplicationSpec) -> Result<(), ControlError> {
+    let publishes = |spec: &ServiceSpec, port: &PortConfig| {
+        spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).any(|wanted| wanted.conflicts_with(port))
+    };
+    let (own, others): (Vec<_>, Vec<_>) = spec.services.iter().partition(|one| one.spec.name == existing.spec.name);
+    if own.iter().any(|own| own.spec.endpoint_spec == existing.spec.endpoint_spec) {
+        return Ok(());
+    }
+    let mut freed = existing.clone();
+    freed.endpoint.ports.retain(|port| !others.iter().any(|other| publishes(&other.spec, port)));
+    if freed.endpoint == existing.endpoint { Ok(()) } else { draft.put(freed) }
+}
+
+/// Creates or updates one service. Returns false if it already has this spec.
+fn apply_one(
+    draft: &mut Draft<'_>,
+    application: &str,
+    mut spec: ServiceSpec,
+    direction: Direction,
+) -> Result<bool, ControlError> {
+    let name = spec.name.clone();
+    let before = draft.tables().services.by_name(&name).cloned();
+    match &before {
+        None => drop(draft.change(|tables, tx| service::create(tables, tx, ServiceId::random(), spec))?),
+        Some(before) if application_name(before) != Some(application) => {
+            let message = format!("a service of this name exists outside of application {application}: rename one");
+            return Err(ControlError::new(ControlErrorKind::Conflict, message));
+        }
+        Some(before) => {
+            network::resolve(draft.tables(), &mut spec)?;
+            keep_from_running_service(&mut spec, &before.spec, direction);
+            if spec == before.spec {
+                return Ok(false);
+            }
+            update(draft, before, spec)?;
+        }
+    }
+    if direction == Direction::Back
+        && let Some(after) = draft.tables().services.by_name(&name)
+    {
+        let mut after = Service { awaits_dependencies: false, ..Service::clone(after) };
+        match &before {
+            Some(before) => after.job_status = before.job_status,
+            None => after.stopped = runs_once(&after.spec),
+        }
+        draft.put(after)?;
+    }
+    Ok(true)
+}
+
+/// Updates a service as `service update` does. With an unchanged spec, that runs a job again or
+/// resumes a paused update.
+pub(super) fn update(draft: &mut Draft<'_>, before: &Service, spec: ServiceSpec) -> Result<(), ControlError> {
+    let change = ServiceChange::Spec(Box::new(spec));
+    draft.change(|tables, tx| service::update(tables, tx, before.id, before.meta.version, change)).map(drop)
+}
+
+/// Returns whether a service is a job that runs when it is deployed.
+pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
+    spec.mode.is_job() && spec.schedule.is_none()
+}
+
+/// Copies the settings that are not part of a release.
+fn keep_from_running_service(spec: &mut ServiceSpec, running: &ServiceSpec, direction: Direction) {
+    spec.keep_scaled_replicas(running.mode);
+    let (task, running) = (Arc::make_mut(&mut spec.task_template), &running.task_template);
+    task.force_update = running.force_update;
+    // Credentials must not reach another registry.
+    let registry = |image: &str| image.split_once('/').map(|(first, _)| first.to_owned());
+    if direction == Direction::Back && registry(&task.container.image) == registry(&running.container.image) {
+        task.container.registry_auth = running.container.registry_auth.clone();
+    }
+}
+
+/// Stops the jobs of an application that would start or retry later. A job in its first attempt may
+/// finish, because an interrupted migration can be worse than a complete one.
+pub(super) fn stop_unfinished_jobs(draft: &mut Draft<'_>, application: &str) -> Result<(), ControlError> {
+    let tables = draft.tables();
+    let is_unfinished = |job: &&Arc<Service>| {
+        let run = job.job_status.map(|status| status.iteration);
+        let mut tasks = tables.tasks_of_service(job.id).filter(|task| task.job_iteration == run).peekable();
+        tasks.peek().is_none() || tasks.any(|task| !task.is_done() && task.status.state != TaskState::Running)
+    };
+    let jobs = services_of(tables, application).filter(|service| runs_once(&service.spec) && !service.stopped);
+    let stopped: Vec<_> = jobs.filter(is_unfinished).map(|job| Service { stopped: true, ..(**job).clone() }).collect();
+    stopped.into_iter().try_for_each(|job| draft.put(job))
+}
+
+/// Returns the spec of a release for the services that the application has now. `known` provides the
+/// build digests of their images, and their networks and volumes.
+pub(super) fn snapshot(tables: &Tables, application: &str, known: &[&ApplicationSpec]) -> ApplicationSpec {
+    let mut snapshot = ApplicationSpec::default();
+    for service in services_of(tables, application) {
+        let mut spec = service.spec.clone();
+        // The number that the autoscaler has chosen is not part of a release.
+        spec.keep_scaled_replicas(ServiceMode::Replicated { replicas: 0 });
+        let task = Arc::make_mut(&mut spec.task_template);
+        (task.force_update, task.container.registry_auth) = (0, SecretBytes::default());
+        for attachment in &mut task.networks {
+            if let Some(network) = attachment.target.parse().ok().and_then(|id| tables.networks.get(id)) {
+                attachment.target.clone_from(&network.spec.name);
+            }
+        }
+        let mut earlier = known.iter().filter_map(|known| known.service(&spec.name));
+        let built =
+            earlier.find(|built| built.spec.task_template.container.image == spec.task_template.container.image);
+        let build_digest = built.map(|built| built.build_digest.clone()).unwrap_or_default();
+        snapshot.services.push(ApplicationService { spec, build_digest });
+    }
+    snapshot.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
+    let tasks = || snapshot.services.iter().map(|service| &service.spec.task_template);
+    let networks = known.iter().flat_map(|known| &known.networks);
+    let mut used: BTreeSet<&str> = tasks().flat_map(|task| &task.networks).map(|used| used.target.as_str()).collect();
+    snapshot.networks = networks.filter(|network| used.remove(network.name.as_str())).cloned().collect();
+    snapshot.volumes = known.first().map(|known| known.volumes.clone()).unwrap_or_default();
+    snapshot
+}

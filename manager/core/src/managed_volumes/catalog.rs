@@ -1,0 +1,312 @@
+//! The records of all managed volumes, brought up to date with the nodes' reports and the tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use sha2::{Digest as _, Sha256};
+use skep_model::container::Mount;
+use skep_model::managed_volume::{CopyReport, CopyState, SINCE, VolumeCopy, VolumeUser};
+use skep_model::task::Slot;
+use skep_model::{
+    BackupTarget, CopyId, ManagedVolume, ManagedVolumeId, Node, NodeId, NodeState, Object, ObjectKey, Task, TaskState,
+};
+use skep_tables::{Key, Tables, Transaction};
+
+use super::mounts::{named_mounts, names_in_spec};
+
+/// Returns the stored record of a volume.
+pub(super) fn stored<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<ManagedVolume>> {
+    tables.managed_volumes.get(ManagedVolumeId::of(name))
+}
+
+/// Returns the cluster's backup target, if it has one.
+#[must_use]
+pub fn target(tables: &Tables) -> Option<&Arc<BackupTarget>> {
+    tables.backup_targets.get(BackupTarget::ID)
+}
+
+/// Returns a new ID that workers cannot guess. The same state and label give the same ID, which
+/// keeps plans repeatable.
+pub(super) fn derive_id(tables: &Tables, label: std::fmt::Arguments<'_>) -> u128 {
+    let secret = tables.cluster().map_or(&[][..], |cluster| cluster.root_ca.key_pem.expose());
+    let digest = Sha256::new().chain_update(secret).chain_update(format!("{} {label}", tables.index)).finalize();
+    digest.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))
+}
+
+/// Returns a copy with a new ID.
+pub(super) fn new_copy(tables: &Tables, volume: &str, node: &Node, state: CopyState) -> VolumeCopy {
+    VolumeCopy::new(CopyId::from_u128(derive_id(tables, format_args!("copy {volume} {}", node.id))), node, state)
+}
+
+/// Returns whether the data of a lost copy can be recovered, at least in part.
+pub(super) fn is_recoverable(volume: &ManagedVolume, lost: &VolumeCopy) -> bool {
+    volume.backups.iter().any(|backup| backup.replica == lost.replica()) || older_copies(volume).next().is_some()
+}
+
+/// Returns the copies that a user can promote.
+pub(super) fn older_copies(volume: &ManagedVolume) -> impl Iterator<Item = &VolumeCopy> {
+    volume.copies.iter().filter(|copy| matches!(copy.state, CopyState::Standby | CopyState::Outdated))
+}
+
+/// Returns the node that has a copy whose own node is down or removed, because the host has left
+/// the cluster and joined again.
+pub(super) fn rejoined_host<'a>(tables: &'a Tables, copy: &VolumeCopy) -> Option<&'a Node> {
+    if tables.nodes.get(copy.node).is_some_and(|node| node.status.state != NodeState::Down) {
+        return None;
+    }
+    tables.nodes.find(Key::Volumes).map(AsRef::as_ref).find(|other| {
+        other.status.state == NodeState::Ready
+            && other.description.hostname == copy.node_name
+            && other.description.copies.iter().any(|report| report.id == copy.id && !report.is_deleted)
+    })
+}
+
+/// The managed volumes of a cluster.
+///
+/// Before cluster version 4, the store cannot have these records. They are then derived again for
+/// each plan, from the tasks and from the records of older versions.
+#[derive(Debug)]
+pub struct Catalog<'a> {
+    pub(super) tables: &'a Tables,
+    volumes: BTreeMap<String, Arc<ManagedVolume>>,
+}
+
+impl<'a> Catalog<'a> {
+    #[must_use]
+    pub fn new(tables: &'a Tables) -> Self {
+        let volumes = tables.managed_volumes.iter().map(|volume| (volume.name.clone(), volume.clone())).collect();
+        let mut catalog = Self { tables, volumes };
+        catalog.convert_old_records();
+        let mut tasks: Vec<&Task> = tables.tasks.find(Key::Volumes).map(AsRef::as_ref).collect();
+        tasks.retain(|task| task.status.state >= TaskState::Assigned);
+        tasks.sort_by_key(|task| (task.is_runnable(), task.meta.spec_version));
+        let in_use = catalog.record_tasks(&tasks);
+        catalog.apply_reports(&in_use);
+        catalog
+    }
+
+    /// Returns a catalog for a plan that concerns no volumes.
+    pub(crate) const fn empty(tables: &'a Tables) -> Self {
+        Self { tables, volumes: BTreeMap::new() }
+    }
+
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&ManagedVolume> {
+        self.volumes.get(name).map(AsRef::as_ref)
+    }
+
+    /// Returns the volumes, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = &ManagedVolume> {
+        self.volumes.values().map(AsRef::as_ref)
+    }
+
+    /// Returns the nodes with a volume of this name that is not a recorded copy, such as one that a
+    /// user has created. The node with the oldest volume comes first.
+    #[must_use]
+    pub fn unrecorded(&self, name: &str) -> Vec<&'a Node> {
+        let copies = self.get(name).map_or(&[][..], |volume| &volume.copies);
+        let found = self.tables.nodes.find(Key::Volumes).filter_map(|node| {
+            let found = node.description.volume(name).filter(|found| !found.has_device)?;
+            let is_it = |copy: &VolumeCopy| found.copy == Some(copy.id) || copy.node == node.id && copy.is_unconfirmed;
+            (!copies.iter().any(is_it)).then_some((found.created, &**node))
+        });
+        let mut found: Vec<_> = found.collect();
+        found.sort_by_key(|(created, node)| (*created, node.id));
+        found.into_iter().map(|(_, node)| node).collect()
+    }
+
+    /// Returns the services whose data is in a node's volume, including stopped and removed ones.
+    #[must_use]
+    pub fn services(&self, node: NodeId, name: &str) -> BTreeSet<String> {
+        let current = || self.get(name).into_iter().flat_map(|volume| volume.copies_in(CopyState::Current));
+        if let Some(copy) = current().find(|copy| copy.node == node) {
+            return copy.services();
+        }
+        // A volume that was filled by hand may wait for the first task of its service.
+        let is_awaited = current().next().is_none() && self.unrecorded(name).iter().any(|found| found.id == node);
+        let services = self.tables.services.iter().filter(|service| is_awaited && !service.removed);
+        let waiting = services.filter(|service| names_in_spec(&service.spec).contains(name));
+        waiting.map(|service| service.spec.name.clone()).collect()
+    }
+
+    /// Returns the volumes whose data would be lost with a node, each with its services.
+    pub(crate) fn data_on(&self, node: &Node) -> BTreeMap<String, BTreeSet<String>> {
+        let names = node.description.volumes.iter().map(|volume| &volume.name).chain(self.volumes.keys());
+        let found = names.filter_map(|name| {
+            let services = self.services(node.id, name);
+            let has_data = match self.get(name).and_then(|volume| Some((volume, volume.current_on(node.id)?))) {
+                Some((_, copy)) if rejoined_host(self.tables, copy).is_some() => false,
+                Some((_, copy)) if copy.is_unconfirmed && node.description.volume(name).is_none() => false,
+                Some((volume, copy)) => !copy.users.is_empty() || volume.copies_in(CopyState::Current).count() == 1,
+                None => !services.is_empty(),
+            };
+            has_data.then(|| (name.clone(), services))
+        });
+        found.collect()
+    }
+
+    /// Returns whether a backup or another copy has at least a part of the data on a node.
+    pub(crate) fn is_recoverable(&self, name: &str, node: NodeId) -> bool {
+        self.get(name).is_some_and(|volume| volume.current_on(node).is_some_and(|copy| is_recoverable(volume, copy)))
+    }
+
+    fn edit(&mut self, name: &str) -> &mut ManagedVolume {
+        Arc::make_mut(self.volumes.entry(name.to_owned()).or_insert_with(|| Arc::new(ManagedVolume::new(name))))
+    }
+
+    fn convert_old_records(&mut self) {
+        let tables = self.tables;
+        for node in tables.nodes.find(Key::Volumes) {
+            let uses = node.volume_uses.iter().filter(|used| stored(tables, &used.volume).is_none());
+            for used in uses.filter(|used| node.description.volume(&used.volume).is_some()) {
+                let volume = self.edit(&used.volume);
+                if volume.copies.iter().all(|copy| copy.node != node.id) {
+                    let copy = new_copy(tables, &used.volume, node, CopyState::Outdated);
+                    volume.copies.push(VolumeCopy { is_unconfirmed: true, ..copy });
+                }
+                for copy in volume.copies.iter_mut().filter(|copy| copy.node == node.id && !used.is_outdated) {
+                    copy.state = CopyState::Current;
+                    copy.users.insert(VolumeUser { service: used.service.clone(), slot: used.slot });
+                }
+            }
+        }
+    }
+
+    /// Records the copies of assigned tasks that the store lacks. Returns the volumes that unfinished
+    /// tasks use, each with its node.
+    fn record_tasks(&mut self, tasks: &[&Task]) -> BTreeSet<(String, NodeId)> {
+        let (tables, mut in_use) = (self.tables, BTreeSet::new());
+        let has_records = tables.require_version(SINCE, "").is_ok();
+        for task in tasks {
+            let Some(node) = task.node_id.and_then(|id| tables.nodes.get(id)) else { continue };
+            for (name, mount) in named_mounts(task) {
+                let is_needed = match stored(tables, &name) {
+                    // A user has removed the volume just after the task was assigned.
+                    Some(volume) => {
+                        let has_copy = volume.current_on(node.id).or_else(|| volume.copy_of(&VolumeUser::of(task)));
+                        task.is_runnable() && has_copy.is_none()
+                    }
+                    None if task.is_runnable() => true,
+                    None => {
+                        let is_known = has_records && self.get(&name).is_some();
+                        !is_known && node.description.volume(&name).is_some_and(|found| found.copy.is_none())
+                    }
+                };
+                if is_needed {
+                    self.record_use(&name, mount, VolumeUser::of(task), node);
+                }
+                in_use.extend((!task.status.state.is_terminal()).then_some((name, node.id)));
+            }
+        }
+        in_use
+    }
+
+    /// Records that a task uses its volumes on a node, and no longer on any other.
+    pub(crate) fn record_placement(&mut self, task: &Task, node: NodeId) {
+        let Some(node) = self.tables.nodes.get(node) else { return };
+        let is_one_off = self.tables.services.get(task.service_id).is_some_and(|service| service.one_off.is_some());
+        for (name, mount) in named_mounts(task) {
+            let user = VolumeUser::of(task);
+            // A one-off container only visits the data of its service.
+            if !is_one_off || self.get(&name).and_then(|volume| volume.current_on(node.id)).is_none() {
+                self.record_use(&name, mount, user, node);
+            }
+        }
+    }
+
+    fn record_use(&mut self, name: &str, mount: &Mount, user: VolumeUser, node: &Node) {
+        if node.description.volume(name).is_some_and(|found| found.has_device) {
+            return;
+        }
+        let tables = self.tables;
+        let volume = self.edit(name);
+        if let Some(options) = &mount.volume_options {
+            // A service that only refers to the volume must not take it from its application.
+            if volume.labels.is_empty() {
+                volume.labels.clone_from(&options.labels);
+            }
+            if let Some(driver) = options.driver_config.as_ref().filter(|_| volume.options.is_empty()) {
+                volume.options = driver.options.clone();
+                volume.options.retain(|_, value| !value.is_empty());
+            }
+        }
+        if volume.current_on(node.id).is_none() {
+            volume.copies.push(VolumeCopy { is_unconfirmed: true, ..new_copy(tables, name, node, CopyState::Current) });
+        }
+        for copy in volume.copies.iter_mut().filter(|copy| copy.state == CopyState::Current) {
+            if copy.node != node.id {
+                copy.users.remove(&user);
+            } else if copy.users.insert(user.clone()) {
+                // The new user takes over from services that were removed or renamed.
+                copy.users.retain(|other| *other == user || tables.services.by_name(&other.service).is_some());
+            }
+        }
+    }
+
+    fn apply_reports(&mut self, in_use: &BTreeSet<(String, NodeId)>) {
+        let tables = self.tables;
+        let reports = tables
+            .nodes
+            .find(Key::Volumes)
+            .flat_map(|node| node.description.copies.iter().map(|it| ((node.id, it.id), it)));
+        let reports: BTreeMap<(NodeId, CopyId), &CopyReport> = reports.collect();
+        for volume in self.volumes.values_mut() {
+            let mut copies = volume.copies.clone();
+            copies.retain_mut(|copy| match (tables.nodes.get(copy.node), reports.get(&(copy.node, copy.id))) {
+                (None, _) => keeps_without_node(tables, volume, copy),
+                (Some(_), Some(report)) => {
+                    (copy.is_unconfirmed, copy.size) = (false, report.size.unwrap_or(copy.size));
+                    !report.is_deleted
+                }
+                // Forget a copy that was never created, because its task failed before that.
+                (Some(node), None) => {
+                    !copy.is_unconfirmed
+                        || node.status.state != NodeState::Ready
+                        || node.description.volume(&volume.name).is_some()
+                        || in_use.contains(&(volume.name.clone(), node.id))
+                }
+            });
+            if copies != volume.copies {
+                Arc::make_mut(volume).copies = copies;
+            }
+        }
+    }
+
+    /// Adds the changed records to a transaction.
+    pub(crate) fn write(self, transaction: &mut Transaction) {
+        if self.tables.require_version(SINCE, "").is_err() {
+            return;
+        }
+        for volume in self.volumes.into_values() {
+            let is_empty = volume.copies.is_empty() && volume.backups.is_empty();
+            match self.tables.managed_volumes.get(volume.id) {
+                None if is_empty => {}
+                None => transaction.create(Object::ManagedVolume(volume)),
+                Some(before) if is_empty => {
+                    transaction.delete(ObjectKey::ManagedVolume(before.id), before.meta.version)
+                }
+                Some(before) if Arc::ptr_eq(before, &volume) || *before == volume => {}
+                Some(_) => transaction.update(Object::ManagedVolume(volume)),
+            }
+        }
+        for node in self.tables.nodes.find(Key::Volumes).filter(|node| !node.volume_uses.is_empty()) {
+            transaction.update(Node { volume_uses: BTreeSet::new(), ..Node::clone(node) });
+        }
+    }
+}
+
+/// Returns whether to keep the record of a copy whose node was removed. If the host has joined
+/// again, the copy now belongs to its new node.
+fn keeps_without_node(tables: &Tables, volume: &ManagedVolume, copy: &mut VolumeCopy) -> bool {
+    let is_free = |node: &&Node| copy.state != CopyState::Current || volume.current_on(node.id).is_none();
+    if let Some(node) = rejoined_host(tables, copy).filter(is_free) {
+        copy.node = node.id;
+        copy.users.retain(|user| matches!(user.slot, Slot::Replica(_)));
+        return true;
+    }
+    let replicas = || copy.users.iter().filter(|user| matches!(user.slot, Slot::Replica(_)));
+    let is_awaited = replicas().any(|user| tables.services.by_name(&user.service).is_some());
+    let is_only = volume.copies_in(CopyState::Current).count() == 1;
+    copy.state == CopyState::Current
+        && (is_awaited || (is_only || replicas().next().is_some()) && is_recoverable(volume, copy))
+}

@@ -1,0 +1,333 @@
+//! The commands for volumes and backups. Most of them check a request, and create its operations.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_model::backup::{Backup, Location};
+use skep_model::managed_volume::{CopyState, SINCE, VolumeCopy};
+use skep_model::operation::{Phase, Request, RestoredVolume};
+use skep_model::units::ByteSize;
+use skep_model::{
+    CopyId, Extensible, ManagedVolume, NodeId, NodeState, Operation, OperationId, SecretBytes, TaskState, Timestamp,
+};
+use skep_tables::{Tables, Transaction, TransactionError};
+
+use super::catalog::{Catalog, new_copy, older_copies, stored, target};
+use super::evacuation::{self, DrainMode};
+use super::group::only_copy;
+use super::mounts::{names, names_in_spec};
+use super::outcome::{all_backups, edit, end, is_volume_name};
+use super::schedule::{self, backup_policy};
+use super::start::{self, find, replaced_copy};
+use super::steps::unfinished;
+use crate::draft::Draft;
+use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+
+/// Maximum number of operations that have not ended. Commands fail at this limit.
+const UNFINISHED_MAX: usize = 1000;
+
+/// A command for volumes or backups. If it creates operations, its outcome is the ID of their batch.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub enum VolumeCommand {
+    Move {
+        volume: String,
+        /// Only needed if the volume has several current copies.
+        from: Option<NodeId>,
+        to: NodeId,
+        /// The limit in bytes per second while the service runs. Zero: none.
+        rate: ByteSize,
+    },
+    Promote {
+        volume: String,
+        /// `None`: the standby or outdated copy with the latest data.
+        copy: Option<CopyId>,
+        /// Whether to promote the copy even if the current one is on a node that is ready.
+        force: bool,
+    },
+    /// Deletes copies, also on nodes that are down. Keeps their backups.
+    Remove {
+        volumes: Vec<String>,
+        copies: CopySelection,
+    },
+    /// The outcome is the batch of the moves, which may stay empty.
+    Drain {
+        node: NodeId,
+        mode: DrainMode,
+    },
+    /// Ends the operations of a batch that have not replaced a copy yet.
+    Cancel {
+        batch: OperationId,
+    },
+    /// An empty key means the key of the present target, or a new one if there is none.
+    SetTarget {
+        location: Location,
+        key: SecretBytes,
+    },
+    /// Backs up these volumes and the cluster's state. Empty: all volumes with a backup policy.
+    BackUp {
+        volumes: Vec<String>,
+    },
+    Restore {
+        scope: RestoreScope,
+        node: Option<NodeId>,
+    },
+    Prune,
+    Verify,
+}
+
+/// The copies of a volume that a command deletes.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum CopySelection {
+    All,
+    /// The copies on the node with this host name or ID. The node may have been removed.
+    On(String),
+    Outdated,
+}
+
+/// The volumes that a command restores.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum RestoreScope {
+    Volume {
+        name: String,
+        /// The start of a backup's ID. Empty: the latest backup of each replica.
+        backup: String,
+        /// The name of a new volume. Empty: the volume is replaced.
+        new_name: String,
+    },
+    /// The latest backups of an application's volumes.
+    Application(String),
+    /// The latest backups of all volumes that have a current copy, or that a service mounts.
+    All,
+}
+
+/// Returns the transaction for a command. `id` becomes the ID of the first operation.
+pub(crate) fn execute(
+    tables: &Tables,
+    id: u128,
+    command: VolumeCommand,
+    now: Timestamp,
+) -> Result<(Transaction, Outcome), ControlError> {
+    tables.require_version(SINCE, "this command").map_err(TransactionError::UpgradeNeeded)?;
+    let mut draft = Draft::new(tables, now);
+    let requests = match command {
+        VolumeCommand::Remove { volumes, copies } => {
+            let catalog = Catalog::new(tables);
+            volumes.iter().try_for_each(|name| remove(&mut draft, &catalog, name, &copies))?;
+            return Ok((draft.finish(), Outcome::Done));
+        }
+        VolumeCommand::Cancel { batch } => return cancel(draft, batch).map(|transaction| (transaction, Outcome::Done)),
+        VolumeCommand::Drain { node, mode } => {
+            let node = evacuation::drain(tables, node, mode, id)?;
+            let outcome = evacuation::outcome(&node, id);
+            draft.put(node)?;
+            return Ok((draft.finish(), outcome));
+        }
+        VolumeCommand::Move { volume, from, to, rate } => {
+            let from = from.map_or_else(|| home(find(tables, &volume)?), Ok)?;
+            vec![Request::Move { volume, from, to, rate, is_return: false }]
+        }
+        VolumeCommand::Promote { volume, copy, force } => vec![promotion(tables, &volume, copy, force)?],
+        VolumeCommand::SetTarget { location, key } => {
+            let known = || target(tables).map_or_else(new_key, |target| target.key.clone());
+            vec![Request::SetTarget { location, key: if key.is_empty() { known() } else { key } }]
+        }
+        VolumeCommand::BackUp { volumes } => backups(tables, &volumes)?,
+        VolumeCommand::Restore { scope, node } => restores(tables, &scope, node)?,
+        VolumeCommand::Prune => vec![Request::Prune { snapshots: schedule::expired(tables, now) }],
+        VolumeCommand::Verify => vec![Request::Verify],
+    };
+    if unfinished(tables).count() >= UNFINISHED_MAX {
+        return Err(ControlError::new(ControlErrorKind::Conflict, "too many operations are waiting: try again later"));
+    }
+    // One volume that is out of reach must not prevent the backups of the others.
+    for request in requests.iter().filter(|request| !matches!(request, Request::BackUp { .. })) {
+        start::prepare(tables, request).map_err(|error| ControlError::invalid(error.message))?;
+    }
+    schedule::create(&mut draft, id, requests, false)?;
+    Ok((draft.finish(), Outcome::Created(OperationId::from_u128(id).to_string())))
+}
+
+/// Returns 256 random bits in hexadecimal.
+fn new_key() -> SecretBytes {
+    let [high, low]: [u128; 2] = rand::random();
+    SecretBytes::new(format!("{high:032x}{low:032x}").into_bytes())
+}
+
+fn home(volume: &ManagedVolume) -> Result<NodeId, ControlError> {
+    let nodes: Vec<_> = volume.copies_in(CopyState::Current).map(|copy| copy.node_name.as_str()).collect();
+    let name = &volume.name;
+    only_copy(volume).map(|copy| copy.node).ok_or_else(|| match nodes.is_empty() {
+        true => ControlError::invalid(format!("volume {name} has no current copy")),
+        false => {
+            ControlError::invalid(format!("volume {name} is on nodes {}: choose one with --from", nodes.join(", ")))
+        }
+    })
+}
+
+fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Result<Request, ControlError> {
+    let volume = find(tables, name)?;
+    let candidates = older_copies(volume).filter(|copy| id.is_none_or(|id| id == copy.id));
+    let copy = candidates.max_by_key(|copy| copy.data_time).ok_or_else(|| {
+        let place = if id.is_some() { " with that ID" } else { "" };
+        ControlError::invalid(format!("volume {name} has no standby or outdated copy{place}: see 'skep backup ls'"))
+    })?;
+    let is_ready =
+        |copy: &&VolumeCopy| tables.nodes.get(copy.node).is_some_and(|it| it.status.state == NodeState::Ready);
+    match only_copy(volume).filter(is_ready) {
+        Some(current) if !force => Err(ControlError::invalid(format!(
+            "the current copy of volume {name} is on node {}, which is up: 'skep volume move' loses no data. To give \
+             up the latest writes, use --force",
+            current.node_name
+        ))),
+        Some(_) | None => Ok(Request::Promote { volume: name.to_owned(), copy: copy.id }),
+    }
+}
+
+fn cancel(mut draft: Draft<'_>, batch: OperationId) -> Result<Transaction, ControlError> {
+    let operations = unfinished(draft.tables()).filter(|it| it.batch == batch && it.phase != Phase::Starting);
+    let operations: Vec<Operation> = operations.cloned().collect();
+    if operations.is_empty() {
+        return Err(ControlError::new(ControlErrorKind::Conflict, "it is too late to cancel the operation"));
+    }
+    operations.into_iter().try_for_each(|operation| end(&mut draft, operation, "a user has cancelled it".into()))?;
+    Ok(draft.finish())
+}
+
+fn remove(
+    draft: &mut Draft<'_>,
+    catalog: &Catalog<'_>,
+    name: &str,
+    wanted: &CopySelection,
+) -> Result<(), ControlError> {
+    let tables = catalog.tables;
+    let mut copies = stored(tables, name).map(|volume| volume.copies.clone()).unwrap_or_default();
+    // The node deletes a volume that no service has used once it has a record, too.
+    let unrecorded = catalog.unrecorded(name).into_iter().map(|node| new_copy(tables, name, node, CopyState::Current));
+    let unrecorded: Vec<_> = unrecorded.map(|copy| VolumeCopy { is_unconfirmed: true, ..copy }).collect();
+    let is_selected = |copy: &VolumeCopy| match wanted {
+        CopySelection::All => true,
+        CopySelection::Outdated => copy.state == CopyState::Outdated,
+        CopySelection::On(node) => {
+            let hostname = tables.nodes.get(copy.node).map(|node| node.display_name());
+            *node == hostname.unwrap_or_else(|| copy.node_name.clone()) || *node == copy.node.to_string()
+        }
+    };
+    copies.extend(unrecorded.into_iter().filter(is_selected));
+    if !copies.iter().any(is_selected) {
+        let message = match wanted {
+            CopySelection::All => format!("no such volume: {name}"),
+            CopySelection::Outdated => format!("volume {name} has no outdated copy"),
+            CopySelection::On(node) => format!("volume {name} has no copy on node {node}"),
+        };
+        return Err(ControlError::new(ControlErrorKind::NotFound, message));
+    }
+    for copy in copies.iter_mut().filter(|copy| is_selected(copy)) {
+        let tasks = tables
+            .tasks_of_node(copy.node)
+            .filter(|task| task.is_runnable() && task.status.state >= TaskState::Assigned);
+        let mut tasks = tasks.filter(|task| tables.services.get(task.service_id).is_some_and(|it| !it.removed));
+        if let Some(task) = tasks.find(|task| copy.state == CopyState::Current && names(task).contains(name)) {
+            let message = format!("volume {name} is in use by service {}: remove or stop it first", task.service_name);
+            return Err(ControlError::new(ControlErrorKind::Conflict, message));
+        }
+        (copy.state, copy.users) = (CopyState::Deleted, BTreeSet::new());
+    }
+    edit(draft, name, |volume| volume.copies = copies)
+}
+
+fn backups(tables: &Tables, names: &[String]) -> Result<Vec<Request>, ControlError> {
+    let mut volumes = Vec::new();
+    for name in names.iter().collect::<BTreeSet<_>>() {
+        let volume = find(tables, name)?;
+        if volume.copies_in(CopyState::Current).all(|copy| tables.nodes.get(copy.node).is_none()) {
+            return Err(ControlError::invalid(format!("volume {name} has no current copy")));
+        }
+        volumes.push(&**volume);
+    }
+    if names.is_empty() {
+        volumes
+            .extend(tables.managed_volumes.iter().map(AsRef::as_ref).filter(|it| backup_policy(tables, it).is_some()));
+    }
+    let mut requests = schedule::backup_requests(tables, &volumes);
+    requests.push(Request::BackUpCluster);
+    Ok(requests)
+}
+
+/// Returns the latest backup of each replica.
+fn latest(volume: &ManagedVolume) -> Vec<&Backup> {
+    let latest: BTreeMap<_, _> = volume.backups.iter().map(|backup| (&backup.replica, backup)).collect();
+    latest.into_values().collect()
+}
+
+fn restored(backup: &Backup) -> RestoredVolume {
+    RestoredVolume { snapshot: backup.snapshot.clone(), volume: backup.volume.clone(), replica: backup.replica.clone() }
+}
+
+fn restores(tables: &Tables, scope: &RestoreScope, node: Option<NodeId>) -> Result<Vec<Request>, ControlError> {
+    let services = || tables.services.iter().filter(|service| !service.removed);
+    let is_needed = |volume: &ManagedVolume| {
+        volume.copies_in(CopyState::Current).next().is_some()
+            || services().any(|it| names_in_spec(&it.spec).contains(&volume.name))
+    };
+    let of = |is_wanted: &dyn Fn(&ManagedVolume) -> bool| -> Vec<RestoredVolume> {
+        tables
+            .managed_volumes
+            .iter()
+            .filter(|volume| is_wanted(volume))
+            .flat_map(|it| latest(it))
+            .map(restored)
+            .collect()
+    };
+    let (wanted, subject) = match scope {
+        RestoreScope::Volume { name, backup, new_name } => {
+            (one_volume(tables, name, backup, new_name)?, format!("volume {name}"))
+        }
+        RestoreScope::Application(name) => (of(&|it| it.application() == Some(name)), format!("application {name}")),
+        RestoreScope::All => (of(&is_needed), "the cluster".to_owned()),
+    };
+    if wanted.is_empty() {
+        return Err(ControlError::new(
+            ControlErrorKind::NotFound,
+            format!("{subject} has no backups: see 'skep backup ls'"),
+        ));
+    }
+    // Volumes that were on one node, or that one service needs, come back on one node.
+    let mut groups: BTreeMap<_, Vec<RestoredVolume>> = BTreeMap::new();
+    for volume in wanted {
+        let home = replaced_copy(tables, &volume).map(|copy| copy.node);
+        let is_of_removed_node = volume.replica.parse::<u64>().is_err() && home.is_none();
+        if !is_of_removed_node || matches!(scope, RestoreScope::Volume { .. }) {
+            groups.entry((home, volume.replica.clone())).or_default().push(volume);
+        }
+    }
+    Ok(groups.into_values().map(|volumes| Request::Restore { volumes, node }).collect())
+}
+
+fn one_volume(tables: &Tables, name: &str, id: &str, new_name: &str) -> Result<Vec<RestoredVolume>, ControlError> {
+    let volume = find(tables, name)?;
+    let matching = || volume.backups.iter().filter(|backup| backup.snapshot.starts_with(id)).collect();
+    let backups: Vec<&Backup> = if id.is_empty() { latest(volume) } else { matching() };
+    let is_of_other = |backup: &&Backup| backups.is_empty() && !id.is_empty() && backup.snapshot.starts_with(id);
+    if let Some(Backup { volume: other, .. }) = all_backups(tables).find(is_of_other) {
+        let owner = if other.is_empty() { "the cluster's state".to_owned() } else { format!("volume {other}") };
+        return Err(ControlError::invalid(format!("backup {id} is of {owner}: see 'skep backup ls {name}'")));
+    }
+    if backups.len() > 1 && !(id.is_empty() && new_name.is_empty()) || backups.is_empty() && !id.is_empty() {
+        let count = if backups.is_empty() { "no" } else { "more than one" };
+        return Err(ControlError::invalid(format!(
+            "volume {name} has {count} matching backup: choose one from 'skep backup ls {name}' with --backup"
+        )));
+    }
+    if new_name.is_empty() {
+        return Ok(backups.into_iter().map(restored).collect());
+    }
+    if !is_volume_name(new_name) {
+        return Err(ControlError::invalid(format!("invalid volume name {new_name:?}: use a-z, A-Z, 0-9, _, . and -")));
+    }
+    let is_recorded =
+        stored(tables, new_name).is_some_and(|it| it.copies.iter().any(|copy| copy.state != CopyState::Deleted));
+    if is_recorded || tables.nodes.iter().any(|node| node.description.volume(new_name).is_some()) {
+        return Err(ControlError::new(ControlErrorKind::Conflict, format!("volume {new_name} already exists")));
+    }
+    let renamed = |backup| RestoredVolume { volume: new_name.to_owned(), replica: "1".into(), ..restored(backup) };
+    Ok(backups.into_iter().map(renamed).collect())
+}

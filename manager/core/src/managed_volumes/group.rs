@@ -1,0 +1,205 @@
+//! Finds the copies and replicas that must stay on one node, and the nodes that can take them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
+use skep_model::node::Evacuation;
+use skep_model::operation::Part;
+use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
+use skep_model::{Availability, CopyId, ManagedVolume, Node, NodeId, NodeState, Service, Task, TaskState};
+use skep_scheduler::{ClusterView, TaskRequirements, check_node};
+use skep_tables::Tables;
+
+use super::catalog::stored;
+use super::choice::{is_replica, violated_constraint};
+use super::mounts::{expand_for, names_in_spec};
+
+/// Returns the policies that services have for a volume.
+#[must_use]
+pub fn policies<'a>(tables: &'a Tables, volume: &ManagedVolume) -> Vec<(&'a Service, &'a VolumePolicy)> {
+    let names: BTreeSet<String> = volume.copies.iter().flat_map(VolumeCopy::services).collect();
+    let services = names.iter().filter_map(|name| tables.services.by_name(name));
+    let all = services.flat_map(|service| service.spec.volume_policies.iter().map(move |it| (&**service, it)));
+    let applies = |(service, policy): &(&Service, &VolumePolicy)| {
+        let mut names = tables.tasks_of_service(service.id).filter_map(|task| expand_for(&policy.volume, task));
+        policy.volume == volume.name || policy.volume.contains("{{") && names.any(|name| name == volume.name)
+    };
+    all.filter(applies).collect()
+}
+
+pub(super) fn standby_policy<'a>(tables: &'a Tables, volume: &ManagedVolume) -> Option<&'a StandbyPolicy> {
+    policies(tables, volume).into_iter().find_map(|(_, policy)| policy.standby.as_ref())
+}
+
+/// Returns the current copy of a volume if it has exactly one.
+pub(super) fn only_copy(volume: &ManagedVolume) -> Option<&VolumeCopy> {
+    let mut current = volume.copies_in(CopyState::Current);
+    current.next().filter(|_| current.next().is_none())
+}
+
+/// Returns the tasks of replicas, including those that have ended.
+pub(super) fn tasks_of<'a>(tables: &'a Tables, users: &'a BTreeSet<VolumeUser>) -> impl Iterator<Item = &'a Task> {
+    let names: BTreeSet<&str> = users.iter().map(|user| user.service.as_str()).collect();
+    let services = names.into_iter().filter_map(|name| tables.services.by_name(name));
+    let tasks = services.flat_map(|service| tables.tasks_of_service(service.id)).map(AsRef::as_ref);
+    tasks.filter(|task| users.contains(&VolumeUser::of(task)))
+}
+
+/// Current copies on one node that belong together, because a task uses several of them or because
+/// their services must share a node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Group {
+    /// The copy of each volume.
+    pub(super) copies: BTreeMap<String, CopyId>,
+    pub(super) users: BTreeSet<VolumeUser>,
+}
+
+impl Group {
+    /// Returns the group of a current copy.
+    pub(super) fn of(tables: &Tables, volume: &str, copy: &VolumeCopy) -> Self {
+        let mut group = Self { copies: BTreeMap::from([(volume.to_owned(), copy.id)]), users: copy.users.clone() };
+        loop {
+            let before = (group.copies.len(), group.users.len());
+            for volume in tables.managed_volumes.iter() {
+                let Some(other) = volume.current_on(copy.node) else { continue };
+                // A global service runs on every node, so it ties nothing together.
+                if other.users.iter().any(|user| is_replica(&user.slot) && group.users.contains(user)) {
+                    group.copies.insert(volume.name.clone(), other.id);
+                    group.users.extend(other.users.iter().cloned());
+                }
+            }
+            group.add_colocated(tables, copy.node);
+            if before == (group.copies.len(), group.users.len()) {
+                return group;
+            }
+        }
+    }
+
+    /// Adds the replicas on `node` whose services must run next to a service of the group.
+    fn add_colocated(&mut self, tables: &Tables, node: NodeId) {
+        let owners: BTreeSet<&str> = self.services(tables).flat_map(|it| it.spec.task_template.owners()).collect();
+        let is_member = |name: &str| self.users.iter().any(|user| user.service == name && is_replica(&user.slot));
+        let tasks = tables.tasks_of_node(node).filter(|task| task.is_runnable() && is_replica(&task.slot));
+        let tied =
+            tasks.filter(|task| owners.contains(task.service_name.as_str()) || task.spec.owners().any(is_member));
+        let tied: Vec<_> = tied.map(|task| VolumeUser::of(task)).collect();
+        self.users.extend(tied);
+    }
+
+    /// Returns the existing services of the group, except global ones.
+    pub(super) fn services<'a>(&self, tables: &'a Tables) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
+        let replicas = self.users.iter().filter(|user| is_replica(&user.slot));
+        let names: BTreeSet<String> = replicas.map(|user| user.service.clone()).collect();
+        names.into_iter().filter_map(|name| tables.services.by_name(&name))
+    }
+
+    /// Adds the first replicas of the services that mount a volume without a current copy.
+    pub(super) fn add_future_users(&mut self, tables: &Tables, volume: &str) {
+        let services = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none());
+        let services = services.filter(|it| super::choice::replicas(&it.spec) != usize::MAX);
+        let mounting = services.filter(|service| names_in_spec(&service.spec).contains(volume));
+        let slot = skep_model::task::Slot::Replica(1);
+        self.users.extend(mounting.map(|service| VolumeUser { service: service.spec.name.clone(), slot }));
+    }
+
+    pub(super) fn parts(&self) -> Vec<Part> {
+        self.copies.iter().map(|(volume, &id)| Part { volume: volume.clone(), old: Some(id), new: None }).collect()
+    }
+
+    /// Returns why a node cannot get new copies of these volumes.
+    pub(super) fn check_names<'a>(
+        &self,
+        tables: &Tables,
+        volumes: impl Iterator<Item = &'a str>,
+        node: &Node,
+    ) -> Result<(), String> {
+        for name in volumes {
+            let record = stored(tables, name);
+            let current = record.and_then(|volume| volume.current_on(node.id));
+            if current.is_some_and(|copy| self.copies.get(name) != Some(&copy.id)) {
+                return Err(format!("it has another current copy of volume {name}"));
+            }
+            let is_recorded = |id| record.is_some_and(|volume| volume.copy(id).is_some());
+            if current.is_none() && node.description.volume(name).is_some_and(|it| !it.copy.is_some_and(is_recorded)) {
+                return Err(format!("it has another volume named {name}: remove that first"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns why a node cannot take the group's copies and run its replicas.
+    pub(super) fn check_node(&self, tables: &Tables, node: &Arc<Node>) -> Result<(), String> {
+        check_available(node)?;
+        self.check_names(tables, self.copies.keys().map(String::as_str), node)?;
+        let mut view = ClusterView::default();
+        view.set_node(node.clone());
+        tables.csi_volumes.iter().for_each(|volume| view.set_volume(volume.clone()));
+        let others = tables.tasks_of_node(node.id).filter(|task| !self.users.contains(&VolumeUser::of(task)));
+        for task in others.filter(|task| task.is_runnable() && task.status.state >= TaskState::Assigned) {
+            let (spec, ports, assigned) = (task.spec.clone(), task.ports.clone(), task.assigned.clone());
+            view.add_task(node.id, &TaskRequirements { service: task.service_id, spec, ports, assigned });
+        }
+        let replicas = self.users.iter().filter(|user| is_replica(&user.slot));
+        for service in replicas.filter_map(|user| tables.services.by_name(&user.service)) {
+            let name = &service.spec.name;
+            if let Some(constraint) = violated_constraint(&service.spec, node) {
+                return Err(format!("service {name} has the constraint {constraint}"));
+            }
+            if service.spec.mode.is_job() {
+                continue;
+            }
+            let (spec, ports) = (service.spec.task_template.clone(), service.spec.host_ports().cloned().collect());
+            let requirements = TaskRequirements { service: service.id, spec, ports, assigned: Vec::new() };
+            let wanted = skep_scheduler::Group { requirements, tasks: Vec::new(), avoided: BTreeSet::new() };
+            check_node(&view, node.id, &wanted).map_err(|reason| format!("service {name}: {reason}"))?;
+            view.add_task(node.id, &wanted.requirements);
+        }
+        Ok(())
+    }
+
+    /// Returns the best node for the group, other than `except`. A node with a copy of its volumes
+    /// comes first, because it has less to receive. Then comes the node with the fewest tasks.
+    pub(super) fn best_node<'a>(&self, tables: &'a Tables, except: Option<NodeId>) -> Result<&'a Arc<Node>, String> {
+        let mut nodes: Vec<_> = tables.nodes.iter().filter(|node| Some(node.id) != except).collect();
+        let copies = || self.copies.keys().filter_map(|name| stored(tables, name)).flat_map(|volume| &volume.copies);
+        let has = |node: &Node, state| copies().any(|copy| copy.node == node.id && copy.state == state);
+        nodes.sort_by_cached_key(|node| {
+            let tasks = tables.tasks_of_node(node.id).filter(|task| task.is_runnable()).count();
+            (!has(node, CopyState::Standby), !has(node, CopyState::Incomplete), tasks, node.display_name())
+        });
+        let mut refusals = Vec::new();
+        for node in nodes {
+            match self.check_node(tables, node) {
+                Ok(()) => return Ok(node),
+                Err(reason) => refusals.push(format!("{}: {reason}", node.display_name())),
+            }
+        }
+        refusals.truncate(REFUSALS_SHOWN);
+        Err(match refusals.is_empty() {
+            true => "the cluster has no other node".to_owned(),
+            false => format!("no other node is suitable ({})", refusals.join("; ")),
+        })
+    }
+}
+
+/// Number of nodes whose reasons an error lists.
+const REFUSALS_SHOWN: usize = 3;
+
+/// Returns why a node takes no new tasks or copies.
+pub(super) fn check_available(node: &Node) -> Result<(), String> {
+    let reason = match (node.status.state, node.spec.availability) {
+        (NodeState::Down | NodeState::Unknown, _) => "it is down",
+        (_, Availability::Drain) => "it is drained",
+        (_, Availability::Pause) => "it is paused",
+        _ if matches!(node.evacuation, Some(Evacuation::InProgress { .. })) => "it is being drained",
+        (NodeState::Ready, Availability::Active) => return Ok(()),
+    };
+    Err(reason.to_owned())
+}
+
+/// Returns whether a node was removed, or has been down for so long that its tasks are replaced.
+pub(super) fn is_lost(tables: &Tables, node: NodeId, now: skep_model::Timestamp) -> bool {
+    let node = tables.nodes.get(node);
+    node.is_none_or(|node| node.status.state == NodeState::Down && node.status.end_of_grace(now).is_none())
+}

@@ -1,0 +1,65 @@
+//! Keeps tasks from running while an operation replaces their copies.
+
+use skep_model::managed_volume::{CopyState, VolumeUser};
+use skep_model::operation::{Part, Request};
+use skep_model::{NodeId, Operation, Task, TaskState};
+use skep_tables::Tables;
+
+use super::catalog::stored;
+use super::mounts::{names, uses_local_volumes};
+
+/// The operations that hold tasks back.
+pub(crate) struct Holds<'a> {
+    tables: &'a Tables,
+    operations: Vec<&'a Operation>,
+}
+
+impl<'a> Holds<'a> {
+    pub(crate) fn new(tables: &'a Tables) -> Self {
+        let is_restore = |it: &Operation| matches!(it.request, Request::Restore { .. }) && !it.phase.has_ended();
+        let operations = tables.operations.iter().map(AsRef::as_ref);
+        Self { tables, operations: operations.filter(|it| it.phase.stops_users() || is_restore(it)).collect() }
+    }
+
+    /// Returns whether a task must stop.
+    pub(crate) fn stops(&self, task: &Task) -> bool {
+        self.operations.iter().any(|it| it.phase.stops_users() && is_in_the_way(self.tables, it, task))
+    }
+
+    /// Returns why a task must not be assigned to a node yet.
+    pub(crate) fn waiting_reason(&self, task: &Task) -> Option<String> {
+        self.operations.iter().find_map(|operation| {
+            let volumes = operation.volumes();
+            let mounted = names(task).into_iter().filter(|name| volumes.contains(name.as_str()));
+            let volume = if operation.phase.stops_users() {
+                let is_user = operation.users.contains(&VolumeUser::of(task));
+                mounted.chain(volumes.first().filter(|_| is_user).map(|&name| name.to_owned())).next()?
+            } else {
+                // The task would otherwise create an empty volume before the restore has ended.
+                mounted.into_iter().find(|name| !self.has_current_copy(name))?
+            };
+            let verb = if matches!(operation.request, Request::Restore { .. }) { "restored" } else { "moved" };
+            Some(format!("waits until volume {volume:?} is {verb}"))
+        })
+    }
+
+    fn has_current_copy(&self, name: &str) -> bool {
+        let mut copies = stored(self.tables, name).into_iter().flat_map(|it| it.copies_in(CopyState::Current));
+        copies.any(|copy| self.tables.nodes.get(copy.node).is_some())
+    }
+}
+
+/// Returns whether a task may use a copy that an operation replaces, or must follow one that does.
+pub(super) fn is_in_the_way(tables: &Tables, operation: &Operation, task: &Task) -> bool {
+    let mounts_old_copy = || {
+        let names = names(task);
+        operation.parts.iter().any(|part| names.contains(&part.volume) && old_node(tables, part) == task.node_id)
+    };
+    (TaskState::Assigned..=TaskState::Running).contains(&task.status.state)
+        && (operation.users.contains(&VolumeUser::of(task)) || uses_local_volumes(task) && mounts_old_copy())
+}
+
+/// Returns the node of the copy that was current when the operation started.
+pub(super) fn old_node(tables: &Tables, part: &Part) -> Option<NodeId> {
+    Some(stored(tables, &part.volume)?.copy(part.old?)?.node)
+}

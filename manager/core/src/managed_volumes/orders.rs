@@ -1,0 +1,197 @@
+//! Derives the orders for a node from the store, and stores the node's results.
+//!
+//! Invariant: a node only gets the credentials of the backup target while it works with it, and only
+//! a manager gets the user's key.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use skep_model::backup::Location;
+use skep_model::operation::{Phase, Request};
+use skep_model::units::ByteSize;
+use skep_model::volume_policy::{BackupPolicy, PAUSE_MAX_DEFAULT};
+use skep_model::work::{
+    Access, Action, Consistency, CopyOrder, Hook, NeededImage, Peer, Place, Repository, VolumeOrders, Work, WorkId,
+    WorkResult,
+};
+use skep_model::{NodeId, NodeRole, NodeState, Operation, Service, TaskState, Timestamp};
+use skep_tables::{Key, Tables, Transaction};
+
+use super::catalog::{stored, target};
+use super::group::{Group, policies, standby_policy, tasks_of};
+use super::holds::old_node;
+use super::outcome::planned_backup;
+use super::start::location;
+use super::steps::{needed_nodes, unfinished};
+
+/// Maximum length of a node's error message in bytes. Longer ones are truncated.
+const MESSAGE_LEN_MAX: usize = 2048;
+
+/// Returns all orders for a node.
+pub fn of_node(tables: &Tables, node: NodeId) -> VolumeOrders {
+    let copies = tables.managed_volumes.find(Key::Node(node)).flat_map(|volume| {
+        volume.copies.iter().filter(|copy| copy.node == node).map(|copy| CopyOrder {
+            id: copy.id,
+            volume: volume.name.clone(),
+            state: copy.state,
+            is_unconfirmed: copy.is_unconfirmed,
+            labels: volume.labels.clone(),
+            options: volume.options.clone(),
+        })
+    });
+    let work = unfinished(tables).filter(|operation| awaits_result(operation)).filter_map(|operation| {
+        let is_up = |id: &NodeId| tables.nodes.get(*id).is_some_and(|node| node.status.state != NodeState::Down);
+        let nodes = needed_nodes(tables, operation);
+        let action = (nodes.contains(&node) && nodes.iter().all(is_up)).then(|| action(tables, operation, node))??;
+        Some(Work { id: WorkId { operation: operation.id, step: operation.step }, action })
+    });
+    VolumeOrders { copies: copies.collect(), work: work.collect() }
+}
+
+fn awaits_result(operation: &Operation) -> bool {
+    matches!(operation.phase, Phase::Copying | Phase::Finishing) && operation.result.is_none()
+}
+
+/// Returns the services whose images a node needs, because it receives their volumes.
+pub(crate) fn expected_services(tables: &Tables, node: NodeId) -> impl Iterator<Item = &Service> {
+    let is_transfer = |it: &&Operation| matches!(it.request, Request::Move { .. } | Request::UpdateStandby { .. });
+    unfinished(tables).filter(move |it| it.node == Some(node)).filter(is_transfer).flat_map(|it| services(tables, it))
+}
+
+fn services<'a>(tables: &'a Tables, operation: &Operation) -> impl Iterator<Item = &'a Service> + use<'a> {
+    let group = Group { users: operation.users.clone(), ..Group::default() };
+    group.services(tables).map(AsRef::as_ref).filter(|service| !service.stopped)
+}
+
+fn peer(tables: &Tables, id: NodeId) -> Option<Peer> {
+    let node = tables.nodes.get(id)?;
+    Some(Peer {
+        node: id,
+        name: node.display_name(),
+        addr: SocketAddr::new(node.status.addr.parse().ok()?, node.bulk_port),
+    })
+}
+
+/// Returns the part of a node in the current step of an operation.
+fn action(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action> {
+    let worker = operation.node?;
+    let Some(location) = location(tables, &operation.request).ok()? else { return transfer(tables, operation, node) };
+    let place = match location {
+        Location::S3(location) => Place::S3(location.clone()),
+        Location::Directory { path, .. } if node != worker => {
+            let access = match operation.request {
+                Request::Restore { .. } | Request::Verify => Access::Read,
+                Request::SetTarget { .. } | Request::Prune { .. } => Access::Full,
+                _ => Access::Append,
+            };
+            return Some(Action::ServeRepository { path: path.clone(), client: worker, access });
+        }
+        Location::Directory { node: owner, path } if *owner == node => Place::Directory(path.clone()),
+        Location::Directory { node: owner, .. } => Place::Peer(peer(tables, *owner)?),
+    };
+    let as_manager = |action| tables.nodes.get(node).filter(|node| node.role() == NodeRole::Manager).map(|_| action);
+    if let Request::SetTarget { key, .. } = &operation.request {
+        return as_manager(Action::OpenRepository { place, key: key.clone() });
+    }
+    let target = target(tables)?;
+    let repository = Repository { place, master_key: target.master_key.clone() };
+    match &operation.request {
+        Request::BackUp { .. } => Some(backup(tables, operation, repository)),
+        Request::Restore { volumes, .. } => {
+            let snapshots = volumes.iter().map(|volume| volume.snapshot.clone());
+            Some(Action::Restore {
+                repository,
+                copies: operation.parts.iter().filter_map(|it| it.new).zip(snapshots).collect(),
+            })
+        }
+        Request::BackUpCluster => {
+            let (time, is_manual) = (operation.since, !operation.is_automatic);
+            as_manager(Action::BackUpCluster { repository, key: target.key.clone(), time, is_manual })
+        }
+        Request::Prune { snapshots } => as_manager(Action::Prune { repository, snapshots: snapshots.clone() }),
+        Request::Verify => as_manager(Action::Verify { repository }),
+        Request::Move { .. } | Request::Promote { .. } | Request::UpdateStandby { .. } | Request::SetTarget { .. } => {
+            None
+        }
+    }
+}
+
+fn transfer(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action> {
+    let (parts, to) = (&operation.parts, operation.node?);
+    if node == to {
+        let specs = services(tables, operation).map(|service| &service.spec.task_template);
+        let images = specs.flat_map(|spec| {
+            spec.images().map(|image| NeededImage {
+                image: image.to_owned(),
+                registry_auth: spec.container.registry_auth.clone(),
+            })
+        });
+        let images = if operation.phase == Phase::Copying { images.collect() } else { Vec::new() };
+        let from = peer(tables, old_node(tables, parts.first()?)?)?;
+        return Some(Action::Receive { from, copies: parts.iter().filter_map(|part| part.new).collect(), images });
+    }
+    let (consistency, rate) = match &operation.request {
+        Request::Move { rate, .. } if operation.phase == Phase::Copying => (Consistency::Live, *rate),
+        Request::UpdateStandby { volume } => {
+            let max_pause = standby_policy(tables, stored(tables, volume)?).and_then(|policy| policy.max_pause);
+            (Consistency::Frozen(max_pause.unwrap_or(PAUSE_MAX_DEFAULT)), ByteSize(0))
+        }
+        _ => (Consistency::Stopped, ByteSize(0)),
+    };
+    Some(Action::Send { to, copies: parts.iter().filter_map(|part| part.old).collect(), consistency, rate })
+}
+
+fn backup(tables: &Tables, operation: &Operation, repository: Repository) -> Action {
+    let volumes = operation.parts.iter().filter_map(|part| stored(tables, &part.volume));
+    let found = volumes.flat_map(|volume| policies(tables, volume));
+    let found: Vec<(&Service, &BackupPolicy)> =
+        found.filter_map(|(service, it)| Some((service, it.backup.as_ref()?))).collect();
+    let hooks = |command: fn(&BackupPolicy) -> &Vec<String>| -> Vec<Hook> {
+        let hooks = found.iter().filter(|(_, policy)| !command(policy).is_empty()).filter_map(|(service, policy)| {
+            let mut running = tasks_of(tables, &operation.users).filter(|task| task.status.state == TaskState::Running);
+            let task = running.find(|task| task.service_id == service.id && task.node_id == operation.node)?;
+            Some((task.id, command(policy)))
+        });
+        hooks
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .map(|(task, command)| Hook { task, command: command.clone() })
+            .collect()
+    };
+    let consistency = match found.iter().filter_map(|(_, policy)| policy.max_pause).min() {
+        _ if !found.is_empty() && found.iter().all(|(_, policy)| policy.live) => Consistency::Live,
+        max_pause => Consistency::Frozen(max_pause.unwrap_or(PAUSE_MAX_DEFAULT)),
+    };
+    let copies = operation.parts.iter().filter_map(|part| Some((part.old?, planned_backup(operation, &part.volume))));
+    let (before, after) = (hooks(|policy| &policy.before), hooks(|policy| &policy.after));
+    Action::BackUp { repository, copies: copies.collect(), consistency, before, after }
+}
+
+/// Returns the transaction that stores a result. It is empty unless the leader awaits this result
+/// from this node.
+pub fn record_result(tables: &Tables, node: NodeId, mut result: WorkResult, now: Timestamp) -> Transaction {
+    let mut transaction = Transaction::new(now);
+    let operation = tables.operations.get(result.id.operation);
+    let is_awaited =
+        |it: &&std::sync::Arc<Operation>| awaits_result(it) && it.step == result.id.step && it.node == Some(node);
+    let Some(operation) = operation.filter(is_awaited) else { return transaction };
+    match &mut result.outcome {
+        Ok(output) if operation.parts.is_empty() => output.backups.truncate(WorkResult::BACKUPS_MAX),
+        // Only the IDs and sizes of a worker's backups are used.
+        Ok(output) => {
+            output.master_key = skep_model::SecretBytes::default();
+            output.backups.truncate(operation.parts.len());
+            for backup in &mut output.backups {
+                (backup.volume, backup.replica) = (String::new(), String::new());
+                backup.snapshot.truncate(backup.snapshot.floor_char_boundary(MESSAGE_LEN_MAX));
+            }
+        }
+        Err(error) => {
+            let name = tables.nodes.get(node).map(|node| node.display_name()).unwrap_or_default();
+            error.message =
+                format!("node {name}: {}", &error.message[..error.message.floor_char_boundary(MESSAGE_LEN_MAX)]);
+        }
+    }
+    transaction.update(Operation { result: Some(result), ..Operation::clone(operation) });
+    transaction
+}

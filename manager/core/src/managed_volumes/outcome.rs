@@ -1,0 +1,249 @@
+//! Changes the records when an operation has done its work, or has failed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_model::backup::Backup;
+use skep_model::id::is_container_id;
+use skep_model::managed_volume::{Attempt, CopyState, VolumeUser};
+use skep_model::operation::{Part, Phase, Request};
+use skep_model::task::Slot;
+use skep_model::work::{WorkOutput, WorkResult};
+use skep_model::{BackupTarget, ManagedVolume, Meta, NodeState, Operation};
+
+use super::catalog::{stored, target};
+use super::choice::is_replica;
+use super::failed_restore;
+use crate::draft::Draft;
+use crate::outcome::ControlError;
+
+/// Maximum number of backups in one record. Only reached while pruning fails. The oldest ones then
+/// stay in the repository, but are no longer listed.
+const BACKUPS_MAX: usize = 3000;
+
+/// Changes the record of a volume, and creates it if it is missing.
+pub(super) fn edit(
+    draft: &mut Draft<'_>,
+    name: &str,
+    change: impl FnOnce(&mut ManagedVolume),
+) -> Result<(), ControlError> {
+    let before = stored(draft.tables(), name).map_or_else(|| ManagedVolume::new(name), |it| ManagedVolume::clone(it));
+    let mut volume = before.clone();
+    change(&mut volume);
+    if volume == before { Ok(()) } else { draft.put(volume) }
+}
+
+/// Changes the backup target, if there is one.
+pub(super) fn edit_target(draft: &mut Draft<'_>, change: impl FnOnce(&mut BackupTarget)) -> Result<(), ControlError> {
+    let Some(mut target) = target(draft.tables()).map(|target| BackupTarget::clone(target)) else { return Ok(()) };
+    change(&mut target);
+    draft.put(target)
+}
+
+/// Changes the records of the last attempt, if the request is of a periodic kind.
+pub(super) fn edit_attempts(
+    draft: &mut Draft<'_>,
+    request: &Request,
+    change: impl Fn(&mut Attempt),
+) -> Result<(), ControlError> {
+    match request {
+        Request::UpdateStandby { volume } => edit(draft, volume, |volume| change(&mut volume.standby_attempt)),
+        Request::BackUp { volumes, .. } => {
+            volumes.iter().try_for_each(|name| edit(draft, name, |volume| change(&mut volume.backup_attempt)))
+        }
+        Request::BackUpCluster => edit_target(draft, |target| change(&mut target.cluster_attempt)),
+        Request::Prune { .. } => edit_target(draft, |target| change(&mut target.prune_attempt)),
+        Request::Verify => edit_target(draft, |target| change(&mut target.verify_attempt)),
+        Request::Move { .. } | Request::Promote { .. } | Request::Restore { .. } | Request::SetTarget { .. } => Ok(()),
+    }
+}
+
+/// Ends an operation. It has failed unless `error` is empty.
+pub(super) fn end(draft: &mut Draft<'_>, operation: Operation, error: String) -> Result<(), ControlError> {
+    // The backup of one replica must not hide the failure of another one.
+    let is_same = |other: &Operation| other.batch == operation.batch && other.volumes() == operation.volumes();
+    if !error.is_empty() || !draft.tables().operations.iter().any(|it| it.phase == Phase::Failed && is_same(it)) {
+        edit_attempts(draft, &operation.request, |attempt| attempt.error.clone_from(&error))?;
+    }
+    let phase = if error.is_empty() { Phase::Succeeded } else { Phase::Failed };
+    let message =
+        if error.is_empty() && operation.phase == Phase::Starting { operation.message.clone() } else { error };
+    draft.put(Operation { phase, since: draft.now(), result: None, message, ..operation })
+}
+
+/// Makes the new copies current, and the old ones outdated.
+pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(), ControlError> {
+    let (tables, now) = (draft.tables().clone(), draft.now());
+    for (index, Part { volume, old, new }) in operation.parts.iter().enumerate() {
+        // Until a service uses a restored copy, a user without a name keeps the replica's number.
+        let slot = match &operation.request {
+            Request::Restore { volumes, .. } => volumes[index].replica.parse().ok().map(Slot::Replica),
+            _ => None,
+        };
+        let restore = old.and_then(|id| failed_restore::of_copy(&tables, id));
+        let restored_time = restore.map(|restore| failed_restore::backup_time(&tables, restore));
+        edit(draft, volume, |volume| {
+            let mut users: BTreeSet<_> =
+                slot.map(|slot| VolumeUser { service: String::new(), slot }).into_iter().collect();
+            if let Some(old) = old.and_then(|id| volume.copy_mut(id)) {
+                let down = tables.nodes.get(old.node).filter(|node| node.status.state == NodeState::Down);
+                let data_time = restored_time.or_else(|| down.map(|node| node.status.since)).unwrap_or(now);
+                (old.state, old.data_time) = (CopyState::Outdated, data_time);
+                users = std::mem::take(&mut old.users);
+                users.retain(|user| is_replica(&user.slot));
+            }
+            if let Some(new) = new.and_then(|id| volume.copy_mut(id)) {
+                (new.state, new.users) = (CopyState::Current, users);
+            }
+            // After anything but a move, a standby copy has data that the user has given up.
+            if !matches!(operation.request, Request::Move { .. }) {
+                let standby = volume.copies.iter_mut().filter(|copy| copy.state == CopyState::Standby);
+                standby.for_each(|copy| copy.state = CopyState::Outdated);
+            }
+            volume.standby_attempt = Attempt::default();
+        })?;
+    }
+    Ok(())
+}
+
+/// Deletes the copies that an operation has replaced. Keeps a copy on a node that is down, because
+/// nobody has seen its last writes.
+pub(super) fn delete_old_copies(draft: &mut Draft<'_>, operation: &Operation) -> Result<(), ControlError> {
+    let tables = draft.tables().clone();
+    let was_up = |id| tables.nodes.get(id).is_some_and(|node| node.status.state == NodeState::Ready);
+    let is_move = matches!(operation.request, Request::Move { .. });
+    operation.parts.iter().try_for_each(|part| {
+        edit(draft, &part.volume, |volume| {
+            let old = part.old.and_then(|id| volume.copy_mut(id));
+            if let Some(old) = old.filter(|old| old.state == CopyState::Outdated && (is_move || was_up(old.node))) {
+                old.state = CopyState::Deleted;
+            }
+        })
+    })
+}
+
+/// Makes the filled copies the standby copies. The next update overwrites the former ones.
+pub(super) fn replace_standby(draft: &mut Draft<'_>, operation: &Operation) -> Result<(), ControlError> {
+    operation.parts.iter().try_for_each(|part| {
+        edit(draft, &part.volume, |volume| {
+            for copy in &mut volume.copies {
+                if Some(copy.id) == part.new {
+                    (copy.state, copy.data_time) = (CopyState::Standby, operation.since);
+                } else if matches!(copy.state, CopyState::Standby | CopyState::Incomplete) {
+                    let is_spare = copy.state == CopyState::Standby && Some(copy.node) == operation.node;
+                    copy.state = if is_spare { CopyState::Incomplete } else { CopyState::Deleted };
+                }
+            }
+        })
+    })
+}
+
+/// Returns the backup that a node should make. `volume` is empty for the cluster's state.
+pub(super) fn planned_backup(operation: &Operation, volume: &str) -> Backup {
+    let replica = if let Request::BackUp { replica, .. } = &operation.request { replica.as_str() } else { "" };
+    let (volume, replica) = (volume.to_owned(), replica.to_owned());
+    Backup { volume, replica, time: operation.since, is_manual: !operation.is_automatic, ..Backup::default() }
+}
+
+/// Records the backups of an operation. Only their IDs and sizes come from the node.
+pub(super) fn add_backups(
+    draft: &mut Draft<'_>,
+    operation: &Operation,
+    output: &WorkOutput,
+) -> Result<(), ControlError> {
+    let mut volumes: Vec<&str> = operation.parts.iter().map(|part| part.volume.as_str()).collect();
+    volumes.extend(volumes.is_empty().then_some(""));
+    let is_new = |made: &Backup| all_backups(draft.tables()).all(|known| known.snapshot != made.snapshot);
+    if output.backups.len() != volumes.len() || !output.backups.iter().all(|it| is_valid(it) && is_new(it)) {
+        return Err(ControlError::invalid("the node has reported invalid backups"));
+    }
+    for (volume, made) in volumes.into_iter().zip(&output.backups) {
+        let (snapshot, size, added, pause) = (made.snapshot.clone(), made.size, made.added, output.pause);
+        let backup = Backup { snapshot, size, added, pause, ..planned_backup(operation, volume) };
+        edit_backups(draft, volume, |backups| backups.push(backup))?;
+    }
+    Ok(())
+}
+
+/// Makes a repository the cluster's target, and replaces all records of backups by its content.
+pub(super) fn set_target(draft: &mut Draft<'_>, operation: &Operation, output: WorkOutput) -> Result<(), ControlError> {
+    let Request::SetTarget { location, key } = &operation.request else { return Ok(()) };
+    let mut found: BTreeMap<String, Vec<Backup>> = BTreeMap::new();
+    found.extend(draft.tables().managed_volumes.iter().map(|volume| (volume.name.clone(), Vec::new())));
+    for backup in output.backups.into_iter().filter(is_valid) {
+        found.entry(backup.volume.clone()).or_default().push(backup);
+    }
+    draft.put(BackupTarget {
+        id: BackupTarget::ID,
+        meta: Meta::default(),
+        location: location.clone(),
+        key: key.clone(),
+        master_key: output.master_key,
+        is_read_only: false,
+        cluster_backups: Vec::new(),
+        cluster_attempt: Attempt::default(),
+        prune_attempt: Attempt { at: draft.now(), error: String::new() },
+        verify_attempt: Attempt::default(),
+    })?;
+    for (volume, mut listed) in found {
+        listed.sort_by_key(|backup| backup.time);
+        edit_backups(draft, &volume, |backups| *backups = listed)?;
+    }
+    Ok(())
+}
+
+/// Forgets the backups that the repository no longer has. Returns an error message if the leader
+/// has not asked for the deletion of all of them.
+pub(super) fn forget_missing(
+    draft: &mut Draft<'_>,
+    operation: &Operation,
+    listed: &[Backup],
+) -> Result<String, ControlError> {
+    let pruned = if let Request::Prune { snapshots } = &operation.request { &snapshots[..] } else { &[] };
+    let is_complete = listed.len() < WorkResult::BACKUPS_MAX;
+    let listed: BTreeSet<&str> = listed.iter().map(|backup| backup.snapshot.as_str()).collect();
+    let is_missing = |backup: &Backup| is_complete && !listed.contains(backup.snapshot.as_str());
+    let gone = all_backups(draft.tables()).filter(|backup| pruned.contains(&backup.snapshot) || is_missing(backup));
+    let gone: Vec<Backup> = gone.cloned().collect();
+    for volume in gone.iter().map(|backup| &backup.volume).collect::<BTreeSet<_>>() {
+        edit_backups(draft, volume, |backups| backups.retain(|backup| !gone.contains(backup)))?;
+    }
+    Ok(match gone.iter().filter(|backup| !pruned.contains(&backup.snapshot)).count() {
+        0 => String::new(),
+        count => format!("{count} backups have disappeared from the target: make new ones with 'skep backup now'"),
+    })
+}
+
+pub(super) fn all_backups(tables: &skep_tables::Tables) -> impl Iterator<Item = &Backup> {
+    let of_cluster = target(tables).into_iter().flat_map(|target| &target.cluster_backups);
+    of_cluster.chain(tables.managed_volumes.iter().flat_map(|volume| &volume.backups))
+}
+
+/// Changes the backups of a volume, or of the cluster's state if `volume` is empty.
+fn edit_backups(
+    draft: &mut Draft<'_>,
+    volume: &str,
+    change: impl FnOnce(&mut Vec<Backup>),
+) -> Result<(), ControlError> {
+    let change = |backups: &mut Vec<Backup>| {
+        change(backups);
+        backups.drain(..backups.len().saturating_sub(BACKUPS_MAX));
+    };
+    match volume {
+        "" => edit_target(draft, |target| change(&mut target.cluster_backups)),
+        name => edit(draft, name, |volume| change(&mut volume.backups)),
+    }
+}
+
+fn is_valid(backup: &Backup) -> bool {
+    is_container_id(&backup.snapshot)
+        && (backup.volume.is_empty() || is_volume_name(&backup.volume))
+        && backup.replica.len() <= NAME_LEN_MAX
+}
+
+const NAME_LEN_MAX: usize = 255;
+
+pub(super) fn is_volume_name(name: &str) -> bool {
+    (2..=NAME_LEN_MAX).contains(&name.len())
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-'))
+}

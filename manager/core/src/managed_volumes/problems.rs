@@ -1,0 +1,193 @@
+//! Explains what is wrong with volumes and backups.
+
+use std::time::Duration;
+
+use skep_model::cluster::{LostVolume, describe_volume};
+use skep_model::managed_volume::{Attempt, CopyState, VolumeCopy};
+use skep_model::node::Evacuation;
+use skep_model::operation::{Phase, Request};
+use skep_model::problem::Problem;
+use skep_model::units::describe_duration;
+use skep_model::{CopyId, ManagedVolume, NodeState, Operation, ServiceSpec, Timestamp};
+use skep_tables::Tables;
+
+use super::catalog::{is_recoverable, stored, target};
+use super::choice::{explain_loss, minute, ways_out};
+use super::failed_restore;
+use super::group::{only_copy, standby_policy};
+use super::mounts::names_in_spec;
+use super::schedule::{BACKUP_RETRY_DELAY, DAY, backup_policy, failover, scheduled_after, standby_owner};
+use super::steps::unfinished;
+
+/// A standby copy is too old once this time and three intervals have passed.
+const STANDBY_GRACE: Duration = Duration::from_secs(60);
+/// How long a running backup may take before it counts as overdue.
+const BACKUP_DURATION_MAX: Duration = Duration::from_secs(6 * 3600);
+/// How long a volume that was lost with its node counts as a problem.
+const LOSS_REPORT_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Returns the problems of volumes and backups.
+pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
+    let mut volumes: Vec<&ManagedVolume> = tables.managed_volumes.iter().map(AsRef::as_ref).collect();
+    volumes.sort_by_key(|volume| &volume.name);
+    let mut problems = Vec::new();
+    for volume in volumes {
+        let copies = copy_problems(tables, volume).into_iter().map(|(id, cause)| (id.to_string(), cause));
+        let backup = backup_problem(tables, volume, now).map(|cause| ("backup".to_owned(), cause));
+        let standby = standby_problem(tables, volume, now).map(|cause| ("standby".to_owned(), cause));
+        let failovers = failovers(tables, volume).map(|(id, cause)| (id.to_string(), cause));
+        problems.extend(copies.chain(backup).chain(standby).chain(failovers).map(|(kind, cause)| Problem {
+            services: volume.copies.iter().flat_map(VolumeCopy::services).collect(),
+            ..Problem::new(format!("volume/{}/{kind}", volume.name), cause)
+        }));
+    }
+    if let Some(target) = target(tables) {
+        let attempts = [
+            ("cluster", "the last backup of the cluster's state", &target.cluster_attempt),
+            ("prune", "the last pruning of backups", &target.prune_attempt),
+            ("verify", "the last check of the backups", &target.verify_attempt),
+        ];
+        for (kind, subject, Attempt { error, .. }) in attempts.into_iter().filter(|(.., it)| !it.error.is_empty()) {
+            problems.push(Problem::new(format!("backups/{kind}"), format!("{subject} has failed: {error}")));
+        }
+    }
+    for node in tables.nodes.iter().filter(|node| node.removal.is_none()) {
+        if let Some(Evacuation::Failed(reason)) = &node.evacuation {
+            let (key, node) = (format!("node/{}/drain", node.id), node.display_name());
+            let cause = format!("node {node} was not drained: {reason}");
+            problems.push(Problem { node, ..Problem::new(key, cause) });
+        }
+    }
+    let lost = tables.cluster().into_iter().flat_map(|cluster| &cluster.lost_volumes);
+    problems.extend(lost.filter(|lost| now.since(lost.removed_at) < LOSS_REPORT_TIME).map(describe_loss));
+    problems
+}
+
+fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume) -> Problem {
+    let cause = format!(
+        "volume {} was lost when node {node} was removed, at {}: unless you have restored it, its tasks start with \
+         an empty volume. The removal has not deleted it from that host",
+        describe_volume(volume, services),
+        minute(*removed_at)
+    );
+    Problem {
+        services: services.iter().cloned().collect(),
+        ..Problem::new(format!("volume/{volume}/lost/{node}"), cause)
+    }
+}
+
+/// Returns a warning for each volume of a service that has backups, but will be created empty.
+#[must_use]
+pub fn empty_start_warnings(tables: &Tables, spec: &ServiceSpec) -> Vec<String> {
+    let warn = |name: String| {
+        let volume = stored(tables, &name)?;
+        let has_data = volume.copies.iter().any(|copy| copy.state != CopyState::Deleted)
+            || tables.nodes.iter().any(|node| node.description.volume(&name).is_some_and(|it| it.copy.is_none()));
+        let time = volume.backups.last().filter(|_| !has_data)?.time;
+        Some(format!("volume {name} starts empty, but has a backup from {}: see 'skep restore {name}'", minute(time)))
+    };
+    names_in_spec(spec).into_iter().filter_map(warn).collect()
+}
+
+fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<(CopyId, String)> {
+    let (name, is_busy) = (&volume.name, unfinished(tables).any(|it| it.volumes().contains(volume.name.as_str())));
+    let problem = |copy: &VolumeCopy| {
+        let Some(node) = tables.nodes.get(copy.node) else {
+            return is_recoverable(volume, copy).then(|| explain_loss(tables, volume, copy));
+        };
+        if let Some(restore) = failed_restore::of_copy(tables, copy.id) {
+            let has_service = copy.services().iter().any(|service| tables.services.by_name(service).is_some());
+            return has_service.then(|| format!("the restore of volume {name:?} has failed: {}", restore.message));
+        }
+        let is_reported = node.description.copies.iter().any(|report| report.id == copy.id);
+        (node.status.state == NodeState::Ready && !copy.is_unconfirmed && !is_reported).then(|| {
+            let (node, ways) = (node.display_name(), ways_out(tables, volume, copy));
+            format!("volume {name:?} is missing on node {node}: check its disks, or {ways}")
+        })
+    };
+    volume
+        .copies_in(CopyState::Current)
+        .filter(|_| !is_busy)
+        .filter_map(|copy| Some((copy.id, problem(copy)?)))
+        .collect()
+}
+
+fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<String> {
+    let (name, Attempt { at, error }) = (&volume.name, &volume.backup_attempt);
+    let is_retrying = |it: &&Operation| {
+        matches!(it.request, Request::BackUp { .. }) && it.retries > 0 && it.volumes().contains(name.as_str())
+    };
+    if let Some(backup) = unfinished(tables).find(is_retrying) {
+        return Some(format!("the backup of volume {name:?} has failed, and is being retried: {}", backup.message));
+    }
+    let failure = (!error.is_empty()).then(|| format!("the last backup of volume {name:?} has failed: {error}"));
+    if backup_policy(tables, volume).is_none() {
+        // Nothing repeats such a backup, so the problem would never end.
+        return failure.filter(|_| now.since(*at) < DAY);
+    }
+    match target(tables) {
+        None => {
+            return Some(format!("volume {name:?} is not backed up: choose a target with 'skep backup init TARGET'"));
+        }
+        Some(target) if target.is_read_only => {
+            return Some(format!(
+                "volume {name:?} is not backed up: the target is read-only until 'skep backup init TARGET'"
+            ));
+        }
+        Some(_) => {}
+    }
+    if failure.is_some() {
+        return failure;
+    }
+    let last = volume.backups.last().map_or(Timestamp::NEVER, |backup| backup.time);
+    let is_running = |it: &Operation| {
+        matches!(it.request, Request::BackUp { .. })
+            && it.phase == Phase::Copying
+            && it.volumes().contains(name.as_str())
+    };
+    let grace = if unfinished(tables).any(is_running) { BACKUP_DURATION_MAX } else { BACKUP_RETRY_DELAY };
+    let delay = now.since(scheduled_after(tables, volume, last)?);
+    (delay > grace).then(|| format!("the backup of volume {name:?} is overdue by {}", describe_duration(delay)))
+}
+
+fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<String> {
+    let (name, policy) = (&volume.name, standby_policy(tables, volume)?);
+    if volume.copies_in(CopyState::Current).count() > 1 {
+        return Some(format!("volume {name:?} has no standby copy: its replicas are on several nodes"));
+    }
+    standby_owner(tables, name).filter(|owner| owner.name == *name)?;
+    if let Err(reason) = failover(tables, volume, now) {
+        return Some(format!("volume {name:?} does not fail over: {reason}. See 'skep volume promote --help'"));
+    }
+    tables.nodes.get(only_copy(volume)?.node).filter(|node| node.status.state == NodeState::Ready)?;
+    let age = volume.copies_in(CopyState::Standby).next().map(|copy| now.since(copy.data_time));
+    let is_too_old = |age: &Duration| *age > policy.every.duration().saturating_mul(3).saturating_add(STANDBY_GRACE);
+    match (volume.standby_attempt.error.as_str(), age) {
+        ("", age) => age
+            .filter(is_too_old)
+            .map(|age| format!("the standby copy of volume {name:?} is {} old", describe_duration(age))),
+        (error, None) => Some(format!("volume {name:?} has no standby copy: {error}")),
+        (error, Some(age)) => Some(format!(
+            "the standby copy of volume {name:?} is {} old, and its update fails: {error}",
+            describe_duration(age)
+        )),
+    }
+}
+
+/// Reports the failovers of the last day, until the user has removed the outdated copy.
+fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = (CopyId, String)> {
+    let done = tables.operations.iter().filter(|it| it.is_automatic && it.phase == Phase::Succeeded);
+    done.filter(|it| matches!(it.request, Request::Promote { .. })).filter_map(|operation| {
+        let (name, part) = (&volume.name, operation.parts.first().filter(|part| part.volume == volume.name)?);
+        let old = volume.copy(part.old?).filter(|old| old.state == CopyState::Outdated)?;
+        let new = volume.copy(part.new?)?;
+        let cause = format!(
+            "volume {name:?} has failed over from node {} to {}, and lacks the writes after {}. The old copy is kept \
+             until 'skep volume rm --outdated {name}'",
+            old.node_name,
+            new.node_name,
+            minute(new.data_time)
+        );
+        Some((old.id, cause))
+    })
+}

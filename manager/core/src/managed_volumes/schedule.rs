@@ -1,0 +1,246 @@
+//! Creates the operations that are due: failovers, updates of standby copies, backups and pruning.
+//! Also deletes the copies and operations that are no longer needed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use skep_model::managed_volume::{Attempt, CopyState, VolumeCopy};
+use skep_model::operation::{Phase, Request};
+use skep_model::volume_policy::{BackupPolicy, LEASE_PERIOD, Retention};
+use skep_model::{BackupTarget, ManagedVolume, NodeState, ObjectKey, Operation, OperationId, Timestamp};
+use skep_tables::{Tables, Transaction};
+
+use super::catalog::{derive_id, stored, target};
+use super::group::{Group, is_lost, only_copy, policies, standby_policy, tasks_of};
+use super::mounts::named_mounts;
+use super::outcome::{edit, edit_attempts};
+use super::steps::unfinished;
+use super::{failed_restore, start};
+use crate::draft::Draft;
+use crate::outcome::ControlError;
+use crate::wakeup::NextWakeup;
+
+pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
+/// Delay before a failed backup is repeated, unless its schedule says so earlier.
+pub(super) const BACKUP_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
+/// Number of expired backups at which the leader prunes, even if it has done so within a day.
+const EXPIRED_MAX: usize = 100;
+/// Maximum number of operations that are kept after their end, for up to a day.
+const ENDED_MAX: usize = 200;
+
+pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> Result<Transaction, ControlError> {
+    let mut draft = Draft::new(tables, now);
+    let mut requests = plan_standby_copies(&mut draft, wakeup)?;
+    if let Some(target) = target(tables).filter(|target| !target.is_read_only) {
+        requests.extend(due_backups(tables, target, now, wakeup));
+    }
+    if !requests.is_empty() {
+        let batch = derive_id(tables, format_args!("schedule {}", now.as_nanos()));
+        create(&mut draft, batch, requests, true)?;
+    }
+    delete_ended_operations(&mut draft, wakeup)?;
+    Ok(draft.finish())
+}
+
+/// Creates a batch of operations. The first one gets the ID `batch`.
+pub(super) fn create(
+    draft: &mut Draft<'_>,
+    batch: u128,
+    requests: Vec<Request>,
+    is_automatic: bool,
+) -> Result<(), ControlError> {
+    let now = draft.now();
+    for (index, request) in (0..).zip(requests) {
+        let operation = Operation::new(OperationId::from_u128(batch.wrapping_add(index)), request.clone(), now);
+        draft.put(Operation { batch: OperationId::from_u128(batch), is_automatic, ..operation })?;
+        edit_attempts(draft, &request, |attempt| attempt.at = now)?;
+    }
+    Ok(())
+}
+
+/// Returns the failovers and updates that are due. Deletes standby and incomplete copies that
+/// nothing needs.
+fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result<Vec<Request>, ControlError> {
+    let (tables, now) = (&draft.tables().clone(), draft.now());
+    let busy: BTreeSet<&str> = unfinished(tables).flat_map(Operation::volumes).collect();
+    let (mut requests, mut protected) = (Vec::new(), BTreeSet::new());
+    for volume in tables.managed_volumes.iter() {
+        let (Some(policy), Some(copy)) = (standby_policy(tables, volume), only_copy(volume)) else { continue };
+        // The first policy in a group decides for all of its volumes.
+        if protected.contains(&volume.name) {
+            continue;
+        }
+        let group = Group::of(tables, &volume.name, copy);
+        let others = || unfinished(tables).filter(|it| group.copies.keys().any(|name| it.volumes().contains(&**name)));
+        if is_lost(tables, copy.node, now) {
+            let failover = failover(tables, volume, now).ok().flatten();
+            requests.extend(failover.filter(|_| !others().any(|it| matches!(it.request, Request::Promote { .. }))));
+        } else if is_up(tables, copy)
+            && others().all(|it| matches!(it.request, Request::BackUp { .. }))
+            && wakeup.has_passed(volume.standby_attempt.at, policy.every.duration(), now)
+        {
+            requests.push(Request::UpdateStandby { volume: volume.name.clone() });
+        }
+        protected.extend(group.copies.into_keys());
+    }
+    for volume in tables.managed_volumes.iter().filter(|volume| !busy.contains(volume.name.as_str())) {
+        // While the current copy is out of reach, the standby copy may be all that is left.
+        let current = volume.copies_in(CopyState::Current).find(|copy| is_up(tables, copy));
+        let is_needless =
+            |copy: &VolumeCopy| !protected.contains(&volume.name) || current.is_some_and(|it| it.node == copy.node);
+        let is_surplus = |copy: &VolumeCopy| match copy.state {
+            CopyState::Incomplete => is_needless(copy),
+            CopyState::Standby => current.is_some() && is_needless(copy),
+            CopyState::Current | CopyState::Outdated | CopyState::Deleted => false,
+        };
+        if volume.copies.iter().any(is_surplus) {
+            edit(draft, &volume.name, |volume| {
+                volume
+                    .copies
+                    .iter_mut()
+                    .filter(|copy| is_surplus(copy))
+                    .for_each(|copy| copy.state = CopyState::Deleted);
+            })?;
+        }
+    }
+    Ok(requests)
+}
+
+/// Returns whether a copy's node is ready and has the copy.
+fn is_up(tables: &Tables, copy: &VolumeCopy) -> bool {
+    let node = tables.nodes.get(copy.node).filter(|node| node.status.state == NodeState::Ready);
+    node.is_some_and(|node| node.description.copies.iter().any(|report| report.id == copy.id && !report.is_deleted))
+}
+
+/// Returns the promotion for a volume whose node is lost, or `None` if it is not time for one.
+/// Returns the reason if the leader refuses the failover.
+pub(super) fn failover(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Result<Option<Request>, String> {
+    let max_loss = standby_policy(tables, volume).and_then(|policy| policy.failover_max_loss);
+    let (Some(max_loss), Some(copy)) = (max_loss, only_copy(volume)) else { return Ok(None) };
+    if !is_lost(tables, copy.node, now) {
+        return Ok(None);
+    }
+    let node = tables.nodes.get(copy.node).ok_or("its node was removed")?;
+    let standby = volume.copies_in(CopyState::Standby).next().ok_or("it has no standby copy")?;
+    if standby.data_time > node.status.since.plus(LEASE_PERIOD) {
+        return Err("the age of its standby copy is unknown, because the clock was set back".to_owned());
+    }
+    let loss = node.status.since.plus(LEASE_PERIOD).since(standby.data_time);
+    if loss > max_loss.duration() {
+        return Err(format!("that could lose the writes of {} s, which is more than max-loss", loss.as_secs()));
+    }
+    let group = Group::of(tables, &volume.name, copy);
+    let tasks = tasks_of(tables, &group.users).filter(|task| task.node_id == Some(node.id));
+    for task in tasks.filter(|task| !task.status.state.is_terminal()) {
+        let writes = named_mounts(task).any(|(name, mount)| !mount.read_only && group.copies.contains_key(&name));
+        if task.spec.exclusive {
+            return Ok(None);
+        } else if writes {
+            return Err(format!("service {} is not exclusive, and may still run", task.service_name));
+        }
+    }
+    let request = Request::Promote { volume: volume.name.clone(), copy: standby.id };
+    start::prepare(tables, &request).map_err(|error| error.message)?;
+    let has_failed = tables.operations.iter().find(|it| it.request == request && it.phase == Phase::Failed);
+    match has_failed.filter(|it| now.end_of_wait(it.since, LEASE_PERIOD).is_some()) {
+        Some(failed) => Err(failed.message.clone()),
+        None => Ok(group.services(tables).any(|service| !service.stopped).then_some(request)),
+    }
+}
+
+pub(super) fn backup_policy<'a>(tables: &'a Tables, volume: &ManagedVolume) -> Option<&'a BackupPolicy> {
+    policies(tables, volume).into_iter().find_map(|(_, policy)| policy.backup.as_ref())
+}
+
+/// Returns the first scheduled time of a volume's backup after `time`.
+pub(super) fn scheduled_after(tables: &Tables, volume: &ManagedVolume, time: Timestamp) -> Option<Timestamp> {
+    let start = target(tables)?.meta.created_at.max(volume.meta.created_at);
+    backup_policy(tables, volume)?.schedule.as_ref()?.next_after(time.max(start)).ok()
+}
+
+fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &mut NextWakeup) -> Vec<Request> {
+    let running = || unfinished(tables).filter(|operation| matches!(operation.request, Request::BackUp { .. }));
+    let busy: BTreeSet<&str> = running().flat_map(Operation::volumes).collect();
+    let mut due = Vec::new();
+    for volume in tables.managed_volumes.iter().filter(|volume| !busy.contains(volume.name.as_str())) {
+        // The time of the last attempt is in the future if the clock was set back.
+        let Attempt { at, error } = &volume.backup_attempt;
+        let Some(next) = scheduled_after(tables, volume, now.min(*at)) else { continue };
+        if next <= now || !error.is_empty() && wakeup.has_passed(*at, BACKUP_RETRY_DELAY, now) {
+            due.push(&**volume);
+        } else {
+            wakeup.request(next);
+        }
+    }
+    let mut requests = backup_requests(tables, &due);
+    let has = |wanted: fn(&Request) -> bool| unfinished(tables).any(|operation| wanted(&operation.request));
+    let interval = |attempt: &Attempt| if attempt.error.is_empty() { DAY } else { BACKUP_RETRY_DELAY };
+    // An empty cluster may have been set up for a restore. Its state must not become the latest one.
+    let is_state_due = !tables.services.is_empty()
+        && !has(|request| *request == Request::BackUpCluster)
+        && wakeup.has_passed(target.cluster_attempt.at, interval(&target.cluster_attempt), now);
+    if !requests.is_empty() || is_state_due {
+        requests.push(Request::BackUpCluster);
+    } else if unfinished(tables).all(|operation| start::location(tables, &operation.request) == Ok(None)) {
+        let (snapshots, attempt) = (expired(tables, now), &target.prune_attempt);
+        let interval = if snapshots.len() >= EXPIRED_MAX { BACKUP_RETRY_DELAY } else { DAY };
+        if !snapshots.is_empty() && wakeup.has_passed(attempt.at, interval, now) {
+            requests.push(Request::Prune { snapshots });
+        }
+    }
+    requests
+}
+
+/// Returns the requests that back up all current copies of `volumes`. The copies of one group are
+/// frozen together.
+pub(super) fn backup_requests(tables: &Tables, volumes: &[&ManagedVolume]) -> Vec<Request> {
+    let mut groups: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for volume in volumes {
+        let is_live = backup_policy(tables, volume).is_some_and(|policy| policy.live);
+        for copy in volume.copies_in(CopyState::Current).filter(|copy| tables.nodes.get(copy.node).is_some()) {
+            let first = Group::of(tables, &volume.name, copy).copies.pop_first();
+            groups.entry((first, copy.replica(), is_live)).or_default().push(volume.name.clone());
+        }
+    }
+    groups.into_iter().map(|((_, replica, _), volumes)| Request::BackUp { volumes, replica }).collect()
+}
+
+/// Returns the IDs of the backups that are no longer needed. A volume without a policy keeps all of
+/// its backups, for example after `skep down`.
+pub(super) fn expired(tables: &Tables, now: Timestamp) -> Vec<String> {
+    let of_cluster = target(tables).into_iter().flat_map(|it| Retention::DEFAULT.expired(&it.cluster_backups, now));
+    let of_volumes = tables.managed_volumes.iter().filter_map(|volume| {
+        Some(backup_policy(tables, volume)?.keep.unwrap_or(Retention::DEFAULT).expired(&volume.backups, now))
+    });
+    of_cluster.chain(of_volumes.flatten()).map(|backup| backup.snapshot.clone()).collect()
+}
+
+/// Deletes periodic operations once their batch has ended, and others after a day.
+fn delete_ended_operations(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result<(), ControlError> {
+    let (tables, now) = (&draft.tables().clone(), draft.now());
+    let open: BTreeSet<OperationId> = unfinished(tables).map(|operation| operation.batch).collect();
+    let mut ended: Vec<_> = tables.operations.iter().filter(|operation| !open.contains(&operation.batch)).collect();
+    ended.sort_by_key(|operation| std::cmp::Reverse(operation.meta.version));
+    for (index, operation) in ended.into_iter().enumerate() {
+        let is_periodic = operation.is_automatic && !matches!(operation.request, Request::Promote { .. });
+        let is_over = match failed_restore::is_open(tables, operation) {
+            true => failed_restore::is_repaired(tables, operation, now, wakeup),
+            false => is_periodic || index >= ENDED_MAX || wakeup.has_passed(operation.since, DAY, now),
+        };
+        if is_over {
+            draft.delete(ObjectKey::Operation(operation.id))?;
+        } else if operation.is_automatic && operation.phase == Phase::Failed {
+            // A failed failover is tried again.
+            wakeup.has_passed(operation.since, LEASE_PERIOD, now);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the volume with the policy that protects `name`: itself, or another one in its group.
+pub(super) fn standby_owner<'a>(tables: &'a Tables, name: &str) -> Option<&'a ManagedVolume> {
+    let volume = stored(tables, name)?;
+    let group = Group::of(tables, name, only_copy(volume)?);
+    let members = tables.managed_volumes.iter().filter(|volume| group.copies.contains_key(&volume.name));
+    members.map(AsRef::as_ref).find(|volume| standby_policy(tables, volume).is_some())
+}

@@ -1,0 +1,250 @@
+//! Checks a request against the cluster, and chooses the node and the copies for its operation.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use skep_model::backup::Location;
+use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
+use skep_model::operation::{Part, Request, RestoredVolume};
+use skep_model::{CopyId, ManagedVolume, Node, NodeId, NodeRole, NodeState, Operation, TaskState};
+use skep_tables::Tables;
+
+use super::catalog::{older_copies, stored, target};
+use super::failed_restore;
+use super::group::{Group, check_available, only_copy, policies, tasks_of};
+use crate::outcome::{ControlError, ControlErrorKind};
+
+/// The choices for an operation that can start.
+pub(super) struct Start {
+    pub(super) node: NodeId,
+    /// `Part::new` is only set if an existing copy is used.
+    pub(super) parts: Vec<Part>,
+    pub(super) users: BTreeSet<VolumeUser>,
+}
+
+/// Returns the choices for a request. An error of the kind `Unavailable` may go away soon.
+pub(super) fn prepare(tables: &Tables, request: &Request) -> Result<Start, ControlError> {
+    if let Some(Location::Directory { node, .. }) = location(tables, request)? {
+        ready_node(tables, *node).map_err(|error| with_context("cannot reach the backup target", error))?;
+    }
+    match request {
+        Request::Move { volume, from, to, .. } => prepare_move(tables, volume, *from, *to),
+        Request::Promote { volume, copy } => prepare_promotion(tables, volume, *copy),
+        Request::UpdateStandby { volume } => prepare_standby(tables, volume),
+        Request::BackUp { volumes, replica } => prepare_backup(tables, volumes, replica),
+        Request::Restore { volumes, node } => prepare_restore(tables, volumes, *node),
+        Request::SetTarget { .. } | Request::BackUpCluster | Request::Prune { .. } | Request::Verify => {
+            let own = match location(tables, request)? {
+                Some(Location::Directory { node, .. }) => Some(*node),
+                Some(Location::S3(_)) | None => None,
+            };
+            let managers = tables.nodes.iter().filter(|node| node.raft.is_some() && node.role() == NodeRole::Manager);
+            let ready = managers.filter(|node| node.status.state == NodeState::Ready);
+            let node =
+                ready.min_by_key(|node| Some(node.id) != own).ok_or_else(|| unavailable("no manager is ready"))?;
+            Ok(Start { node: node.id, parts: Vec::new(), users: BTreeSet::new() })
+        }
+    }
+}
+
+/// Returns the repository that a request uses, if any.
+pub(super) fn location<'a>(tables: &'a Tables, request: &'a Request) -> Result<Option<&'a Location>, ControlError> {
+    let writes = match request {
+        Request::Move { .. } | Request::Promote { .. } | Request::UpdateStandby { .. } => return Ok(None),
+        Request::SetTarget { location, .. } => return Ok(Some(location)),
+        Request::Restore { .. } | Request::Verify => false,
+        Request::BackUp { .. } | Request::BackUpCluster | Request::Prune { .. } => true,
+    };
+    match target(tables) {
+        None => Err(ControlError::invalid("the cluster has no backup target: run 'skep backup init TARGET'")),
+        Some(target) if target.is_read_only && writes => Err(ControlError::invalid(
+            "the backup target is read-only for this cluster: run 'skep backup init TARGET' to write to it",
+        )),
+        Some(target) => Ok(Some(&target.location)),
+    }
+}
+
+pub(super) fn find<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<ManagedVolume>, ControlError> {
+    let message = || format!("no service has used a volume named {name}: see 'skep volume ls'");
+    stored(tables, name).ok_or_else(|| ControlError::new(ControlErrorKind::NotFound, message()))
+}
+
+fn unavailable(message: impl ToString) -> ControlError {
+    ControlError::new(ControlErrorKind::Unavailable, message)
+}
+
+pub(super) fn with_context(context: impl std::fmt::Display, error: ControlError) -> ControlError {
+    ControlError::new(error.reason, format!("{context}: {error}"))
+}
+
+fn ready_node(tables: &Tables, id: NodeId) -> Result<&Arc<Node>, ControlError> {
+    let node = tables.nodes.get(id).ok_or_else(|| ControlError::invalid("its node is no longer in the cluster"))?;
+    match node.status.state {
+        NodeState::Ready => Ok(node),
+        NodeState::Down | NodeState::Unknown => Err(unavailable(format!("node {} is down", node.display_name()))),
+    }
+}
+
+/// Fails unless the nodes of these current copies can read them.
+fn check_readable(tables: &Tables, parts: &[Part]) -> Result<(), ControlError> {
+    for part in parts {
+        let Some(copy) = part.old.and_then(|id| stored(tables, &part.volume)?.copy(id)) else { continue };
+        let context = format!("cannot read volume {}", part.volume);
+        ready_node(tables, copy.node).map_err(|error| with_context(&context, error))?;
+        if copy.is_unconfirmed {
+            return Err(unavailable(format!("{context}: node {} has not created it yet", copy.node_name)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the parts of a group. They reuse the incomplete copies on `node`, which saves traffic.
+fn parts_towards(tables: &Tables, group: &Group, node: NodeId) -> Vec<Part> {
+    let spare =
+        |name: &str| Some(stored(tables, name)?.copies_in(CopyState::Incomplete).find(|it| it.node == node)?.id);
+    group.parts().into_iter().map(|part| Part { new: spare(&part.volume), ..part }).collect()
+}
+
+fn prepare_move(tables: &Tables, name: &str, from: NodeId, to: NodeId) -> Result<Start, ControlError> {
+    let gone = || ControlError::invalid(format!("the current copy of volume {name} is no longer on that node"));
+    let copy = find(tables, name)?.current_on(from).ok_or_else(gone)?;
+    let node = tables.nodes.get(to).ok_or_else(|| ControlError::not_found("node", to))?;
+    let target = node.display_name();
+    if from == to {
+        return Err(ControlError::invalid(format!("volume {name} is already on node {target}")));
+    }
+    let group = Group::of(tables, name, copy);
+    let parts = parts_towards(tables, &group, to);
+    check_readable(tables, &parts)?;
+    let refused = |reason| ControlError::invalid(format!("cannot move volume {name} to node {target}: {reason}"));
+    group.check_node(tables, node).map_err(refused)?;
+    Ok(Start { node: to, parts, users: group.users })
+}
+
+fn prepare_standby(tables: &Tables, name: &str) -> Result<Start, ControlError> {
+    let single = |name: &str| {
+        let message = || format!("volume {name} must have exactly one current copy");
+        only_copy(find(tables, name)?).ok_or_else(|| ControlError::invalid(message()))
+    };
+    let copy = single(name)?;
+    let group = Group::of(tables, name, copy);
+    group.copies.keys().try_for_each(|name| single(name).map(drop))?;
+    check_readable(tables, &group.parts())?;
+    let node = group.best_node(tables, Some(copy.node)).map_err(ControlError::invalid)?.id;
+    Ok(Start { node, parts: parts_towards(tables, &group, node), users: group.users })
+}
+
+fn prepare_promotion(tables: &Tables, name: &str, id: CopyId) -> Result<Start, ControlError> {
+    let refuse = |reason: String| ControlError::invalid(format!("cannot promote a copy of volume {name}: {reason}"));
+    let volume = find(tables, name)?;
+    let copy = older_copies(volume).find(|copy| copy.id == id).ok_or_else(|| refuse("it no longer exists".into()))?;
+    // Copies with the same time were made together. Those of older versions have no time.
+    let is_twin = |other: &&VolumeCopy| {
+        let is_same_time = other.data_time == copy.data_time && copy.data_time != skep_model::Timestamp::NEVER;
+        (other.node, other.state) == (copy.node, copy.state) && is_same_time
+    };
+    let (mut group, mut parts) = (Group::default(), Vec::new());
+    for volume in tables.managed_volumes.iter() {
+        let Some(twin) = volume.copy(id).or_else(|| volume.copies.iter().find(is_twin)) else { continue };
+        let old = only_copy(volume);
+        if old.is_none() && volume.copies_in(CopyState::Current).next().is_some() {
+            return Err(refuse(format!("volume {} has several current copies", volume.name)));
+        }
+        let found = old.map(|old| Group::of(tables, &volume.name, old)).unwrap_or_default();
+        group.copies.extend(found.copies);
+        group.users.extend(found.users);
+        parts.push(Part { volume: volume.name.clone(), old: old.map(|old| old.id), new: Some(twin.id) });
+    }
+    let node = ready_node(tables, copy.node).map_err(|error| refuse(error.message))?;
+    let is_left_behind = |(name, id): &(&String, &CopyId)| {
+        let old = stored(tables, name).and_then(|volume| volume.copy(**id));
+        old.is_some_and(|old| old.node != node.id) && parts.iter().all(|part| part.volume != **name)
+    };
+    if let Some((other, _)) = group.copies.iter().find(is_left_behind) {
+        return Err(refuse(format!("its tasks also need volume {other}, which has no copy from the same time")));
+    }
+    group.check_node(tables, node).map_err(|reason| refuse(format!("node {}: {reason}", node.display_name())))?;
+    Ok(Start { node: node.id, parts, users: group.users })
+}
+
+/// Returns the current copy of a volume that has the data of a replica.
+pub(super) fn copy_of_replica<'a>(volume: &'a ManagedVolume, replica: &str) -> Option<&'a VolumeCopy> {
+    volume.copies_in(CopyState::Current).find(|copy| copy.replica() == replica)
+}
+
+fn prepare_backup(tables: &Tables, names: &[String], replica: &str) -> Result<Start, ControlError> {
+    let (mut nodes, mut parts, mut users) = (BTreeSet::new(), Vec::new(), BTreeSet::new());
+    for name in names {
+        let volume = find(tables, name)?;
+        let gone = || ControlError::invalid(format!("volume {name} has no current copy"));
+        let copy = copy_of_replica(volume, replica).ok_or_else(gone)?;
+        if failed_restore::of_copy(tables, copy.id).is_some() {
+            // The broken data would become the latest backup.
+            return Err(ControlError::invalid(format!("no service has run on volume {name} since its restore")));
+        }
+        nodes.insert(copy.node);
+        users.extend(copy.users.iter().cloned());
+        parts.push(Part { volume: name.clone(), old: Some(copy.id), new: None });
+        check_readable(tables, &parts)?;
+        for (service, policy) in policies(tables, volume) {
+            let has_hooks = policy.backup.as_ref().is_some_and(|it| !it.before.is_empty() || !it.after.is_empty());
+            let tasks = || tasks_of(tables, &copy.users).filter(|task| task.service_id == service.id);
+            let should_run = !service.stopped && tasks().any(|task| task.desired_state < TaskState::Remove);
+            if has_hooks && should_run && !tasks().any(|task| task.status.state == TaskState::Running) {
+                let service = &service.spec.name;
+                return Err(unavailable(format!("service {service} has no running task for 'before' and 'after'")));
+            }
+        }
+    }
+    match (nodes.pop_first(), nodes.is_empty()) {
+        (Some(node), true) => Ok(Start { node, parts, users }),
+        _ => Err(ControlError::invalid("the volumes are no longer on the same node")),
+    }
+}
+
+/// Returns the current copy that a restore replaces.
+pub(super) fn replaced_copy<'a>(tables: &'a Tables, restored: &RestoredVolume) -> Option<&'a VolumeCopy> {
+    let volume = stored(tables, &restored.volume)?;
+    // The only copy has no number if it was restored under a new name, and has not been used since.
+    copy_of_replica(volume, &restored.replica).or_else(|| only_copy(volume).filter(|copy| copy.users.is_empty()))
+}
+
+fn prepare_restore(tables: &Tables, volumes: &[RestoredVolume], wanted: Option<NodeId>) -> Result<Start, ControlError> {
+    let (mut group, mut parts, mut homes) = (Group::default(), Vec::new(), Vec::new());
+    for restored in volumes {
+        let old = replaced_copy(tables, restored);
+        match old {
+            Some(old) => {
+                let found = Group::of(tables, &restored.volume, old);
+                group.copies.extend(found.copies);
+                group.users.extend(found.users);
+                homes.push(old.node);
+            }
+            None if restored.replica == "1" => group.add_future_users(tables, &restored.volume),
+            None => {}
+        }
+        parts.push(Part { volume: restored.volume.clone(), old: old.map(|old| old.id), new: None });
+    }
+    // Other volumes of the same replicas may have been restored already.
+    let current = tables.managed_volumes.iter().flat_map(|volume| volume.copies_in(CopyState::Current));
+    let has_user = |copy: &&VolumeCopy| !copy.users.is_disjoint(&group.users);
+    homes.extend(current.filter(has_user).map(|copy| copy.node));
+    let check = |node: &Node| {
+        let is_filling = |it: &Arc<Operation>| it.node == Some(node.id) && !it.phase.has_ended() && it.parts != parts;
+        let mut filling = tables.operations.iter().filter(|it| matches!(it.request, Request::Restore { .. }));
+        if filling.any(|it| is_filling(it) && volumes.iter().any(|own| it.volumes().contains(own.volume.as_str()))) {
+            return Err("it is restoring another copy".to_owned());
+        }
+        group.check_names(tables, volumes.iter().map(|restored| restored.volume.as_str()), node)
+    };
+    let node = match wanted.or_else(|| homes.into_iter().find(|&id| ready_node(tables, id).is_ok())) {
+        Some(id) => ready_node(tables, id)?,
+        // If no node suits the services, the data still comes back. The user can move it later.
+        None => (group.best_node(tables, None).ok().filter(|node| check(node).is_ok()))
+            .or_else(|| tables.nodes.iter().find(|node| check_available(node).is_ok() && check(node).is_ok()))
+            .ok_or_else(|| unavailable("no node is available that does not have another copy of the volume"))?,
+    };
+    check(node)
+        .map_err(|reason| ControlError::invalid(format!("cannot restore on {}: {reason}", node.display_name())))?;
+    Ok(Start { node: node.id, parts, users: group.users })
+}

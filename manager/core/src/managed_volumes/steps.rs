@@ -1,0 +1,443 @@
+//! Takes operations from phase to phase. Each step is one transaction.
+//!
+//! ```text
+//! move      Waiting ▶ Copying ▶ Stopping ▶ Finishing ▶ switch ▶ Starting ▶ Succeeded
+//! restore   Waiting ▶ Copying ▶ Stopping ▶ switch ▶ Starting ▶ Succeeded
+//! promote   Waiting ▶ Stopping ▶ switch ▶ Succeeded
+//! others    Waiting ▶ Copying ▶ Succeeded
+//! ```
+//!
+//! Before the switch, the old copy stays current. A failure then only has to end the phase in which
+//! the services are stopped.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_model::backup::Location;
+use skep_model::managed_volume::{CopyState, VolumeUser};
+use skep_model::operation::{Phase, Request};
+use skep_model::units::Nanos;
+use skep_model::work::{WorkError, WorkOutput};
+use skep_model::{NodeId, NodeState, Operation, OperationId, Task, TaskState, Timestamp};
+use skep_tables::{Tables, Transaction};
+
+use super::catalog::{derive_id, new_copy, stored};
+use super::group::{is_lost, tasks_of};
+use super::holds::{is_in_the_way, old_node};
+use super::outcome::{self, edit, end};
+use super::start::{self, Start};
+use crate::draft::Draft;
+use crate::outcome::{ControlError, ControlErrorKind};
+use crate::wakeup::NextWakeup;
+
+/// How long an operation waits for a node or a task before it starts, or fails.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an operation that a user has requested waits for a node that is down.
+const NODE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Number of temporary failures after which an operation fails.
+const RETRIES_MAX: u32 = 4;
+/// Delay before the first retry. It doubles with each further one.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a task must run on a new copy before the old one is deleted.
+const MONITOR: Duration = Duration::from_secs(3);
+/// How long tasks may take to become healthy on a new copy.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(600);
+/// Number of failed tasks after which a service counts as unable to run on a new copy.
+const FAILED_TASKS_MAX: usize = 2;
+/// Maximum number of backups that one node makes at the same time.
+const BACKUPS_PER_NODE_MAX: usize = 2;
+
+/// Returns the next step of the oldest operation that can take one.
+pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> Result<Transaction, ControlError> {
+    let mut operations: Vec<_> = unfinished(tables).collect();
+    operations.sort_by_key(|operation| (operation.is_automatic, operation.meta.spec_version));
+    for operation in operations {
+        let mut step = Step { tables, draft: Draft::new(tables, now), operation: operation.clone(), now, wakeup };
+        let draft = match step.advance() {
+            Ok(()) => step.draft,
+            Err(error) => {
+                let mut draft = Draft::new(tables, now);
+                end(&mut draft, step.operation, error.message)?;
+                draft
+            }
+        };
+        let transaction = draft.finish();
+        if !transaction.is_empty() {
+            return Ok(transaction);
+        }
+    }
+    Ok(Transaction::new(now))
+}
+
+pub fn unfinished(tables: &Tables) -> impl Iterator<Item = &Operation> {
+    tables.operations.iter().map(AsRef::as_ref).filter(|operation| !operation.phase.has_ended())
+}
+
+/// Returns the nodes that the current phase of an operation needs.
+pub fn needed_nodes(tables: &Tables, operation: &Operation) -> BTreeSet<NodeId> {
+    let mut nodes: BTreeSet<NodeId> = operation.node.into_iter().collect();
+    if matches!(operation.request, Request::Move { .. } | Request::UpdateStandby { .. }) {
+        nodes.extend(operation.parts.iter().filter_map(|part| old_node(tables, part)));
+    }
+    if let (Ok(Some(Location::Directory { node, .. })), Phase::Copying) =
+        (start::location(tables, &operation.request), operation.phase)
+    {
+        nodes.insert(*node);
+    }
+    nodes
+}
+
+/// Returns whether `waiting` must not start while `running` runs.
+fn conflicts(waiting: &Operation, running: &Operation) -> bool {
+    use Request::{BackUp, BackUpCluster, Move, Promote, Prune, Restore, SetTarget, UpdateStandby, Verify};
+    match (&waiting.request, &running.request) {
+        // Both only read the current copy, and a long upload must not delay the standby copy.
+        (BackUp { .. }, UpdateStandby { .. }) | (UpdateStandby { .. }, BackUp { .. }) => false,
+        (Move { .. } | Promote { .. } | UpdateStandby { .. }, _)
+        | (_, Move { .. } | Promote { .. } | UpdateStandby { .. }) => {
+            !waiting.volumes().is_disjoint(&running.volumes())
+        }
+        (_, Restore { .. }) if running.phase == Phase::Starting => !waiting.volumes().is_disjoint(&running.volumes()),
+        (SetTarget { .. } | Prune { .. }, _) | (_, SetTarget { .. } | Prune { .. }) => true,
+        // A backup that is recorded during a check would seem to be missing from its listing.
+        (Verify, BackUp { .. } | BackUpCluster | Verify) | (BackUp { .. } | BackUpCluster, Verify) => true,
+        (BackUpCluster, BackUpCluster) => true,
+        (BackUp { .. } | Restore { .. } | BackUpCluster | Verify, _) => {
+            !waiting.volumes().is_disjoint(&running.volumes())
+        }
+    }
+}
+
+/// Returns whether `waiting` ends a conflicting operation instead of waiting for it.
+fn preempts(waiting: &Operation, running: &Operation) -> bool {
+    match (&waiting.request, &running.request) {
+        (Request::Promote { .. }, _)
+        | (Request::Move { .. } | Request::Restore { .. }, Request::UpdateStandby { .. }) => true,
+        (Request::Move { .. } | Request::Restore { .. }, _) => {
+            running.phase == Phase::Starting && running.batch != waiting.batch
+        }
+        _ => false,
+    }
+}
+
+/// The planning of one step. An error of its methods ends the operation.
+struct Step<'a, 'w> {
+    tables: &'a Tables,
+    draft: Draft<'a>,
+    operation: Operation,
+    now: Timestamp,
+    wakeup: &'w mut NextWakeup,
+}
+
+impl Step<'_, '_> {
+    fn advance(&mut self) -> Result<(), ControlError> {
+        if (Phase::Copying..=Phase::Finishing).contains(&self.operation.phase) {
+            self.check_copies()?;
+        }
+        match self.operation.phase {
+            Phase::Waiting => self.start(),
+            Phase::Copying => self.copy(),
+            Phase::Stopping => self.await_stop(),
+            Phase::Finishing => self.finish_move(),
+            Phase::Starting => self.await_health(),
+            Phase::Succeeded | Phase::Failed => Ok(()),
+        }
+    }
+
+    fn is_move(&self) -> bool {
+        matches!(self.operation.request, Request::Move { .. })
+    }
+
+    fn enter(&mut self, phase: Phase) -> Result<(), ControlError> {
+        if self.operation.phase.stops_users() {
+            self.add_pause(self.now);
+        }
+        let operation = &mut self.operation;
+        (operation.phase, operation.since, operation.result) = (phase, self.now, None);
+        operation.step += 1;
+        self.draft.put(operation.clone())
+    }
+
+    fn add_pause(&mut self, end: Timestamp) {
+        let nanos = i64::try_from(end.since(self.operation.since).as_nanos()).unwrap_or(i64::MAX);
+        self.operation.pause = Nanos(self.operation.pause.0.saturating_add(nanos));
+    }
+
+    fn succeed(&mut self) -> Result<(), ControlError> {
+        end(&mut self.draft, self.operation.clone(), String::new())
+    }
+
+    /// Stores the reason for a wait.
+    fn wait(&mut self, reason: String) -> Result<(), ControlError> {
+        if self.operation.message == reason {
+            return Ok(());
+        }
+        self.draft.put(Operation { message: reason, ..self.operation.clone() })
+    }
+
+    /// Fails if a copy has changed its role, for example because a user has removed the volume.
+    fn check_copies(&self) -> Result<(), ControlError> {
+        for part in &self.operation.parts {
+            let volume = stored(self.tables, &part.volume);
+            let state = |id| Some(volume?.copy(id)?.state);
+            let is_ready =
+                |state| matches!(state, Some(CopyState::Incomplete | CopyState::Standby | CopyState::Outdated));
+            if part.old.is_some_and(|id| state(id) != Some(CopyState::Current))
+                || part.new.is_some_and(|id| !is_ready(state(id)))
+            {
+                return Err(ControlError::invalid(format!("a copy of volume {} or its node was removed", part.volume)));
+            }
+        }
+        Ok(())
+    }
+
+    fn start(&mut self) -> Result<(), ControlError> {
+        let (tables, waiting) = (self.tables, self.operation.clone());
+        let is_backup = |it: &&Operation| matches!(it.request, Request::BackUp { .. });
+        // The state of the cluster must list the backups of its volumes.
+        if waiting.request == Request::BackUpCluster
+            && unfinished(tables).filter(is_backup).any(|it| it.batch == waiting.batch)
+        {
+            return Ok(());
+        }
+        if !self.clear_the_way(&waiting)? {
+            return Ok(());
+        }
+        let Start { node, parts, users } = match start::prepare(tables, &waiting.request) {
+            Err(error) if error.reason == ControlErrorKind::Unavailable => {
+                let since = if waiting.message.is_empty() { self.now } else { waiting.meta.updated_at };
+                return if self.wakeup.has_passed(since, START_TIMEOUT, self.now) {
+                    Err(error)
+                } else {
+                    self.wait(error.message)
+                };
+            }
+            prepared => prepared?,
+        };
+        let started = Operation { node: Some(node), parts, users, message: String::new(), ..waiting };
+        let on_node = unfinished(tables).filter(is_backup).filter(|it| it.node == Some(node)).count();
+        if is_backup(&&started) && on_node >= BACKUPS_PER_NODE_MAX || !self.clear_the_way(&started)? {
+            return Ok(());
+        }
+        self.operation = started;
+        if matches!(self.operation.request, Request::Promote { .. }) {
+            return self.enter(Phase::Stopping);
+        }
+        if !is_backup(&&self.operation) {
+            self.add_new_copies(node)?;
+        }
+        self.enter(Phase::Copying)
+    }
+
+    /// Returns whether no running operation conflicts with this one. Ends one that it preempts.
+    fn clear_the_way(&mut self, waiting: &Operation) -> Result<bool, ControlError> {
+        let mut running = unfinished(self.tables).filter(|other| other.phase != Phase::Waiting);
+        let Some(other) = running.find(|other| conflicts(waiting, other)) else { return Ok(true) };
+        if preempts(waiting, other) {
+            let is_standby = matches!(other.request, Request::UpdateStandby { .. });
+            let error = if is_standby { "" } else { "another operation on the volume has replaced this one" };
+            end(&mut self.draft, other.clone(), error.to_owned())?;
+        }
+        Ok(false)
+    }
+
+    fn add_new_copies(&mut self, node: NodeId) -> Result<(), ControlError> {
+        let node = self.tables.nodes.get(node).ok_or_else(|| ControlError::not_found("node", node))?;
+        for part in self.operation.parts.iter_mut().filter(|part| part.new.is_none()) {
+            let copy = new_copy(self.tables, &part.volume, node, CopyState::Incomplete);
+            part.new = Some(copy.id);
+            edit(&mut self.draft, &part.volume, |volume| volume.copies.push(copy))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the name of a needed node that is down, and the time since when. Fails if one was removed.
+    fn down_node(&self) -> Result<Option<(String, Timestamp)>, ControlError> {
+        for id in needed_nodes(self.tables, &self.operation) {
+            let node = self.tables.nodes.get(id).ok_or_else(|| ControlError::invalid("a node was removed"))?;
+            if node.status.state == NodeState::Down {
+                return Ok(Some((node.display_name(), node.status.since)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn copy(&mut self) -> Result<(), ControlError> {
+        match self.operation.result.clone().map(|result| result.outcome) {
+            Some(Ok(output)) => return self.use_output(output),
+            Some(Err(error)) => {
+                let delay = RETRY_DELAY * 2u32.pow(self.operation.retries.min(RETRIES_MAX));
+                let is_due =
+                    !error.is_temporary || self.wakeup.has_passed(self.operation.meta.updated_at, delay, self.now);
+                return if is_due { self.retry(error) } else { Ok(()) };
+            }
+            None => {}
+        }
+        let Some((name, since)) = self.down_node()? else {
+            return if self.operation.retries == 0 { self.wait(String::new()) } else { Ok(()) };
+        };
+        let timeout = if self.operation.is_automatic { START_TIMEOUT } else { NODE_TIMEOUT };
+        match self.wakeup.has_passed(since, timeout, self.now) {
+            true => Err(ControlError::invalid(format!("node {name} is down"))),
+            false => self.wait(format!("node {name} is down")),
+        }
+    }
+
+    /// Goes back to copying, which lets the services run again. Fails if that cannot help.
+    fn retry(&mut self, error: WorkError) -> Result<(), ControlError> {
+        if !error.is_temporary || self.operation.retries >= RETRIES_MAX {
+            return Err(ControlError::invalid(error.message));
+        }
+        self.operation.retries += 1;
+        self.operation.message = error.message;
+        self.enter(Phase::Copying)
+    }
+
+    fn use_output(&mut self, output: WorkOutput) -> Result<(), ControlError> {
+        let operation = &mut self.operation;
+        operation.bytes.0 = operation.bytes.0.saturating_add(output.bytes.0);
+        operation.pause.0 = operation.pause.0.saturating_add(output.pause.0);
+        operation.message.clear();
+        let draft = &mut self.draft;
+        match &operation.request {
+            Request::Move { .. } | Request::Restore { .. } | Request::Promote { .. } => return self.stop_users(),
+            Request::UpdateStandby { .. } => outcome::replace_standby(draft, operation)?,
+            Request::BackUp { .. } | Request::BackUpCluster => outcome::add_backups(draft, operation, &output)?,
+            Request::SetTarget { .. } => outcome::set_target(draft, operation, output)?,
+            Request::Prune { .. } | Request::Verify => {
+                let error = outcome::forget_missing(draft, operation, &output.backups)?;
+                return end(draft, operation.clone(), error);
+            }
+        }
+        self.succeed()
+    }
+
+    /// Checks the request again before it costs any downtime, because copying can take hours.
+    fn stop_users(&mut self) -> Result<(), ControlError> {
+        if let Some((name, _)) = self.down_node()?.filter(|_| self.is_move()) {
+            return self.retry(WorkError { message: format!("node {name} is down"), is_temporary: true });
+        }
+        if self.is_move() {
+            let Start { parts, users, .. } = start::prepare(self.tables, &self.operation.request)?;
+            if !parts.iter().map(|part| part.old).eq(self.operation.parts.iter().map(|part| part.old)) {
+                return Err(ControlError::invalid("the volumes of the services have changed during the move"));
+            }
+            self.operation.users = users;
+        }
+        self.enter(Phase::Stopping)
+    }
+
+    fn await_stop(&mut self) -> Result<(), ControlError> {
+        match self.down_node()? {
+            Some((name, _)) if matches!(self.operation.request, Request::Promote { .. }) => {
+                return Err(ControlError::invalid(format!("node {name} is down")));
+            }
+            Some((name, _)) => {
+                return self.retry(WorkError { message: format!("node {name} is down"), is_temporary: true });
+            }
+            None => {}
+        }
+        let (tables, now) = (self.tables, self.now);
+        let mut may_run = tables.tasks.iter().filter(|task| is_in_the_way(tables, &self.operation, task));
+        // Nobody can stop a task on a lost node. Only an exclusive one is known to end by itself.
+        let is_given_up = |task: &Task| {
+            !task.is_runnable() && !task.spec.exclusive && task.node_id.is_none_or(|node| is_lost(tables, node, now))
+        };
+        if may_run.any(|task| !is_given_up(task)) {
+            return Ok(());
+        }
+        if self.is_move() { self.enter(Phase::Finishing) } else { self.switch() }
+    }
+
+    fn finish_move(&mut self) -> Result<(), ControlError> {
+        if let Some((name, _)) = self.down_node()? {
+            return self.retry(WorkError { message: format!("node {name} is down"), is_temporary: true });
+        }
+        match self.operation.result.clone().map(|result| result.outcome) {
+            None => Ok(()),
+            Some(Err(error)) => self.retry(error),
+            Some(Ok(output)) => {
+                self.operation.bytes.0 = self.operation.bytes.0.saturating_add(output.bytes.0);
+                self.switch()
+            }
+        }
+    }
+
+    fn switch(&mut self) -> Result<(), ControlError> {
+        for part in &self.operation.parts {
+            let current = self.operation.node.and_then(|node| stored(self.tables, &part.volume)?.current_on(node));
+            if current.is_some_and(|copy| Some(copy.id) != part.old) {
+                let volume = &part.volume;
+                return Err(ControlError::invalid(format!(
+                    "a task has created volume {volume} on the new node meanwhile"
+                )));
+            }
+        }
+        outcome::switch(&mut self.draft, &self.operation)?;
+        self.operation.message.clear();
+        self.enter(Phase::Starting)?;
+        if matches!(self.operation.request, Request::Promote { .. }) { self.succeed() } else { Ok(()) }
+    }
+
+    fn await_health(&mut self) -> Result<(), ControlError> {
+        let (tables, operation) = (self.tables, self.operation.clone());
+        let should_run = |task: &&Task| {
+            let service = tables.services.get(task.service_id);
+            service.is_some_and(|it| !it.stopped && !it.spec.mode.is_job()) && task.desired_state < TaskState::Remove
+        };
+        let tasks: Vec<&Task> = tasks_of(tables, &operation.users).filter(should_run).collect();
+        let tasks: Vec<&Task> = tasks.into_iter().filter(|task| super::choice::is_replica(&task.slot)).collect();
+        let awaited: BTreeSet<VolumeUser> = tasks.iter().map(|task| VolumeUser::of(task)).collect();
+        let running = tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running);
+        let healthy: Vec<_> = running.filter_map(|task| Some((VolumeUser::of(task), task.running_since?))).collect();
+        let has_old_copy = operation.parts.iter().any(|part| old_node(tables, part).is_some());
+        if !has_old_copy || awaited.is_empty() && !self.is_move() {
+            let kept = "no service runs on the restored data yet, so the replaced data is kept as an outdated copy";
+            self.operation.message = if has_old_copy { kept.to_owned() } else { String::new() };
+            return self.succeed();
+        }
+        let is_up =
+            operation.node.and_then(|id| tables.nodes.get(id)).is_some_and(|it| it.status.state == NodeState::Ready);
+        if is_up && awaited.iter().all(|user| healthy.iter().any(|(other, _)| other == user)) {
+            let last_start = healthy.iter().map(|&(_, since)| since).max();
+            if last_start.is_none_or(|since| self.wakeup.has_passed(since, MONITOR, self.now)) {
+                self.add_pause(last_start.unwrap_or(operation.since));
+                outcome::delete_old_copies(&mut self.draft, &operation)?;
+                return self.succeed();
+            }
+            return Ok(());
+        }
+        let is_new = |task: &&&Task| task.node_id == operation.node && task.meta.version > operation.meta.version;
+        let failed =
+            tasks.iter().filter(is_new).filter(|it| matches!(it.status.state, TaskState::Failed | TaskState::Rejected));
+        let failed: Vec<_> = failed.collect();
+        if failed.len() < FAILED_TASKS_MAX && !self.wakeup.has_passed(operation.since, HEALTH_TIMEOUT, self.now) {
+            return Ok(());
+        }
+        let waiting = tasks.iter().filter(|task| task.is_runnable() && !task.status.error.is_empty());
+        let cause = failed.into_iter().chain(waiting).next();
+        self.give_up(&cause.map_or_else(|| "it has timed out".to_owned(), |task| task.status.error.clone()))
+    }
+
+    /// Ends an operation whose services do not become healthy. A move goes back, with the writes
+    /// that the tasks may have made in the meantime.
+    fn give_up(&mut self, cause: &str) -> Result<(), ControlError> {
+        let back = match self.operation.request.clone() {
+            Request::Move { volume, from, to, rate, is_return: false } => {
+                Some(Request::Move { volume, from: to, to: from, rate, is_return: true })
+            }
+            _ => None,
+        };
+        let name = self.operation.parts.first().map_or("", |part| &part.volume);
+        let remedy = match back.filter(|request| start::prepare(self.tables, request).is_ok()) {
+            Some(request) => {
+                let id = OperationId::from_u128(derive_id(self.tables, format_args!("return {}", self.operation.id)));
+                self.draft.put(Operation { batch: self.operation.batch, ..Operation::new(id, request, self.now) })?;
+                "The volume moves back".to_owned()
+            }
+            None => format!("The earlier data is kept: return to it with 'skep volume promote --force {name}'"),
+        };
+        let error = format!("the service did not become healthy on the new copy: {cause}. {remedy}");
+        end(&mut self.draft, self.operation.clone(), error)
+    }
+}

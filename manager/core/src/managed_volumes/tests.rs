@@ -1,0 +1,237 @@
+//! Tests volumes with the commands that users send, and nodes that follow their orders at once.
+
+mod backups;
+mod copies;
+mod moves;
+mod remedies;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::backup::Backup;
+use skep_model::container::Mount;
+use skep_model::managed_volume::{CopyReport, CopyState};
+use skep_model::node::NodeVolume;
+use skep_model::work::{Action as WorkAction, CopyOrder, Work, WorkError, WorkOutput, WorkResult};
+use skep_model::{NodeDescription, NodeId, NodeState, ServiceMode, ServiceSpec, TaskState};
+use skep_tables::Action;
+
+use super::{VolumeCommand, orders};
+use crate::control::{Command, RequestId, change};
+use crate::objects::service::ServiceChange;
+use crate::orchestrator::tests::{World, replicated};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+const fn node(number: u128) -> NodeId {
+    NodeId::from_u128(number)
+}
+
+fn spec(name: &str, replicas: u64, node: Option<u128>) -> ServiceSpec {
+    let mut spec = ServiceSpec { name: name.into(), ..replicated(replicas) };
+    let task = Arc::make_mut(&mut spec.task_template);
+    task.container.image = "db".into();
+    task.container.mounts.push(Mount { source: "data".into(), target: "/data".into(), ..Mount::default() });
+    task.placement.constraints.extend(node.map(|number| format!("node.hostname==n{number}")));
+    spec
+}
+
+/// Three nodes, of which the first is a manager.
+struct Lab {
+    world: World,
+    /// Returns the error with which work fails, if any.
+    error: fn(&Work, &World) -> Option<WorkError>,
+    /// Whether the nodes take forever for their work.
+    is_slow: bool,
+    repository: Vec<Backup>,
+}
+
+impl Lab {
+    fn new() -> Self {
+        let mut world = World::new(3, replicated(0));
+        world.write(vec![Action::Create(skep_model::fixtures::cluster().into())]);
+        for number in 1..=3 {
+            world.node(number, |node| node.status.addr = format!("10.0.0.{number}"));
+        }
+        world.node(1, |node| node.raft = Some(skep_model::node::RaftMember { raft_id: 1, addr: String::new() }));
+        Self { world, error: |_, _| None, is_slow: false, repository: Vec::new() }
+    }
+
+    fn execute(&mut self, command: Command) -> Result<(), String> {
+        let (tables, quorum) = (&self.world.tables, crate::quorum::Quorum::default());
+        let changed = change(tables, &quorum, RequestId::random(), command, self.world.now);
+        self.world.write(changed.map_err(|error| error.message)?.0.actions);
+        self.settle();
+        Ok(())
+    }
+
+    fn run(&mut self, command: VolumeCommand) -> Result<(), String> {
+        self.execute(Command::Volumes { command })
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..100 {
+            self.world.settle();
+            let before = self.world.tables.index;
+            let (removal, _) = crate::node_removal::plan(&self.world.tables, &Default::default(), self.world.now);
+            if !removal.is_empty() {
+                self.world.write(removal.actions);
+            }
+            let ready = self.world.tables.nodes.iter().filter(|node| node.status.state == NodeState::Ready);
+            ready.map(|node| node.id).collect::<Vec<_>>().into_iter().for_each(|node| self.follow_orders(node));
+            if self.world.tables.index == before {
+                return;
+            }
+        }
+        panic!("the nodes never stop getting orders");
+    }
+
+    /// Advances the clock in steps of `step`.
+    fn pass_in(&mut self, time: Duration, step: Duration) {
+        for _ in 0..time.as_secs() / step.as_secs() {
+            self.world.now = self.world.now.plus(step);
+            self.settle();
+        }
+    }
+
+    fn pass(&mut self, seconds: u32) {
+        self.pass_in(SECOND * seconds, SECOND);
+    }
+
+    fn follow_orders(&mut self, id: NodeId) {
+        let orders = orders::of_node(&self.world.tables, id);
+        let before = self.world.tables.nodes.get(id).unwrap().description.clone();
+        let mut description = before.clone();
+        description.copies.retain(|report| !report.is_deleted || orders.copies.iter().any(|it| it.id == report.id));
+        orders.copies.iter().for_each(|order| apply(&mut description, order));
+        if description != before {
+            self.world.node(u128::from_be_bytes(id.to_bytes()), |node| node.description = description);
+        }
+        for work in orders.work.iter().filter(|_| !self.is_slow).collect::<Vec<_>>() {
+            let outcome = (self.error)(work, &self.world).map_or_else(|| Ok(self.output(&work.action)), Err);
+            let result = WorkResult { id: work.id, outcome };
+            let transaction = orders::record_result(&self.world.tables, id, result, self.world.now);
+            if !transaction.is_empty() {
+                self.world.write(transaction.actions);
+            }
+        }
+    }
+
+    fn output(&mut self, action: &WorkAction) -> WorkOutput {
+        let planned = match action {
+            WorkAction::BackUp { copies, .. } => copies.iter().map(|(_, backup)| backup.clone()).collect(),
+            WorkAction::BackUpCluster { .. } => vec![Backup::default()],
+            WorkAction::Prune { snapshots, .. } => {
+                self.repository.retain(|backup| !snapshots.contains(&backup.snapshot));
+                Vec::new()
+            }
+            _ => Vec::new(),
+        };
+        let made = planned.into_iter().map(|it| Backup { snapshot: format!("{:0<64x}", rand::random::<u128>()), ..it });
+        let made: Vec<_> = made.collect();
+        self.repository.extend(made.clone());
+        WorkOutput { backups: if made.is_empty() { self.repository.clone() } else { made }, ..WorkOutput::default() }
+    }
+
+    /// Creates the volume `data` on a node, as `docker volume create` does.
+    fn create_by_hand(&mut self, number: u128) {
+        let volume = NodeVolume { name: "data".into(), created: self.world.now, ..NodeVolume::default() };
+        self.world.node(number, |node| node.description.volumes = vec![volume]);
+        self.settle();
+    }
+
+    fn set_state(&mut self, number: u128, state: NodeState) {
+        let now = self.world.now;
+        self.world.node(number, |node| (node.status.state, node.status.since) = (state, now));
+        self.settle();
+    }
+
+    /// Returns the node numbers of the running tasks, in the order of their slots.
+    fn slots(&self) -> Vec<u128> {
+        let running =
+            self.world.tables.tasks.iter().filter(|it| it.is_runnable() && it.status.state == TaskState::Running);
+        let nodes: BTreeMap<_, _> = running.map(|task| ((task.slot, task.id), task.node_id.unwrap())).collect();
+        nodes.into_values().map(|node| u128::from_be_bytes(node.to_bytes())).collect()
+    }
+
+    /// Describes the copies of a volume: `n1:Current n2:Standby`.
+    fn copies(&self, name: &str) -> String {
+        let copies = super::catalog::stored(&self.world.tables, name).into_iter().flat_map(|volume| &volume.copies);
+        let mut texts: Vec<_> = copies.map(|copy| format!("{}:{:?}", copy.node_name, copy.state)).collect();
+        texts.sort();
+        texts.join(" ")
+    }
+
+    /// Returns the reasons of waiting tasks, the errors of operations, and the cluster's problems.
+    fn messages(&self) -> String {
+        let tables = &self.world.tables;
+        let waiting = tables.tasks.iter().filter(|task| task.is_runnable()).map(|task| task.status.error.clone());
+        let failed = tables.operations.iter().map(|operation| operation.message.clone());
+        let all = waiting.chain(failed).chain(super::problems(tables, self.world.now).into_iter().map(|it| it.cause));
+        all.filter(|message| !message.is_empty()).collect::<Vec<_>>().join("\n")
+    }
+
+    #[track_caller]
+    fn check(&self, slots: &[u128], copies: &str, message: &str) {
+        let messages = self.messages();
+        assert_eq!((self.slots().as_slice(), self.copies("data").as_str()), (slots, copies), "{messages}");
+        assert!(messages.contains(message) && messages.is_empty() == message.is_empty(), "{messages}");
+    }
+
+    fn create(&mut self, spec: ServiceSpec) -> Result<Vec<u128>, String> {
+        self.execute(Command::CreateService { spec }).map(|()| self.slots())
+    }
+
+    fn up(&mut self, name: &str, replicas: u64, node: Option<u128>) -> Result<Vec<u128>, String> {
+        self.create(spec(name, replicas, node))
+    }
+
+    /// Starts a service on node 2, without a constraint that would keep it there.
+    fn with(spec: ServiceSpec) -> Self {
+        let mut lab = Self::new();
+        lab.create_by_hand(2);
+        assert_eq!(lab.create(spec), Ok(vec![2]));
+        lab
+    }
+
+    fn down(&mut self, name: &str) {
+        self.execute(Command::RemoveService { id: self.world.tables.services.by_name(name).unwrap().id }).unwrap();
+    }
+
+    fn scale(&mut self, name: &str, replicas: u64) -> Vec<u128> {
+        let service = self.world.tables.services.by_name(name).unwrap();
+        let spec = ServiceSpec { mode: ServiceMode::Replicated { replicas }, ..service.spec.clone() };
+        let (id, version, change) = (service.id, service.meta.version, ServiceChange::Spec(Box::new(spec)));
+        self.execute(Command::UpdateService { id, version, change }).unwrap();
+        self.slots()
+    }
+
+    fn remove_node(&mut self, number: u128, force: bool) -> Result<(), String> {
+        self.set_state(number, NodeState::Down);
+        self.execute(Command::RemoveNode { id: node(number), force })
+    }
+
+    fn remove_volume(&mut self, copies: super::CopySelection) -> Result<(), String> {
+        self.run(VolumeCommand::Remove { volumes: vec!["data".into()], copies })
+    }
+
+    fn move_to(&mut self, number: u128) -> Result<(), String> {
+        self.run(VolumeCommand::Move { volume: "data".into(), from: None, to: node(number), rate: Default::default() })
+    }
+}
+
+fn apply(node: &mut NodeDescription, order: &CopyOrder) {
+    let is_known = node.copies.iter().any(|report| report.id == order.id);
+    let is_it =
+        |it: &NodeVolume| it.copy == Some(order.id) || order.is_unconfirmed && !is_known && it.name == order.volume;
+    let created = node.volumes.iter().find(|volume| is_it(volume)).map(|volume| volume.created).unwrap_or_default();
+    node.volumes.retain(|volume| !is_it(volume));
+    if order.state == CopyState::Current {
+        node.volumes.push(NodeVolume { name: order.volume.clone(), created, has_device: false, copy: Some(order.id) });
+    }
+    node.copies.retain(|report| report.id != order.id);
+    node.copies.push(CopyReport { id: order.id, size: None, is_deleted: order.state == CopyState::Deleted });
+    node.copies.sort_by_key(|report| report.id);
+    node.volumes.sort_by(|a, b| a.name.cmp(&b.name));
+}

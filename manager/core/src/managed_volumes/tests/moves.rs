@@ -1,0 +1,197 @@
+//! Tests moves, drains, standby copies and failovers.
+
+use skep_model::Availability;
+use skep_model::operation::Phase;
+use skep_model::units::Nanos;
+use skep_model::volume_policy::{LEASE_WAIT, StandbyPolicy, VolumePolicy};
+
+use super::super::{CopySelection, DrainMode};
+use super::*;
+use crate::leases::{LeaseTimers, grants};
+
+fn is_finishing(world: &World) -> bool {
+    world.tables.operations.iter().any(|operation| operation.phase == Phase::Finishing)
+}
+
+#[test]
+fn volumes_of_a_task_move_together_and_old_copies_stay_until_it_is_healthy() {
+    let mut db = spec("db", 1, None);
+    let log = Mount { source: "log".into(), target: "/log".into(), ..Mount::default() };
+    Arc::make_mut(&mut db.task_template).container.mounts.push(log);
+    let mut lab = Lab::with(db);
+    lab.error = |_, world| {
+        assert_eq!(world.running().is_empty(), is_finishing(world), "the service only stops for the last pass");
+        None
+    };
+    lab.move_to(3).unwrap();
+    lab.check(&[3], "n2:Outdated n3:Current", "");
+    lab.pass(3);
+    lab.check(&[3], "n3:Current", "");
+    assert_eq!(lab.copies("log"), "n3:Current");
+}
+
+#[test]
+fn move_is_refused_if_the_service_could_not_run_there() {
+    let mut lab = Lab::with(spec("db", 1, Some(2)));
+    assert!(lab.move_to(3).unwrap_err().contains("service db has the constraint node.hostname==n2"));
+    let mut lab = Lab::with(spec("db", 1, None));
+    assert!(lab.move_to(2).unwrap_err().contains("already on node n2"));
+    lab.create_by_hand(3);
+    assert!(lab.move_to(3).unwrap_err().contains("another volume named data"));
+}
+
+#[test]
+fn service_runs_on_its_old_copy_after_a_failed_move() {
+    let errors: [fn(&Work, &World) -> Option<WorkError>; 3] = [
+        |_, _| Some(WorkError { message: "disk full".into(), is_temporary: false }),
+        |_, world| is_finishing(world).then(|| WorkError { message: "disk full".into(), is_temporary: false }),
+        |_, world| is_finishing(world).then(|| WorkError { message: "disk full".into(), is_temporary: true }),
+    ];
+    for error in errors {
+        let mut lab = Lab { error, ..Lab::with(spec("db", 1, None)) };
+        lab.move_to(3).unwrap();
+        lab.check(&[2], "n2:Current", "node n3: disk full");
+    }
+}
+
+#[test]
+fn service_starts_again_while_the_target_of_its_move_is_down() {
+    let mut lab = Lab { is_slow: true, ..Lab::with(spec("db", 1, None)) };
+    lab.move_to(3).unwrap();
+    lab.is_slow = false;
+    lab.follow_orders(node(3));
+    lab.is_slow = true;
+    lab.settle();
+    lab.check(&[], "n2:Current n3:Incomplete", "waits until volume \"data\" is moved");
+    lab.set_state(3, NodeState::Down);
+    lab.check(&[2], "n2:Current n3:Incomplete", "node n3 is down");
+    lab.is_slow = false;
+    lab.set_state(3, NodeState::Ready);
+    lab.pass(3);
+    lab.check(&[3], "n3:Current", "");
+}
+
+#[test]
+fn volume_moves_back_if_its_service_fails_on_the_new_node() {
+    let mut lab = Lab::with(spec("db", 1, None));
+    lab.world.outcome = |task| if task.node_id == Some(node(3)) { TaskState::Failed } else { TaskState::Running };
+    lab.move_to(3).unwrap();
+    lab.pass(30);
+    lab.check(&[2], "n2:Current n2:Outdated", "The volume moves back");
+}
+
+#[test]
+fn drain_lists_the_volumes_in_its_way_and_moves_them() {
+    let mut lab = Lab::with(spec("db", 1, None));
+    let availability = |lab: &Lab| lab.world.tables.nodes.get(node(2)).unwrap().spec.availability;
+    let drain = |mode| VolumeCommand::Drain { node: node(2), mode };
+    assert!(lab.run(drain(DrainMode::Refuse)).unwrap_err().contains("data (of db)"));
+    lab.error = |_, _| Some(WorkError { message: "disk full".into(), is_temporary: false });
+    lab.run(drain(DrainMode::Move)).unwrap();
+    lab.check(&[2], "n2:Current", "node n2 was not drained: node n1: disk full");
+    assert_eq!(availability(&lab), Availability::Active);
+    lab.error = |_, _| None;
+    lab.run(drain(DrainMode::Move)).unwrap();
+    lab.pass(3);
+    assert_eq!(
+        (lab.slots(), lab.copies("data"), availability(&lab)),
+        (vec![1], "n1:Current".into(), Availability::Drain)
+    );
+}
+
+fn with_standby(max_loss: Option<i64>) -> Lab {
+    let standby = StandbyPolicy {
+        every: Nanos::from_secs(60),
+        max_pause: None,
+        failover_max_loss: max_loss.map(Nanos::from_secs),
+    };
+    let mut db = spec("db", 1, None);
+    db.volume_policies.push(VolumePolicy { volume: "data".into(), backup: None, standby: Some(standby) });
+    Arc::make_mut(&mut db.task_template).exclusive = max_loss.is_some();
+    let mut lab = Lab::with(db);
+    lab.check(&[2], "n1:Standby n2:Current", "");
+    lab.pass(200);
+    lab.check(&[2], "n1:Incomplete n1:Standby n2:Current", "");
+    lab
+}
+
+impl Lab {
+    fn end_leases(&mut self) {
+        let (mut timers, start) = (LeaseTimers::default(), std::time::Instant::now());
+        assert!(timers.plan(&self.world.tables, start, self.world.now).is_empty());
+        assert!(timers.plan(&self.world.tables, start + LEASE_WAIT - SECOND, self.world.now).is_empty());
+        let transaction = timers.plan(&self.world.tables, start + LEASE_WAIT, self.world.now);
+        self.world.write(transaction.actions);
+        self.settle();
+    }
+
+    fn promote(&mut self) -> Result<(), String> {
+        self.run(VolumeCommand::Promote { volume: "data".into(), copy: None, force: false })
+    }
+}
+
+#[test]
+fn standby_copy_is_only_used_after_a_promotion() {
+    let mut lab = with_standby(None);
+    assert!(lab.promote().unwrap_err().contains("which is up"));
+    lab.remove_node(2, true).unwrap();
+    lab.pass(100);
+    lab.check(&[], "n1:Incomplete n1:Standby n2:Current", "skep volume promote data");
+    lab.promote().unwrap();
+    lab.check(&[1], "n1:Current n3:Standby", "");
+}
+
+#[test]
+fn standby_copy_survives_its_service_while_the_current_copy_is_out_of_reach() {
+    let mut lab = with_standby(None);
+    lab.set_state(2, NodeState::Down);
+    lab.down("db");
+    lab.check(&[], "n1:Standby n2:Current", "");
+    lab.set_state(2, NodeState::Ready);
+    lab.check(&[], "n2:Current", "");
+}
+
+#[test]
+fn failover_waits_for_the_end_of_the_lease_and_keeps_the_old_copy() {
+    let mut lab = with_standby(Some(300));
+    lab.set_state(2, NodeState::Down);
+    lab.pass(30);
+    assert_eq!(lab.slots(), [2], "the task may still run");
+    lab.end_leases();
+    lab.check(&[1], "n1:Current n2:Outdated n3:Standby", "has failed over from node n2 to n1");
+    lab.set_state(2, NodeState::Ready);
+    lab.pass(10);
+    lab.check(&[1], "n1:Current n2:Outdated n3:Standby", "has failed over");
+    lab.remove_volume(CopySelection::Outdated).unwrap();
+    lab.check(&[1], "n1:Current n3:Standby", "");
+}
+
+#[test]
+fn failover_never_uses_a_copy_that_is_too_old() {
+    let mut lab = with_standby(Some(300));
+    lab.error = |_, _| Some(WorkError { message: "disk full".into(), is_temporary: false });
+    lab.pass(300);
+    lab.check(&[2], "n1:Incomplete n1:Standby n2:Current", "its update fails: node n1: disk full");
+    lab.set_state(2, NodeState::Down);
+    lab.end_leases();
+    lab.check(&[], "n1:Incomplete n1:Standby n2:Current", "more than max-loss");
+}
+
+#[test]
+fn exclusive_service_that_is_created_again_waits_for_the_old_lease() {
+    let exclusive = |number| {
+        let mut spec = spec("queue", 1, Some(number));
+        let task = Arc::make_mut(&mut spec.task_template);
+        (task.exclusive, task.container.mounts) = (true, Vec::new());
+        spec
+    };
+    let mut lab = Lab::new();
+    lab.create(exclusive(2)).unwrap();
+    assert_eq!(grants(&lab.world.tables, node(2)).len(), 1);
+    lab.remove_node(2, true).unwrap();
+    lab.down("queue");
+    lab.create(exclusive(3)).unwrap();
+    assert_eq!([2, 3].map(|number| grants(&lab.world.tables, node(number)).len()), [0, 0]);
+    lab.end_leases();
+    assert_eq!(grants(&lab.world.tables, node(3)).len(), 1);
+}

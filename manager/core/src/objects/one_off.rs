@@ -1,0 +1,120 @@
+//! Creates the temporary jobs of one-off containers, and renews their leases.
+
+use std::sync::Arc;
+
+use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+use skep_model::container::HealthConfig;
+use skep_model::one_off::{OneOff, OneOffSpec};
+use skep_model::schedule::ScheduleStatus;
+use skep_model::service::{Endpoint, EndpointMode, EndpointSpec};
+use skep_model::task::{ADDRESS_OPTION, RestartCondition, RestartPolicy, Slot};
+use skep_model::units::{ByteSize, NanoCpus};
+use skep_model::{JobStatus, Meta, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
+use skep_tables::{Tables, Transaction};
+
+use super::service_state::{load, require_support};
+use crate::outcome::{ControlError, Outcome};
+
+/// The job's name consists of at most this many characters of the service's name and of its own id.
+const NAME_PART_LENS: (usize, usize) = (48, 10);
+
+pub(crate) fn create(
+    tables: &Tables,
+    tx: &mut Transaction,
+    id: ServiceId,
+    origin: ServiceId,
+    request: OneOffSpec,
+) -> Result<Outcome, ControlError> {
+    require_support(tables, "a one-off container")?;
+    let origin = load(tables, origin)?;
+    let slot = choose_slot(tables, &origin, request.replica)?;
+    let (name, suffix) = (&origin.spec.name, id.to_string());
+    // Without the labels, ports and virtual IPs of the service, nothing sends requests to the job,
+    // and it is not part of the application.
+    let endpoint_spec = EndpointSpec { mode: EndpointMode::Dnsrr, ports: Vec::new() };
+    let spec = ServiceSpec {
+        name: format!("{name:.0$}-run-{suffix:.1$}", NAME_PART_LENS.0, NAME_PART_LENS.1),
+        task_template: Arc::new(TaskSpec { exclusive: false, ..task_spec(&origin.spec.task_template, request) }),
+        mode: ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
+        endpoint_spec: Some(endpoint_spec.clone()),
+        ..ServiceSpec::default()
+    };
+    spec.validate()?;
+    tx.create(Service {
+        id,
+        meta: Meta::default(),
+        spec,
+        previous_spec: None,
+        endpoint: Endpoint { spec: endpoint_spec, ..Endpoint::default() },
+        update_status: None,
+        job_status: Some(JobStatus::first(tx.at)),
+        awaits_dependencies: false,
+        stopped: false,
+        moving: std::collections::BTreeSet::new(),
+        scaling: skep_model::scaling::ScalingStatus::default(),
+        schedule_status: ScheduleStatus::default(),
+        one_off: Some(OneOff { origin: origin.id, slot, is_attached: false, renewed_at: tx.at, is_overdue: false }),
+        removed: false,
+    });
+    Ok(Outcome::Created(id.to_string()))
+}
+
+/// Returns the slot of the requested replica, by default the first that has a task.
+fn choose_slot(tables: &Tables, service: &Service, replica: Option<u64>) -> Result<Slot, ControlError> {
+    let tasks = || tables.tasks_of_service(service.id).filter(|task| matches!(task.slot, Slot::Replica(_)));
+    let Some(number) = replica else {
+        let first = tasks().min_by_key(|task| (!task.is_runnable(), task.slot));
+        return Ok(first.map_or(Slot::Replica(1), |task| task.slot));
+    };
+    let slot = tasks().map(|task| task.slot).find(|slot| *slot == Slot::Replica(number));
+    slot.ok_or_else(|| ControlError::invalid(format!("service {} has no replica {number}", service.spec.name)))
+}
+
+fn task_spec(template: &TaskSpec, request: OneOffSpec) -> TaskSpec {
+    let mut task = template.clone();
+    task.restart_policy = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
+    // The only node with the service's volumes may have no room for a second reservation.
+    if let Some(reserved) = &mut task.resources.reservations {
+        (reserved.nano_cpus, reserved.memory_bytes) = (NanoCpus(0), ByteSize(0));
+    }
+    for network in &mut task.networks {
+        network.aliases.clear();
+        network.driver_opts.remove(ADDRESS_OPTION);
+    }
+    let container = &mut task.container;
+    container.labels.remove(NAMESPACE_LABEL);
+    // Other containers would resolve the host name to this one.
+    container.hostname.clear();
+    container.healthcheck = Some(HealthConfig { test: vec!["NONE".into()], ..HealthConfig::default() });
+    (container.tty, container.open_stdin) = (request.tty, true);
+    if !request.args.is_empty() || !request.entrypoint.is_empty() {
+        container.args = request.args;
+    }
+    if !request.entrypoint.is_empty() {
+        container.command = request.entrypoint;
+    }
+    container.env.retain(|old| !request.env.iter().any(|new| old.split('=').next() == new.split('=').next()));
+    container.env.extend(request.env);
+    if let Some(user) = request.user {
+        container.user = user;
+    }
+    if let Some(dir) = request.working_dir {
+        container.dir = dir;
+    }
+    task
+}
+
+/// Renews the lease of a one-off container. Lets it start if `is_attached` is set.
+pub(crate) fn renew(
+    tables: &Tables,
+    tx: &mut Transaction,
+    id: ServiceId,
+    is_attached: bool,
+) -> Result<Outcome, ControlError> {
+    let mut service = load(tables, id)?;
+    let one_off = service.one_off.as_mut().ok_or_else(|| ControlError::not_found("one-off container", id))?;
+    (one_off.renewed_at, one_off.is_overdue) = (tx.at, false);
+    one_off.is_attached |= is_attached;
+    tx.update(service);
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,102 @@
+//! Stops and starts services, and starts runs of scheduled jobs.
+
+use std::sync::Arc;
+
+use skep_model::schedule::{ScheduleStatus, TIMEOUT_SINCE};
+use skep_model::{ClusterVersion, Service, ServiceId, ServiceSpec, TaskState, Timestamp};
+use skep_tables::{Tables, Transaction, TransactionError};
+
+use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+
+/// Fails if some node is too old for stopped services, schedules and one-off containers.
+pub(crate) fn require_support(tables: &Tables, feature: &str) -> Result<(), ControlError> {
+    tables.require_version(ClusterVersion(2), feature).map_err(|error| TransactionError::UpgradeNeeded(error).into())
+}
+
+/// Fails if the spec has a schedule, and some node is too old for that.
+pub(crate) fn check_schedule(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
+    let Some(schedule) = &spec.schedule else { return Ok(()) };
+    if schedule.timeout.is_some() {
+        tables
+            .require_version(TIMEOUT_SINCE, "the timeout of a scheduled job")
+            .map_err(TransactionError::UpgradeNeeded)?;
+    }
+    require_support(tables, "a scheduled job")
+}
+
+/// Returns a copy of a service that has not been removed.
+pub(crate) fn load(tables: &Tables, id: ServiceId) -> Result<Service, ControlError> {
+    let service = tables.services.get(id).filter(|service| !service.removed);
+    service.map(|service| Service::clone(service)).ok_or_else(|| ControlError::not_found("service", id))
+}
+
+/// Adjusts the status of a service to its new spec. An update runs a job again, unless the job has a
+/// schedule.
+pub(crate) fn after_update(before: &Service, service: &mut Service, now: Timestamp) {
+    if service.spec.schedule.is_none() {
+        service.job_status = service.job_status.map(|job| job.next(now));
+        service.schedule_status = ScheduleStatus::default();
+    } else if service.spec.schedule != before.spec.schedule {
+        service.schedule_status.next_run = None;
+    }
+    // Neither has tasks that a rolling update could replace.
+    if service.job_status.is_some() || service.stopped {
+        service.update_status = None;
+    }
+}
+
+pub(crate) fn stop(tables: &Tables, tx: &mut Transaction, id: ServiceId) -> Result<Outcome, ControlError> {
+    require_support(tables, "stopping a service")?;
+    tx.update(Service { stopped: true, update_status: None, ..load(tables, id)? });
+    Ok(Outcome::Done)
+}
+
+/// Starts a service that is stopped, or whose tasks have all ended.
+pub(crate) fn start(
+    tables: &Tables,
+    tx: &mut Transaction,
+    id: ServiceId,
+    version: u64,
+) -> Result<Outcome, ControlError> {
+    let mut service = load(tables, id)?;
+    ControlError::check_version("service", version, &service.meta)?;
+    let tasks = || tables.tasks_of_service(id);
+    let has_exited =
+        tasks().any(|task| matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected));
+    if has_exited && service.spec.schedule.is_none() && !tasks().any(|task| task.is_runnable()) {
+        // The restart policy may forbid another task with the same spec.
+        let template = Arc::make_mut(&mut service.spec.task_template);
+        template.force_update = template.force_update.wrapping_add(1);
+        service.job_status = service.job_status.map(|job| job.next(tx.at));
+        service.update_status = None;
+    }
+    tx.update(Service { stopped: false, ..service });
+    Ok(Outcome::Done)
+}
+
+/// Starts run `number` of a scheduled job, which must be its next one.
+pub(crate) fn trigger(
+    tables: &Tables,
+    tx: &mut Transaction,
+    id: ServiceId,
+    number: u64,
+) -> Result<Outcome, ControlError> {
+    let mut service = load(tables, id)?;
+    let name = &service.spec.name;
+    let conflict = |message: String| Err(ControlError::new(ControlErrorKind::Conflict, message));
+    let (Some(schedule), Some(job)) = (&service.spec.schedule, service.job_status) else {
+        return Err(ControlError::invalid(format!("service {name} has no schedule: use 'skep start {name}'")));
+    };
+    if service.stopped {
+        return conflict(format!("job {name} is stopped: use 'skep start {name}' first"));
+    }
+    if !service.schedule_status.has_room(schedule) {
+        return conflict(format!("job {name} is still running: see 'skep service history {name}'"));
+    }
+    if job.iteration + 1 != number {
+        return conflict(format!("job {name} has just started another run: try again"));
+    }
+    service.begin_run(None, tx.at);
+    tx.update(service);
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,174 @@
+//! Allocates the network addresses that new tasks need before they can be assigned to a node. Also
+//! frees the addresses of standalone containers on removed nodes.
+
+use std::collections::BTreeSet;
+
+use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+use skep_model::network::NetworkSpec;
+use skep_model::proxy::ATTACHMENT_NAME;
+use skep_model::task::{TaskAddress, TaskStatus};
+use skep_model::{AttachmentId, Meta, NetworkAttachment, NodeId, ObjectKey, Task, TaskState};
+use skep_tables::Transaction;
+
+use super::{ClusterSnapshot, TaskChange, TaskIdGenerator};
+use crate::allocator::{self, AddressAllocator};
+use crate::routes;
+
+/// Gives each new task an address in each of its networks, and moves it to PENDING. If that fails,
+/// the task stays NEW, with the reason in its status. Also gives addresses to the proxies on `new_proxies`.
+pub(super) fn assign_addresses(
+    cluster: &ClusterSnapshot<'_>,
+    changes: &mut [TaskChange],
+    new_proxies: Vec<NodeId>,
+    ids: TaskIdGenerator<'_>,
+    tx: &mut Transaction,
+) {
+    let is_new = |change: &TaskChange| change.is_live() && change.task.status.state == TaskState::New;
+    let mut addresses = AddressAllocator::new(cluster.tables);
+    for change in changes.iter_mut().filter(|change| is_new(change)) {
+        match attachments(cluster, &change.task, &mut addresses) {
+            Ok(networks) => change.modify(|task| {
+                task.networks = networks;
+                task.status = TaskStatus {
+                    timestamp: cluster.now,
+                    state: TaskState::Pending,
+                    message: "pending task scheduling".into(),
+                    ..TaskStatus::default()
+                };
+            }),
+            // The task got no address. Store the reason only if it is new, to avoid needless
+            // writes.
+            Err(reason) if change.task.status.error != reason => change.modify(|task| {
+                task.status.timestamp = cluster.now;
+                task.status.error = reason;
+            }),
+            Err(_) => {}
+        }
+    }
+    if let Some(ingress) = allocator::ingress(cluster.tables) {
+        for (node, address) in new_proxies.into_iter().map_while(|node| Some((node, addresses.allocate(ingress)?))) {
+            let id = AttachmentId::from_u128(u128::from_be_bytes(ids().to_bytes()));
+            let (meta, container) = (Meta::default(), ATTACHMENT_NAME.to_owned());
+            tx.create(NetworkAttachment { id, meta, node, container, network: ingress.id, address, names: Vec::new() });
+        }
+    }
+    addresses.write(tx);
+}
+
+/// Frees the addresses of the proxies that should stop, and returns the nodes that need a proxy.
+/// Proxies get at most half of the ingress network, so that tasks can still start.
+pub(super) fn plan_proxies(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) -> Vec<NodeId> {
+    let tables = cluster.tables;
+    let mut missing: BTreeSet<NodeId> = routes::selected_nodes(tables).into_iter().map(|node| node.id).collect();
+    let mut room = allocator::ingress(tables).map_or(0, |ingress| ingress.range().len() / 2);
+    for attachment in routes::proxies(tables).filter(|attachment| cluster.tables.nodes.contains(attachment.node)) {
+        match missing.remove(&attachment.node) {
+            true => room = room.saturating_sub(1),
+            false => tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version),
+        }
+    }
+    missing.into_iter().take(usize::try_from(room).unwrap_or(usize::MAX)).collect()
+}
+
+/// Deletes the network attachments of removed nodes. The command that removes a node deletes most
+/// of them, but misses those that the node requests while it is being removed.
+pub(super) fn delete_orphaned_attachments(cluster: &ClusterSnapshot<'_>, tx: &mut Transaction) {
+    for attachment in cluster.tables.attachments.iter() {
+        if !cluster.tables.nodes.contains(attachment.node) {
+            tx.delete(ObjectKey::NetworkAttachment(attachment.id), attachment.meta.version);
+        }
+    }
+}
+
+/// Allocates an address in each network that the task joins. The result is sorted by [`NetworkRank`].
+fn attachments(
+    cluster: &ClusterSnapshot<'_>,
+    task: &Task,
+    addresses: &mut AddressAllocator<'_>,
+) -> Result<Vec<TaskAddress>, String> {
+    let mut networks = Vec::new();
+    if !task.mesh_ports.is_empty() {
+        networks.push(
+            allocator::ingress(cluster.tables)
+                .ok_or("there is no ingress network: create one with 'network create --ingress'")?,
+        );
+    }
+    for id in task.named_networks() {
+        let network = cluster.tables.networks.get(id);
+        networks
+            .push(network.ok_or_else(|| format!("network {id} was removed: update the service to use another one"))?);
+    }
+    let stack = task.spec.container.labels.get(NAMESPACE_LABEL);
+    networks.sort_by_key(|network| NetworkRank::of(&network.spec, stack));
+    // Allocate in all networks or in none. Otherwise, each plan would move the cursors of the others.
+    if let Some(full) = networks.iter().find(|network| addresses.next_free(network).is_none()) {
+        return Err(allocator::no_free_address_message(full));
+    }
+    let attach = |network: &std::sync::Arc<skep_model::Network>| {
+        let address = addresses.allocate(network).ok_or_else(|| allocator::no_free_address_message(network))?;
+        Ok(TaskAddress { network: network.id, address })
+    };
+    networks.into_iter().map(attach).collect()
+}
+
+/// The sort key for a task's networks. DNS answers from the first network that has a name, so an
+/// application finds its own `db` before another application's `db`.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum NetworkRank {
+    Ingress,
+    /// A network of the task's application with a generated name, such as `shop_default`.
+    Private,
+    /// A network of the task's application with a chosen name, which others are likely to join.
+    Named,
+    External,
+}
+
+impl NetworkRank {
+    fn of(network: &NetworkSpec, stack: Option<&String>) -> Self {
+        match stack.filter(|&stack| network.labels.get(NAMESPACE_LABEL) == Some(stack)) {
+            _ if network.ingress => Self::Ingress,
+            Some(stack) if network.name.starts_with(&format!("{stack}_")) => Self::Private,
+            Some(_) => Self::Named,
+            None => Self::External,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::{AttachmentId, Meta, NetworkAttachment, NetworkId, NodeId};
+    use skep_tables::Action;
+
+    use super::{NAMESPACE_LABEL, NetworkRank, NetworkSpec};
+    use crate::orchestrator::tests::{World, replicated};
+
+    #[test]
+    fn networks_of_the_own_application_are_searched_first() {
+        let mut networks = [("blog_default", "blog"), ("proxy", "shop"), ("shop_default", "shop")];
+        networks.sort_by_key(|&(name, stack)| {
+            let labels = [(NAMESPACE_LABEL.to_owned(), stack.to_owned())].into();
+            NetworkRank::of(&NetworkSpec { name: name.into(), labels, ..NetworkSpec::default() }, Some(&"shop".into()))
+        });
+        assert_eq!(networks.map(|(name, _)| name), ["shop_default", "proxy", "blog_default"]);
+    }
+
+    #[test]
+    fn attachments_of_removed_nodes_are_deleted() {
+        let mut world = World::new(1, replicated(0));
+        for number in [1u8, 2] {
+            let attachment = NetworkAttachment {
+                id: AttachmentId::from_u128(number.into()),
+                meta: Meta::default(),
+                node: NodeId::from_u128(number.into()),
+                container: "db".into(),
+                network: NetworkId::from_u128(1),
+                address: [10, 0, 1, number].into(),
+                names: Vec::new(),
+            };
+            world.write(vec![Action::Create(attachment.into())]);
+        }
+        world.settle();
+        let nodes: Vec<_> = world.tables.attachments.iter().map(|attachment| attachment.node).collect();
+        assert_eq!(nodes, [NodeId::from_u128(1)]);
+    }
+}

@@ -1,0 +1,237 @@
+//! Decides when a slot whose task has ended gets a new task.
+//!
+//! The replacement of a task that ran is created immediately and prepared on its node (desired
+//! state READY). It may run once the restart delay has passed and no other task of the slot is
+//! running. A task that its node rejected is replaced only after the delay, because preparing
+//! another one immediately would only repeat the request to the registry.
+//!
+//! The delay grows while a slot keeps failing, unlike in Docker Swarm, which retries every five
+//! seconds forever. The delay is reset when a task has run for [`SUCCESSFUL_RUN`], or when the
+//! slot's node has been down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use skep_model::service::UpdateOrder;
+use skep_model::task::{RestartCondition, Slot};
+use skep_model::{Task, TaskState, Timestamp};
+
+use super::service_plan::ServicePlan;
+use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
+use crate::managed_volumes::mounts::uses_local_volumes;
+
+const DELAY: Duration = Duration::from_secs(5);
+/// Number of consecutive failures that get the initial restart delay. Each further failure doubles
+/// the delay, up to [`DELAY_MAX`].
+const FAILURES_WITHOUT_BACKOFF: usize = 2;
+const DELAY_MAX: Duration = Duration::from_secs(120);
+/// A task that ran for this long counts as successful, even if it failed in the end.
+const SUCCESSFUL_RUN: Duration = Duration::from_secs(60);
+/// Maximum number of tasks created for a service in one plan. Limits the memory that a plan needs.
+const NEW_TASKS_MAX: usize = 5000;
+
+/// Creates a task for each slot in `wanted` that has none. If that takes more than
+/// [`NEW_TASKS_MAX`] tasks, the next runs create the rest.
+pub(super) fn fill_empty_slots(
+    plan: &mut ServicePlan,
+    cluster: &ClusterSnapshot<'_>,
+    wanted: &BTreeSet<Slot>,
+    ids: TaskIdGenerator<'_>,
+    wakeup: &mut NextWakeup,
+) {
+    for change in &mut plan.changes {
+        // A task that has ended never runs again: its slot gets a new task. Completed tasks of jobs
+        // are kept as they are.
+        let task = &change.task;
+        if task.status.state.is_terminal() && task.desired_state.is_wanted() && !task.is_done() {
+            change.advance_desired_state(TaskState::Shutdown);
+        }
+    }
+    let filled: BTreeSet<Slot> =
+        plan.changes.iter().filter(|change| change.is_live()).map(|change| change.task.slot).collect();
+    let kept = plan.changes.iter().filter(|change| change.task.desired_state < TaskState::Remove);
+    let newest: BTreeMap<Slot, &Task> = kept.map(|change| (change.task.slot, &*change.task)).collect();
+    let unfinished = plan.changes.iter().filter(|change| blocks_slot(cluster, &change.task));
+    let occupied: BTreeSet<Slot> = unfinished.map(|change| change.task.slot).collect();
+    if wanted.is_subset(&filled) {
+        return;
+    }
+    let histories = slot_histories(plan);
+    let tasks_in = |slot: Slot| histories[&slot].iter().map(|change| &*change.task);
+    let new_tasks = wanted.difference(&filled).filter_map(|&slot| {
+        let desired = match newest.get(&slot) {
+            // A task of the job's previous run is still stopping in this slot, so only prepare the
+            // new task.
+            None if plan.is_job() && occupied.contains(&slot) => TaskState::Ready,
+            None => plan.target_state(),
+            Some(newest) if !may_restart(plan, cluster, newest, tasks_in(slot), wakeup) => return None,
+            Some(newest) if waits_after_rejection(plan, cluster, newest, &histories[&slot], wakeup) => return None,
+            Some(_) => TaskState::Ready,
+        };
+        let mut change = plan.new_task(cluster, slot, desired, ids);
+        assign_global_task(&mut change.task, slot);
+        Some(change)
+    });
+    let new_tasks: Vec<_> = new_tasks.take(plan.free_capacity().min(NEW_TASKS_MAX)).collect();
+    plan.changes.extend(new_tasks);
+}
+
+/// Assigns a task of a global service to the node of its slot.
+pub(super) fn assign_global_task(task: &mut std::sync::Arc<Task>, slot: Slot) {
+    if let Slot::Node(node) = slot {
+        std::sync::Arc::make_mut(task).node_id = Some(node);
+    }
+}
+
+/// Returns whether a task may still be running on its node. While it may, its replacement must not
+/// start.
+pub(super) fn blocks_slot(cluster: &ClusterSnapshot<'_>, task: &Task) -> bool {
+    !task.status.state.is_terminal()
+        && task.status.state >= TaskState::Assigned
+        && task.node_id.is_some_and(|node| task.spec.exclusive || !cluster.is_lost(node))
+}
+
+/// Returns whether the service's restart policy allows a replacement for a task that has ended.
+/// `history` contains the tasks of the same slot.
+pub(super) fn may_restart<'a>(
+    plan: &ServicePlan,
+    cluster: &ClusterSnapshot<'_>,
+    ended: &Task,
+    history: impl Iterator<Item = &'a Task>,
+    wakeup: &mut NextWakeup,
+) -> bool {
+    let state = ended.status.state;
+    if !ended_without_stop(ended) || plan.is_dirty(ended) {
+        return true;
+    }
+    let policy = plan.service.spec.task_template.restart_policy.clone().unwrap_or_default();
+    match policy.condition {
+        RestartCondition::None => return false,
+        RestartCondition::Any | RestartCondition::OnFailure if ended.is_done() => return false,
+        RestartCondition::OnFailure if state == TaskState::Complete => return false,
+        RestartCondition::OnFailure | RestartCondition::Any => {}
+    }
+    let Some(attempts) = policy.max_attempts.filter(|&attempts| attempts > 0) else { return true };
+    let window = policy.window.filter(|window| !window.is_zero()).map(skep_model::units::Nanos::duration);
+    let failures = history.filter(|task| !plan.is_dirty(task) && ended_without_stop(task));
+    let recent = failures
+        .map(|task| task.status.timestamp)
+        .filter(|&at| window.is_none_or(|window| cluster.now.end_of_wait(at, window).is_some()));
+    let recent: Vec<Timestamp> = recent.collect();
+    // A slot that has failed n times has been restarted only n - 1 times so far. Therefore, compare
+    // with `<=` to allow `attempts` restarts.
+    let allowed = (recent.len() as u64) <= attempts;
+    if !allowed && let (Some(window), Some(&oldest)) = (window, recent.iter().min()) {
+        wakeup.request(oldest.plus(window));
+    }
+    allowed
+}
+
+/// Returns whether the replacement of the task `ended` must wait, because a node rejected that task
+/// and the restart delay has not passed yet.
+fn waits_after_rejection(
+    plan: &ServicePlan,
+    cluster: &ClusterSnapshot<'_>,
+    ended: &Task,
+    history: &[&TaskChange],
+    wakeup: &mut NextWakeup,
+) -> bool {
+    let is_rejected = ended.status.state == TaskState::Rejected && !plan.is_dirty(ended);
+    // Measure from `updated_at`, which comes from the leader's clock. The timestamp in the task's
+    // status comes from the node's clock, which may be wrong.
+    let end = cluster.now.end_of_wait(ended.meta.updated_at, delay(plan, cluster, history)).filter(|_| is_rejected);
+    end.inspect(|&end| wakeup.request(end)).is_some()
+}
+
+fn ended_without_stop(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected)
+}
+
+/// Returns the number of consecutive failures in a slot, counted back from the newest task. Only
+/// tasks of the current spec count.
+fn failures_in_a_row(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChange]) -> usize {
+    let ended = history.iter().rev().map(|change| &change.task);
+    let ended = ended.filter(|task| !plan.is_dirty(task) && ended_without_stop(task));
+    ended
+        .take_while(|task| {
+            let end = task.status.timestamp;
+            let ran = task.running_since.map_or(Duration::ZERO, |since| end.since(since));
+            let node = task.node_id.and_then(|node| cluster.tables.nodes.get(node));
+            let was_node_down = node.is_some_and(|node| node.status.since > end);
+            ran < SUCCESSFUL_RUN && !was_node_down
+        })
+        .count()
+}
+
+/// Starts the replacement tasks that are waiting in desired state READY, once their restart delay
+/// has passed and no other task of their slot is running.
+pub(super) fn start_replacements(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
+    let histories = slot_histories(plan);
+    let mut startable = Vec::new();
+    for (index, change) in plan.changes.iter().enumerate() {
+        if change.task.desired_state != TaskState::Ready || !change.is_live() {
+            continue;
+        }
+        let history = &histories[&change.task.slot];
+        let has_waited = predecessor(history).is_some_and(|task| task.status.state == TaskState::Rejected);
+        let delay = if has_waited { Duration::ZERO } else { delay(plan, cluster, history) };
+        if let Some(due) = cluster.now.end_of_wait(change.task.meta.created_at, delay) {
+            wakeup.request(due);
+            continue;
+        }
+        // A replacement that uses local volumes and has no node yet may end up on the old task's
+        // node. It must not start before the old task has ended, even if that node is lost.
+        let waits_for_node = change.task.node_id.is_none() && uses_local_volumes(&change.task);
+        let may_run = |task: &Task| !task.status.state.is_terminal() && task.node_id.is_some();
+        // A task on a drained node may need a while for its open requests. New ones should not wait for it.
+        let may_overlap = |task: &Task| {
+            let is_evicted =
+                !task.desired_state.is_wanted() && task.node_id.is_some_and(|node| cluster.must_evict_tasks(node));
+            is_evicted
+                && !task.spec.exclusive
+                && !uses_local_volumes(task)
+                && update_config::effective(cluster, &plan.service, false).order == UpdateOrder::StartFirst
+        };
+        let mut others = history.iter().map(|other| &*other.task).filter(|other| other.id != change.task.id);
+        let occupied = others
+            .any(|other| (blocks_slot(cluster, other) && !may_overlap(other)) || (waits_for_node && may_run(other)));
+        if !occupied {
+            startable.push(index);
+        }
+    }
+    let target_state = plan.target_state();
+    for index in startable {
+        plan.changes[index].advance_desired_state(target_state);
+    }
+}
+
+/// Returns the history of each slot: its tasks, oldest first.
+fn slot_histories(plan: &ServicePlan) -> BTreeMap<Slot, Vec<&TaskChange>> {
+    let mut histories: BTreeMap<Slot, Vec<&TaskChange>> = BTreeMap::new();
+    for change in &plan.changes {
+        histories.entry(change.task.slot).or_default().push(change);
+    }
+    histories
+}
+
+fn predecessor<'a>(history: &[&'a TaskChange]) -> Option<&'a Task> {
+    history.iter().rev().find(|change| !change.is_live()).map(|change| &*change.task)
+}
+
+/// Returns how long a slot's replacement task waits before it starts. The delay is zero if the
+/// previous task was stopped on purpose.
+fn delay(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, history: &[&TaskChange]) -> Duration {
+    let was_not_stopped = predecessor(history).is_some_and(|task| {
+        ended_without_stop(task)
+            && !plan.is_dirty(task)
+            && task.node_id.is_none_or(|node| !cluster.must_evict_tasks(node))
+    });
+    if !was_not_stopped {
+        return Duration::ZERO;
+    }
+    let policy = plan.service.spec.task_template.restart_policy.as_ref();
+    let base = policy.and_then(|policy| policy.delay).map_or(DELAY, skep_model::units::Nanos::duration);
+    let failed = failures_in_a_row(plan, cluster, history);
+    let doublings = u32::try_from(failed.saturating_sub(FAILURES_WITHOUT_BACKOFF)).unwrap_or(0).min(8);
+    (base * 2u32.pow(doublings)).min(DELAY_MAX.max(base))
+}

@@ -1,0 +1,30 @@
+//! Decides whether the old and the new task of a slot may run at the same time.
+
+use skep_model::Service;
+use skep_model::container::Mount;
+use skep_model::service::{UpdateConfig, UpdateOrder};
+
+use super::{ClusterSnapshot, colocation};
+use crate::managed_volumes::mounts::allows_fresh_volumes;
+
+/// Returns the service's update configuration, or its rollback configuration if `rolling_back`.
+///
+/// Forces the order stop-first if the tasks write to a local volume, unless the service allows
+/// fresh volumes. With start-first, the old and the new task would write to the same files, which
+/// corrupts a database.
+///
+/// Services that share a network namespace are also updated stop-first. Two tasks in one namespace
+/// cannot listen on the same port, and a new namespace is empty until the other tasks have moved.
+pub(super) fn effective(cluster: &ClusterSnapshot<'_>, service: &Service, rolling_back: bool) -> UpdateConfig {
+    let config = if rolling_back { &service.spec.rollback_config } else { &service.spec.update_config };
+    let mut config = config.clone().unwrap_or(UpdateConfig::ABSENT);
+    let writes_to_volume = |mount: &Mount| !mount.read_only && mount.local_volume().is_some();
+    if service.spec.task_template.container.mounts.iter().any(writes_to_volume) && !allows_fresh_volumes(&service.spec)
+    {
+        config.order = UpdateOrder::StopFirst;
+    }
+    if service.spec.task_template.exclusive || colocation::shares_network(cluster, service) {
+        config.order = UpdateOrder::StopFirst;
+    }
+    config
+}

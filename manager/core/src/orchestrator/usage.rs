@@ -1,0 +1,89 @@
+//! Keeps the scheduler's view of the nodes up to date from one plan to the next.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skep_model::task::Slot;
+use skep_model::{NodeId, ServiceId, TaskId};
+use skep_scheduler::{ClusterView, TaskRequirements};
+use skep_tables::Tables;
+
+use super::TaskChange;
+use super::placement::{requirements, uses_node_resources};
+
+/// The scheduler's view, and the tasks that it counts.
+#[derive(Debug, Default)]
+pub(super) struct NodeUsage {
+    pub(super) view: ClusterView,
+    /// The tasks of each service, sorted by their IDs.
+    counted: BTreeMap<ServiceId, Vec<CountedTask>>,
+}
+
+#[derive(Debug)]
+struct CountedTask {
+    id: TaskId,
+    node: NodeId,
+    /// False for a task that is stopping. It only keeps its resources and ports.
+    stays: bool,
+    requirements: TaskRequirements,
+}
+
+impl CountedTask {
+    /// The requirements of a task do not change once it has a node.
+    const fn key(&self) -> (TaskId, NodeId, bool) {
+        (self.id, self.node, self.stays)
+    }
+}
+
+impl NodeUsage {
+    pub(super) fn update_node(&mut self, tables: &Tables, id: NodeId) {
+        match tables.nodes.get(id) {
+            Some(node) => self.view.set_node(Arc::clone(node)),
+            None => self.view.remove_node(id),
+        }
+    }
+
+    /// Counts `changes` instead of the tasks that the service had before.
+    pub(super) fn update_service(&mut self, service: ServiceId, changes: &[TaskChange]) {
+        // Only the newest live task of each slot will keep running.
+        let live = changes.iter().filter(|change| change.is_live());
+        let staying: BTreeMap<Slot, TaskId> = live.map(|change| (change.task.slot, change.task.id)).collect();
+        let using = changes.iter().filter(|change| uses_node_resources(change));
+        let mut now = Vec::from_iter(using.filter_map(|TaskChange { task, .. }| {
+            let stays = staying.get(&task.slot) == Some(&task.id);
+            Some(CountedTask { id: task.id, node: task.node_id?, stays, requirements: requirements(task) })
+        }));
+        now.sort_unstable_by_key(CountedTask::key);
+        let before = self.counted.remove(&service).unwrap_or_default();
+        let lacks = |list: &[CountedTask], task: &CountedTask| {
+            list.binary_search_by_key(&task.key(), CountedTask::key).is_err()
+        };
+        for task in before.iter().filter(|task| lacks(&now, task)) {
+            let remove = if task.stays { ClusterView::remove_task } else { ClusterView::remove_stopping_task };
+            remove(&mut self.view, task.node, &task.requirements);
+        }
+        for task in now.iter().filter(|task| lacks(&before, task)) {
+            let add = if task.stays { ClusterView::add_task } else { ClusterView::add_stopping_task };
+            add(&mut self.view, task.node, &task.requirements);
+        }
+        if !now.is_empty() {
+            now.shrink_to_fit();
+            self.counted.insert(service, now);
+        }
+    }
+
+    /// Takes over the tasks that the scheduler has just added to the view.
+    pub(super) fn adopt_placed(&mut self, service: ServiceId, changes: &[TaskChange]) {
+        let counted = self.counted.get(&service).map_or(&[][..], Vec::as_slice);
+        let is_new = |change: &&TaskChange| counted.binary_search_by_key(&change.task.id, |task| task.id).is_err();
+        let placed: Vec<_> = changes.iter().filter(|change| uses_node_resources(change)).filter(is_new).collect();
+        for task in placed.iter().map(|change| &change.task) {
+            // The scheduler has added the task before it got its generic resources.
+            let placed = TaskRequirements { assigned: Vec::new(), ..requirements(task) };
+            task.node_id.into_iter().for_each(|node| self.view.remove_task(node, &placed));
+        }
+        if !placed.is_empty() {
+            self.update_service(service, changes);
+        }
+    }
+}

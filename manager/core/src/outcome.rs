@@ -1,0 +1,106 @@
+//! The results of commands: what they have created, or why they have failed.
+
+use skep_model::{Extensible, Meta};
+use skep_tables::TransactionError;
+
+/// The result of a successful command.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum Outcome {
+    Done,
+    /// The id of the created object.
+    Created(String),
+}
+
+/// The kind of a [`ControlError`]. Callers handle each kind differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum ControlErrorKind {
+    Invalid,
+    NotFound,
+    /// The object already exists, is in use, or is in a state that does not allow the change.
+    Conflict,
+    /// The object was changed after the client read it.
+    Stale,
+    Unsupported,
+    /// This manager is not the leader. The command had no effect.
+    NotLeader,
+    /// The command cannot be executed at the moment, for example because there is no leader.
+    Unavailable,
+    /// The object is still used by a task or service that is being stopped or removed. The same
+    /// command will succeed soon.
+    TemporarilyInUse,
+    /// The leader was lost while it worked on the command. It is unknown whether the command took
+    /// effect.
+    Unknown,
+    /// The user's role does not allow the change.
+    Forbidden,
+}
+
+/// The reason why a command failed, with a message for its user.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible, thiserror::Error)]
+#[error("{message}")]
+pub struct ControlError {
+    pub reason: ControlErrorKind,
+    pub message: String,
+}
+
+/// Docker's exact error message for a swarm without a leader, which clients recognize.
+pub const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. \
+                             Make sure more than half of the managers are online.";
+
+impl ControlError {
+    pub fn new(reason: ControlErrorKind, message: impl ToString) -> Self {
+        Self { reason, message: message.to_string() }
+    }
+
+    pub fn invalid(message: impl ToString) -> Self {
+        Self::new(ControlErrorKind::Invalid, message)
+    }
+
+    pub fn no_leader() -> Self {
+        Self::new(ControlErrorKind::Unavailable, NO_LEADER)
+    }
+
+    pub fn not_leader() -> Self {
+        Self::new(ControlErrorKind::NotLeader, "this manager is not the leader")
+    }
+
+    pub fn not_found(kind: &str, id: impl std::fmt::Display) -> Self {
+        Self::new(ControlErrorKind::NotFound, format!("{kind} {id} not found"))
+    }
+
+    /// Fails if an object's spec has changed since the client read the object at version
+    /// `requested`. Other changes of the object, for example of its status, are ignored.
+    pub fn check_version(kind: &str, requested: u64, meta: &Meta) -> Result<(), Self> {
+        if (meta.spec_version..=meta.version).contains(&requested) {
+            return Ok(());
+        }
+        let found = meta.version;
+        Err(Self::new(
+            ControlErrorKind::Stale,
+            format!(
+                "update out of sequence: the {kind} has version {found}, not {requested}; read the current version and try again"
+            ),
+        ))
+    }
+}
+
+impl From<TransactionError> for ControlError {
+    fn from(rejection: TransactionError) -> Self {
+        let reason = match rejection {
+            TransactionError::Stale { .. } => ControlErrorKind::Stale,
+            TransactionError::Missing(_) => ControlErrorKind::NotFound,
+            TransactionError::Exists(_) | TransactionError::UpgradeNeeded(_) => ControlErrorKind::Conflict,
+            TransactionError::NameTaken { ref name, key } => {
+                let kind = key.kind().to_lowercase();
+                return Self::new(
+                    ControlErrorKind::Conflict,
+                    format!(
+                        "name conflicts with an existing object: {kind} {name} already exists; choose another name"
+                    ),
+                );
+            }
+            TransactionError::TooLarge(_) | TransactionError::Unreadable(_) => ControlErrorKind::Invalid,
+        };
+        Self::new(reason, rejection)
+    }
+}

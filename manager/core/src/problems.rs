@@ -1,0 +1,73 @@
+//! Explains what is wrong with a cluster, and why (ADR 54).
+//!
+//! [`find`] is a pure function of the store. `skep status`, `skep why`, `skep up`, the dashboard and
+//! alerts all show its texts.
+
+mod failures;
+mod nodes;
+mod placement;
+mod ports;
+pub(crate) mod releases;
+mod runs;
+mod services;
+mod sockets;
+#[cfg(test)]
+mod tests;
+mod undecided;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use failures::interruption_note;
+pub use nodes::{network_problems, single_point_of_failure};
+pub use services::{TaskCounts, of_service, task_counts, waiting_reason};
+use skep_model::Timestamp;
+use skep_model::list::shortened;
+use skep_model::problem::Problem;
+use skep_tables::Tables;
+pub use sockets::socket_warning;
+pub use undecided::Undecided;
+
+use crate::{certificates, managed_volumes, routes};
+
+/// Returns all problems, those of nodes first. `reachable` has the Raft IDs of the managers that answer
+/// the leader.
+#[must_use]
+pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
+    let mut problems = lasting(tables, reachable, now);
+    problems.extend(releases::late_rollbacks(tables, now));
+    problems
+}
+
+/// Like [`find`], but without rollbacks, about which receivers of alerts have heard at once.
+pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
+    let mut problems = nodes::find(tables, reachable);
+    let mut all: Vec<_> = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none()).collect();
+    all.sort_by_key(|service| &service.spec.name);
+    let refusals = placement::Refusals::default();
+    problems.extend(all.into_iter().flat_map(|service| services::find(tables, service, &refusals, now)));
+    problems.extend(managed_volumes::problems(tables, now));
+    problems.extend(of_certificates(tables, now));
+    for receiver in tables.alert_receivers.iter().filter(|receiver| !receiver.error.is_empty()) {
+        let name = &receiver.spec.name;
+        let problem = Problem::new(receiver_key(name), format!("cannot send alerts to {name}: {}", receiver.error));
+        problems.push(problem.with_remedy(format!("Check the receiver with 'skep alert test {name}'.")));
+    }
+    problems
+}
+
+/// Returns the key of the problem that a receiver of alerts cannot be reached.
+pub(crate) fn receiver_key(name: &str) -> String {
+    format!("alerts/{name}")
+}
+
+fn of_certificates(tables: &Tables, now: Timestamp) -> impl Iterator<Item = Problem> {
+    let mut by_host: BTreeMap<&str, Problem> = BTreeMap::new();
+    for (service, route) in routes::all(tables) {
+        let (host, reason) = (route.host.as_str(), certificates::status(tables, route, now).problem);
+        if !reason.is_empty() {
+            let new = || Problem::new(format!("certificate/{host}"), format!("certificate of {host}: {reason}"));
+            by_host.entry(host).or_insert_with(new).services.push(service.spec.name.clone());
+        }
+    }
+    by_host.into_values()
+}

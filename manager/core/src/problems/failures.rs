@@ -1,0 +1,193 @@
+//! Explains why tasks fail, and detects crash loops.
+
+use std::time::Duration;
+
+use skep_model::application::Fallback;
+use skep_model::problem::Problem;
+use skep_model::task::{FailureKind, Interruption, RestartCondition};
+use skep_model::units::describe_duration;
+use skep_model::{Service, Task, TaskSpec, TaskState, Timestamp};
+use skep_tables::Tables;
+
+use super::nodes;
+
+/// A service is in a crash loop after this many failures within [`LOOP_WINDOW`].
+const LOOP_FAILURES: usize = 3;
+const LOOP_WINDOW: Duration = Duration::from_secs(3600);
+/// A crash loop ends after this time without a failure, or after twice its interval if that is longer.
+const LOOP_END: Duration = Duration::from_secs(60);
+/// How long a note reports an interruption.
+const INTERRUPTION_REPORT_TIME: Duration = Duration::from_secs(24 * 3600);
+/// The exit codes after SIGKILL and SIGTERM, which usually come from outside of the program.
+const STOP_SIGNAL_CODES: [i32; 2] = [137, 143];
+const SECRETS_DIR: &str = "/run/secrets/";
+
+/// Returns whether a task has ended although it should run.
+pub(super) fn has_failed(task: &Task) -> bool {
+    let condition = task.spec.restart_policy.as_ref().map(|policy| policy.condition).unwrap_or_default();
+    let must_run = task.job_iteration.is_none() && condition == RestartCondition::Any;
+    matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+        || task.status.state == TaskState::Complete && must_run
+}
+
+/// Returns the failed tasks with this spec, oldest first.
+pub(super) fn failed_with<'a>(spec: &TaskSpec, tasks: &[&'a Task]) -> Vec<&'a Task> {
+    let mut failed: Vec<&Task> = tasks.iter().copied().filter(|task| has_failed(task) && *task.spec == *spec).collect();
+    failed.sort_by_key(|task| task.status.timestamp);
+    failed
+}
+
+/// Explains the latest failure of a task with the service's current spec.
+pub(super) fn of_latest(tables: &Tables, service: &Service, tasks: &[&Task]) -> Option<Problem> {
+    failed_with(&service.spec.task_template, tasks).last().map(|task| explain(tables, service, task, tasks))
+}
+
+/// Explains the failures of a service whose tasks run at the moment, but will probably fail again.
+pub(super) fn crash_loop(tables: &Tables, service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {
+    let mut failed = failed_with(&service.spec.task_template, tasks);
+    let latest = *failed.last()?;
+    failed.retain(|task| task.slot == latest.slot && now.since(task.status.timestamp) < LOOP_WINDOW);
+    let first = failed.first().filter(|_| failed.len() >= LOOP_FAILURES)?;
+    let interval = latest.status.timestamp.since(first.status.timestamp) / u32::try_from(failed.len() - 1).ok()?;
+    (now.since(latest.status.timestamp) < LOOP_END.max(interval * 2)).then(|| explain(tables, service, latest, tasks))
+}
+
+/// Explains the failure of `task`. `tasks` are all tasks of its service.
+pub(super) fn explain(tables: &Tables, service: &Service, task: &Task, tasks: &[&Task]) -> Problem {
+    let node = task.node_id.and_then(|id| tables.nodes.get(id));
+    let node_name = node.map(|node| node.display_name()).unwrap_or_default();
+    if let Some(interruption) = task.status.interruption {
+        return interrupted(service, task, interruption, node_name);
+    }
+    let full_disk = node.filter(|node| nodes::is_full(node.description.disk)).and_then(|node| nodes::full_disk(node));
+    let mut reason = match full_disk.filter(|_| task.status.failure != FailureKind::OutOfMemory) {
+        Some(full) => Problem { node: node_name.clone(), ..full },
+        None => by_kind(tables, service, task, &node_name),
+    };
+    if !task.status.error.is_empty() && !reason.cause.contains(&task.status.error) {
+        reason.evidence.push(format!("{} on node {node_name}: {}", task.slot_name(), task.status.error));
+    }
+    if let [first, .., last] = &failed_with(&task.spec, tasks)[..] {
+        let (count, time) = (failed_with(&task.spec, tasks).len(), last.status.timestamp.since(first.status.timestamp));
+        reason.evidence.push(format!("its last {count} failures were within {}", describe_duration(time)));
+    }
+    let has_log = task.status.state != TaskState::Rejected;
+    Problem { task: if has_log { task.id.to_string() } else { String::new() }, ..reason }
+}
+
+/// Explains the end of a task that neither its program nor its settings have caused.
+fn interrupted(service: &Service, task: &Task, interruption: Interruption, node: String) -> Problem {
+    let name = &service.spec.name;
+    let check = match interruption {
+        Interruption::HostFailure => format!("If you do not know why, read 'journalctl -b -1' on {node}. "),
+        Interruption::LeaseEnded => format!("Check the managers, and the network between them and {node}. "),
+        Interruption::HostShutdown | Interruption::ContainerRemoved => String::new(),
+    };
+    let policy = task.spec.restart_policy.clone().unwrap_or_default();
+    let may_give_up = policy.condition == RestartCondition::None || policy.max_attempts.is_some_and(|count| count > 0);
+    let next = if !may_give_up || task.status.state == TaskState::Shutdown {
+        "The cluster starts a new task by itself.".to_owned()
+    } else if service.spec.schedule.is_some() {
+        format!("Wait for the next run, or start one with 'skep service trigger {name}'.")
+    } else {
+        format!("Start it again with 'skep restart {name}'.")
+    };
+    let cause = format!("its task on node {node} was interrupted: {}", interruption.describe());
+    Problem { node, ..Problem::new("", cause).with_remedy(check + &next) }
+}
+
+/// Describes the latest recent interruption of a service's tasks. The service may run again by now.
+#[must_use]
+pub fn interruption_note(tables: &Tables, service: &Service, now: Timestamp) -> Option<String> {
+    let interrupted = tables.tasks_of_service(service.id).filter_map(|task| Some((task, task.status.interruption?)));
+    let (task, interruption) = interrupted.max_by_key(|(task, _)| task.status.timestamp)?;
+    let age = Some(now.since(task.status.timestamp)).filter(|age| *age < INTERRUPTION_REPORT_TIME)?;
+    let node = tables.nodes.get(task.node_id?)?.display_name();
+    let (slot, age) = (task.slot_name(), describe_duration(age));
+    Some(format!("{slot} on node {node} was found interrupted {age} ago: {}", interruption.describe()))
+}
+
+/// Returns the state to which a service's application returns if its release fails now.
+pub(super) fn fallback<'a>(tables: &'a Tables, service: &Service) -> Option<&'a Fallback> {
+    tables.applications.by_name(service.spec.application()?)?.rollout.as_ref()?.fallback.as_ref()
+}
+
+fn image_remedy(image: &str) -> String {
+    // A name only gets a digest if a registry or a node had the image.
+    let check = if image.contains('@') {
+        "Check that the node reaches the registry or the nodes that have the image (UDP port 7946), and that these are \
+         up. If nobody has the image any more, build or pull it again, and deploy it."
+    } else {
+        "Check the name and the tag."
+    };
+    format!("{check} For a private image, run 'skep login', and deploy again with --with-registry-auth.")
+}
+
+fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Problem {
+    let (status, name) = (&task.status, &service.spec.name);
+    let limit = task.spec.resources.limits.as_ref().map(|limits| limits.memory_bytes).filter(|it| !it.is_zero());
+    let code = status.container_status.as_ref().map_or(0, |container| container.exit_code);
+    // A rollback removes a new service, with its log.
+    let read_log = match fallback(tables, service).filter(|good| good.spec.service(name).is_none()) {
+        Some(_) => "To keep the service and its whole log, deploy with --no-rollback.".to_owned(),
+        None => format!("Read the whole log with 'skep logs {name}'."),
+    };
+    let (cause, remedy) = match (status.failure, limit, missing_secret(tables, &task.spec)) {
+        (FailureKind::OutOfMemory, Some(limit), _) => (
+            format!("it runs out of memory at its limit of {limit}"),
+            "Raise deploy.resources.limits.memory, or make the program use less.".to_owned(),
+        ),
+        (FailureKind::OutOfMemory, None, _) => (
+            format!("it has no memory limit, and node {node} has run out of memory"),
+            "Set deploy.resources.limits.memory for the services of that node, or add memory.".to_owned(),
+        ),
+        (FailureKind::Image, ..) => {
+            (format!("node {node} cannot get its image: {}", status.error), image_remedy(&task.spec.container.image))
+        }
+        (.., Some(secret)) => (
+            format!("it fails, and lacks the secret {secret} that its settings refer to"),
+            format!("Create the secret if necessary, and list {secret} under 'secrets' of the service."),
+        ),
+        (FailureKind::Unhealthy, ..) if status.error.contains("not found") => (
+            "its health check fails".to_owned(),
+            "Check that the image has the program that healthcheck.test runs.".to_owned(),
+        ),
+        (FailureKind::Unhealthy, ..) => (
+            "its health check fails".to_owned(),
+            format!("If the program is only slow to start, raise healthcheck.start_period. {read_log}"),
+        ),
+        _ if status.state == TaskState::Complete => (
+            "its command has exited with code 0".to_owned(),
+            "Make the program run in the foreground. If it should run once, set 'restart: on-failure'.".to_owned(),
+        ),
+        _ if STOP_SIGNAL_CODES.contains(&code) => (
+            format!("its program was ended by signal {} (exit code {code})", code - 128),
+            format!("'skep audit-log' shows whether somebody has stopped its container on node {node}. {read_log}"),
+        ),
+        _ if code != 0 && status.message != "starting" => (format!("its program exits with code {code}"), read_log),
+        _ => (status.error.clone(), "Correct the settings of the service, and deploy it again.".to_owned()),
+    };
+    Problem::new("", cause).with_remedy(remedy)
+}
+
+/// Returns the name of a secret that no longer exists, or of a file in `/run/secrets` that a variable or
+/// an argument names although nothing provides it.
+fn missing_secret(tables: &Tables, spec: &TaskSpec) -> Option<String> {
+    let container = &spec.container;
+    if let Some(gone) = container.secrets.iter().find(|it| tables.secrets.get(it.secret_id).is_none()) {
+        return Some(gone.secret_name.clone());
+    }
+    let files =
+        container.secrets.iter().map(|it| &it.file.name).chain(container.configs.iter().map(|it| &it.file.name));
+    let files: Vec<&str> = files.map(|name| name.trim_start_matches(SECRETS_DIR)).collect();
+    let is_provided = |name: &str| {
+        let path = format!("{SECRETS_DIR}{name}");
+        files.iter().any(|file| file.split('/').next() == Some(name))
+            || container.mounts.iter().any(|mount| path.starts_with(&mount.target) || mount.target.starts_with(&path))
+    };
+    let texts = container.env.iter().chain(&container.command).chain(&container.args);
+    let names = texts.flat_map(|text| text.split(SECRETS_DIR).skip(1));
+    let is_in_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+    let mut names = names.filter_map(|rest| rest.split(|c| !is_in_name(c)).next());
+    names.find(|name| !name.is_empty() && !is_provided(name)).map(str::to_owned)
+}

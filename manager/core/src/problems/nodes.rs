@@ -1,0 +1,200 @@
+//! The problems of nodes.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
+use skep_model::problem::Problem;
+use skep_model::units::ByteSize;
+use skep_model::{Network, Node, NodeState};
+use skep_pki::IssuerInfo;
+use skep_tables::{Key, Tables};
+
+use super::shortened;
+use crate::managed_volumes::{Catalog, choice};
+use crate::objects::node::command_argument;
+use crate::routes;
+
+/// A disk is a problem from this usage in percent, unless it has [`FREE_ENOUGH`].
+const DISK_WARNING: u8 = 90;
+const FREE_ENOUGH: ByteSize = ByteSize(20 << 30);
+/// The least number of managers that keep their quorum when one fails.
+const MANAGERS_FOR_FAILOVER: usize = 3;
+
+pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
+    let mut nodes: Vec<_> = tables.nodes.iter().collect();
+    nodes.sort_by_key(|node| &node.description.hostname);
+    let (proxies, mut problems) = (routes::proxy_problems(tables), Vec::new());
+    let is_alone = nodes.iter().filter(|node| node.status.state == NodeState::Ready).count() == 1;
+    let catalog = LazyCell::new(|| Catalog::new(tables));
+    for node in nodes {
+        let name = node.display_name();
+        let mut found = match node.status.state {
+            NodeState::Ready => of_ready_node(tables, node, reachable),
+            NodeState::Down | NodeState::Unknown => vec![outage(tables, &catalog, node, is_alone)],
+        };
+        if let Some(NodeRemoval::Failed(reason)) = &node.removal {
+            found.push(Problem::new("removal", format!("the removal of node {name} has failed: {reason}")));
+        }
+        let proxy = proxies.get(&node.id).filter(|_| node.status.state == NodeState::Ready);
+        found.extend(
+            proxy.map(|reason| Problem::new("proxy", format!("node {name} cannot serve routes: {reason:.500}"))),
+        );
+        let complete = |it: Problem| Problem { key: format!("node/{}/{}", node.id, it.key), node: name.clone(), ..it };
+        problems.extend(found.into_iter().map(complete));
+    }
+    problems.extend(overlapping_networks(tables));
+    problems.extend(blocked_rotation(tables));
+    problems
+}
+
+/// Returns the problem for a node that is down. `is_alone` is true if only one node of the cluster is ready.
+fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -> Problem {
+    let (name, message) = (node.display_name(), &node.status.message);
+    let message = if message.is_empty() { String::new() } else { format!(": {message}") };
+    let mut problem = Problem::new("down", format!("node {name} is {}{message}", node.status.state.as_str()));
+    problem.evidence.extend(node.has_connected().then(|| format!("its last address was {}", node.status.addr)));
+    let moved = if is_alone {
+        " If this manager has a new address, run 'skep swarm reconnect' with the nodes' addresses."
+    } else {
+        ""
+    };
+    let (argument, consequences) = (command_argument(tables, node), choice::removal_consequences(catalog, node));
+    let removal = match consequences.is_empty() {
+        true => format!("'skep node remove {argument}'"),
+        false => format!("'skep node remove --force {argument}': {}", shortened(consequences.into_iter()).join("; ")),
+    };
+    problem.with_remedy(format!(
+        "Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run {removal}."
+    ))
+}
+
+fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec<Problem> {
+    let (name, description) = (node.display_name(), &node.description);
+    let mut problems = Vec::from_iter(full_disk(node));
+    if node.raft.as_ref().is_some_and(|member| !reachable.contains(&member.raft_id)) {
+        let problem = Problem::new("manager", format!("the managers cannot reach {name}"));
+        problems.push(problem.with_remedy("Run 'skep status' on that node for the reason."));
+    }
+    let network = network_problems(tables, node);
+    let messages = if network.is_empty() { node.status.message.clone() } else { network.join("; ") };
+    if !messages.is_empty() {
+        problems.push(Problem::new("network", format!("node {name} is ready: {messages}")));
+    }
+    problems.extend(description.port_conflicts.iter().filter_map(|conflict| port_conflict(tables, &name, conflict)));
+    problems
+}
+
+/// Returns the reasons why the traffic of a node's containers may not arrive.
+#[must_use]
+pub fn network_problems(tables: &Tables, node: &Node) -> Vec<String> {
+    let is_up = |node: &Node| node.status.state == NodeState::Ready;
+    let silent = node.description.unreachable.iter().filter_map(|id| tables.nodes.get(*id)).filter(|it| is_up(it));
+    let silent: Vec<&str> = silent.map(|node| node.description.hostname.as_str()).collect();
+    let port = tables.cluster().map(|cluster| cluster.data_path_port).filter(|_| is_up(node) && !silent.is_empty());
+    let data_path =
+        port.map(|port| format!("no answer on UDP port {port} from {}: check the firewalls", silent.join(", ")));
+    let firewalls = node.description.firewall_problems.iter();
+    let firewalls = firewalls.map(|problem| format!("a firewall may drop the traffic of containers: {problem}"));
+    data_path.into_iter().chain(firewalls).chain(node.description.subnet_conflicts.iter().cloned()).collect()
+}
+
+/// Returns whether programs probably fail to write to a disk.
+pub(super) fn is_full(disk: DiskUsage) -> bool {
+    disk.percent() >= 99 && disk.free < FREE_ENOUGH
+}
+
+pub(super) fn full_disk(node: &Node) -> Option<Problem> {
+    let (name, disk) = (node.display_name(), node.description.disk);
+    if disk.percent() < DISK_WARNING || disk.free >= FREE_ENOUGH {
+        return None;
+    }
+    let state = if is_full(disk) { "full" } else { "almost full" };
+    let mut problem = Problem::new("disk", format!("the disk of node {name} is {state}"));
+    let total = ByteSize(disk.used.0.saturating_add(disk.free.0));
+    problem.evidence.push(format!("{} % of {total} are in use", disk.percent()));
+    Some(problem.with_remedy(format!(
+        "See what uses the space with 'skep --node {name} system df'. Then delete data, move a volume with 'skep \
+         volume move', or enlarge the disk."
+    )))
+}
+
+fn port_conflict(
+    tables: &Tables,
+    node: &str,
+    PortConflict { protocol, port, program }: &PortConflict,
+) -> Option<Problem> {
+    let publishes = |ports: &[skep_model::port::PortConfig]| {
+        ports.iter().any(|it| (it.protocol, it.published_port) == (*protocol, *port))
+    };
+    let service = tables.services.find(Key::Ports).find(|service| publishes(&service.endpoint.ports))?;
+    let (name, port) = (&service.spec.name, format!("{port}/{}", protocol.as_str()));
+    let cause = format!("the program {program} on node {node} listens on port {port}, which service {name} publishes");
+    Some(Problem {
+        evidence: vec![format!("clients of {node} reach the service on this port, and not the program")],
+        services: vec![name.clone()],
+        ..Problem::new(format!("port/{port}"), cause).with_remedy("Stop that program, or publish another port.")
+    })
+}
+
+/// Returns the problems of the overlay networks whose subnets overlap with a route of a node.
+fn overlapping_networks(tables: &Tables) -> Vec<Problem> {
+    let mut routes = BTreeMap::new();
+    for node in tables.nodes.iter() {
+        routes.extend(node.description.routed_subnets.iter().map(|&subnet| (subnet, node)));
+    }
+    let problem = |network: &Network| {
+        let (route, node) = routes.iter().find(|(route, _)| route.overlaps(network.subnet))?;
+        let (name, subnet, node) = (&network.spec.name, network.subnet, node.display_name());
+        let cause = format!("subnet {subnet} of network {name} overlaps with the route to {route} on node {node}");
+        let remedy = match network.spec.ingress {
+            true => format!(
+                "Remove all published ports and routes. Then run 'skep network rm {name}' and 'skep network create \
+                 --driver overlay --ingress {name}', which chooses a free subnet."
+            ),
+            false => "Remove the network, and create it again with another subnet or without one.".to_owned(),
+        };
+        Some(Problem {
+            evidence: vec!["containers and hosts with addresses in both subnets cannot reach each other".to_owned()],
+            ..Problem::new(format!("network/{}/subnet", network.id), cause).with_remedy(remedy)
+        })
+    };
+    tables.networks.iter().filter_map(|network| problem(network)).collect()
+}
+
+fn blocked_rotation(tables: &Tables) -> Option<Problem> {
+    let issuer = IssuerInfo::from_pem(&tables.cluster()?.next_root.as_ref()?.certificate_pem).ok()?;
+    let pending = tables.nodes.iter().filter(|node| node.description.tls.cert_issuer_public_key != issuer.public_key);
+    let down = shortened(pending.filter(|node| node.status.state != NodeState::Ready).map(|node| node.display_name()));
+    let cause = format!("the rotation of the root CA is waiting for nodes that are down: {}", down.join(", "));
+    let remedy = "Start them, or remove them as the problem of each node says.";
+    (!down.is_empty()).then(|| Problem::new("ca-rotation", cause).with_remedy(remedy))
+}
+
+/// Explains that the cluster would lose its quorum with one more host, and what helps. Returns `None` if it
+/// would not, or if it has only one node. `reachable` has the Raft IDs of the managers that answer.
+#[must_use]
+pub fn single_point_of_failure(tables: &Tables, reachable: &BTreeSet<u64>) -> Option<String> {
+    let managers: Vec<_> =
+        tables.nodes.find(Key::Manager).filter_map(|node| Some((node, node.raft.as_ref()?.raft_id))).collect();
+    let up = shortened(managers.iter().filter(|(_, id)| reachable.contains(id)).map(|(node, _)| node.display_name()));
+    if tables.nodes.len() < 2 || up.is_empty() || up.len() - 1 > managers.len() / 2 {
+        return None;
+    }
+    let missing = MANAGERS_FOR_FAILOVER.saturating_sub(managers.len());
+    let workers = tables.nodes.iter().filter(|node| node.raft.is_none() && node.status.state == NodeState::Ready);
+    let ready = workers.count();
+    let remedy = if up.len() < managers.len() {
+        "Bring back or replace the managers that are down.".to_owned()
+    } else if tables.nodes.len() < MANAGERS_FOR_FAILOVER {
+        "Add a third node with 'skep node add'.".to_owned()
+    } else if ready < missing {
+        "Bring back the nodes that are down, and make it three managers.".to_owned()
+    } else {
+        format!("Make it three managers with 'skep node promote{}'.", " NODE".repeat(missing.max(1)))
+    };
+    Some(format!(
+        "the cluster would not survive the loss of {}: its tasks would keep running, but nothing would replace or change them. {remedy}",
+        up.join(" or ")
+    ))
+}

@@ -1,0 +1,56 @@
+//! Describes automatic rollbacks.
+
+use std::time::Duration;
+
+use skep_model::application::{ReleaseFailure, ReleaseState};
+use skep_model::problem::Problem;
+use skep_model::{Application, Timestamp};
+use skep_tables::{Key, Tables};
+
+/// How long a rollback that no client has seen counts as a problem, unless another release follows.
+const VISIBLE_PERIOD: Duration = Duration::from_secs(24 * 3600);
+
+/// Describes the automatic rollback of release `number` to the release `to`.
+pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure: &ReleaseFailure) -> Problem {
+    let name = &application.name;
+    let reason = failure.problem.as_deref().cloned().unwrap_or_default();
+    let outcome = match failure.rollback_error.as_str() {
+        "" => format!("was rolled back to release {to}"),
+        error => format!("has failed, and so has its rollback ({error})"),
+    };
+    Problem {
+        key: format!("release/{name}/{number}"),
+        cause: format!("release {number} of {name} {outcome}: {}", failure.cause),
+        evidence: Some(reason.cause).into_iter().filter(|cause| !cause.is_empty()).chain(reason.evidence).collect(),
+        remedy: "Fix the cause, and run 'skep up' again.".to_owned(),
+        services: reason.services,
+        task: failure.task.map(|task| task.to_string()).unwrap_or_default(),
+        ..Problem::default()
+    }
+}
+
+/// Returns the rollbacks that happened after `skep up` had reported success.
+pub(super) fn late_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for application in tables.applications.iter() {
+        let releases = || tables.releases.find(Key::Application(application.id));
+        for release in releases() {
+            let ReleaseState::Failed(failure @ ReleaseFailure { late_rollback_to: Some(to), .. }) = &release.state
+            else {
+                continue;
+            };
+            let is_followed = releases().any(|other| other.meta.spec_version > release.meta.version);
+            if !is_followed && now.since(release.meta.updated_at) < VISIBLE_PERIOD {
+                let mut problem = rollback(application, release.number, *to, failure);
+                // The rollback may have removed the service that has crashed.
+                problem.services.retain(|name| tables.services.by_name(name).is_some());
+                if problem.services.is_empty() {
+                    let all = tables.services.find(Key::Stack(application.name.clone()));
+                    problem.services = all.map(|service| service.spec.name.clone()).collect();
+                }
+                problems.push(problem);
+            }
+        }
+    }
+    problems
+}

@@ -1,0 +1,228 @@
+//! The problems of a service: missing tasks, crashes, stalled updates and wrong ports.
+//!
+//! The other modules return *reasons*: problems without a key, whose cause completes a sentence about
+//! the service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_model::constraint::Constraint;
+use skep_model::problem::Problem;
+use skep_model::service::UpdateState;
+use skep_model::task::Slot;
+use skep_model::{Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState, Timestamp};
+use skep_tables::Tables;
+
+use super::placement::Refusals;
+use super::{failures, ports, runs};
+use crate::orchestrator::{dependencies, readiness};
+
+/// Maximum length of a chain of dependencies that is followed to its cause.
+const DEPENDENCY_DEPTH_MAX: usize = 8;
+
+/// The number of tasks of a service, as in `skep service ls`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TaskCounts {
+    pub running: u64,
+    pub desired: u64,
+    /// Only jobs have completed tasks.
+    pub completed: u64,
+}
+
+/// Counts the tasks of a service, or of the latest run of a job.
+#[must_use]
+pub fn task_counts(tables: &Tables, service: &Service) -> TaskCounts {
+    let tasks = current_run(tables, service);
+    let count = |counts: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| counts(task)).count() as u64;
+    // Count slots instead of tasks: during an update, a slot can have both an old and a new task.
+    let slots = |counts: &dyn Fn(&Task) -> bool| {
+        tasks.iter().filter(|task| counts(task)).map(|task| task.slot).collect::<BTreeSet<_>>().len() as u64
+    };
+    let is_live = |task: &Task| node_of(tables, task).is_some_and(|node| node.status.state != NodeState::Down);
+    let runs = |task: &Task| task.status.state == TaskState::Running && task.desired_state.is_wanted() && is_live(task);
+    let running = if service.spec.mode.is_job() { count(&runs) } else { slots(&runs) };
+    let desired = match service.spec.mode {
+        _ if service.stopped => 0,
+        ServiceMode::Replicated { replicas } => replicas,
+        ServiceMode::Global => expected_nodes(tables, service).len() as u64,
+        ServiceMode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
+        ServiceMode::GlobalJob => slots(&|_| true) - slots(&Task::is_done),
+    };
+    TaskCounts { running, desired, completed: count(&Task::is_done) }
+}
+
+/// Returns the nodes that should run a task of a global service. A node also counts before it gets
+/// its first task, and after that has failed.
+fn expected_nodes(tables: &Tables, service: &Service) -> BTreeSet<NodeId> {
+    let constraints = service.spec.task_template.placement.constraints.iter();
+    let constraints: Vec<Constraint> = constraints.filter_map(|text| text.parse().ok()).collect();
+    let is_suitable = |node: &&Arc<Node>| node.accepts_tasks() && constraints.iter().all(|it| it.is_satisfied_by(node));
+    let mut nodes: BTreeSet<_> = tables.nodes.iter().filter(is_suitable).map(|node| node.id).collect();
+    let tasks = || tables.tasks_of_service(service.id);
+    let is_done =
+        |task: &&Arc<Task>| task.status.state == TaskState::Complete && task.spec == service.spec.task_template;
+    for node in tasks().filter(is_done).filter_map(|task| task.node_id) {
+        nodes.remove(&node);
+    }
+    // A running task with an error is on a lost node, which is not expected to run it.
+    let is_live = |task: &&Arc<Task>| {
+        task.desired_state.is_wanted() && (task.status.state != TaskState::Running || task.status.error.is_empty())
+    };
+    nodes.extend(tasks().filter(is_live).filter_map(|task| match task.slot {
+        Slot::Node(node) => Some(node),
+        Slot::Replica(_) => None,
+    }));
+    nodes
+}
+
+pub(super) fn current_run<'a>(tables: &'a Tables, service: &Service) -> Vec<&'a Task> {
+    let iteration = service.job_status.map(|status| status.iteration);
+    tables.tasks_of_service(service.id).filter(|task| task.job_iteration == iteration).map(AsRef::as_ref).collect()
+}
+
+fn node_of<'a>(tables: &'a Tables, task: &Task) -> Option<&'a Arc<Node>> {
+    tables.nodes.get(task.node_id?)
+}
+
+/// Returns the problems of one service, the most important one first.
+#[must_use]
+pub fn of_service(tables: &Tables, service: &Service, now: Timestamp) -> Vec<Problem> {
+    find(tables, service, &Refusals::default(), now)
+}
+
+pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now: Timestamp) -> Vec<Problem> {
+    let (name, mut problems) = (&service.spec.name, Vec::new());
+    if service.stopped {
+        return problems;
+    }
+    let mut add = |kind: &str, start: String, reason: Problem| {
+        let (key, cause) = (format!("service/{name}/{kind}"), format!("{start}: {}", reason.cause));
+        problems.push(Problem { key, cause, services: vec![name.clone()], ..reason });
+    };
+    let (tasks, TaskCounts { running, desired, completed }) =
+        (current_run(tables, service), task_counts(tables, service));
+    let update = service.update_status.as_ref();
+    if service.spec.mode.is_job() {
+        if let Some(reason) = failures::of_latest(tables, service, &tasks).filter(|_| completed == 0) {
+            add("tasks", format!("job {name} has failed"), reason);
+        } else if let Some(reason) = find_waiting_reason(tables, service, refusals) {
+            add("tasks", format!("job {name} cannot start"), reason);
+        }
+    } else if let Some(reason) = (running < desired).then(|| missing_reason(tables, refusals, service, 0)).flatten() {
+        add("tasks", format!("service {name} runs {running} of {desired} tasks"), reason);
+    } else if let Some(reason) = failures::crash_loop(tables, service, &tasks, now) {
+        add("tasks", format!("service {name} keeps restarting"), reason);
+    } else if update.is_some_and(|update| update.state.is_in_progress()) {
+        let mut pending = tasks.iter().filter(|task| is_pending(task) && !task.status.error.is_empty());
+        let plain = || pending.next().map(|task| Problem::new("", &task.status.error));
+        if let Some(reason) = find_waiting_reason(tables, service, refusals).or_else(plain) {
+            add("update", format!("the update of service {name} waits"), reason);
+        }
+    }
+    if let Some(update) = update.filter(|update| update.state.is_paused()) {
+        let mut reason =
+            failures::of_latest(tables, service, &tasks).unwrap_or_else(|| Problem::new("", &update.message));
+        // After a rollback, whether of the service or of its release, the earlier version is the broken one.
+        if update.state == UpdateState::Paused && failures::fallback(tables, service).is_none() {
+            reason.remedy += &format!(" 'skep service rollback {name}' returns to the earlier version.");
+            reason.remedy = reason.remedy.trim_start().to_owned();
+        }
+        add("update", format!("service {name} has an unfinished update"), reason);
+    }
+    if let Some(reason) = runs::overdue(service, now) {
+        add("runs", format!("job {name} is overdue"), reason);
+    } else if let Some(reason) = runs::timed_out(service) {
+        add("runs", format!("job {name} has failed"), reason);
+    }
+    if let Some(reason) = ports::wrong_port(tables, service, &tasks, now) {
+        add("ports", format!("service {name} cannot be reached"), reason);
+    }
+    problems
+}
+
+fn is_pending(task: &Task) -> bool {
+    task.status.state == TaskState::Pending && task.desired_state.is_wanted()
+}
+
+/// Explains why a task of a service gets no node, if a dependency or the scheduler holds it back.
+#[must_use]
+pub fn waiting_reason(tables: &Tables, service: &Service) -> Option<Problem> {
+    find_waiting_reason(tables, service, &Refusals::default())
+}
+
+fn find_waiting_reason(tables: &Tables, service: &Service, refusals: &Refusals) -> Option<Problem> {
+    let task = current_run(tables, service).into_iter().find(|task| is_pending(task));
+    task.and_then(|task| pending_reason(tables, refusals, service, task, 0))
+        .or_else(|| dependency_reason(tables, refusals, service, 0))
+}
+
+fn pending_reason(
+    tables: &Tables,
+    refusals: &Refusals,
+    service: &Service,
+    task: &Task,
+    depth: usize,
+) -> Option<Problem> {
+    let is_new = !dependencies::has_run(tables, service);
+    is_new.then(|| dependency_reason(tables, refusals, service, depth)).flatten().or_else(|| refusals.of(tables, task))
+}
+
+fn dependency_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth: usize) -> Option<Problem> {
+    let (name, waits) = dependencies::awaited(tables, service)?;
+    let other = tables.services.by_name(name).filter(|other| !other.stopped && depth < DEPENDENCY_DEPTH_MAX);
+    let reason = other.and_then(|other| missing_reason(tables, refusals, other, depth + 1));
+    Some(match reason.filter(|reason| !reason.remedy.is_empty()) {
+        Some(reason) => Problem { cause: format!("it {waits}, but {name} does not run: {}", reason.cause), ..reason },
+        None => Problem::new("", format!("it {waits}")),
+    })
+}
+
+/// Returns the reason why a service has fewer running tasks than desired, or `None` if they have
+/// finished as they should.
+fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth: usize) -> Option<Problem> {
+    let all = current_run(tables, service);
+    let mut slots: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
+    for &task in all.iter().filter(|task| task.desired_state < TaskState::Remove) {
+        slots.entry(task.slot).or_default().push(task);
+    }
+    let (mut latest, mut starting, mut finished) = (None::<(&Task, Option<&Arc<Node>>)>, None, 0);
+    for tasks in slots.values_mut() {
+        tasks.sort_by_key(|task| std::cmp::Reverse((task.meta.created_at, task.status.timestamp)));
+        let mut nodes = tasks.iter().take(2).filter_map(|task| node_of(tables, task));
+        let (newest, lost) = (tasks[0], nodes.next().filter(|node| node.status.state != NodeState::Ready));
+        // The newest task may be replacing a failed one, whose error only applies to the same spec.
+        let mut recent = tasks.iter().take(2).filter(|task| task.spec == newest.spec);
+        let telling = match newest.status.state {
+            TaskState::Running if lost.is_none() => continue,
+            TaskState::Running => Some(newest),
+            TaskState::Complete if !failures::has_failed(newest) => {
+                finished += 1;
+                continue;
+            }
+            _ => recent.find(|task| !task.status.error.is_empty() || failures::has_failed(task)).copied(),
+        };
+        starting = Some(newest);
+        let is_later = |task: &&Task| latest.is_none_or(|(other, _)| other.status.timestamp < task.status.timestamp);
+        latest = telling.filter(is_later).map(|task| (task, lost)).or(latest);
+    }
+    let Some((task, lost)) = latest else {
+        let message = starting.filter(|task| task.status.state == TaskState::Starting).map(|task| &task.status.message);
+        let is_held = starting.is_some_and(|task| readiness::waits_for_old_task(task, &slots[&task.slot]));
+        let message = if is_held { Some(readiness::WAITING_FOR_OLD_TASK) } else { message.map(String::as_str) };
+        let detail = message.filter(|text| *text != "starting").map(|text| format!(" ({text})")).unwrap_or_default();
+        return (starting.is_some() || finished == 0)
+            .then(|| Problem::new("", format!("its tasks are starting{detail}")));
+    };
+    let reason = match lost {
+        _ if failures::has_failed(task) || task.status.interruption.is_some() => {
+            Some(failures::explain(tables, service, task, &all))
+        }
+        _ if is_pending(task) => pending_reason(tables, refusals, service, task, depth),
+        Some(node) if task.status.error.is_empty() => {
+            Some(Problem::new("", format!("node {} is {}", node.display_name(), node.status.state.as_str())))
+        }
+        Some(_) | None => None,
+    };
+    let reason = reason.unwrap_or_else(|| Problem::new("", &task.status.error));
+    Some(Problem { node: lost.map_or_else(|| reason.node.clone(), |node| node.display_name()), ..reason })
+}

@@ -1,0 +1,224 @@
+//! Checks the routes of services against each other, and chooses the nodes that serve them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_model::certificate::{RouteSettings, RouteSettingsSpec};
+use skep_model::constraint::Constraint;
+use skep_model::port::{Protocol, PublishMode};
+use skep_model::route::{self, PROXY_PORTS, Route, parse_users};
+use skep_model::{NetworkAttachment, Node, NodeId, Object, Service, ServiceSpec, TaskState, Timestamp};
+use skep_pki::server_certificate;
+use skep_tables::{Action, Key, Tables, Transaction};
+
+use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+
+/// Workers only report the listening ports of tasks below this number.
+const REPORTED_PORTS_END: u16 = 32768;
+
+/// Returns the cluster's settings for routes.
+#[must_use]
+pub fn settings(tables: &Tables) -> RouteSettingsSpec {
+    tables.route_settings.iter().next().map(|stored| stored.spec.clone()).unwrap_or_default()
+}
+
+/// Returns all routes, each with its service.
+pub fn all(tables: &Tables) -> impl Iterator<Item = (&Arc<Service>, &Route)> {
+    let services = tables.services.find(Key::Routes).filter(|service| !service.removed);
+    services.flat_map(|service| service.spec.routes.iter().map(move |route| (service, route)))
+}
+
+/// Returns the nodes that should serve routes. There are none while no route exists.
+#[must_use]
+pub fn selected_nodes(tables: &Tables) -> Vec<&Arc<Node>> {
+    if all(tables).next().is_none() {
+        return Vec::new();
+    }
+    let constraints: Vec<Constraint> = settings(tables).constraints.iter().filter_map(|it| it.parse().ok()).collect();
+    tables.nodes.iter().filter(|node| constraints.iter().all(|constraint| constraint.is_satisfied_by(node))).collect()
+}
+
+/// Returns the addresses of the proxies in the ingress network. Only their nodes get routes and keys.
+pub fn proxies(tables: &Tables) -> impl Iterator<Item = &Arc<NetworkAttachment>> {
+    let ingress = tables.networks.find(Key::Ingress);
+    ingress.flat_map(|network| tables.attachments.in_network(network.id)).map(|(_, attachment)| attachment)
+}
+
+/// Returns whether an attachment belongs to a proxy. Only the leader creates attachments in the
+/// ingress network, so a node cannot make itself a proxy.
+pub fn is_proxy(tables: &Tables, attachment: &NetworkAttachment) -> bool {
+    tables.networks.get(attachment.network).is_some_and(|network| network.spec.ingress)
+}
+
+/// Returns why each of the selected nodes that do not serve routes cannot do so.
+#[must_use]
+pub fn proxy_problems(tables: &Tables) -> BTreeMap<NodeId, String> {
+    let nodes = selected_nodes(tables).into_iter();
+    let full = "the ingress network has no free address for the proxy: select fewer nodes with 'skep route settings'";
+    let mut problems: BTreeMap<_, _> = nodes.map(|node| (node.id, full.to_owned())).collect();
+    for node in proxies(tables).filter_map(|attachment| tables.nodes.get(attachment.node)) {
+        match node.description.proxy_problem.as_str() {
+            "" => problems.remove(&node.id),
+            problem => problems.insert(node.id, problem.to_owned()),
+        };
+    }
+    problems
+}
+
+/// Explains why a route's port is probably wrong: the running tasks only listen on others.
+#[must_use]
+pub fn port_problem(tables: &Tables, service: &Service, route: &Route) -> Option<String> {
+    let running = tables.tasks_of_service(service.id).filter(|task| task.status.state == TaskState::Running);
+    let ports: BTreeSet<u16> = running.flat_map(|task| task.status.listening_ports.iter().copied()).collect();
+    let is_reported = (1..REPORTED_PORTS_END).contains(&route.port) && !ports.is_empty();
+    (is_reported && !ports.contains(&route.port)).then(|| {
+        let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
+        format!("the route has port {}, but the tasks were only seen listening on {}", route.port, ports.join(", "))
+    })
+}
+
+/// Replaces the cluster's settings for routes. `version` is the stored settings' version, or 0.
+pub(crate) fn update_settings(
+    tables: &Tables,
+    tx: &mut Transaction,
+    version: u64,
+    spec: RouteSettingsSpec,
+) -> Result<Outcome, ControlError> {
+    require_support(tables)?;
+    let constraints: Result<Vec<Constraint>, _> = spec.constraints.iter().map(|text| text.parse()).collect();
+    let constraints = constraints.map_err(ControlError::invalid)?;
+    if !tables.nodes.iter().any(|node| constraints.iter().all(|constraint| constraint.is_satisfied_by(node))) {
+        return Err(ControlError::invalid("no node satisfies these constraints, so none would serve routes"));
+    }
+    let acme = &spec.acme;
+    if !acme.directory_url().starts_with("https://") || acme.directory_url().parse::<http::Uri>().is_err() {
+        return Err(ControlError::invalid(format!(
+            "invalid ACME directory {:?}: must be an https URL",
+            acme.directory
+        )));
+    }
+    if acme.eab_key_id.is_empty() != acme.eab_key.is_empty() {
+        return Err(ControlError::invalid("external account binding needs both the key ID and the key"));
+    }
+    match tables.route_settings.iter().next() {
+        Some(stored) => {
+            // The leader may have created the object for an account or a CA since the client's read.
+            if version != 0 || stored.spec != RouteSettingsSpec::default() {
+                ControlError::check_version("route settings", version, &stored.meta)?;
+            }
+            tx.update(RouteSettings { spec, ..RouteSettings::clone(stored) });
+        }
+        None => tx.create(RouteSettings { spec, ..RouteSettings::default() }),
+    }
+    Ok(Outcome::Done)
+}
+
+fn require_support(tables: &Tables) -> Result<(), ControlError> {
+    let required = tables.require_version(route::SINCE, "a route");
+    required.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error))
+}
+
+/// Chooses the newest version of each secret that the routes of `spec` only name.
+pub(crate) fn resolve_secrets(tables: &Tables, spec: &mut ServiceSpec) -> Result<(), ControlError> {
+    for secret in spec.routes.iter_mut().flat_map(Route::secrets_mut).filter(|secret| secret.id.is_none()) {
+        let missing = || ControlError::invalid(format!("secret {} does not exist: create it first", secret.name));
+        secret.id = Some(tables.secrets.by_name(&secret.name).ok_or_else(missing)?.id);
+    }
+    Ok(())
+}
+
+/// Checks the routes and ports of the services that `transaction` changes, against the state after
+/// it. Two services of a release can therefore swap their routes.
+pub(crate) fn check(before: &Tables, transaction: &Transaction) -> Result<(), ControlError> {
+    let written = transaction.actions.iter().filter_map(|action| match action {
+        Action::Create(Object::Service(service)) | Action::Update(Object::Service(service)) => Some(service),
+        Action::Create(_) | Action::Update(_) | Action::Delete(..) => None,
+    });
+    let is_changed = |service: &&Arc<Service>| {
+        let old = before.services.get(service.id).map(|old| (&old.spec.routes, &old.endpoint.ports));
+        let is_relevant = !service.spec.routes.is_empty() || proxy_port(before, service).is_some();
+        !service.removed && is_relevant && old != Some((&service.spec.routes, &service.endpoint.ports))
+    };
+    let changed: Vec<_> = written.filter(is_changed).collect();
+    if changed.is_empty() {
+        return Ok(());
+    }
+    let mut after = before.clone();
+    after.apply_to_copy(transaction.clone())?;
+    check_ports(&after)?;
+    for service in changed.into_iter().filter(|service| !service.spec.routes.is_empty()) {
+        require_support(&after)?;
+        for route in &service.spec.routes {
+            check_unique(&after, service, route)?;
+            check_references(&after, route, transaction.at)
+                .map_err(|reason| ControlError::invalid(format!("invalid route {}: {reason}", route.address())))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns a published port of `service` that the proxies need. A port in host mode is accepted if
+/// only some nodes serve routes. If it still conflicts, the node reports that.
+fn proxy_port(tables: &Tables, service: &Service) -> Option<u16> {
+    let ports = service.endpoint.ports.iter();
+    let mut ports = ports.filter(|port| port.protocol == Protocol::Tcp && PROXY_PORTS.contains(&port.published_port));
+    let found = ports.find(|port| port.publish_mode == PublishMode::Ingress || settings(tables).constraints.is_empty());
+    found.map(|port| port.published_port)
+}
+
+fn check_ports(tables: &Tables) -> Result<(), ControlError> {
+    let Some((_, route)) = all(tables).next() else { return Ok(()) };
+    let mut services = tables.services.find(Key::Ports);
+    let Some((service, port)) = services.find_map(|service| Some((service, proxy_port(tables, service)?))) else {
+        return Ok(());
+    };
+    let (name, address) = (&service.spec.name, route.address());
+    let message = format!(
+        "service {name} publishes port {port}, which routes such as {address} need: give {name} a route instead, or \
+         publish another port"
+    );
+    Err(ControlError::new(ControlErrorKind::Conflict, message))
+}
+
+fn check_unique(tables: &Tables, service: &Service, route: &Route) -> Result<(), ControlError> {
+    for (owner, other) in all(tables).filter(|(_, other)| other.host == route.host) {
+        let (name, owner_name) = (&service.spec.name, &owner.spec.name);
+        let certificates = route.certificate.as_ref().zip(other.certificate.as_ref());
+        let message = if owner.id != service.id && other.path == route.path {
+            format!("services {name} and {owner_name} both have the route {}: remove one", route.address())
+        } else if owner.id != service.id && [name.as_str(), owner_name].contains(&route::DASHBOARD_SERVICE) {
+            // Pages of the other service could read the tokens and the links of the dashboard.
+            format!("services {name} and {owner_name} cannot share {}: the dashboard needs its own domain", route.host)
+        } else if certificates.is_some_and(|(own, other)| own.name != other.name) {
+            format!("the routes {} and {} have different certificates for one host", route.address(), other.address())
+        } else {
+            continue;
+        };
+        return Err(ControlError::new(ControlErrorKind::Conflict, message));
+    }
+    Ok(())
+}
+
+/// Checks the content of a route's secrets, and the service that authenticates its requests.
+fn check_references(tables: &Tables, route: &Route, now: Timestamp) -> Result<(), String> {
+    if let Some(secret) = &route.basic_auth
+        && let Some(stored) = secret.id.and_then(|id| tables.secrets.get(id))
+    {
+        parse_users(stored.spec.data.expose()).map_err(|reason| format!("secret {}: {reason}", secret.name))?;
+    }
+    if let Some(secret) = &route.certificate
+        && let Some(stored) = secret.id.and_then(|id| tables.secrets.get(id))
+    {
+        let checked = server_certificate::check(stored.spec.data.expose(), &route.host);
+        let end = checked.map_err(|reason| format!("secret {}: {reason}", secret.name))?.not_after;
+        if end < now {
+            return Err(format!("secret {}: the certificate expired at {end}", secret.name));
+        }
+    }
+    let Some(name) = route.forward_auth.as_ref().map(|auth| &auth.service) else { return Ok(()) };
+    match tables.services.by_name(name) {
+        Some(service) if service.spec.mesh_ports().next().is_some() => Ok(()),
+        Some(_) => Err(format!("the proxy cannot reach service {name}: give it a route or a published port")),
+        None => Err(format!("service {name} of forward_auth does not exist")),
+    }
+}

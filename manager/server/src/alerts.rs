@@ -1,0 +1,159 @@
+//! Tells receivers when a problem begins, and when it ends (ADR 54).
+//!
+//! The store has the problems that each receiver knows, so a new leader neither repeats nor forgets a
+//! message. The leader writes them after it has sent a message. If it fails in between, the message is
+//! sent twice.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::future::{BoxFuture, join_all};
+use skep_manager_core::alerts::{Message, Observations};
+use skep_manager_core::outcome::ControlError;
+use skep_manager_core::problems;
+use skep_model::alert::{AlertFormat, OpenAlert, ReceiverSpec};
+use skep_model::problem::Problem;
+use skep_model::{AlertReceiver, AlertReceiverId, Timestamp, with_causes};
+use skep_raft_store::{Tables, Transaction};
+use tokio::time::Instant;
+
+use crate::manager::Manager;
+
+/// The range of the time between two looks at the problems. It is a tenth of the shortest delay.
+const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// The longest time before a failed message is sent again.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Delivers messages. The daemon implements it with HTTP and SMTP.
+pub trait AlertSender: Send + Sync {
+    /// Sends a message, or a heartbeat if that is the receiver's format. Must time out by itself. The
+    /// error must not contain the receiver's URL.
+    fn send<'a>(&'a self, receiver: &'a ReceiverSpec, message: &'a Message) -> BoxFuture<'a, Result<(), String>>;
+}
+
+/// Sends the cluster's alerts while `manager` is the leader, and its own while it has no quorum. Never
+/// returns.
+pub async fn watch(manager: &Manager, sender: &dyn AlertSender) {
+    let mut watcher = Watcher {
+        manager,
+        sender,
+        of_cluster: None,
+        of_quorum: Observations::new(Instant::now().into_std()),
+        told_about_quorum: BTreeMap::new(),
+        paused_until: BTreeMap::new(),
+    };
+    let mut applied = manager.store().applied();
+    loop {
+        applied.mark_unchanged();
+        let shortest = manager.stale_view().alert_receivers.iter().map(|it| it.spec.delay.duration()).min();
+        match shortest {
+            Some(delay) => {
+                watcher.check().await;
+                tokio::time::sleep((delay / 10).clamp(CHECK_INTERVALS.0, CHECK_INTERVALS.1)).await;
+            }
+            None if applied.changed().await.is_err() => std::future::pending().await,
+            None => tokio::time::sleep(CHECK_INTERVALS.0).await,
+        }
+    }
+}
+
+struct Watcher<'a> {
+    manager: &'a Manager,
+    sender: &'a dyn AlertSender,
+    /// `None` unless this manager is the leader.
+    of_cluster: Option<Observations>,
+    of_quorum: Observations,
+    /// The open alerts of each receiver about this manager's quorum. The store cannot have them.
+    told_about_quorum: BTreeMap<AlertReceiverId, BTreeMap<String, OpenAlert>>,
+    /// The time before which a receiver gets nothing, after a heartbeat or a failure.
+    paused_until: BTreeMap<AlertReceiverId, Instant>,
+}
+
+impl Watcher<'_> {
+    async fn check(&mut self) {
+        let current = self.manager.read().await;
+        let tables = self.manager.stale_view();
+        self.paused_until.retain(|_, until| *until > Instant::now());
+        self.check_quorum(&tables, current.as_ref().err().map(ToString::to_string)).await;
+        match current {
+            Ok(tables) if self.manager.is_leader() => self.check_cluster(&tables).await,
+            _ => self.of_cluster = None,
+        }
+    }
+
+    async fn check_quorum(&mut self, tables: &Tables, error: Option<String>) {
+        let id = self.manager.node();
+        let node = tables.nodes.get(id).map_or_else(|| id.to_string(), |node| node.display_name());
+        let cause = format!("manager {node} has no quorum, so it cannot change or repair anything");
+        let problem =
+            error.map(|error| Problem { evidence: vec![error], node, ..Problem::new(format!("quorum/{id}"), cause) });
+        self.of_quorum.update(Vec::from_iter(problem), Instant::now().into_std());
+        for receiver in tables.alert_receivers.iter().filter(|it| it.spec.format != AlertFormat::Heartbeat) {
+            let open = self.told_about_quorum.entry(receiver.id).or_default();
+            let message = self.of_quorum.message(open, receiver.spec.delay.duration());
+            if message.is_empty() || self.paused_until.contains_key(&receiver.id) {
+                continue;
+            }
+            match self.sender.send(&receiver.spec, &message).await {
+                Ok(()) => message.apply(open),
+                Err(error) => {
+                    tracing::warn!(receiver = receiver.spec.name, error, "cannot send an alert");
+                    self.paused_until.insert(receiver.id, Instant::now() + retry_delay(receiver));
+                }
+            }
+        }
+    }
+
+    async fn check_cluster(&mut self, tables: &Tables) {
+        let found =
+            problems::lasting(tables, &self.manager.reachable().await, Timestamp::from_system(SystemTime::now()));
+        let observations = self.of_cluster.get_or_insert_with(|| Observations::new(Instant::now().into_std()));
+        observations.update(found, Instant::now().into_std());
+        observations.undecided = problems::Undecided::find(tables, Timestamp::from_system(SystemTime::now()));
+        let due = tables.alert_receivers.iter().filter(|receiver| !self.paused_until.contains_key(&receiver.id));
+        let messages: Vec<_> =
+            due.filter_map(|receiver| Some((receiver, observations.message_for(receiver)?))).collect();
+        let pauses = join_all(messages.iter().map(|(receiver, message)| self.deliver(receiver, message))).await;
+        for ((receiver, _), pause) in messages.iter().zip(pauses) {
+            self.paused_until.insert(receiver.id, Instant::now() + pause);
+        }
+    }
+
+    /// Sends a message and stores the result. Returns the time for which the receiver gets no other.
+    async fn deliver(&self, receiver: &Arc<AlertReceiver>, message: &Message) -> Duration {
+        let sent = self.sender.send(&receiver.spec, message).await;
+        let record = |tables: &Tables| {
+            let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
+            if let Some(before) = tables.alert_receivers.get(receiver.id) {
+                let mut after =
+                    AlertReceiver { error: sent.clone().err().unwrap_or_default(), ..AlertReceiver::clone(before) };
+                if sent.is_ok() {
+                    message.apply(&mut after.open);
+                    after.events.retain(|event| !message.events.contains(event));
+                }
+                if after != **before {
+                    transaction.update(after);
+                }
+            }
+            Ok::<_, ControlError>((transaction, ()))
+        };
+        let stored = self.manager.store().update(record).await.map_err(crate::writes::to_control_error);
+        if let Err(error) = &stored {
+            tracing::warn!(
+                receiver = receiver.spec.name,
+                error = with_causes(error),
+                "cannot store that an alert was sent"
+            );
+        }
+        match receiver.spec.format {
+            _ if sent.is_err() || stored.is_err() => retry_delay(receiver),
+            AlertFormat::Heartbeat => receiver.spec.delay.duration(),
+            _ => Duration::ZERO,
+        }
+    }
+}
+
+fn retry_delay(receiver: &AlertReceiver) -> Duration {
+    receiver.spec.delay.duration().min(RETRY_DELAY)
+}

@@ -1,0 +1,105 @@
+//! Issues certificates to nodes that join with a token, and to nodes that renew theirs.
+
+#[cfg(test)]
+mod fuzz;
+
+use std::time::SystemTime;
+
+use skep_manager_core::control::Command;
+use skep_model::user::TokenDigest;
+use skep_model::{Availability, ClusterVersion, NodeId, NodeRole, SecretBytes, Timestamp};
+use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Subject};
+use skep_raft_store::Tables;
+use skep_rpc::grpc::{CertificateRequest, IssuedCertificate};
+use tonic::Status;
+
+use crate::authorization::{self, ManagerList, Permission};
+
+/// The action that the CA server takes after it has accepted a certificate request.
+#[derive(Debug)]
+pub(crate) enum CertificateDecision {
+    /// Issue a certificate to a node of the swarm.
+    Renew(Subject),
+    /// Add a new node to the swarm, then issue its certificate.
+    Admit { command: Box<Command>, subject: Subject },
+}
+
+/// Authenticates a certificate request by the caller's current certificate or by its join token.
+pub(crate) fn decide(
+    request: &CertificateRequest,
+    peer: Option<&PeerIdentity>,
+    tables: &Tables,
+    now: SystemTime,
+) -> Result<CertificateDecision, Status> {
+    let cluster = tables.cluster().ok_or_else(|| Status::unavailable(skep_manager_core::outcome::NO_LEADER))?;
+    if request.join_token.is_empty() {
+        let peer = authorization::check(peer, Permission::AnyNode, ManagerList::Tables(tables), now)?;
+        let node = tables
+            .nodes
+            .get(peer.node())
+            .ok_or_else(|| Status::permission_denied(format!("node {} is not known to the cluster", peer.node())))?;
+        // Invariant: the role is read from the cluster state, never from the request.
+        let subject = Subject { node: node.id, role: node.spec.role, cluster: cluster.id };
+        return Ok(CertificateDecision::Renew(subject));
+    }
+    let (role, token) = check_token(&request.join_token, tables, Timestamp::from_system(now))?;
+    let availability: Availability = request
+        .availability
+        .parse()
+        .map_err(|error: skep_model::node::ParseAvailabilityError| Status::invalid_argument(error.to_string()))?;
+    let supported = ClusterVersion(request.cluster_version);
+    cluster.version.admit(supported).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let id = NodeId::random();
+    let subject = Subject { node: id, role, cluster: cluster.id };
+    // Sign a trial certificate to validate the signing request. Otherwise, an invalid request would
+    // add a node that can never connect. The real certificate is signed later: it records the
+    // current Raft log index, and the node must already be stored at that index.
+    sign(request, subject, tables, now)?;
+    Ok(CertificateDecision::Admit {
+        command: Box::new(Command::AdmitNode { id, role, availability, supported, token }),
+        subject,
+    })
+}
+
+/// Returns the role for a join token, and its digest if it is a temporary one.
+fn check_token(text: &str, tables: &Tables, now: Timestamp) -> Result<(NodeRole, Option<TokenDigest>), Status> {
+    let refused = || {
+        Status::permission_denied(
+            "a valid join token is necessary to join this cluster: this one is wrong or was rotated, or it has \
+             expired or been used; get the current one with 'swarm join-token'",
+        )
+    };
+    let token: JoinToken = text.parse().map_err(|_| refused())?;
+    let cluster = tables.cluster().ok_or_else(refused)?;
+    let tokens = [(&cluster.join_tokens.manager, NodeRole::Manager), (&cluster.join_tokens.worker, NodeRole::Worker)];
+    let matching = tokens.into_iter().find(|(ours, _)| {
+        String::from_utf8_lossy(ours.expose()).parse::<JoinToken>().is_ok_and(|ours| ours.matches(&token))
+    });
+    let digest = TokenDigest::of(&SecretBytes::new(token.expose().into_bytes()));
+    let temporary = cluster.temporary_tokens.iter().find(|it| it.digest == digest && it.expires > now);
+    matching.map(|(_, role)| (role, None)).or_else(|| Some((temporary?.role, Some(digest)))).ok_or_else(refused)
+}
+
+/// Issues a certificate, signed by the swarm's root CA. During a CA rotation, the new root CA signs
+/// it.
+pub(crate) fn sign(
+    request: &CertificateRequest,
+    subject: Subject,
+    tables: &Tables,
+    now: SystemTime,
+) -> Result<IssuedCertificate, Status> {
+    let cluster = tables.cluster().ok_or_else(|| Status::unavailable(skep_manager_core::outcome::NO_LEADER))?;
+    let internal = |error: skep_pki::CaError| Status::internal(error.to_string());
+    let signing = cluster.signing_root();
+    let root = RootAuthority::load(&signing.certificate_pem, &signing.key_pem).map_err(internal)?;
+    let csr = String::from_utf8_lossy(&request.csr_pem);
+    let validity = cluster.spec.ca.node_cert_expiry.duration();
+    let certificate = root
+        .sign(&csr, subject, tables.index, validity, now)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    Ok(IssuedCertificate {
+        certificate_pem: (certificate + &signing.cross_signed_pem).into_bytes(),
+        root_certificate_pem: cluster.root_ca.certificate_pem.clone().into_bytes(),
+        data_path_port: u32::from(cluster.data_path_port),
+    })
+}

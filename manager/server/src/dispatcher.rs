@@ -1,0 +1,661 @@
+//! The dispatcher, which serves the sessions of all workers while this manager is the leader.
+//!
+//! It detects failed nodes, sends assignments and the state of overlay networks to workers, and
+//! stores the task states that they report.
+
+mod assignments;
+mod attachments;
+mod audience;
+#[cfg(test)]
+mod fuzz;
+mod inboxes;
+mod network_objects;
+mod node_description;
+mod proxy_objects;
+mod statuses;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use assignments::SentAssignments;
+use audience::Announcement;
+use inboxes::Inboxes;
+use network_objects::{NetworkObjectChanges, SentObjects};
+use node_description::{check_keys, read_description};
+use skep_manager_core::{leases, managed_volumes};
+use skep_model::cluster::OrchestrationConfig;
+use skep_model::node::NodeStatus;
+use skep_model::work::WorkResult;
+use skep_model::{
+    ClusterVersion, CsiVolumeId, Node, NodeId, NodeRole, NodeState, Task, Timestamp, encoding, with_causes,
+};
+use skep_pki::IssuerInfo;
+use skep_raft_store::{Key, Store, Tables, Transaction, UpdateError};
+use skep_rpc::grpc::{
+    Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, Withdrawn,
+    WorkerMessage, manager_message, worker_message,
+};
+use skep_rpc::session;
+pub(crate) use statuses::StatusWriter;
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::Status;
+
+use crate::csi_volumes;
+
+/// Number of heartbeat periods without a message after which a node counts as down.
+const GRACE_PERIODS: u32 = 3;
+const PERIOD_MIN: Duration = Duration::from_secs(1);
+/// Approximate number of heartbeats per second that the leader should receive from all workers
+/// together. In a large swarm, the heartbeat period grows to keep this rate.
+const HEARTBEATS_PER_SECOND: u32 = 200;
+/// Extra time that nodes get to connect to a newly elected leader before they count as down. It is
+/// added to the usual [`GRACE_PERIODS`] heartbeat periods.
+const TAKEOVER_GRACE: Duration = Duration::from_secs(4);
+/// How long the leader waits for nodes to reconnect after a restart of the whole cluster. Until
+/// then, it does not replace their tasks.
+const RESTART_GRACE: Duration = Duration::from_secs(60);
+/// How long the leader waits for a quorum before it ignores a request for leases. The session reads no
+/// other message in the meantime.
+const LEASE_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of nodes that one log entry marks as down. Each can have 256 KiB.
+const DOWN_BATCH_MAX: usize = 50;
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// The leader closes a session after this time without a message from the worker, or after
+/// [`GRACE_PERIODS`] heartbeat periods if that is longer.
+const IDLE_TIMEOUT_MIN: Duration = Duration::from_secs(15);
+
+pub(crate) type FromWorker = session::Incoming<Box<dyn session::Connection>, WorkerMessage>;
+pub(crate) type ToWorker = session::Outgoing<Box<dyn session::Connection>>;
+
+/// Returns the heartbeat period of workers: the configured one, or else a period that grows with
+/// the number of nodes. Nodes that have never connected do not count.
+pub(crate) fn heartbeat_period(tables: &Tables) -> Duration {
+    let requested = tables.cluster().map(|cluster| cluster.spec.dispatcher.heartbeat_period.duration());
+    match requested {
+        Some(requested) if !requested.is_zero() => requested,
+        _ => {
+            let workers = tables.nodes.len() - tables.nodes.find(Key::Unconnected).count();
+            let workers = u32::try_from(workers).unwrap_or(u32::MAX);
+            PERIOD_MIN.max(Duration::from_secs(u64::from(workers / HEARTBEATS_PER_SECOND)))
+        }
+    }
+}
+
+/// Serves the sessions of workers. Each new leader creates one.
+#[derive(Clone)]
+pub(crate) struct Dispatcher {
+    store: Store,
+    statuses: StatusWriter,
+    inboxes: Inboxes,
+    /// Whether each incremental update of a node is compared with the complete one.
+    verifies: bool,
+    deadlines: Arc<Mutex<BTreeMap<NodeId, Deadline>>>,
+    /// The newest session of each node. Replacing an entry ends the older session, so that a node
+    /// cannot use up the leader's memory with many sessions.
+    sessions: Arc<Mutex<BTreeMap<NodeId, DropGuard>>>,
+    /// The end of the extra time that nodes get to reconnect after a restart of the whole cluster.
+    /// Their tasks are not replaced before then. `None` if there was no such restart.
+    restarted_until: Option<Instant>,
+    stop: CancellationToken,
+}
+
+/// The deadline for a node's next message. A node that misses it counts as down.
+#[derive(Clone, Copy, Debug)]
+struct Deadline {
+    at: Instant,
+    session: u64,
+    /// Whether an attempt to mark the node as down has failed since the node missed its deadline.
+    has_failed: bool,
+}
+
+impl Deadline {
+    const fn new(at: Instant, session: u64) -> Self {
+        Self { at, session, has_failed: false }
+    }
+
+    /// Records a failed attempt to mark the node as down. Returns true only for the first failure,
+    /// so that the caller does not log every retry while there is no quorum.
+    const fn record_failure(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_failed, true)
+    }
+}
+
+impl Dispatcher {
+    /// Creates the dispatcher of a new leader. `is_restart` is true if the whole cluster was
+    /// restarted just before.
+    pub(crate) fn new(store: Store, is_restart: bool, verifies: bool, stop: CancellationToken) -> Self {
+        let tables = store.view();
+        let grace = heartbeat_period(&tables) * GRACE_PERIODS + TAKEOVER_GRACE;
+        let at = Instant::now() + grace;
+        let deadlines = tables.nodes.iter().map(|node| (node.id, Deadline::new(at, 0))).collect();
+        let statuses = StatusWriter::spawn(store.clone(), stop.clone());
+        let restarted_until = is_restart.then(|| Instant::now() + RESTART_GRACE);
+        let deadlines = Arc::new(Mutex::new(deadlines));
+        let (inboxes, sessions) = (Inboxes::new(Announcement::new(tables)), Arc::default());
+        Self { store, statuses, inboxes, verifies, deadlines, sessions, restarted_until, stop }
+    }
+
+    /// Returns the log index up to which all connected nodes have applied the state of the overlay
+    /// networks.
+    pub(crate) fn routed(&self) -> u64 {
+        *self.inboxes.lowest().borrow()
+    }
+
+    /// Returns the log index up to which one node has applied that state, or 0 if it has no session.
+    pub(crate) fn applied_revision(&self, node: NodeId) -> u64 {
+        self.inboxes.applied_revision(node)
+    }
+
+    fn deadlines(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Deadline>> {
+        self.deadlines.lock().expect("no thread panics while holding the lock")
+    }
+
+    /// Wakes the sessions that the changes of the store concern. Runs while this manager is the leader.
+    pub(crate) async fn announce_changes(&self) {
+        self.inboxes.follow(&self.store).await;
+    }
+
+    /// Marks each node that misses its deadline as down. Runs while this manager is the leader.
+    pub(crate) async fn watch_deadlines(&self) {
+        let mut tick = tokio::time::interval(Duration::from_millis(100));
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+        let mut last = Instant::now();
+        loop {
+            tick.tick().await;
+            self.inboxes.skip_slow_nodes();
+            let now = Instant::now();
+            let slept = now.duration_since(last);
+            last = now;
+            if slept > Duration::from_millis(500) {
+                // This process was suspended or overloaded and may have missed heartbeats: give all
+                // nodes more time.
+                self.deadlines().values_mut().for_each(|deadline| deadline.at += slept);
+                continue;
+            }
+            let overdue: BTreeMap<NodeId, Deadline> = {
+                let mut deadlines = self.deadlines();
+                deadlines.extract_if(.., |_, deadline| deadline.at < now).collect()
+            };
+            for batch in Vec::from_iter(overdue).chunks_mut(DOWN_BATCH_MAX) {
+                let Err(error) = self.mark_down(batch).await else { continue };
+                for (node, deadline) in batch {
+                    if deadline.record_failure() {
+                        tracing::warn!(%node, error = with_causes(&error), "cannot mark a node as down: retrying until the managers have a quorum");
+                    }
+                    self.deadlines().entry(*node).or_insert(*deadline);
+                }
+            }
+        }
+    }
+
+    /// Marks nodes as down in the store. Skips those that were removed or are already down.
+    async fn mark_down(&self, overdue: &[(NodeId, Deadline)]) -> Result<(), UpdateError<std::convert::Infallible>> {
+        let marked = self.store.update(|tables| {
+            let now = Timestamp::from_system(SystemTime::now());
+            let delay = tables.cluster().and_then(|cluster| cluster.spec.orchestration.node_down_delay);
+            let delay = delay.unwrap_or(OrchestrationConfig::NODE_DOWN_DELAY).duration();
+            let (mut transaction, mut marked) = (Transaction::new(now), Vec::new());
+            for (id, deadline) in overdue {
+                let Some(node) = tables.nodes.get(*id).filter(|node| node.status.state != NodeState::Down) else {
+                    continue;
+                };
+                let restarted_until = self.restarted_until.filter(|_| deadline.session == 0);
+                let grace =
+                    restarted_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
+                let message = if node.description.is_shutting_down { "it was shut down" } else { "heartbeat failure" };
+                let status = NodeStatus {
+                    state: NodeState::Down,
+                    message: message.to_owned(),
+                    addr: node.status.addr.clone(),
+                    since: now,
+                    keeps_tasks_until: now.plus(delay.max(grace)),
+                };
+                transaction.update(Node { status, ..Node::clone(node) });
+                marked.push(*id);
+            }
+            Ok::<_, std::convert::Infallible>((transaction, marked))
+        });
+        for node in marked.await? {
+            tracing::info!(%node, "marked a node as down: it missed its heartbeats");
+        }
+        Ok(())
+    }
+
+    /// Serves one worker's session until it ends.
+    ///
+    /// There may be thousands of sessions, most of them idle. Futures that are rarely needed are
+    /// boxed to keep the memory of an idle session small.
+    pub(crate) async fn session(
+        &self,
+        id: NodeId,
+        addr: SocketAddr,
+        mut from_worker: FromWorker,
+        to_worker: &mut ToWorker,
+    ) -> Result<(), Status> {
+        let (session, replaced) = (rand::random(), CancellationToken::new());
+        self.sessions
+            .lock()
+            .expect("no thread panics while holding the lock")
+            .insert(id, replaced.clone().drop_guard());
+        let ended = tokio::select! {
+            biased;
+            () = replaced.cancelled() => Err(Status::aborted("the node has started a newer session")),
+            ended = async {
+                self.start_session(id, session, addr, &mut from_worker).await?;
+                self.run_session(id, session, &mut from_worker, to_worker).await
+            } => ended,
+        };
+        self.inboxes.remove_session(id, session);
+        ended
+    }
+
+    /// Waits for the worker's first message, and registers the node.
+    async fn start_session(
+        &self,
+        id: NodeId,
+        session: u64,
+        addr: SocketAddr,
+        from_worker: &mut FromWorker,
+    ) -> Result<(), Status> {
+        let first = tokio::time::timeout(HELLO_TIMEOUT, next(from_worker))
+            .await
+            .map_err(|_| Status::deadline_exceeded("received no hello message in time"))??;
+        let Some(WorkerMessage { kind: Some(worker_message::Kind::Hello(hello)) }) = first else {
+            return Err(Status::invalid_argument("the first message of a session must be a hello"));
+        };
+        Box::pin(self.register(id, addr, hello)).await?;
+        self.extend_deadline(id, session, heartbeat_period(&self.store.view()), true);
+        self.inboxes.wait_until_announced(self.store.view().index).await;
+        Ok(())
+    }
+
+    /// Sends changes to the worker and handles its messages, until either side ends the session.
+    async fn run_session(
+        &self,
+        id: NodeId,
+        session: u64,
+        from_worker: &mut FromWorker,
+        to_worker: &mut ToWorker,
+    ) -> Result<(), Status> {
+        let (wakeup, mut lowest) = (self.inboxes.add_session(id, session), self.inboxes.lowest());
+        let period = self.inboxes.latest().heartbeat_period;
+        let welcome = Welcome {
+            session_id: format!("{session:016x}"),
+            heartbeat_period: Some(HeartbeatPeriod { milliseconds: millis(period) }),
+        };
+        send(to_worker, manager_message::Kind::Welcome(welcome)).await?;
+        let mut sent = SentState { period, ..SentState::default() };
+        let mut assigned = SentAssignments::default();
+        let mut last_message = Instant::now();
+        loop {
+            // Send changes after each message, so that a busy worker cannot starve them.
+            lowest.mark_unchanged();
+            Box::pin(self.send_pending(id, session, &mut assigned, &mut sent, to_worker)).await?;
+            let waiting = assigned.waits_until();
+            let silence = IDLE_TIMEOUT_MIN.max(sent.period * GRACE_PERIODS);
+            tokio::select! {
+                // Handle received messages before checking the idle timeout.
+                biased;
+                () = self.stop.cancelled() => return Err(Status::unavailable("this manager is no longer the leader")),
+                message = next(from_worker) => {
+                    let Some(message) = message? else { return Ok(()) };
+                    last_message = Instant::now();
+                    Box::pin(self.handle(id, session, message, &mut sent, to_worker)).await?;
+                }
+                () = wakeup.notified() => {}
+                // The worker is told to stop a task only once all nodes have stopped routing to the
+                // task, or after a timeout. The next two branches wait for these two events.
+                _ = lowest.changed(), if waiting.is_some() || sent.withdrawal == Withdrawal::Awaited => {}
+                () = sleep_until(waiting) => {}
+                () = tokio::time::sleep_until(last_message + silence) => {
+                    return Err(Status::deadline_exceeded("received no message for too long"));
+                }
+            }
+        }
+    }
+
+    /// Sends a worker the changes in its inbox, and the stops of tasks that need no longer be delayed.
+    async fn send_pending(
+        &self,
+        id: NodeId,
+        session: u64,
+        assigned: &mut SentAssignments,
+        sent: &mut SentState,
+        to_worker: &mut ToWorker,
+    ) -> Result<(), Status> {
+        let (announced, mut pending) = self.inboxes.take(id, session);
+        if std::mem::take(&mut sent.needs_all_objects) {
+            (sent.objects, pending.objects) = (SentObjects::default(), NetworkObjectChanges::everything());
+        }
+        if !pending.objects.is_empty() {
+            for part in sent.objects.update(&announced, id, pending.objects) {
+                sent.unapplied = Some(part.revision);
+                send(to_worker, manager_message::Kind::NetworkObjects(part)).await?;
+            }
+            if sent.unapplied.is_none() {
+                // The worker needs no update, so record the latest revision as already applied by it.
+                self.inboxes.record(id, session, sent.objects.revision());
+            }
+        }
+        if self.verifies && std::mem::replace(&mut sent.verified, announced.tables.index) != announced.tables.index {
+            sent.objects.verify(&announced, id);
+        }
+        if pending.assignments || assigned.waits_until().is_some() {
+            self.send_changes(id, &announced, assigned, sent, to_worker).await?;
+        }
+        // A node that shuts down waits until all nodes have stopped routing to its tasks.
+        if let Some(node) = announced.tables.nodes.get(id).filter(|node| node.description.is_shutting_down)
+            && sent.withdrawal != Withdrawal::Confirmed
+        {
+            sent.withdrawal = Withdrawal::Awaited;
+            if self.routed() >= node.meta.version {
+                send(to_worker, manager_message::Kind::Withdrawn(Withdrawn {})).await?;
+                sent.withdrawal = Withdrawal::Confirmed;
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks the node as ready in the store, with its address and its description.
+    async fn register(&self, id: NodeId, addr: SocketAddr, hello: Hello) -> Result<(), Status> {
+        let description = read_description(&hello.description).map_err(|error| reject(id, &error))?;
+        let bulk_port = u16::try_from(hello.bulk_port).map_err(|_| Status::invalid_argument("invalid bulk port"))?;
+        let now = Timestamp::from_system(SystemTime::now());
+        self.change_node(id, |node| {
+            let addr = address_of(node, addr.ip()).to_string();
+            let since = if node.status.state == NodeState::Ready { node.status.since } else { now };
+            let status = NodeStatus { state: NodeState::Ready, addr, since, ..NodeStatus::default() };
+            Node { description: description.clone(), bulk_port, status, ..node.clone() }
+        })
+        .await
+    }
+
+    async fn change_node(&self, id: NodeId, change: impl Fn(&Node) -> Node) -> Result<(), Status> {
+        let changed = self.store.update(|tables| {
+            let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
+            let node = tables
+                .nodes
+                .get(id)
+                .ok_or_else(|| Status::permission_denied(format!("node {id} was removed from the cluster")))?;
+            let now = change(node);
+            let admitted = tables.cluster().map(|cluster| cluster.version.admit(now.description.cluster_version));
+            admitted.transpose().map_err(|error| Status::permission_denied(error.to_string()))?;
+            if now != **node {
+                check_keys(tables, &now).map_err(|error| reject(id, &error))?;
+                transaction.update(now);
+            }
+            Ok((transaction, ()))
+        });
+        changed.await.map_err(|error| match error {
+            UpdateError::Caller(status) => status,
+            UpdateError::Propose(error) => Status::unavailable(error.to_string()),
+        })
+    }
+
+    /// Sets the deadline for the node's next message to [`GRACE_PERIODS`] times `period` from now.
+    /// If `new` is true, `session` has just started and takes over the deadline. Otherwise, does
+    /// nothing unless the deadline already belongs to `session`.
+    fn extend_deadline(&self, id: NodeId, session: u64, period: Duration, new: bool) {
+        let at = Instant::now() + period * GRACE_PERIODS;
+        let mut deadlines = self.deadlines();
+        if new || deadlines.get(&id).is_some_and(|deadline| deadline.session == session) {
+            deadlines.insert(id, Deadline::new(at, session));
+        }
+    }
+
+    async fn handle(
+        &self,
+        id: NodeId,
+        session: u64,
+        message: WorkerMessage,
+        sent: &mut SentState,
+        to_worker: &mut ToWorker,
+    ) -> Result<(), Status> {
+        let current = self.deadlines().get(&id).map(|deadline| deadline.session);
+        if current.is_some_and(|current| current != session) {
+            return Err(Status::aborted("the node has started a newer session"));
+        }
+        // Do not act on a message of a node that was removed.
+        let state = self.store.view().nodes.get(id).map(|node| node.status.state).ok_or_else(|| removed(id))?;
+        // A node with an open session can still be marked as down, if a slow `mark_down` finished
+        // after the session began. End the session, because only a new one marks the node as ready
+        // again.
+        if current.is_none() || state == NodeState::Down {
+            return Err(Status::aborted("the node was marked as down: start a new session"));
+        }
+        self.extend_deadline(id, session, sent.period, false);
+        match message.kind {
+            Some(worker_message::Kind::Heartbeat(Heartbeat {})) => Ok(()),
+            Some(worker_message::Kind::Ping(Ping {})) => send(to_worker, manager_message::Kind::Pong(Pong {})).await,
+            Some(worker_message::Kind::Statuses(batch)) => self.statuses.queue(id, batch).await,
+            Some(worker_message::Kind::Description(bytes)) => {
+                let description = read_description(&bytes).map_err(|error| reject(id, &error))?;
+                self.change_node(id, |node| Node { description: description.clone(), ..node.clone() }).await
+            }
+            Some(worker_message::Kind::Attachments(wanted)) => {
+                for reply in attachments::handle(&self.store, id, wanted).await? {
+                    send(to_worker, manager_message::Kind::Attachment(reply)).await?;
+                }
+                Ok(())
+            }
+            Some(worker_message::Kind::NetworkObjectsApplied(applied)) => {
+                if sent.unapplied.is_some_and(|unapplied| unapplied <= applied.revision) {
+                    sent.unapplied = None;
+                }
+                // Commits after the last message have changed nothing for this node.
+                let revision = if sent.unapplied.is_none() { sent.objects.revision() } else { applied.revision };
+                self.inboxes.record(id, session, revision);
+                // A node with another version has other fields in its objects, and so other digests.
+                let version = self.store.view().nodes.get(id).map(|node| node.description.cluster_version);
+                if applied.digests.is_empty() || version != Some(ClusterVersion::LATEST) {
+                    return Ok(());
+                }
+                let digests =
+                    encoding::decode(&applied.digests).map_err(|error| Status::invalid_argument(error.to_string()))?;
+                let different = sent.objects.differences(&self.store.view(), applied.revision, &digests);
+                if different.is_empty() {
+                    return Ok(());
+                }
+                tracing::warn!(node = %id, networks = different.join(", "), "a node's network state differs from the leader's: resending the full state");
+                sent.needs_all_objects = true;
+                Ok(())
+            }
+            Some(worker_message::Kind::VolumesReleased(released)) => self.release_volumes(id, &released.ids).await,
+            Some(worker_message::Kind::WorkResult(bytes)) => self.record_result(id, &bytes).await,
+            Some(worker_message::Kind::LeaseRequest(request)) => match self.grant_leases(id, request.number).await {
+                Some(grant) => send(to_worker, manager_message::Kind::LeaseGrant(grant)).await,
+                None => Ok(()),
+            },
+            Some(worker_message::Kind::Hello(_)) => Err(Status::invalid_argument("unexpected message")),
+            // Ignore message types that were added in a later version of Skep.
+            None => Ok(()),
+        }
+    }
+
+    async fn record_result(&self, node: NodeId, bytes: &[u8]) -> Result<(), Status> {
+        let result: WorkResult =
+            encoding::decode(bytes).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let written = self.store.update(|tables| {
+            let now = Timestamp::from_system(SystemTime::now());
+            Ok::<_, std::convert::Infallible>((
+                managed_volumes::orders::record_result(tables, node, result.clone(), now),
+                (),
+            ))
+        });
+        written.await.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    /// Returns the leases of a node, or `None` if this manager cannot confirm that it still leads.
+    async fn grant_leases(&self, node: NodeId, number: u64) -> Option<LeaseGrant> {
+        let index = tokio::time::timeout(LEASE_READ_TIMEOUT, self.store.read_index()).await.ok()?.ok()?;
+        self.store.wait_applied(index, LEASE_READ_TIMEOUT).await.then_some(())?;
+        let tasks = leases::grants(&self.store.view(), node);
+        Some(LeaseGrant { number, tasks: tasks.iter().map(|task| task.to_bytes().to_vec()).collect() })
+    }
+
+    async fn release_volumes(&self, node: NodeId, ids: &[Vec<u8>]) -> Result<(), Status> {
+        let ids = ids.iter().filter_map(|id| CsiVolumeId::from_bytes(id)).collect();
+        let written = self.store.update(|tables| {
+            let mut tx = Transaction::new(Timestamp::from_system(SystemTime::now()));
+            csi_volumes::record_unpublished(tables, &mut tx, node, &ids);
+            Ok::<_, std::convert::Infallible>((tx, ()))
+        });
+        written.await.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    /// Sends a worker all changes to its assignments and settings.
+    async fn send_changes(
+        &self,
+        id: NodeId,
+        announced: &Announcement,
+        assigned: &mut SentAssignments,
+        sent: &mut SentState,
+        to_worker: &mut ToWorker,
+    ) -> Result<(), Status> {
+        let Announcement { tables, managers, heartbeat_period: period, .. } = announced;
+        let node = tables.nodes.get(id).ok_or_else(|| removed(id))?;
+        let lowest = *self.inboxes.lowest().borrow();
+        let now = Timestamp::from_system(SystemTime::now());
+        // The tasks of a removed service stop at once. A service that takes over their volumes only
+        // waits for them once the worker knows that they are stopping.
+        let is_removed = |task: &Task| tables.services.get(task.service_id).is_none_or(|service| service.removed);
+        let delay = |task: &Task| inboxes::stop_delayed_until(task, lowest, now).filter(|_| !is_removed(task));
+        for part in assigned.update(tables, id, delay) {
+            send(to_worker, manager_message::Kind::Assignments(part)).await?;
+        }
+        if *managers != sent.managers {
+            send(to_worker, manager_message::Kind::Managers(managers.clone())).await?;
+            sent.managers.clone_from(managers);
+        }
+        // Tell a demoted manager its new role only after it has left the Raft group.
+        let role = (node.spec.role == NodeRole::Manager || node.raft.is_none()).then_some(node.spec.role);
+        if let Some(role) = role.filter(|_| role != sent.role) {
+            send(to_worker, manager_message::Kind::Role(role.organizational_unit().into())).await?;
+            sent.role = Some(role);
+        }
+        if let Some(cluster) = tables.cluster() {
+            let (root, signing) = (&cluster.root_ca.certificate_pem, &cluster.signing_root().certificate_pem);
+            if (root, signing) != (&sent.trust.0, &sent.trust.1) {
+                let issuer = IssuerInfo::from_pem(signing).map_err(|error| Status::internal(error.to_string()))?;
+                let trust =
+                    Trust { root_certificate_pem: root.clone().into_bytes(), issuer_public_key: issuer.public_key };
+                send(to_worker, manager_message::Kind::Trust(trust)).await?;
+                sent.trust = (root.clone(), signing.clone());
+            }
+        }
+        if *period != sent.period {
+            let message = HeartbeatPeriod { milliseconds: millis(*period) };
+            send(to_worker, manager_message::Kind::HeartbeatPeriod(message)).await?;
+            sent.period = *period;
+        }
+        Ok(())
+    }
+}
+
+/// The state that was last sent to a worker.
+#[derive(Default)]
+struct SentState {
+    period: Duration,
+    managers: Managers,
+    role: Option<NodeRole>,
+    /// The trusted root certificate, and the root certificate that signs new certificates.
+    trust: (String, String),
+    objects: SentObjects,
+    /// The revision of the latest network update that was sent to the worker but not yet confirmed.
+    /// `None` if the worker has confirmed all updates.
+    unapplied: Option<u64>,
+    /// Whether the worker has turned out to have other objects than it was sent.
+    needs_all_objects: bool,
+    /// The log index at which the objects were last compared with the complete ones.
+    verified: u64,
+    withdrawal: Withdrawal,
+}
+
+/// The progress of taking the tasks of a node that shuts down out of load balancing.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Withdrawal {
+    #[default]
+    NotRequested,
+    Awaited,
+    Confirmed,
+}
+
+/// Returns the address at which other nodes reach `node`. This is normally `addr`, the source
+/// address of the node's session.
+///
+/// The worker on the leader's own node connects through the loopback interface. In this case,
+/// returns the IP address of the node's control address.
+fn address_of(node: &Node, addr: IpAddr) -> IpAddr {
+    // A socket that listens on `[::]` reports IPv4 peers as `::ffff:a.b.c.d`.
+    let addr = addr.to_canonical();
+    let as_manager = || node.raft.as_ref()?.addr.parse::<SocketAddr>().ok().map(|addr| addr.ip());
+    if addr.is_loopback() { as_manager().unwrap_or(addr) } else { addr }
+}
+
+fn removed(node: NodeId) -> Status {
+    Status::not_found(format!("node {node} was removed from the cluster"))
+}
+
+/// Returns the error for an invalid node description. Also logs a warning, because only a faulty or
+/// compromised node sends such a description.
+fn reject(node: NodeId, error: &dyn std::error::Error) -> Status {
+    tracing::warn!(%node, error = with_causes(error), "rejected a node's description");
+    Status::invalid_argument(error.to_string())
+}
+
+/// Waits until the given time, or forever if there is none.
+async fn sleep_until(time: Option<Timestamp>) {
+    match time {
+        Some(time) => tokio::time::sleep(time.since(Timestamp::from_system(SystemTime::now()))).await,
+        None => std::future::pending().await,
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+async fn next(from_worker: &mut FromWorker) -> Result<Option<WorkerMessage>, Status> {
+    from_worker.next().await.map_err(|error| Status::cancelled(format!("lost the connection to the worker: {error}")))
+}
+
+pub(crate) async fn send(to_worker: &mut ToWorker, kind: manager_message::Kind) -> Result<(), Status> {
+    let message = ManagerMessage { kind: Some(kind) };
+    to_worker
+        .send(&message)
+        .await
+        .map_err(|error| Status::cancelled(format!("lost the connection to the worker: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::node::{RaftMember, testing};
+
+    use super::*;
+
+    #[test]
+    fn leader_that_listens_on_ipv6_is_not_listed_with_a_loopback_address() {
+        let node = Node { raft: Some(RaftMember { raft_id: 1, addr: "[fd00::1]:2377".into() }), ..testing::node(1) };
+        assert_eq!(address_of(&node, "::ffff:127.0.0.1".parse().unwrap()).to_string(), "fd00::1");
+    }
+
+    #[test]
+    fn only_the_first_failure_to_mark_a_node_as_down_is_logged() {
+        let mut deadline = Deadline::new(Instant::now(), 1);
+        assert!(deadline.record_failure());
+        assert!(!deadline.record_failure());
+    }
+
+    #[test]
+    fn nodes_that_never_connected_do_not_slow_down_heartbeats() {
+        let (mut tables, mut transaction) = (Tables::default(), Transaction::new(Timestamp::NEVER));
+        for _ in 0..10 * HEARTBEATS_PER_SECOND {
+            transaction.create(Node::new(NodeId::random(), skep_model::NodeSpec::default()));
+        }
+        tables.apply_for_test(1, transaction).unwrap();
+        assert_eq!(heartbeat_period(&tables), heartbeat_period(&Tables::default()));
+    }
+}

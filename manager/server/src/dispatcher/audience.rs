@@ -1,0 +1,240 @@
+//! Finds the nodes that must hear about a change of the store. All other sessions stay asleep.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_manager_core::{allocator, managed_volumes, routes};
+use skep_model::overlay::NetworkObjectKey;
+use skep_model::scaling::ZONE_LABEL;
+use skep_model::{NetworkId, Node, NodeId, NodeRole, Object, Service, Task, TaskId};
+use skep_raft_store::{Change, Key, Tables};
+use skep_rpc::grpc::Managers;
+
+use super::heartbeat_period;
+use super::inboxes::Pending;
+use super::network_objects::{NetworkObjectChanges, is_mesh_in_use, keeps_containers, members, network_object, peer};
+
+/// Up to this number of nodes, each knows all others. Their tunnels are then open before tasks need them.
+const FULL_MESH_NODES_MAX: usize = 64;
+
+/// A state of the store, with the facts that all sessions need.
+pub(super) struct Announcement {
+    pub(super) tables: Arc<Tables>,
+    pub(super) heartbeat_period: Duration,
+    pub(super) managers: Managers,
+    /// The nodes that every node has as peers, or `None` for all nodes. Containers must be kept away from the
+    /// control port of managers, and from the VXLAN port of the members of unencrypted networks.
+    pub(super) common_peers: Option<BTreeSet<NodeId>>,
+}
+
+impl Announcement {
+    pub(super) fn new(tables: Arc<Tables>) -> Self {
+        let managers = || tables.nodes.find(Key::Manager);
+        let unencrypted = || tables.networks.find(Key::Unencrypted);
+        let is_full_mesh = tables.nodes.len() <= FULL_MESH_NODES_MAX
+            || (is_mesh_in_use(&tables) && unencrypted().any(|it| it.spec.ingress));
+        let exposed = managers().map(|node| node.id).chain(unencrypted().flat_map(|it| members(&tables, it.id)));
+        Self {
+            heartbeat_period: heartbeat_period(&tables),
+            managers: Managers {
+                addrs: managers().filter_map(|node| node.raft.as_ref()).map(|raft| raft.addr.clone()).collect(),
+                ids: managers()
+                    .filter(|node| node.role() == NodeRole::Manager)
+                    .map(|node| node.id.to_bytes().to_vec())
+                    .collect(),
+            },
+            common_peers: (!is_full_mesh).then(|| exposed.collect()),
+            tables: tables.clone(),
+        }
+    }
+
+    /// Returns the announcement of a later state, and the nodes for which it changes something.
+    pub(super) fn next(&self, tables: Arc<Tables>) -> (Self, Audience) {
+        let (next, mut audience) = (Self::new(tables), Audience::default());
+        let (before, tables) = (&*self.tables, &*next.tables);
+        audience.are_settings_new = (self.heartbeat_period, &self.managers) != (next.heartbeat_period, &next.managers);
+        match (&self.common_peers, &next.common_peers) {
+            (Some(old), Some(new)) => audience.for_all.keys.extend((old ^ new).into_iter().map(NetworkObjectKey::Peer)),
+            (old, new) => audience.for_all.everything = old.is_some() != new.is_some(),
+        }
+        audience.for_all.everything |= is_mesh_in_use(before) != is_mesh_in_use(tables);
+        let changes = tables.changes_since(before);
+        changes.iter().for_each(|change| audience.add(before, &next, change));
+        if !changes.is_empty() {
+            for tables in [before, tables] {
+                audience.assigned.extend(
+                    managed_volumes::unfinished(tables).flat_map(|it| managed_volumes::needed_nodes(tables, it)),
+                );
+            }
+        }
+        audience.resolve_networks(tables);
+        (next, audience)
+    }
+}
+
+/// What each node must hear about.
+#[derive(Debug, Default)]
+pub(super) struct Audience {
+    are_settings_new: bool,
+    /// The nodes whose tasks, volumes or role may have changed.
+    assigned: BTreeSet<NodeId>,
+    for_all: NetworkObjectChanges,
+    for_networks: BTreeMap<NetworkId, BTreeSet<NetworkObjectKey>>,
+    for_proxies: BTreeSet<NetworkObjectKey>,
+    /// The peers for the nodes with tasks in the ingress network, which get connections from all nodes.
+    for_ingress_members: BTreeSet<NetworkObjectKey>,
+    for_nodes: BTreeMap<NodeId, NetworkObjectChanges>,
+}
+
+impl Audience {
+    /// Returns the nodes to wake, or `None` for all.
+    pub(super) fn nodes(&self) -> Option<BTreeSet<NodeId>> {
+        let nodes = self.assigned.iter().chain(self.for_nodes.keys());
+        (!self.are_settings_new && self.for_all.is_empty()).then(|| nodes.copied().collect())
+    }
+
+    /// Adds the changes for `node` to `pending`. Returns whether they include network objects.
+    pub(super) fn deliver(&self, node: NodeId, pending: &mut Pending) -> bool {
+        pending.assignments |= self.are_settings_new || self.assigned.contains(&node);
+        let changes = self.for_nodes.get(&node).into_iter().chain([&self.for_all]).filter(|it| !it.is_empty());
+        changes.map(|changes| pending.objects.extend(changes)).count() > 0
+    }
+
+    fn add(&mut self, earlier: &Tables, next: &Announcement, change: &Change) {
+        let tables = &*next.tables;
+        match (&change.before, &change.after) {
+            // The allocation cursor of a network changes with every address, and is not sent to nodes.
+            (Some(Object::Network(before)), Some(Object::Network(after)))
+                if network_object(before) == network_object(after) =>
+            {
+                return;
+            }
+            (Some(Object::Cluster(before)), Some(Object::Cluster(after))) => {
+                let [before, after] =
+                    [before, after].map(|it| ((&it.spec.encryption_config, it.version), (&it.root_ca, &it.next_root)));
+                self.for_all.everything |= before.0 != after.0;
+                self.are_settings_new |= before != after;
+                return;
+            }
+            (Some(Object::Service(before)), Some(Object::Service(after)))
+                if before.spec.locality() != after.spec.locality() || before.spec.targets() != after.spec.targets() =>
+            {
+                tables.tasks_of_service(after.id).for_each(|task| self.add_task(task));
+            }
+            _ => {}
+        }
+        for object in change.versions() {
+            match object {
+                Object::Task(task) => {
+                    self.assigned.extend(task.node_id);
+                    self.add_task(task);
+                }
+                Object::Service(service) => self.add_service(tables, service),
+                Object::NetworkAttachment(it) => {
+                    self.add_member(it.node, it.network, NetworkObjectKey::Attachment(it.id))
+                }
+                Object::Node(node) => self.add_node(earlier, next, node.id),
+                Object::Network(network) if network.spec.ingress => self.for_all.everything = true,
+                Object::Network(it) => {
+                    self.for_networks.entry(it.id).or_default().extend([NetworkObjectKey::Network(it.id)])
+                }
+                Object::Cluster(_) => (self.are_settings_new, self.for_all.everything) = (true, true),
+                Object::Certificate(it) => drop(self.for_proxies.insert(NetworkObjectKey::Certificate(it.id))),
+                Object::RouteSettings(_) => drop(self.for_proxies.insert(NetworkObjectKey::ProxySettings)),
+                Object::CsiVolume(volume) => {
+                    self.assigned.extend(volume.publish_status.iter().map(|status| status.node))
+                }
+                Object::ManagedVolume(volume) => self.assigned.extend(volume.copies.iter().map(|copy| copy.node)),
+                Object::Operation(_)
+                | Object::BackupTarget(_)
+                | Object::Secret(_)
+                | Object::Config(_)
+                | Object::Application(_)
+                | Object::Release(_)
+                | Object::User(_)
+                | Object::AlertReceiver(_) => {}
+            }
+        }
+    }
+
+    fn add_task(&mut self, task: &Task) {
+        let Some(node) = task.node_id.filter(|_| !task.status.state.is_terminal()) else { return };
+        task.networks.iter().for_each(|it| self.add_member(node, it.network, NetworkObjectKey::Task(task.id)));
+    }
+
+    /// Adds an object on `node` for the members of its network. The node may just have left the network.
+    fn add_member(&mut self, node: NodeId, network: NetworkId, key: NetworkObjectKey) {
+        self.for_networks.entry(network).or_default().insert(key);
+        self.for_nodes.entry(node).or_default().keys.insert(key);
+    }
+
+    fn add_service(&mut self, tables: &Tables, service: &Service) {
+        let named = service.spec.task_template.networks.iter().filter_map(|it| it.target.parse().ok());
+        let ingress = allocator::ingress(tables).filter(|_| service.spec.mesh_ports().next().is_some());
+        for network in named.chain(ingress.map(|network| network.id)) {
+            self.for_networks.entry(network).or_default().insert(NetworkObjectKey::Service(service.id));
+        }
+        self.for_proxies.extend((!service.spec.routes.is_empty()).then_some(NetworkObjectKey::Routes(service.id)));
+    }
+
+    fn add_node(&mut self, earlier: &Tables, next: &Announcement, id: NodeId) {
+        let (tables, key) = (&*next.tables, NetworkObjectKey::Peer(id));
+        let [before, after] =
+            [earlier, tables].map(|tables| tables.nodes.get(id).map(|node| (peer(tables, node), for_tasks(node))));
+        self.assigned.insert(id);
+        if before == after {
+            return;
+        }
+        let [before, after] = [before, after].map(|it| it.map(|(_, facts)| facts));
+        let own = self.for_nodes.entry(id).or_default();
+        own.keys.insert(key);
+        own.everything |= before.map(|it| it.1) != after.map(|it| it.1);
+        let mut networks = BTreeSet::new();
+        for task in tables.tasks_of_node(id).filter(|task| !task.status.state.is_terminal()) {
+            networks.extend(task.networks.iter().map(|joined| joined.network));
+            if before != after {
+                self.add_task(task);
+            }
+        }
+        for attachment in tables.attachments.find(Key::Node(id)) {
+            networks.insert(attachment.network);
+            self.add_member(id, attachment.network, NetworkObjectKey::Attachment(attachment.id));
+        }
+        networks.into_iter().for_each(|network| _ = self.for_networks.entry(network).or_default().insert(key));
+        self.for_ingress_members.insert(key);
+        self.for_all.keys.extend(next.common_peers.as_ref().is_none_or(|all| all.contains(&id)).then_some(key));
+    }
+
+    /// Replaces the networks and the proxies by their nodes.
+    fn resolve_networks(&mut self, tables: &Tables) {
+        let ingress = allocator::ingress(tables).map(|network| network.id);
+        let mut add = |nodes: &mut dyn Iterator<Item = NodeId>, keys: &BTreeSet<NetworkObjectKey>| {
+            if !keys.is_empty() {
+                BTreeSet::from_iter(nodes)
+                    .into_iter()
+                    .for_each(|node| self.for_nodes.entry(node).or_default().keys.extend(keys));
+            }
+        };
+        for (&network, keys) in &self.for_networks {
+            match Some(network) == ingress && is_mesh_in_use(tables) {
+                true => self.for_all.keys.extend(keys),
+                false => add(&mut members(tables, network), keys),
+            }
+        }
+        add(&mut routes::proxies(tables).map(|attachment| attachment.node), &self.for_proxies);
+        add(&mut ingress.into_iter().flat_map(|network| members(tables, network)), &self.for_ingress_members);
+    }
+}
+
+/// Returns the facts about a node that are part of the network objects of its tasks.
+fn for_tasks(node: &Node) -> (bool, Option<&String>, &String, &skep_model::resources::Platform, &BTreeSet<TaskId>) {
+    let description = &node.description;
+    (
+        keeps_containers(node),
+        node.spec.labels.get(ZONE_LABEL),
+        &description.hostname,
+        &description.platform,
+        &description.exited_tasks,
+    )
+}

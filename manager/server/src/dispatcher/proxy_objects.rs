@@ -1,0 +1,64 @@
+//! Computes the routes, certificates and settings for the nodes that have a proxy.
+
+use skep_manager_core::routes;
+use skep_model::certificate::Certificate;
+use skep_model::overlay::{NetworkObject, NetworkObjectKey};
+use skep_model::proxy::{ProxySettings, ServedCertificate, ServedRoute, ServiceRoutes};
+use skep_model::route::{Route, RouteSecret};
+use skep_model::{SecretBytes, Service};
+use skep_raft_store::{Key, Tables};
+
+/// Returns the keys of all objects that a proxy needs.
+pub(super) fn keys(tables: &Tables) -> impl Iterator<Item = NetworkObjectKey> {
+    let services = tables.services.find(Key::Routes).map(|service| NetworkObjectKey::Routes(service.id));
+    let certificates = tables.certificates.iter().map(|certificate| NetworkObjectKey::Certificate(certificate.id));
+    services.chain(certificates).chain([NetworkObjectKey::ProxySettings])
+}
+
+/// Returns the object with this key, if it exists and is one for proxies.
+pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObject> {
+    match key {
+        NetworkObjectKey::ProxySettings => {
+            let (cluster, trusted_proxies) = (tables.cluster()?.id, routes::settings(tables).trusted_proxies);
+            let keys = tables.route_settings.iter().flat_map(|stored| &stored.ticket_keys);
+            let ticket_keys = keys.map(|key| key.secret.clone()).collect();
+            Some(NetworkObject::ProxySettings(ProxySettings { cluster, trusted_proxies, ticket_keys }))
+        }
+        NetworkObjectKey::Routes(id) => service_routes(tables, tables.services.get(id)?).map(NetworkObject::Routes),
+        NetworkObjectKey::Certificate(id) => Some(NetworkObject::Certificate(served(tables.certificates.get(id)?))),
+        NetworkObjectKey::Peer(_)
+        | NetworkObjectKey::Network(_)
+        | NetworkObjectKey::Service(_)
+        | NetworkObjectKey::Task(_)
+        | NetworkObjectKey::NearTask(_)
+        | NetworkObjectKey::Attachment(_) => None,
+    }
+}
+
+fn service_routes(tables: &Tables, service: &Service) -> Option<ServiceRoutes> {
+    if service.removed || service.spec.routes.is_empty() {
+        return None;
+    }
+    let content = |secret: &Option<RouteSecret>| {
+        let stored = secret.as_ref().and_then(|secret| tables.secrets.get(secret.id?));
+        stored.map(|stored| stored.spec.data.clone()).unwrap_or_default()
+    };
+    let served = |route: &Route| ServedRoute {
+        route: route.clone(),
+        users: content(&route.basic_auth),
+        certificate_pem: content(&route.certificate),
+    };
+    let routes = service.spec.routes.iter().map(served).collect();
+    Some(ServiceRoutes { id: service.id, name: service.spec.name.clone(), routes })
+}
+
+fn served(certificate: &Certificate) -> ServedCertificate {
+    let issued = certificate.issued.as_ref();
+    let pem = issued.map(|issued| [issued.chain_pem.as_bytes(), b"\n", issued.key_pem.expose()].concat());
+    ServedCertificate {
+        id: certificate.id,
+        host: certificate.host.clone(),
+        pem: SecretBytes::new(pem.unwrap_or_default()),
+        challenge: certificate.challenge.clone(),
+    }
+}

@@ -1,0 +1,119 @@
+use skep_model::backup::Location;
+use skep_model::managed_volume::{VolumeCopy, VolumeUser};
+use skep_model::node::testing;
+use skep_model::service::{Dependency, DependencyCondition, Endpoint};
+use skep_model::{CopyId, Meta, SecretBytes, ServiceId, ServiceMode, ServiceSpec};
+
+use super::*;
+
+fn plan(objects: Vec<Object>, listing: Vec<Backup>) -> (Vec<Object>, RecoveryReport) {
+    let target = BackupTarget {
+        id: BackupTarget::ID,
+        meta: Meta::default(),
+        location: Location::Directory { node: NodeId::from_u128(9), path: "/backups".into() },
+        key: SecretBytes::default(),
+        master_key: SecretBytes::default(),
+        is_read_only: false,
+        cluster_backups: Vec::new(),
+        cluster_attempt: Attempt::default(),
+        prune_attempt: Attempt::default(),
+        verify_attempt: Attempt::default(),
+    };
+    Recovery { objects, listing, target, batch: 100, now: Timestamp::from_nanos(1000) }.plan(&testing::node(9))
+}
+
+fn backup(volume: &str, replica: &str, time: i64) -> Backup {
+    let (snapshot, time) = (format!("{volume}@{time}"), Timestamp::from_nanos(time));
+    Backup { snapshot, volume: volume.into(), replica: replica.into(), time, ..Backup::default() }
+}
+
+/// Returns a volume that was created at time 10, with a current copy on `node` and a standby copy.
+fn volume(name: &str, node: u128, slot: Slot, backups: &[Backup]) -> Object {
+    let copy = |node, state| VolumeCopy::new(CopyId::from_u128(node), &testing::node(node), state);
+    let users = [VolumeUser { service: "db".into(), slot }].into();
+    let copies = vec![VolumeCopy { users, ..copy(node, CopyState::Current) }, copy(8, CopyState::Standby)];
+    let meta = Meta { created_at: Timestamp::from_nanos(10), ..Meta::default() };
+    ManagedVolume { meta, copies, backups: backups.to_vec(), ..ManagedVolume::new(name) }.into()
+}
+
+fn service(name: &str, change: impl FnOnce(&mut ServiceSpec)) -> Object {
+    let mut spec = ServiceSpec { name: name.into(), ..ServiceSpec::default() };
+    change(&mut spec);
+    Object::from(Service {
+        id: ServiceId::from_u128(1),
+        meta: Meta::default(),
+        spec,
+        previous_spec: None,
+        endpoint: Endpoint::default(),
+        update_status: None,
+        job_status: None,
+        removed: false,
+        awaits_dependencies: false,
+        stopped: false,
+        schedule_status: Default::default(),
+        one_off: None,
+        moving: BTreeSet::new(),
+        scaling: skep_model::scaling::ScalingStatus::default(),
+    })
+}
+
+#[test]
+fn each_copy_is_restored_from_its_newest_backup_in_the_repository() {
+    let (first, global) = (Slot::Replica(1), Slot::Node(NodeId::from_u128(1)));
+    let objects = vec![
+        service("db", |_| ()),
+        volume("data", 1, first, &[backup("data", "1", 20)]),
+        volume("wal", 1, first, &[]),
+        volume("uploads", 2, first, &[backup("uploads", "1", 20), backup("uploads", "1", 40)]),
+        volume("reused-name", 2, first, &[]),
+        volume("logs", 1, global, &[]),
+    ];
+    let listed =
+        [("reused-name", "1", 5), ("data", "1", 20), ("uploads", "1", 20), ("data", "1", 30), ("wal", "1", 30)];
+    let listed = listed.into_iter().chain([("logs", "n1", 30), ("data", "2", 35)]);
+    let (objects, report) =
+        plan(objects, listed.map(|(volume, replica, time)| backup(volume, replica, time)).collect());
+    let kinds: Vec<_> = objects.iter().map(|object| object.key().kind()).collect();
+    assert_eq!(kinds[5..], ["ManagedVolume", "Service", "Operation", "Operation"]);
+    let mut restored = Vec::new();
+    for object in &objects {
+        if let Object::Operation(operation) = object
+            && let Request::Restore { volumes, .. } = &operation.request
+        {
+            assert_eq!(Some(operation.batch), report.batch);
+            restored.push(Vec::from_iter(volumes.iter().map(|it| it.snapshot.as_str())));
+        } else if let Object::ManagedVolume(volume) = object {
+            assert_eq!(Vec::from_iter(volume.copies.iter().map(|copy| copy.state)), [CopyState::Current]);
+        }
+    }
+    assert_eq!(restored, [vec!["data@30", "wal@30"], vec!["uploads@20"]]);
+    assert_eq!((report.empty_volumes, report.skipped_volumes), (["reused-name".into()].into(), ["logs".into()].into()));
+}
+
+#[test]
+fn only_jobs_that_services_wait_for_run_again() {
+    let job =
+        |spec: &mut ServiceSpec| spec.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    let after = |name: &'static str| {
+        let condition = DependencyCondition::ServiceCompletedSuccessfully;
+        move |spec: &mut ServiceSpec| {
+            spec.depends_on = vec![Dependency { service: name.into(), condition, optional: false }]
+        }
+    };
+    let pin = |spec: &mut ServiceSpec| {
+        Arc::make_mut(&mut spec.task_template).placement.constraints = vec!["node.hostname==n1".into()];
+    };
+    let jobs = [service("import", job), service("migrate", job)];
+    let others = [service("orphan", after("removed")), service("pinned", pin), service("web", after("migrate"))];
+    let (objects, report) = plan(jobs.into_iter().chain(others).collect(), Vec::new());
+    let names = |is_wanted: fn(&Service) -> bool| {
+        Vec::from_iter(objects.iter().filter_map(|object| match object {
+            Object::Service(service) if is_wanted(service) => Some(service.spec.name.clone()),
+            _ => None,
+        }))
+    };
+    assert_eq!(names(|service| service.stopped), ["import"]);
+    assert_eq!(names(|service| service.awaits_dependencies), ["web"]);
+    assert_eq!(report.unplaced_services, [("pinned".into(), "node.hostname==n1".into())].into());
+    assert_eq!(report.batch, None);
+}

@@ -1,0 +1,77 @@
+//! Writes the leader's decisions to the store.
+
+use std::time::Duration;
+
+use skep_manager_core::access;
+use skep_manager_core::control::{Command, RequestId, change};
+use skep_manager_core::outcome::{ControlError, ControlErrorKind, Outcome};
+use skep_manager_core::quorum::Quorum;
+use skep_model::{Timestamp, UserId};
+use skep_raft_store::{ProposeError, Store, Tables, Transaction, UpdateError};
+use tokio::time::Instant;
+
+/// How long a demotion waits for answers from the managers that would remain.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Validates a command and writes its change. Returns once the change is applied on this manager.
+/// If the state changes in the meantime, the command is validated again. `user` is `None` for root.
+pub(crate) async fn execute(
+    store: &Store,
+    request: RequestId,
+    user: Option<UserId>,
+    command: Command,
+    now: Timestamp,
+) -> Result<Outcome, ControlError> {
+    let checked_change = |tables: &Tables, quorum: &Quorum| {
+        let (transaction, outcome) =
+            skep_raft_store::compute(|| change(tables, quorum, request, command.clone(), now))?;
+        user.map_or(Ok(()), |user| access::check(tables, user, &transaction)).map(|()| (transaction, outcome))
+    };
+    let outcome = update_with_quorum(store, checked_change).await?;
+    if let Command::RemoveNode { id, force } = command {
+        tracing::info!(node = %id, force, "removed a node from the cluster");
+    }
+    Ok(outcome)
+}
+
+/// Writes the transaction of `plan`, which may demote a manager.
+///
+/// A manager that has just stopped still looks healthy. Therefore, only managers count that answer
+/// the leader after this call. It waits for them if `plan` needs their answers.
+pub(crate) async fn update_with_quorum<T>(
+    store: &Store,
+    plan: impl Fn(&Tables, &Quorum) -> Result<(Transaction, T), ControlError>,
+) -> Result<T, ControlError> {
+    let start = Instant::now();
+    loop {
+        let written = store.update(|tables| {
+            let (voters, reachable) = (store.voters(), store.reachable(start.elapsed()));
+            let quorum = Quorum { leader: store.raft_id(), voters, reachable, ..Quorum::default() };
+            let planned = plan(tables, &quorum);
+            match quorum.has_refused.into_inner() {
+                true if !store.leadership().borrow().is_leader => Err(ControlError::not_leader()),
+                true if start.elapsed() < ANSWER_TIMEOUT => Ok((Transaction::default(), None)),
+                _ => planned.map(|(transaction, outcome)| (transaction, Some(outcome))),
+            }
+        });
+        match written.await.map_err(to_control_error)? {
+            Some(outcome) => return Ok(outcome),
+            None => tokio::time::sleep(ANSWER_POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Converts the error of a write to the error of a command.
+pub(crate) fn to_control_error(error: UpdateError<ControlError>) -> ControlError {
+    let error = match error {
+        UpdateError::Caller(error) => return error,
+        UpdateError::Propose(error) => error,
+    };
+    match error {
+        ProposeError::Refused(rejection) => rejection.into(),
+        ProposeError::NotLeader { .. } => ControlError::new(ControlErrorKind::NotLeader, error),
+        ProposeError::TooLarge(_) => ControlError::invalid(error),
+        ProposeError::TimedOut(_) | ProposeError::Stopped(_) => ControlError::new(ControlErrorKind::Unknown, error),
+    }
+}

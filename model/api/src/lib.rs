@@ -1,0 +1,87 @@
+//! The requests and responses of the Docker Engine API, for the daemon and for the client.
+//!
+//! The types contain the fields that Skep uses, with the names from Docker's API documentation. Use
+//! [`json::read`] to deserialize them, because Docker clients and daemons may send `null` instead
+//! of omitting a field.
+
+pub mod application;
+pub mod backup;
+pub mod build;
+pub mod commands;
+pub mod container;
+pub mod event;
+pub mod exec;
+pub mod image;
+pub mod json;
+pub mod managed_volume;
+pub mod monitoring;
+pub mod network;
+pub mod node;
+pub mod operation;
+pub mod payload;
+pub mod progress;
+pub mod route;
+pub mod service;
+pub mod stats;
+pub mod swarm;
+pub mod system;
+pub mod task;
+pub mod team;
+pub mod usage;
+pub mod volume;
+
+use serde::{Deserialize, Serialize, Serializer};
+
+/// An empty JSON object. The API represents a set as a map from its elements to empty objects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Empty {}
+
+/// The schema of an object that Docker's API specification describes, such as a `ServiceSpec`.
+#[cfg(feature = "schema")]
+type EngineApiObject = serde_json::Map<String, serde_json::Value>;
+
+/// The response to a request that creates a container, an exec, an image or a network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Created {
+    pub id: String,
+}
+
+/// The response to a request that creates a secret or config.
+///
+/// Docker's API specification calls the field `Id`, but dockerd sends `ID`. Some clients fail if
+/// the response contains both.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CreatedObject {
+    #[serde(rename = "ID")]
+    pub id: String,
+}
+
+/// An error response.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ErrorMessage {
+    pub message: String,
+}
+
+/// The version of an object in the cluster state. A request to update the object must contain its
+/// current version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Version {
+    pub index: u64,
+}
+
+/// Serializes an empty list, map or string as `null`.
+fn null_if_empty<T: Serialize + Default + PartialEq, S: Serializer>(
+    value: &T,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    if is_default(value) { serializer.serialize_none() } else { value.serialize(serializer) }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -1,0 +1,184 @@
+//! Applications and their releases.
+//!
+//! An application's current release determines its services. The leader changes all of them in one
+//! transaction, and then watches the [`Rollout`] until they run or one of them fails (ADR 47).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use skep_encoding::Extensible;
+
+use crate::id::{TaskId, ids};
+use crate::meta::Meta;
+use crate::units::Nanos;
+use crate::version::ClusterVersion;
+use crate::{CsiVolumeSpec, NetworkSpec, ServiceSpec, Timestamp};
+
+ids! {
+    /// The ID of an application.
+    ApplicationId,
+    /// The ID of a release. Users know a release by its number.
+    ReleaseId,
+}
+
+/// The cluster version that introduced applications.
+pub const SINCE: ClusterVersion = ClusterVersion(2);
+/// Number of releases that are kept for each application. The last successful one is kept in addition.
+pub const RELEASES_MAX: usize = 10;
+/// The default for [`Rollout::timeout`].
+pub const TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(300);
+/// The length of a [`Probation`].
+pub const PROBATION_PERIOD: Duration = Duration::from_secs(300);
+
+/// A group of services that are deployed and rolled back together.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct Application {
+    pub id: ApplicationId,
+    pub meta: Meta,
+    pub name: String,
+    /// The number of the release that the services run, or are being updated to.
+    pub current: u64,
+    /// `None` once the services have reached the current release, or the cluster has given up.
+    pub rollout: Option<Rollout>,
+    /// Whether the application is being removed. It has no releases then, and is deleted with its
+    /// networks, secrets and configs once its tasks have stopped.
+    #[added]
+    pub removed: bool,
+    /// The releases that have succeeded recently, oldest first.
+    #[added]
+    pub probations: Vec<Probation>,
+}
+
+/// The time after a successful rollout in which a crashing service still fails the release.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct Probation {
+    /// The number of the release.
+    pub release: u64,
+    pub started_at: Timestamp,
+    /// The names of the services that the release has changed.
+    pub services: BTreeSet<String>,
+    /// The state to return to if the release fails. `None` keeps the failed state.
+    pub fallback: Option<Fallback>,
+}
+
+/// The update of an application's services to its current release.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct Rollout {
+    pub started_at: Timestamp,
+    /// The rollout fails if no task starts to run or completes for this long.
+    pub timeout: Nanos,
+    /// The names of the services that must become ready. Problems of others do not fail the rollout.
+    pub services: BTreeSet<String>,
+    /// The state to return to if the rollout fails. `None` keeps the failed state.
+    pub fallback: Option<Fallback>,
+    /// The number of the failed release, if this rollout is the return from it.
+    pub undoes: Option<u64>,
+}
+
+/// The last state of an application that is known to work.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct Fallback {
+    pub release: u64,
+    /// The spec of that release, with later changes such as `service scale`.
+    pub spec: Arc<ApplicationSpec>,
+}
+
+/// One version of an application.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct Release {
+    pub id: ReleaseId,
+    pub meta: Meta,
+    pub application: ApplicationId,
+    /// Counts the releases of the application, from 1.
+    pub number: u64,
+    pub spec: Arc<ApplicationSpec>,
+    pub origin: Origin,
+    pub reason: ReleaseReason,
+    pub state: ReleaseState,
+}
+
+/// Everything that is needed to deploy an application again.
+#[derive(Clone, Debug, Default, PartialEq, Extensible)]
+pub struct ApplicationSpec {
+    pub services: Vec<ApplicationService>,
+    /// The networks to create if they do not exist. External ones are not listed.
+    pub networks: Vec<NetworkSpec>,
+    /// The cluster volumes to create if they do not exist.
+    pub volumes: Vec<CsiVolumeSpec>,
+}
+
+/// A service of a release.
+#[derive(Clone, Debug, Default, PartialEq, Extensible)]
+pub struct ApplicationService {
+    /// Refers to secrets and configs by ID, because that selects their version. Refers to networks
+    /// by name, so that they can be created again. Has no registry credentials.
+    pub spec: ServiceSpec,
+    /// The client's digest of the files and options from which it has built the image. Empty if the
+    /// image was not built.
+    pub build_digest: String,
+}
+
+/// The author of a release, as reported by the client.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Origin {
+    /// `USER@HOST`.
+    pub user: String,
+    /// The Git commit, with the suffix `-dirty` if files differ from it. Empty outside of a repository.
+    pub commit: String,
+}
+
+/// The command that created a release.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub enum ReleaseReason {
+    #[default]
+    Deployment,
+    /// A return to the release with this number.
+    Rollback(u64),
+    /// A new version of the secret with this name.
+    SecretRotation(String),
+}
+
+/// The result of a release's rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub enum ReleaseState {
+    #[default]
+    Deploying,
+    Succeeded,
+    Failed(ReleaseFailure),
+    /// A later release began before this one had succeeded or failed.
+    Replaced,
+}
+
+/// The reason why a release failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ReleaseFailure {
+    pub cause: String,
+    /// The task whose log may explain the failure.
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub task: Option<TaskId>,
+    /// The reason why the return to the last good release failed, too. Empty if it did not.
+    pub rollback_error: String,
+    /// The problem that the failed service had. A rollback usually ends it.
+    #[added]
+    pub problem: Option<Box<crate::problem::Problem>>,
+    /// The number of the release to which the cluster has returned after the release had already
+    /// succeeded. No client has seen such a rollback.
+    #[added]
+    pub late_rollback_to: Option<u64>,
+}
+
+impl ApplicationSpec {
+    /// Returns the service with this name, which includes the prefix of the application.
+    #[must_use]
+    pub fn service(&self, name: &str) -> Option<&ApplicationService> {
+        self.services.iter().find(|service| service.spec.name == name)
+    }
+}

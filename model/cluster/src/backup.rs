@@ -1,0 +1,169 @@
+//! The target of backups, and the records of the backups in it (ADR 52).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::tz::TimeZone;
+use skep_encoding::Extensible;
+
+use crate::id::{NodeId, ids};
+use crate::managed_volume::Attempt;
+use crate::meta::Meta;
+use crate::units::{ByteSize, Nanos};
+use crate::volume_policy::Retention;
+use crate::{SecretBytes, Timestamp};
+
+/// How long a backup that a user has requested is kept, whatever the [`Retention`] says.
+const MANUAL_KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+const SECONDS_PER_HOUR: i64 = 3600;
+const SECONDS_PER_DAY: i64 = 24 * SECONDS_PER_HOUR;
+
+ids! {
+    /// The ID of the backup target.
+    BackupTargetId,
+}
+
+/// The restic repository that receives all backups of the cluster. There is at most one.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct BackupTarget {
+    pub id: BackupTargetId,
+    pub meta: Meta,
+    pub location: Location,
+    /// The key that the user keeps: restic's password. It also encrypts the cluster's state inside
+    /// the repository. Only managers know it.
+    pub key: SecretBytes,
+    /// The repository's master key, in restic's JSON format. A node gets it while it makes or
+    /// restores a backup. It does not decrypt the cluster's state.
+    pub master_key: SecretBytes,
+    /// Whether the cluster only restores from the target, as in a drill.
+    pub is_read_only: bool,
+    /// The backups of the cluster's state and images, oldest first.
+    pub cluster_backups: Vec<Backup>,
+    pub cluster_attempt: Attempt,
+    pub prune_attempt: Attempt,
+    pub verify_attempt: Attempt,
+}
+
+impl BackupTarget {
+    pub const ID: BackupTargetId = BackupTargetId::from_u128(1);
+}
+
+/// The place of a repository.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum Location {
+    /// An absolute path on a node.
+    Directory {
+        node: NodeId,
+        path: String,
+    },
+    S3(S3Location),
+}
+
+/// A repository in a bucket of Amazon S3 or a compatible service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct S3Location {
+    /// The scheme, host and port, such as `https://s3.eu-central-1.amazonaws.com`.
+    pub endpoint: String,
+    pub region: String,
+    pub bucket: String,
+    /// The path in the bucket, without a slash at either end. May be empty.
+    pub prefix: String,
+    pub access_key_id: String,
+    pub secret_access_key: SecretBytes,
+}
+
+/// A backup of one copy of a volume, or of the cluster's state: a snapshot in restic's terms.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct Backup {
+    /// The ID of the snapshot: 64 hexadecimal digits.
+    pub snapshot: String,
+    /// The name of the volume. Empty for the cluster's state.
+    pub volume: String,
+    /// See [`crate::managed_volume::VolumeCopy::replica`].
+    pub replica: String,
+    pub time: Timestamp,
+    /// The total size of the files.
+    pub size: ByteSize,
+    /// The number of bytes that the backup added to the repository.
+    pub added: ByteSize,
+    /// The time for which the service was frozen.
+    pub pause: Nanos,
+    /// Whether a user requested the backup.
+    pub is_manual: bool,
+}
+
+impl Backup {
+    /// Returns the start of the snapshot's ID, as restic shows it.
+    #[must_use]
+    pub fn short_id(&self) -> &str {
+        self.snapshot.get(..8).unwrap_or(&self.snapshot)
+    }
+}
+
+impl Retention {
+    /// Returns the backups that are no longer needed. `backups` must be sorted oldest first. The
+    /// backups of each replica count separately, and the newest one is always kept.
+    #[must_use]
+    pub fn expired(self, backups: &[Backup], now: Timestamp) -> Vec<&Backup> {
+        let replicas: BTreeSet<&str> = backups.iter().map(|backup| backup.replica.as_str()).collect();
+        let mut expired = Vec::new();
+        for replica in replicas {
+            let counts = [self.hourly, self.daily, self.weekly, self.monthly, self.yearly];
+            let mut rules = counts.map(|count| (count, None));
+            for (index, backup) in backups.iter().rev().filter(|backup| backup.replica == replica).enumerate() {
+                let mut is_kept = index < self.last.max(1) as usize;
+                is_kept |= backup.is_manual && now.since(backup.time) < MANUAL_KEPT_FOR;
+                for ((left, last), period) in rules.iter_mut().zip(periods(backup.time)) {
+                    if *left > 0 && *last != Some(period) {
+                        (*left, *last, is_kept) = (*left - 1, Some(period), true);
+                    }
+                }
+                expired.extend((!is_kept).then_some(backup));
+            }
+        }
+        expired
+    }
+}
+
+/// Returns the numbers of the hour, day, week, month and year of a time. Weeks begin on Monday.
+fn periods(time: Timestamp) -> [i64; 5] {
+    let second = time.as_nanos().div_euclid(1_000_000_000);
+    let day = second.div_euclid(SECONDS_PER_DAY);
+    let date = TimeZone::UTC.to_datetime(jiff::Timestamp::from_second(second).unwrap_or_default());
+    let year = i64::from(date.year());
+    // 1 January 1970 was a Thursday.
+    [second.div_euclid(SECONDS_PER_HOUR), day, (day + 3).div_euclid(7), year * 12 + i64::from(date.month()), year]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the times of the kept backups, out of one every half hour in the first 40 days of 2026.
+    fn kept(keep: Retention, is_manual: bool) -> Vec<Timestamp> {
+        let start = Timestamp::parse("2026-01-01T00:00:00Z").unwrap();
+        let times = (0..40 * 48).map(|index| start.plus(Duration::from_secs(index * 1800)));
+        let backups: Vec<_> = times.map(|time| Backup { time, is_manual, ..Backup::default() }).collect();
+        let expired = keep.expired(&backups, backups.last().unwrap().time);
+        let expired: BTreeSet<_> = expired.into_iter().map(|backup| backup.time).collect();
+        backups.iter().map(|backup| backup.time).filter(|time| !expired.contains(time)).collect()
+    }
+
+    #[test]
+    fn newest_backup_of_each_period_is_kept() {
+        let none = Retention::default();
+        let cases = [
+            (none, vec!["02-09T23:30"]),
+            (Retention { last: 2, ..none }, vec!["02-09T23:00", "02-09T23:30"]),
+            (Retention { hourly: 2, daily: 2, ..none }, vec!["02-08T23:30", "02-09T22:30", "02-09T23:30"]),
+            (Retention { weekly: 3, ..none }, vec!["02-01T23:30", "02-08T23:30", "02-09T23:30"]),
+            (Retention { monthly: 9, yearly: 9, ..none }, vec!["01-31T23:30", "02-09T23:30"]),
+        ];
+        for (keep, times) in cases {
+            let times: Vec<_> =
+                times.iter().map(|time| Timestamp::parse(&format!("2026-{time}:00Z")).unwrap()).collect();
+            assert_eq!(kept(keep, false), times, "{keep:?}");
+        }
+        assert_eq!(kept(none, true).len(), 7 * 48, "manual backups are kept for a week");
+    }
+}

@@ -1,0 +1,88 @@
+//! The object model (cluster, node, service, task, secret, config and so on), with its IDs and
+//! encodings.
+//!
+//! Objects use the binary format of [`encoding`] internally, and JSON in the Engine API.
+//!
+//! Specs are validated when they enter the system: code that gets a [`ServiceSpec`] may rely on
+//! [`validate`](service::ServiceSpec::validate) having succeeded. This crate does no I/O, and
+//! does not read the clock.
+
+/// The version of this build.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+pub mod id;
+pub mod name;
+pub mod version;
+
+pub mod alert;
+pub mod anonymous_volumes;
+pub mod application;
+pub mod attachment;
+pub mod backup;
+pub mod certificate;
+pub mod cluster;
+pub mod config;
+pub mod constraint;
+pub mod container;
+pub mod csi_volume;
+pub mod expansion;
+pub mod managed_volume;
+pub mod meta;
+pub mod mode;
+pub mod network;
+pub mod node;
+pub mod object;
+pub mod one_off;
+pub mod operation;
+pub mod overlay;
+pub mod port;
+pub mod problem;
+pub mod proxy;
+pub mod resources;
+pub mod route;
+pub mod scaling;
+pub mod schedule;
+pub mod secret;
+pub mod service;
+pub mod spec_error;
+mod spec_limits;
+pub mod target;
+pub mod task;
+pub mod user;
+pub mod volume_policy;
+pub mod work;
+
+pub mod generic_resource;
+
+#[doc(hidden)]
+pub mod fixtures;
+#[cfg(test)]
+mod fuzz;
+
+// The fields of objects have types of these crates.
+pub use alert::{AlertReceiver, AlertReceiverId};
+pub use application::{Application, ApplicationId, Release, ReleaseId};
+pub use attachment::{AttachmentGrant, AttachmentRequest, NetworkAttachment};
+pub use backup::{BackupTarget, BackupTargetId};
+pub use certificate::{Certificate, CertificateId, RouteSettings, RouteSettingsId};
+pub use cluster::{Cluster, ClusterSpec};
+pub use config::{Config, ConfigSpec};
+pub use csi_volume::{CsiVolume, CsiVolumeSpec};
+pub use id::{AttachmentId, ClusterId, ConfigId, CsiVolumeId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
+pub use managed_volume::{CopyId, ManagedVolume, ManagedVolumeId};
+pub use meta::Meta;
+pub use mode::{JobStatus, ServiceMode};
+pub use network::{Network, NetworkSpec};
+pub use node::{Availability, Node, NodeDescription, NodeRole, NodeSpec, NodeState};
+pub use object::{Object, ObjectKey};
+pub use operation::{Operation, OperationId};
+pub use secret::{Secret, SecretSpec};
+pub use service::{Service, ServiceSpec};
+pub use skep_encoding::{self as encoding, Extensible};
+pub use skep_errors::{escape, list, suggestion, with_causes};
+pub use skep_ip::{IpSubnet, OverlayIpv6, Subnet, SubnetUsage, SubnetV6, ipv6, subnet};
+pub use skep_secret_bytes::SecretBytes;
+pub use skep_units::{self as units, Timestamp};
+pub use task::{Task, TaskSpec, TaskState, TaskStatus};
+pub use user::{User, UserId};
+pub use version::ClusterVersion;

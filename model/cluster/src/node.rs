@@ -1,0 +1,506 @@
+//! The nodes of a swarm.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use skep_encoding::Extensible;
+
+use crate::Timestamp;
+use crate::id::{NodeId, TaskId};
+use crate::managed_volume::{CopyId, CopyReport};
+use crate::meta::Meta;
+use crate::resources::{Platform, Resources};
+use crate::subnet::Subnet;
+use crate::task::Slot;
+use crate::units::{ByteSize, Nanos, is_zero};
+use crate::version::ClusterVersion;
+
+/// The node label that allows `skep node add` and `skep node remove` to promote a worker, if it is
+/// `true`. Only managers can set node labels, and a demotion removes this one.
+pub const AUTO_PROMOTE_LABEL: &str = "skep.auto-promote";
+
+/// The settings of a node, chosen by the user.
+#[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeSpec {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    pub labels: BTreeMap<String, String>,
+    pub role: NodeRole,
+    pub availability: Availability,
+}
+
+impl NodeSpec {
+    /// Returns whether the node has [`AUTO_PROMOTE_LABEL`].
+    #[must_use]
+    pub fn allows_auto_promotion(&self) -> bool {
+        self.labels.get(AUTO_PROMOTE_LABEL).is_some_and(|value| value == "true")
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeRole {
+    #[default]
+    Worker,
+    Manager,
+}
+
+impl NodeRole {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Worker => "worker",
+            Self::Manager => "manager",
+        }
+    }
+
+    /// Returns the organizational unit (OU) in certificates for this role.
+    #[must_use]
+    pub const fn organizational_unit(self) -> &'static str {
+        match self {
+            Self::Worker => "swarm-worker",
+            Self::Manager => "swarm-manager",
+        }
+    }
+
+    /// Returns the role for the organizational unit (OU) of a certificate.
+    #[must_use]
+    pub fn from_organizational_unit(unit: &str) -> Option<Self> {
+        [Self::Worker, Self::Manager].into_iter().find(|role| role.organizational_unit() == unit)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Availability {
+    /// The node gets new tasks.
+    #[default]
+    #[serde(alias = "")]
+    Active,
+    /// The node keeps its tasks, but gets no new ones.
+    Pause,
+    /// The tasks of the node are moved to other nodes.
+    Drain,
+}
+
+/// The error for text that is not an availability.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid availability {0:?}: use active, pause or drain")]
+pub struct ParseAvailabilityError(pub String);
+
+impl FromStr for Availability {
+    type Err = ParseAvailabilityError;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "" | "active" => Ok(Self::Active),
+            "pause" => Ok(Self::Pause),
+            "drain" => Ok(Self::Drain),
+            other => Err(ParseAvailabilityError(other.to_owned())),
+        }
+    }
+}
+
+impl Availability {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Pause => "pause",
+            Self::Drain => "drain",
+        }
+    }
+}
+
+/// The properties that a node reports about itself.
+#[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeDescription {
+    pub hostname: String,
+    pub platform: Platform,
+    pub resources: Resources,
+    pub engine: EngineDescription,
+    #[serde(rename = "TLSInfo")]
+    pub tls: TlsInfo,
+    /// The data plane address and keys of the node. `None` if it has no data plane.
+    #[serde(skip)]
+    pub data_path: Option<DataPath>,
+    /// The CSI drivers available on the node.
+    #[serde(rename = "CSIInfo", skip_serializing_if = "Vec::is_empty")]
+    pub csi: Vec<NodeCsiInfo>,
+    /// The named volumes on the node, oldest first.
+    #[serde(skip)]
+    pub volumes: Vec<NodeVolume>,
+    /// Nodes that are up, but do not reply to this one on the data plane.
+    #[serde(skip)]
+    pub unreachable: BTreeSet<NodeId>,
+    /// The reasons why firewalls on the node may drop the traffic of containers.
+    #[serde(skip)]
+    pub firewall_problems: Vec<String>,
+    /// The addresses of the node's network interfaces.
+    #[serde(skip)]
+    pub addresses: Vec<IpAddr>,
+    /// The highest cluster version that the node supports.
+    #[serde(skip)]
+    pub cluster_version: ClusterVersion,
+    /// The reason why the node's proxy does not run although it should. Otherwise empty.
+    #[serde(skip)]
+    #[added]
+    pub proxy_problem: String,
+    /// The node's copies of named volumes, in any state.
+    #[serde(skip)]
+    #[added]
+    pub copies: Vec<CopyReport>,
+    /// The usage of the file system with the node's data root. Nodes only report noticeable changes.
+    #[serde(skip)]
+    #[added]
+    pub disk: DiskUsage,
+    /// The programs of the host that listen on ports of the routing mesh.
+    #[serde(skip)]
+    #[added]
+    pub port_conflicts: Vec<PortConflict>,
+    /// The IPv4 subnets to which the host has routes. Overlay networks must not use them.
+    #[serde(skip)]
+    #[added]
+    pub routed_subnets: Vec<Subnet>,
+    /// The overlaps between the node's local networks and its routes that it cannot resolve itself.
+    #[serde(skip)]
+    #[added]
+    pub subnet_conflicts: Vec<String>,
+    /// Whether the node is about to stop all its containers, or has stopped them and not returned yet.
+    #[serde(skip)]
+    #[added]
+    pub is_shutting_down: bool,
+    /// The tasks whose containers had exited when the daemon started, for example after a reboot. They
+    /// get no connections, although the node may not have reported their end yet.
+    #[serde(skip)]
+    #[added]
+    pub exited_tasks: BTreeSet<TaskId>,
+}
+
+/// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct DiskUsage {
+    pub used: ByteSize,
+    /// The space that is left for users other than root.
+    pub free: ByteSize,
+}
+
+impl DiskUsage {
+    /// Returns the used share in percent, rounded down.
+    #[must_use]
+    pub fn percent(self) -> u8 {
+        let [used, free] = [self.used, self.free].map(|size| i128::from(size.0.max(0)));
+        u8::try_from(used * 100 / (used + free).max(1)).unwrap_or(100)
+    }
+}
+
+/// A program of a host that listens on a published port, and therefore gets no connections.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct PortConflict {
+    pub protocol: crate::port::Protocol,
+    pub port: u16,
+    /// The name and the ID of the process.
+    pub program: String,
+}
+
+/// A local volume of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct NodeVolume {
+    pub name: String,
+    pub created: Timestamp,
+    /// Whether the volume mounts a device, such as an NFS export, instead of storing files on the
+    /// node.
+    pub has_device: bool,
+    /// The ID that the volume has as a copy, or `None` if no cluster has recorded it.
+    #[added]
+    pub copy: Option<CopyId>,
+}
+
+/// A record from before cluster version 4 that a slot uses a local volume of a node, or has used it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]
+pub struct VolumeUse {
+    pub volume: String,
+    /// The name of the service, which may have been removed since.
+    pub service: String,
+    pub slot: Slot,
+    /// `None` while the slot has a task on the node. Otherwise, a sequence number that is higher
+    /// for uses that ended later. It is not a time, because the clocks of leaders can differ.
+    pub ended: Option<u64>,
+    /// Whether the slot has since moved to a volume of the same name on another node.
+    pub is_outdated: bool,
+}
+
+/// A node's endpoint of the encrypted tunnels between nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct DataPath {
+    /// Public X25519 keys. Peers encrypt with the first one. The node also accepts the others.
+    pub keys: Vec<[u8; 32]>,
+    /// Empty: the source address of the node's session.
+    pub addr: String,
+    pub port: u16,
+}
+
+impl NodeDescription {
+    /// Returns the properties of a CSI driver, if it is available on the node.
+    #[must_use]
+    pub fn csi_driver(&self, name: &str) -> Option<&NodeCsiInfo> {
+        self.csi.iter().find(|driver| driver.plugin_name == name)
+    }
+
+    /// Returns the node's volume with this name.
+    #[must_use]
+    pub fn volume(&self, name: &str) -> Option<&NodeVolume> {
+        self.volumes.iter().find(|volume| volume.name == name)
+    }
+
+    /// Returns the architecture under the name that Go uses: `amd64` for `x86_64`, and `arm64` for
+    /// `aarch64`.
+    #[must_use]
+    pub fn architecture_alias(&self) -> &str {
+        match self.platform.architecture.as_str() {
+            "x86_64" => "amd64",
+            "aarch64" => "arm64",
+            other => other,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EngineDescription {
+    pub engine_version: String,
+    pub labels: BTreeMap<String, String>,
+}
+
+/// The root certificate that a node trusts. Used to monitor a CA rotation.
+#[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TlsInfo {
+    pub trust_root: String,
+    pub cert_issuer_subject: String,
+    pub cert_issuer_public_key: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeState {
+    /// The node has not connected since the current leader was elected.
+    #[default]
+    Unknown,
+    Down,
+    Ready,
+}
+
+impl NodeState {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Down => "down",
+            Self::Ready => "ready",
+        }
+    }
+}
+
+/// The status of a node, as seen by the leader.
+#[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct NodeStatus {
+    pub state: NodeState,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub message: String,
+    /// The source address of the node's session.
+    pub addr: String,
+    /// Time of the last change of `state`.
+    pub since: Timestamp,
+    /// Time until which the tasks of a node that is down are not replaced.
+    #[serde(skip)]
+    pub keeps_tasks_until: Timestamp,
+}
+
+impl NodeStatus {
+    /// Returns the time until which the tasks of this node are not replaced, or `None` if it has
+    /// passed.
+    #[must_use]
+    pub fn end_of_grace(&self, now: Timestamp) -> Option<Timestamp> {
+        now.end_of_wait(self.since, self.keeps_tasks_until.since(self.since))
+    }
+}
+
+/// The membership of a manager in the Raft group.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct RaftMember {
+    /// The ID in the Raft group. Generated for each promotion and never reused.
+    pub raft_id: u64,
+    /// The address and port of the manager's API for other nodes.
+    pub addr: String,
+}
+
+/// The state of `skep node remove` for a node.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum NodeRemoval {
+    InProgress(RemovalRequest),
+    /// The node stays drained, for this reason.
+    Failed(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct RemovalRequest {
+    /// Whether to remove the node even if its volumes have data, or its tasks do not stop.
+    pub force: bool,
+    pub started: Timestamp,
+    /// How long to wait for the node's tasks to stop.
+    pub timeout: Nanos,
+    /// The manager that the user works on. The removal does not demote it.
+    pub requested_on: NodeId,
+}
+
+/// The state of a drain or a removal that moves the node's volumes first.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum Evacuation {
+    InProgress {
+        /// The batch of the moves. The node is drained once they have all succeeded.
+        batch: crate::OperationId,
+        /// The removal that follows, if any.
+        removal: Option<RemovalRequest>,
+    },
+    /// The node keeps its tasks and its remaining volumes, for this reason.
+    Failed(String),
+}
+
+/// A stored node.
+#[derive(Clone, Debug, PartialEq, Extensible, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Node {
+    #[serde(rename = "ID")]
+    pub id: NodeId,
+    #[serde(flatten)]
+    pub meta: Meta,
+    pub spec: NodeSpec,
+    pub description: NodeDescription,
+    pub status: NodeStatus,
+    /// Present while the node is a member of the Raft group.
+    #[serde(skip)]
+    pub raft: Option<RaftMember>,
+    /// Port of the node's QUIC endpoint at [`NodeStatus::addr`].
+    #[serde(skip)]
+    pub bulk_port: u16,
+    /// The records of older versions. The orchestrator turns them into named volumes.
+    #[serde(skip)]
+    pub volume_uses: BTreeSet<VolumeUse>,
+    #[serde(skip)]
+    pub removal: Option<NodeRemoval>,
+    #[serde(skip)]
+    #[added]
+    pub evacuation: Option<Evacuation>,
+}
+
+impl Node {
+    /// Returns a node that has just joined, and has not connected yet.
+    #[must_use]
+    pub fn new(id: NodeId, spec: NodeSpec) -> Self {
+        Self {
+            id,
+            meta: Meta::default(),
+            spec,
+            description: NodeDescription::default(),
+            status: NodeStatus::default(),
+            raft: None,
+            bulk_port: 0,
+            volume_uses: BTreeSet::new(),
+            removal: None,
+            evacuation: None,
+        }
+    }
+
+    /// Returns the host name of the node, or its id if it has none.
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        let hostname = &self.description.hostname;
+        if hostname.is_empty() { self.id.to_string() } else { hostname.clone() }
+    }
+
+    /// Returns the current role.
+    ///
+    /// A node is a manager as long as it is a member of the Raft group. The role in the spec can
+    /// differ until a promotion or demotion is complete.
+    #[must_use]
+    pub fn role(&self) -> NodeRole {
+        if self.raft.is_some() { NodeRole::Manager } else { self.spec.role }
+    }
+
+    /// Returns whether the node has ever opened a session with a leader.
+    #[must_use]
+    pub fn has_connected(&self) -> bool {
+        self.status.state == NodeState::Ready || !self.status.addr.is_empty()
+    }
+
+    /// Returns whether new tasks may be placed on the node.
+    #[must_use]
+    pub fn accepts_tasks(&self) -> bool {
+        self.status.state == NodeState::Ready
+            && self.spec.availability == Availability::Active
+            && !self.description.is_shutting_down
+    }
+}
+
+/// Example nodes for tests in this and other crates.
+pub mod testing {
+    use super::{Node, NodeDescription, NodeSpec, NodeState, NodeStatus};
+    use crate::id::NodeId;
+    use crate::resources::{Platform, Resources};
+    use crate::units::{ByteSize, NanoCpus};
+    use crate::version::ClusterVersion;
+
+    /// Returns a worker in state `Ready` with 4 CPUs and 8 GiB of memory on linux/x86_64.
+    #[must_use]
+    pub fn node(number: u128) -> Node {
+        Node {
+            description: NodeDescription {
+                hostname: format!("n{number}"),
+                platform: Platform { architecture: "x86_64".into(), os: "linux".into() },
+                resources: Resources {
+                    nano_cpus: NanoCpus(4_000_000_000),
+                    memory_bytes: ByteSize(8 << 30),
+                    ..Resources::default()
+                },
+                cluster_version: ClusterVersion::LATEST,
+                ..NodeDescription::default()
+            },
+            status: NodeStatus { state: NodeState::Ready, ..NodeStatus::default() },
+            ..Node::new(NodeId::from_u128(number), NodeSpec::default())
+        }
+    }
+}
+
+/// A CSI driver on a node, as reported by its node service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeCsiInfo {
+    pub plugin_name: String,
+    /// The node's ID in the CSI driver.
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// Zero: unlimited.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub max_volumes_per_node: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accessible_topology: Option<Topology>,
+}
+
+/// A location, described by its segment in each domain, such as `region` or `zone`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Topology {
+    pub segments: BTreeMap<String, String>,
+}
+
+impl Topology {
+    /// Returns whether the location `location` is part of this one.
+    pub(crate) fn contains(&self, location: &Self) -> bool {
+        self.segments.iter().all(|(domain, segment)| location.segments.get(domain) == Some(segment))
+    }
+}

@@ -1,0 +1,193 @@
+//! Stored objects: their common metadata, and the list of all kinds.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use skep_encoding::Extensible;
+
+use crate::meta::Meta;
+use crate::version::ClusterVersion;
+
+/// Calls a macro with the list of all kinds of objects. This is the only such list: [`Object`], the
+/// store's tables and its snapshots are generated from it.
+///
+/// Each kind has a type with the fields `id` and `meta`, and states:
+///
+/// - `table`: the name of its field in the store's tables.
+/// - `since`: the cluster version that introduced it. The store refuses it in an older cluster.
+/// - `name`: the name of an object, if it must be unique.
+/// - `spec`: the part of an object whose changes set [`Meta::spec_version`].
+///
+/// New kinds come last, because the position is stored. Snapshots have the same order. Services come
+/// before tasks, so that a task that is loaded can share its service's copy of the spec in memory.
+#[macro_export]
+macro_rules! with_object_kinds {
+    ($callback:ident) => {
+        $callback! {
+            Cluster($crate::Cluster, $crate::ClusterId) {
+                table: clusters, since: 1, name: |_cluster| None, spec: |cluster| &cluster.spec,
+            }
+            Node($crate::Node, $crate::NodeId) {
+                table: nodes, since: 1, name: |_node| None, spec: |node| &node.spec,
+            }
+            Service($crate::Service, $crate::ServiceId) {
+                table: services,
+                since: 1,
+                name: |service| (!service.removed).then_some(service.spec.name.as_str()),
+                spec: |service| &service.spec,
+            }
+            Task($crate::Task, $crate::TaskId) {
+                table: tasks, since: 1, name: |_task| None, spec: |task| &task.spec,
+            }
+            Secret($crate::Secret, $crate::SecretId) {
+                table: secrets, since: 1, name: |secret| Some(&secret.spec.name), spec: |secret| &secret.spec,
+            }
+            Config($crate::Config, $crate::ConfigId) {
+                table: configs, since: 1, name: |config| Some(&config.spec.name), spec: |config| &config.spec,
+            }
+            Network($crate::Network, $crate::NetworkId) {
+                table: networks, since: 1, name: |network| Some(&network.spec.name), spec: |network| &network.spec,
+            }
+            NetworkAttachment($crate::NetworkAttachment, $crate::AttachmentId) {
+                table: attachments, since: 1, name: |_attachment| None, spec: |attachment| attachment,
+            }
+            CsiVolume($crate::CsiVolume, $crate::CsiVolumeId) {
+                table: csi_volumes, since: 1, name: |volume| Some(&volume.spec.name), spec: |volume| &volume.spec,
+            }
+            Application($crate::Application, $crate::ApplicationId) {
+                table: applications,
+                since: 2,
+                name: |application| Some(&application.name),
+                spec: |application| &application.rollout,
+            }
+            Release($crate::Release, $crate::ReleaseId) {
+                table: releases, since: 2, name: |_release| None, spec: |release| &release.spec,
+            }
+            RouteSettings($crate::RouteSettings, $crate::RouteSettingsId) {
+                table: route_settings, since: 3, name: |_settings| None, spec: |settings| &settings.spec,
+            }
+            Certificate($crate::Certificate, $crate::CertificateId) {
+                table: certificates,
+                since: 3,
+                name: |certificate| Some(&certificate.host),
+                spec: |certificate| &certificate.challenge,
+            }
+            ManagedVolume($crate::ManagedVolume, $crate::ManagedVolumeId) {
+                table: managed_volumes, since: 4, name: |_volume| None, spec: |volume| &volume.name,
+            }
+            BackupTarget($crate::BackupTarget, $crate::BackupTargetId) {
+                table: backup_targets, since: 4, name: |_target| None, spec: |target| &target.location,
+            }
+            Operation($crate::Operation, $crate::OperationId) {
+                table: operations, since: 4, name: |_operation| None, spec: |operation| &operation.batch,
+            }
+            User($crate::User, $crate::UserId) {
+                table: users, since: 5, name: |user| Some(&user.spec.name), spec: |user| &user.spec,
+            }
+            AlertReceiver($crate::AlertReceiver, $crate::AlertReceiverId) {
+                table: alert_receivers,
+                since: 5,
+                name: |receiver| Some(&receiver.spec.name),
+                spec: |receiver| &receiver.spec,
+            }
+        }
+    };
+}
+
+/// The interface of the store to each kind of object.
+pub trait Record: Clone + Send + Sync + 'static {
+    type Id: Copy + Ord + Send + Sync + 'static;
+
+    /// The lowest possible ID.
+    const FIRST_ID: Self::Id;
+
+    fn id(&self) -> Self::Id;
+    fn key(&self) -> ObjectKey;
+    /// Returns the name if it must be unique among the objects of this kind.
+    fn unique_name(&self) -> Option<&str>;
+}
+
+macro_rules! objects {
+    ($($kind:ident($type:ty, $id:ty) {
+        table: $table:ident, since: $since:literal, name: |$named:ident| $name:expr, spec: |$object:ident| $spec:expr,
+    })*) => {
+        /// A stored object of any kind.
+        #[derive(Clone, Debug, PartialEq, Extensible)]
+        pub enum Object { $($kind(Arc<$type>)),* }
+
+        /// The kind and ID of a stored object.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Extensible, Serialize, Deserialize)]
+        pub enum ObjectKey { $($kind($id)),* }
+
+        impl Object {
+            #[must_use]
+            pub fn key(&self) -> ObjectKey {
+                match self { $(Self::$kind(object) => object.key()),* }
+            }
+
+            #[must_use]
+            pub fn meta(&self) -> Meta {
+                match self { $(Self::$kind(object) => object.meta),* }
+            }
+
+            pub fn set_meta(&mut self, meta: Meta) {
+                match self { $(Self::$kind(object) => Arc::make_mut(object).meta = meta),* }
+            }
+
+            /// Returns whether two versions of an object have the same spec.
+            #[must_use]
+            pub fn has_same_spec(&self, other: &Self) -> bool {
+                match (self, other) {
+                    $((Self::$kind(one), Self::$kind(other)) => {
+                        let [one, other] = [one, other].map(|$object| $spec);
+                        one == other
+                    })*
+                    _ => false,
+                }
+            }
+        }
+
+        impl ObjectKey {
+            /// Returns the key with this ID for each kind.
+            pub fn of_all_kinds(id: u128) -> impl Iterator<Item = Self> {
+                [$(Self::$kind(<$id>::from_u128(id))),*].into_iter()
+            }
+
+            /// Returns the name of the kind, for messages.
+            #[must_use]
+            pub fn kind(&self) -> &'static str {
+                match self { $(Self::$kind(_) => stringify!($kind)),* }
+            }
+
+            /// Returns the cluster version that introduced the kind.
+            #[must_use]
+            pub fn since(&self) -> ClusterVersion {
+                match self { $(Self::$kind(_) => ClusterVersion($since)),* }
+            }
+        }
+
+        impl std::fmt::Display for ObjectKey {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                match self { $(Self::$kind(id) => write!(f, "{} {id}", stringify!($kind).to_lowercase())),* }
+            }
+        }
+
+        $(
+            const _: () = assert!($since <= ClusterVersion::LATEST.0, "raise ClusterVersion::LATEST for the new kind");
+
+            impl Record for $type {
+                type Id = $id;
+                const FIRST_ID: $id = <$id>::from_u128(0);
+                fn id(&self) -> $id { self.id }
+                fn key(&self) -> ObjectKey { ObjectKey::$kind(self.id) }
+                fn unique_name(&self) -> Option<&str> { let $named = self; $name }
+            }
+
+            impl From<$type> for Object {
+                fn from(object: $type) -> Self { Self::$kind(Arc::new(object)) }
+            }
+        )*
+    };
+}
+
+with_object_kinds!(objects);

@@ -1,0 +1,94 @@
+//! Users, who reach the API and the dashboard with a token instead of as root (ADR 55).
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use skep_encoding::Extensible;
+
+use crate::id::ids;
+use crate::meta::Meta;
+use crate::version::ClusterVersion;
+use crate::{SecretBytes, Timestamp};
+
+/// The cluster version that introduced users, alerts and join tokens with limits.
+pub const SINCE: ClusterVersion = ClusterVersion(5);
+
+ids! {
+    /// The ID of a user. A new user of the same name has another one.
+    UserId,
+}
+
+/// A person or a program with a token.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct User {
+    pub id: UserId,
+    pub meta: Meta,
+    pub spec: UserSpec,
+    pub token: TokenDigest,
+}
+
+/// The name and the rights of a user.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct UserSpec {
+    pub name: String,
+    pub role: Role,
+    /// The applications that a deployer may change. They need not exist yet.
+    pub applications: BTreeSet<String>,
+    /// The time from which the token is refused.
+    pub expires: Option<Timestamp>,
+}
+
+/// The role of a user. Each one includes the rights of the ones before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Sees states, logs and metrics, but no secrets, configs or variables.
+    #[default]
+    Viewer,
+    /// Changes some applications, but nothing that would give root on a node.
+    Deployer,
+    /// Has the rights of root on all nodes.
+    Admin,
+}
+
+impl Role {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Viewer => "viewer",
+            Self::Deployer => "deployer",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl UserSpec {
+    #[must_use]
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        self.expires.is_some_and(|end| end <= now)
+    }
+
+    /// Returns whether the user may change the application with this name.
+    #[must_use]
+    pub fn may_change(&self, application: &str) -> bool {
+        self.role == Role::Admin || self.role == Role::Deployer && self.applications.contains(application)
+    }
+}
+
+/// The SHA-256 of a random token. The store never has the token itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct TokenDigest {
+    bytes: Vec<u8>,
+}
+
+impl TokenDigest {
+    /// Returns the digest of a token. The time for comparing two digests reveals nothing about a token.
+    #[must_use]
+    pub fn of(token: &SecretBytes) -> Self {
+        Self { bytes: Sha256::digest(token.expose()).to_vec() }
+    }
+}

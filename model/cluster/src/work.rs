@@ -1,0 +1,192 @@
+//! The leader's orders to a node about volumes and backups, and the node's results.
+//!
+//! The leader derives the orders from the store, and sends all of them whenever one changes. A node
+//! starts work that is new to it, and cancels work that is no longer listed. After a restart, it
+//! does all listed work again, so work must be safe to repeat.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use skep_encoding::Extensible;
+
+use crate::backup::{Backup, S3Location};
+use crate::id::{NodeId, TaskId};
+use crate::managed_volume::{CopyId, CopyState};
+use crate::operation::OperationId;
+use crate::units::{ByteSize, Nanos};
+use crate::{SecretBytes, Timestamp};
+
+/// All orders for one node.
+#[derive(Clone, Debug, Default, PartialEq, Extensible)]
+pub struct VolumeOrders {
+    /// The node's copies. It keeps copies that are not listed, because they may belong to another
+    /// cluster, or be newer than a recovered store.
+    pub copies: Vec<CopyOrder>,
+    pub work: Vec<Work>,
+}
+
+/// The desired state of one copy. See [`crate::managed_volume::VolumeCopy`] for the fields.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct CopyOrder {
+    pub id: CopyId,
+    pub volume: String,
+    pub state: CopyState,
+    pub is_unconfirmed: bool,
+    pub labels: BTreeMap<String, String>,
+    pub options: BTreeMap<String, String>,
+}
+
+/// The ID of one step of an operation. All nodes that take part in the step get the same ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]
+pub struct WorkId {
+    pub operation: OperationId,
+    pub step: u32,
+}
+
+/// One node's part in a step. If the action changes while the ID stays, work that has begun
+/// continues unchanged.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct Work {
+    pub id: WorkId,
+    pub action: Action,
+}
+
+/// The kinds of work. `Send` and `ServeRepository` only allow a peer to connect, for as long as they
+/// are listed, and have no result.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub enum Action {
+    Send {
+        to: NodeId,
+        copies: Vec<CopyId>,
+        consistency: Consistency,
+        /// The limit in bytes per second. Zero: none. It does not apply while writers are frozen.
+        rate: ByteSize,
+    },
+    /// Makes `copies` equal to the sender's copies, in the same order, and writes them to disk.
+    Receive {
+        from: Peer,
+        copies: Vec<CopyId>,
+        /// The images that the tasks will need on this node. Failing to get one fails the work.
+        images: Vec<NeededImage>,
+    },
+    /// Makes one backup of each copy. The result lists them in the same order.
+    BackUp {
+        repository: Repository,
+        /// The copies, each with the fields `volume`, `replica`, `time` and `is_manual` of its backup.
+        copies: Vec<(CopyId, Backup)>,
+        consistency: Consistency,
+        before: Vec<Hook>,
+        after: Vec<Hook>,
+    },
+    /// Fills each copy with the files of a snapshot, and writes them to disk.
+    Restore { repository: Repository, copies: Vec<(CopyId, String)> },
+    /// Lets another node use a repository in a directory of this one.
+    ServeRepository { path: String, client: NodeId, access: Access },
+    /// Opens a repository with the user's key, or creates it if the place is empty. The result has
+    /// its master key and all its backups. Only for managers, like the remaining actions.
+    OpenRepository { place: Place, key: SecretBytes },
+    /// Backs up the store, encrypted with `key`, and the images that no registry has.
+    BackUpCluster { repository: Repository, key: SecretBytes, time: Timestamp, is_manual: bool },
+    /// Deletes snapshots, and data that no snapshot needs. The result lists the remaining backups.
+    Prune { repository: Repository, snapshots: Vec<String> },
+    /// Reads and checks all data. The result lists all backups.
+    Verify { repository: Repository },
+}
+
+/// The way in which a node reads copies that containers may write to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum Consistency {
+    /// The files are read as they are, and may change meanwhile.
+    Live,
+    /// The work fails if a running container can write to a copy.
+    Stopped,
+    /// The result is as after a power cut. The node freezes all writers for the last pass, and
+    /// fails rather than exceed this pause.
+    Frozen(Nanos),
+}
+
+/// The QUIC endpoint of another node.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct Peer {
+    pub node: NodeId,
+    pub name: String,
+    pub addr: SocketAddr,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct NeededImage {
+    pub image: String,
+    pub registry_auth: SecretBytes,
+}
+
+/// A command that runs in the container of a task on the same node.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct Hook {
+    pub task: TaskId,
+    pub command: Vec<String>,
+}
+
+/// Everything that a node needs to use a repository.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct Repository {
+    pub place: Place,
+    /// See [`crate::backup::BackupTarget::master_key`].
+    pub master_key: SecretBytes,
+}
+
+/// A [`Location`](crate::backup::Location), as seen from one node.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum Place {
+    Directory(String),
+    /// A directory of another node, which has the matching [`Action::ServeRepository`].
+    Peer(Peer),
+    S3(S3Location),
+}
+
+/// The rights of a client of [`Action::ServeRepository`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]
+pub enum Access {
+    Read,
+    /// The client can add files, but neither replace nor delete them.
+    Append,
+    Full,
+}
+
+/// The result of a node's work. A node sends it again in each session while the work is listed.
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct WorkResult {
+    pub id: WorkId,
+    pub outcome: Result<WorkOutput, WorkError>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Extensible)]
+pub struct WorkOutput {
+    /// The number of bytes that were received, stored, restored or checked.
+    pub bytes: ByteSize,
+    /// The time for which containers were frozen.
+    pub pause: Nanos,
+    pub backups: Vec<Backup>,
+    pub master_key: SecretBytes,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct WorkError {
+    pub message: String,
+    /// Whether another attempt may succeed, as after a lost connection.
+    pub is_temporary: bool,
+}
+
+impl WorkResult {
+    /// The highest number of backups in a result. A node leaves out the oldest ones.
+    pub const BACKUPS_MAX: usize = 5000;
+}
+
+/// The progress of work. It stays on the node, and managers ask for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Progress {
+    pub done_bytes: u64,
+    /// Zero while it is unknown.
+    pub total_bytes: u64,
+}

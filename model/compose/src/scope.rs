@@ -1,0 +1,129 @@
+//! The settings and top-level objects of a Compose project that its services can refer to.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use skep_api_types::volume::VolumeCreate;
+use skep_model::SecretBytes;
+pub use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+use skep_model::container::VolumeOptions;
+use skep_model::name::scoped_service_name;
+
+use crate::document::YamlField;
+use crate::environment::ComposeEnvironment;
+use crate::host::FileReader;
+
+/// The network for services without a `networks` key.
+pub(crate) const DEFAULT_NETWORK: &str = "default";
+/// The name of the overlay network driver.
+pub(crate) const OVERLAY: &str = "overlay";
+/// Networks that exist on every node and are not created.
+pub const PREDEFINED_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
+
+/// The Compose conversion settings that differ between `skep up` and `skep stack deploy`.
+#[derive(Clone, Debug)]
+pub struct ComposeConversionSettings {
+    pub default_restart: DefaultRestartCondition,
+    /// The enabled profiles. `*` stands for all.
+    pub profiles: Vec<String>,
+}
+
+impl ComposeConversionSettings {
+    /// Returns whether the file means what it means to `docker compose`, not to `docker stack deploy`.
+    pub(crate) fn follows_compose(&self) -> bool {
+        self.default_restart == DefaultRestartCondition::OnFailure
+    }
+}
+
+/// The restart condition for services without a restart policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DefaultRestartCondition {
+    /// Restart after every exit, as in `docker stack deploy`.
+    Always,
+    /// Restart only after failures. As in `docker compose`, containers that exit with 0 stay
+    /// stopped.
+    OnFailure,
+}
+
+/// The top-level Compose objects that services can refer to. The maps translate Compose keys to
+/// swarm object names.
+pub(crate) struct ComposeContext<'a> {
+    pub(crate) stack: &'a str,
+    /// The directory of the project.
+    pub(crate) dir: &'a Path,
+    pub(crate) environment: &'a ComposeEnvironment,
+    pub(crate) reader: &'a dyn FileReader,
+    pub(crate) settings: &'a ComposeConversionSettings,
+    pub(crate) networks: BTreeMap<String, String>,
+    pub(crate) secrets: BTreeMap<String, String>,
+    /// The values of the secrets that are not external, by their names in the cluster.
+    pub(crate) secret_values: BTreeMap<String, SecretBytes>,
+    /// All services by key, also those of disabled profiles.
+    pub(crate) services: BTreeMap<&'a str, YamlField<'a>>,
+    pub(crate) configs: BTreeMap<String, String>,
+    pub(crate) volumes: BTreeMap<String, DeclaredVolume>,
+    /// Services that another service depends on with the condition
+    /// `service_completed_successfully`.
+    pub(crate) awaited_jobs: BTreeSet<String>,
+    /// The aliases that `links` entries define, by the key of the linked service.
+    pub(crate) links: BTreeMap<String, Vec<String>>,
+    pub(crate) warnings: RefCell<Vec<String>>,
+    pub(crate) files: RefCell<Vec<PathBuf>>,
+}
+
+/// A volume in the top-level `volumes` section of a Compose file.
+#[derive(Debug)]
+pub(crate) struct DeclaredVolume {
+    pub(crate) name: String,
+    /// The labels and driver; `None` for an external volume.
+    pub(crate) options: Option<VolumeOptions>,
+    /// The request that creates the volume, if it is a cluster volume.
+    pub(crate) cluster: Option<VolumeCreate>,
+}
+
+impl ComposeContext<'_> {
+    /// Adds the label of the stack.
+    pub(crate) fn with_stack_label(&self, mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+        labels.insert(NAMESPACE_LABEL.to_owned(), self.stack.to_owned());
+        labels
+    }
+
+    /// Prefixes an object's name with the name of the stack.
+    pub(crate) fn scoped_name(&self, name: &str) -> String {
+        format!("{}_{name}", self.stack)
+    }
+
+    /// Returns the name in the cluster of the service with this key.
+    pub(crate) fn service_name(&self, key: &str) -> String {
+        scoped_service_name(self.stack, key)
+    }
+
+    /// Returns the key of the service whose `container_name` is `name`.
+    pub(crate) fn service_of_container(&self, field: &YamlField<'_>, name: &str) -> anyhow::Result<String> {
+        for (key, service) in &self.services {
+            if service.keys()?.text("container_name")?.is_some_and(|own| own == name) {
+                return Ok((*key).to_owned());
+            }
+        }
+        Err(field.error_here(format_args!(
+            "no service has the container_name {name:?}: only services of the same application can be shared"
+        )))
+    }
+
+    /// Returns the name of a service's built image if the file does not name it.
+    pub(crate) fn default_image(&self, service: &str) -> String {
+        format!("{}-{service}", self.stack).to_lowercase()
+    }
+
+    /// Records a file that the project reads, so that `skep up --watch` monitors it.
+    pub(crate) fn track_file(&self, path: &Path) {
+        self.files.borrow_mut().push(path.to_owned());
+    }
+
+    /// Adds a warning, prefixed with the file name and line of `field`.
+    pub(crate) fn warn(&self, field: &YamlField<'_>, reason: impl fmt::Display) {
+        self.warnings.borrow_mut().push(format!("{}: {reason}", field.location()));
+    }
+}

@@ -1,0 +1,170 @@
+//! The secondary indexes of the tables. They are derived from the objects, and are not stored.
+
+use std::net::Ipv4Addr;
+
+use skep_model::container::MountKind;
+use skep_model::node::{Evacuation, NodeRemoval};
+use skep_model::object::Record;
+use skep_model::scaling::AUTOSCALE_LABEL;
+use skep_model::{
+    Application, ApplicationId, CsiVolume, ManagedVolume, Network, NetworkAttachment, NetworkId, Node, NodeId,
+    NodeRole, Release, Service, ServiceId, Task, TaskState,
+};
+
+/// A key under which [`Table::find`](crate::Table::find) finds objects.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// The tasks of a service.
+    Service(ServiceId),
+    /// The tasks, attachments, managed volumes and cluster volumes on a node.
+    Node(NodeId),
+    /// The services that name a network in their spec.
+    Network(NetworkId),
+    /// The service, attachment or unfinished task that has an address.
+    Address(NetworkId, Ipv4Addr),
+    /// The releases of an application.
+    Application(ApplicationId),
+    /// The services of the application or stack with this name.
+    Stack(String),
+    /// The services that share the network or the volumes of the service with this name.
+    Owner(String),
+    /// The nodes with a tunnel key that begins with these bytes.
+    TunnelKey([u8; 16]),
+    /// The nodes that have the manager role, or are still members of the Raft group.
+    Manager,
+    /// The nodes that have never connected.
+    Unconnected,
+    /// The nodes that are being removed or evacuated, and the services that are being removed.
+    Leaving,
+    /// The nodes that report local volumes, and the tasks that mount volumes.
+    Volumes,
+    /// The exclusive tasks that may be running.
+    Exclusive,
+    /// The tasks on a node that reserve resources, and have not ended.
+    Reserving(NodeId),
+    /// The ingress network, and the services that publish a port through it.
+    Ingress,
+    /// The services that publish a port in any mode.
+    Ports,
+    /// The services that have routes.
+    Routes,
+    /// The services that are scaled automatically.
+    Autoscaled,
+    /// The applications that are being deployed or removed, or have a release on probation.
+    Changing,
+    /// The networks that are not encrypted.
+    Unencrypted,
+}
+
+/// A kind of object with the keys under which it is found.
+pub trait Indexed: Record {
+    fn keys(&self) -> Vec<Key> {
+        Vec::new()
+    }
+}
+
+fn those_that_apply<const N: usize>(keys: [(bool, Key); N]) -> impl Iterator<Item = Key> {
+    keys.into_iter().filter_map(|(applies, key)| applies.then_some(key))
+}
+
+impl Indexed for Task {
+    fn keys(&self) -> Vec<Key> {
+        let has_ended = self.status.state.is_terminal();
+        let may_run = !has_ended && self.status.state >= TaskState::Assigned;
+        let mut mounts = self.spec.container.mounts.iter();
+        let mut keys = Vec::with_capacity(4);
+        keys.push(Key::Service(self.service_id));
+        keys.extend(self.node_id.map(Key::Node));
+        keys.extend(self.networks.iter().filter(|_| !has_ended).map(|it| Key::Address(it.network, it.address)));
+        keys.extend(self.node_id.filter(|_| may_run && self.spec.resources.reservations.is_some()).map(Key::Reserving));
+        keys.extend(those_that_apply([
+            (mounts.any(|mount| matches!(mount.kind, MountKind::Volume | MountKind::Cluster)), Key::Volumes),
+            (may_run && self.spec.exclusive, Key::Exclusive),
+        ]));
+        keys
+    }
+}
+
+impl Indexed for Service {
+    fn keys(&self) -> Vec<Key> {
+        let (spec, vips) = (&self.spec, self.endpoint.virtual_ips.iter());
+        let mut keys: Vec<_> = vips.map(|vip| Key::Address(vip.network, vip.address)).collect();
+        keys.extend(spec.task_template.networks.iter().filter_map(|it| it.target.parse().ok()).map(Key::Network));
+        keys.extend(those_that_apply([(self.removed, Key::Leaving), (!spec.routes.is_empty(), Key::Routes)]));
+        if !self.removed {
+            keys.extend(spec.application().map(|name| Key::Stack(name.to_owned())));
+            keys.extend(spec.task_template.owners().map(|name| Key::Owner(name.to_owned())));
+            keys.extend(those_that_apply([
+                (spec.ingress_ports().next().is_some(), Key::Ingress),
+                (!self.endpoint.ports.is_empty(), Key::Ports),
+                (spec.labels.contains_key(AUTOSCALE_LABEL), Key::Autoscaled),
+            ]));
+        }
+        keys
+    }
+}
+
+impl Indexed for Node {
+    fn keys(&self) -> Vec<Key> {
+        let description = &self.description;
+        let is_leaving = matches!(self.removal, Some(NodeRemoval::InProgress(_)))
+            || matches!(self.evacuation, Some(Evacuation::InProgress { .. }));
+        let has_volumes = description.volumes.len() + description.copies.len() + self.volume_uses.len() > 0;
+        let tunnel_keys = description.data_path.iter().flat_map(|path| &path.keys);
+        let tunnel_keys = tunnel_keys.filter_map(|key| key.first_chunk().copied().map(Key::TunnelKey));
+        let others = those_that_apply([
+            (self.role() == NodeRole::Manager, Key::Manager),
+            (!self.has_connected(), Key::Unconnected),
+            (is_leaving, Key::Leaving),
+            (has_volumes, Key::Volumes),
+        ]);
+        tunnel_keys.chain(others).collect()
+    }
+}
+
+impl Indexed for Network {
+    fn keys(&self) -> Vec<Key> {
+        those_that_apply([(self.spec.ingress, Key::Ingress), (!self.is_encrypted(), Key::Unencrypted)]).collect()
+    }
+}
+
+impl Indexed for NetworkAttachment {
+    fn keys(&self) -> Vec<Key> {
+        vec![Key::Node(self.node), Key::Address(self.network, self.address)]
+    }
+}
+
+impl Indexed for CsiVolume {
+    fn keys(&self) -> Vec<Key> {
+        self.publish_status.iter().map(|status| Key::Node(status.node)).collect()
+    }
+}
+
+impl Indexed for ManagedVolume {
+    fn keys(&self) -> Vec<Key> {
+        self.copies.iter().map(|copy| Key::Node(copy.node)).collect()
+    }
+}
+
+impl Indexed for Application {
+    fn keys(&self) -> Vec<Key> {
+        let is_changing = self.removed || self.rollout.is_some() || !self.probations.is_empty();
+        those_that_apply([(is_changing, Key::Changing)]).collect()
+    }
+}
+
+impl Indexed for Release {
+    fn keys(&self) -> Vec<Key> {
+        vec![Key::Application(self.application)]
+    }
+}
+
+impl Indexed for skep_model::AlertReceiver {}
+impl Indexed for skep_model::BackupTarget {}
+impl Indexed for skep_model::Certificate {}
+impl Indexed for skep_model::Cluster {}
+impl Indexed for skep_model::Config {}
+impl Indexed for skep_model::Operation {}
+impl Indexed for skep_model::RouteSettings {}
+impl Indexed for skep_model::Secret {}
+impl Indexed for skep_model::User {}

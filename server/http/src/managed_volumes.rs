@@ -1,0 +1,144 @@
+//! Endpoints for the local volumes of all nodes.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::Path;
+use skep_api_types::managed_volume as api;
+use skep_api_types::operation::Started;
+use skep_manager_core::managed_volumes::{Catalog, CopySelection, VolumeCommand, policies};
+use skep_model::units::ByteSize;
+use skep_model::{ManagedVolume, Node, NodeState, Timestamp};
+use skep_raft_store::Tables;
+
+use crate::json::{JsonBody, parse};
+use crate::operations::{find_node, start};
+use crate::{ApiError, State};
+
+/// Returns a copy that only has the fields of its node. `None` is a node that was removed.
+fn copy_on(node: Option<&Node>) -> api::VolumeCopy {
+    let Some(node) = node else { return api::VolumeCopy { node_state: "removed".into(), ..Default::default() } };
+    api::VolumeCopy {
+        node: node.display_name(),
+        node_id: node.id.to_string(),
+        node_state: node.status.state.as_str().to_owned(),
+        down_since: (node.status.state == NodeState::Down).then_some(node.status.since),
+        ..api::VolumeCopy::default()
+    }
+}
+
+fn describe(tables: &Tables, catalog: &Catalog<'_>, name: &str) -> api::ManagedVolume {
+    let empty = ManagedVolume::new(name);
+    let volume = catalog.get(name).unwrap_or(&empty);
+    // Before cluster version 4, the catalog derives records that commands cannot change.
+    let is_recorded = tables.managed_volumes.get(volume.id).is_some();
+    let copies = volume.copies.iter().map(|copy| {
+        let node = tables.nodes.get(copy.node);
+        api::VolumeCopy {
+            id: copy.id.to_string(),
+            node: node.map_or_else(|| copy.node_name.clone(), |node| node.display_name()),
+            node_id: copy.node.to_string(),
+            state: copy.state,
+            is_recorded,
+            size: copy.size.0.try_into().unwrap_or_default(),
+            data_time: Some(copy.data_time).filter(|time| *time != Timestamp::NEVER),
+            ..copy_on(node.map(AsRef::as_ref))
+        }
+    });
+    let services: BTreeSet<String> = volume.copies.iter().flat_map(|copy| copy.services()).collect();
+    let mut specs = services.iter().filter_map(|name| tables.services.by_name(name)).map(|service| &service.spec);
+    let is_exclusive = specs.all(|spec| spec.task_template.exclusive || spec.mode.is_job());
+    let policies = policies(tables, volume).into_iter();
+    api::ManagedVolume {
+        name: name.to_owned(),
+        application: volume.application().unwrap_or_default().to_owned(),
+        is_exclusive,
+        services: services.clone(),
+        labels: volume.labels.clone(),
+        options: volume.options.clone(),
+        copies: copies.chain(catalog.unrecorded(name).into_iter().map(|node| copy_on(Some(node)))).collect(),
+        policies: policies.map(|(service, policy)| (service.spec.name.clone(), policy.clone())).collect(),
+        backup_count: volume.backups.len(),
+        last_backup: volume.backups.last().map(|backup| backup.time),
+    }
+}
+
+pub(super) async fn list(state: State) -> Result<Json<api::ManagedVolumeList>, ApiError> {
+    Ok(Json(describe_volumes(&*state.swarm.manager().await?.read().await?)))
+}
+
+/// Returns the local volumes of all nodes.
+#[must_use]
+pub fn describe_volumes(tables: &Tables) -> api::ManagedVolumeList {
+    let catalog = Catalog::new(tables);
+    let reported = tables.nodes.iter().flat_map(|node| &node.description.volumes).filter(|it| !it.has_device);
+    let names: BTreeSet<&String> = reported.map(|it| &it.name).chain(catalog.iter().map(|it| &it.name)).collect();
+    api::ManagedVolumeList { volumes: names.into_iter().map(|name| describe(tables, &catalog, name)).collect() }
+}
+
+pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Json<api::ManagedVolume>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let volume = describe(&tables, &Catalog::new(&tables), &name);
+    if volume.copies.is_empty() && volume.backup_count == 0 {
+        return Err(ApiError::not_found(format!("no such volume: {name}")));
+    }
+    Ok(Json(volume))
+}
+
+pub(super) async fn move_to(
+    state: State,
+    Path(volume): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Started>, ApiError> {
+    let api::MoveRequest { to, from, rate } = parse(&body)?;
+    let to = find_node(&state, Some(&to).filter(|name| !name.is_empty())).await?;
+    let to = to.ok_or_else(|| ApiError::bad_request("the new node is missing: set To"))?;
+    let (from, rate) = (find_node(&state, from.as_ref()).await?, ByteSize(rate.try_into().unwrap_or(i64::MAX)));
+    start(&state, VolumeCommand::Move { volume, from, to, rate }).await
+}
+
+pub(super) async fn promote(
+    state: State,
+    Path(volume): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Started>, ApiError> {
+    let api::PromoteRequest { copy, force } = parse(&body)?;
+    let copy = copy.map(|id| id.parse().map_err(|_| ApiError::bad_request(format!("invalid ID {id:?} of a copy"))));
+    start(&state, VolumeCommand::Promote { volume, copy: copy.transpose()?, force }).await
+}
+
+pub(super) async fn remove(state: State, body: JsonBody) -> Result<(), ApiError> {
+    let api::RemoveRequest { volumes, node, outdated } = parse(&body)?;
+    let copies = match (node, outdated) {
+        (Some(_), true) => return Err(ApiError::bad_request("set either Node or Outdated")),
+        (Some(node), false) => CopySelection::On(node),
+        (None, true) => CopySelection::Outdated,
+        (None, false) => CopySelection::All,
+    };
+    let manager = state.swarm.manager().await?;
+    let includes_this_node = match &copies {
+        CopySelection::All => true,
+        CopySelection::Outdated => false,
+        CopySelection::On(name) => {
+            crate::nodes::find(&manager.stale_view(), name).is_ok_and(|node| node.id == manager.node())
+        }
+    };
+    if includes_this_node {
+        volumes.iter().try_for_each(|name| check_standalone_users(&state, name))?;
+    }
+    start(&state, VolumeCommand::Remove { volumes, copies }).await.map(drop)
+}
+
+/// Fails with Docker's error if a container of this node uses the volume, and is not a task. The
+/// leader does not know these containers.
+fn check_standalone_users(state: &State, name: &str) -> Result<(), ApiError> {
+    let is_standalone = |id: &String| {
+        state.engine.containers().inspect(id).is_ok_and(|it| !it.config.labels.contains_key(skep_worker::TASK_ID_LABEL))
+    };
+    match state.engine.volumes().users(name).into_iter().find(is_standalone) {
+        Some(id) => {
+            Err(ApiError::conflict(format!("remove {name}: volume is in use - [{id}]: remove that container first")))
+        }
+        None => Ok(()),
+    }
+}

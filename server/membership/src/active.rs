@@ -1,0 +1,712 @@
+//! A running member of a swarm: its identity, its agent and, on managers, the manager.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use skep_csi::Drivers;
+use skep_engine::Engine;
+use skep_manager::transport::Channels;
+use skep_manager::{Manager, ManagerConfig, ManagerError};
+use skep_manager_core::control::Command;
+use skep_model::node::{DataPath, TlsInfo};
+use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes, with_causes};
+use skep_overlay_net::Overlay;
+use skep_pki::{CaDigest, KeyLock, NodeIdentity, TlsIdentity};
+use skep_rpc::session::Connection;
+use skep_transport::BulkEndpoint;
+use skep_worker::{
+    Agent, AgentConfig, AgentEvent, Backups, ClusterVolumeMounter, ConnectFuture, ManagerConnector, NetworkAttachments,
+    ProxySupervisor, ProxySupervisorConfig, SwarmNetworks, VolumeWork,
+};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::address::{local_addr_towards, local_manager_addr};
+use super::cluster_backup::Exporter;
+use super::events::EventLog;
+use super::state::NodeStateFile;
+use super::{BULK_PORT, Swarm, admission, cluster_ports};
+
+const EVENT_QUEUE_LEN: usize = 16;
+const DEMOTE_TIMEOUT: Duration = Duration::from_secs(5);
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Delay before a failed manager is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(2);
+/// Timeout for obtaining a certificate for a new role. Several attempts can be necessary, because
+/// some managers may not know the new role yet.
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const ROLE_RETRY_DELAY: Duration = Duration::from_millis(100);
+const RENEW_RETRY: Duration = Duration::from_secs(30);
+/// Maximum random delay before renewing the certificate after a rotation of the root CA.
+const REISSUE_JITTER: Duration = Duration::from_millis(500);
+/// Delay between attempts to get a certificate from a new root CA.
+const REISSUE_RETRY: Duration = Duration::from_secs(2);
+const SNAPSHOT_INTERVAL: u64 = 10_000;
+const LOG_ENTRIES_KEPT: u64 = 500;
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The state of a running member of a swarm.
+pub struct ActiveNode {
+    dir: PathBuf,
+    proxy_dir: PathBuf,
+    pub(super) certificates: PathBuf,
+    pub(super) tls: Arc<TlsIdentity>,
+    /// The keys that encrypt this manager's key files. `None` if autolock is off. The mutex is held
+    /// while key files are written.
+    pub(super) autolock: tokio::sync::Mutex<Option<AutolockKeys>>,
+    channels: Channels,
+    engine: Arc<Engine>,
+    description: NodeDescription,
+    state: Mutex<NodeStateFile>,
+    pub(super) manager: watch::Sender<Option<Manager>>,
+    /// The reason why this node's manager is not running although it should.
+    failure: Mutex<Option<String>>,
+    bulk: BulkEndpoint,
+    /// Further addresses at which this node's manager looks for the others.
+    pub(super) hints: watch::Sender<BTreeSet<String>>,
+    /// The heartbeat interval of this node's manager.
+    heartbeat: Duration,
+    events: EventLog,
+    overlay: Arc<Overlay>,
+    drivers: Drivers,
+    volumes: ClusterVolumeMounter,
+    work: VolumeWork,
+    exits: skep_worker::TaskExits,
+    pub(super) shutdown: skep_worker::ShutdownNotice,
+    /// The certificate details that the agent reports to the managers.
+    tls_info: watch::Sender<TlsInfo>,
+    /// The public key of the CA that should sign the node's certificate. Empty until a manager has
+    /// sent it.
+    expected_issuer: watch::Sender<String>,
+    rejection_reason: Mutex<Option<String>>,
+    /// Notified when another manager has removed this node from the cluster.
+    removed: Arc<Notify>,
+    /// Serializes promotions, demotions and the shutdown of the node.
+    role: tokio::sync::Mutex<()>,
+    pub(super) stop: CancellationToken,
+    /// The background tasks, which end after `stop` is cancelled.
+    pub(super) tasks: TaskTracker,
+}
+
+impl std::fmt::Debug for ActiveNode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ActiveNode").finish_non_exhaustive()
+    }
+}
+
+struct SessionConnector(Channels);
+
+impl ManagerConnector for SessionConnector {
+    fn connect<'a>(&'a self, addr: &'a str) -> ConnectFuture<'a> {
+        Box::pin(async {
+            let stream = self.0.session(addr).await?;
+            Ok(Box::new(stream) as Box<dyn Connection>)
+        })
+    }
+}
+
+/// Delay after the agent has started before unused pages of the executable are released.
+const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(1);
+
+impl ActiveNode {
+    /// Creates the node and opens the endpoint for bulk traffic. Starts neither the manager nor the
+    /// agent.
+    pub(super) fn start(
+        swarm: &Swarm,
+        identity: NodeIdentity,
+        mut state: NodeStateFile,
+        autolock: Option<AutolockKeys>,
+    ) -> anyhow::Result<Arc<Self>> {
+        // This records the interfaces of a new node. They are saved with the list of managers.
+        state.follow_interfaces(&super::reconnection::usable_addrs());
+        let overlay = swarm.open_overlay(&state)?;
+        let tls_info = tls_info(&identity)?;
+        let mut description = swarm.description(tls_info.clone());
+        let (addr, port) = (state.tunnel_addr(), overlay.port());
+        description.data_path = Some(DataPath { keys: Vec::new(), addr, port });
+        let tls = TlsIdentity::new(identity)?;
+        let bulk_addr = SocketAddr::new(state.listen.ip(), BULK_PORT);
+        let bulk = BulkEndpoint::listen(bulk_addr, tls.clone(), swarm.engine().clone(), swarm.config.calls.clone())?;
+        let (manager, engine, peers) = (watch::Sender::default(), swarm.engine(), Arc::new(bulk.clone()));
+        let exporter = Exporter { manager: manager.subscribe(), engine: engine.clone(), bulk: bulk.clone() };
+        let work = VolumeWork::new(engine.clone(), peers.clone(), peers, Arc::new(Backups::new(Arc::new(exporter))));
+        Ok(Arc::new(Self {
+            dir: swarm.config.dir.clone(),
+            proxy_dir: swarm.proxy_dir(),
+            heartbeat: swarm.config.heartbeat,
+            events: swarm.events.clone(),
+            certificates: swarm.certificates(),
+            autolock: tokio::sync::Mutex::new(autolock),
+            channels: Channels::new(tls.clone()),
+            tls,
+            engine: swarm.engine().clone(),
+            description,
+            state: Mutex::new(state),
+            manager,
+            failure: Mutex::default(),
+            bulk,
+            hints: watch::Sender::default(),
+            overlay,
+            drivers: swarm.drivers.clone(),
+            volumes: swarm.volumes.clone(),
+            work,
+            exits: skep_worker::TaskExits::default(),
+            shutdown: skep_worker::ShutdownNotice::default(),
+            tls_info: watch::Sender::new(tls_info),
+            expected_issuer: watch::Sender::default(),
+            rejection_reason: Mutex::default(),
+            removed: swarm.removed.clone(),
+            role: tokio::sync::Mutex::default(),
+            stop: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+        }))
+    }
+
+    pub fn id(&self) -> NodeId {
+        self.tls.peer().node()
+    }
+
+    /// Returns whether the certificate has the manager role, even if the manager is not running.
+    pub(super) fn is_manager(&self) -> bool {
+        self.tls.peer().role() == NodeRole::Manager
+    }
+
+    pub fn state(&self) -> NodeStateFile {
+        self.state.lock().expect("no thread panics while holding the lock").clone()
+    }
+
+    pub fn manager(&self) -> Option<Manager> {
+        self.manager.borrow().clone()
+    }
+
+    /// Returns why this node's manager is not running although it should.
+    pub fn manager_failure(&self) -> Option<String> {
+        self.failure.lock().expect("no thread panics while holding the lock").clone()
+    }
+
+    pub(super) fn set_failure(&self, failure: Option<String>) {
+        *self.failure.lock().expect("no thread panics while holding the lock") = failure;
+    }
+
+    pub fn exits(&self) -> &skep_worker::TaskExits {
+        &self.exits
+    }
+
+    pub fn overlay(&self) -> &Arc<Overlay> {
+        &self.overlay
+    }
+
+    pub fn bulk(&self) -> &BulkEndpoint {
+        &self.bulk
+    }
+
+    /// Returns this node's work on volumes and backups.
+    pub fn work(&self) -> &VolumeWork {
+        &self.work
+    }
+
+    /// Returns the reason why the managers have refused this node: it was removed, or is too old.
+    pub fn rejection_reason(&self) -> Option<String> {
+        self.rejection_reason.lock().expect("no thread panics while holding the lock").clone()
+    }
+
+    fn change_state(&self, change: impl FnOnce(&mut NodeStateFile)) {
+        let mut state = self.state.lock().expect("no thread panics while holding the lock");
+        change(&mut state);
+        if let Err(error) = state.save(&self.dir) {
+            tracing::error!(dir = %self.dir.display(), error = with_causes(&error), "cannot save the node's state");
+        }
+    }
+
+    /// Records that the cluster has all objects of its backup.
+    pub(super) fn finish_restore(&self) -> std::io::Result<()> {
+        let mut state = self.state.lock().expect("no thread panics while holding the lock");
+        state.is_restoring = false;
+        state.save(&self.dir)
+    }
+
+    pub(super) fn raft_dir(&self) -> PathBuf {
+        self.dir.join("raft")
+    }
+
+    /// Starts a manager that is the only member of its Raft group. For disaster recovery from
+    /// existing Raft data, `recovery_addr` is the manager's address. For a new cluster, it is
+    /// `None`.
+    pub(super) async fn start_first_manager(&self, recovery_addr: Option<String>) -> anyhow::Result<Manager> {
+        let manager = self.start_manager(recovery_addr).await?;
+        self.record_raft_membership();
+        Ok(manager)
+    }
+
+    /// Starts the manager. Does not add it to the Raft group of the other managers.
+    async fn start_manager(&self, recovery_addr: Option<String>) -> anyhow::Result<Manager> {
+        let state = self.state();
+        let snapshot_interval = std::env::var("SKEP_SNAPSHOT_INTERVAL").ok().and_then(|n| n.parse().ok());
+        let manager = Manager::start(ManagerConfig {
+            node: self.id(),
+            raft_id: state.raft_id,
+            tls: self.tls.clone(),
+            dir: self.raft_dir(),
+            lock: self.autolock.lock().await.as_ref().map(|autolock| autolock.lock().clone()),
+            listen: state.listen,
+            bulk: Arc::new(self.bulk.clone()),
+            heartbeat: self.heartbeat,
+            snapshot_interval: snapshot_interval.unwrap_or(SNAPSHOT_INTERVAL),
+            log_entries_kept: LOG_ENTRIES_KEPT,
+            drivers: self.drivers.clone(),
+            recovery_addr,
+            is_member: state.in_raft,
+            supported_version: crate::supported_version(),
+        })
+        .await?;
+        self.bulk.set_store(Some(manager.store().clone()));
+        manager.follow_addresses(state.advertise, self.hints.subscribe());
+        tokio::spawn(self.events.clone().follow(manager.store().watch()));
+        self.manager.send_replace(Some(manager.clone()));
+        Ok(manager)
+    }
+
+    async fn stop_manager(&self) {
+        let manager = self.manager.send_replace(None);
+        self.bulk.set_store(None);
+        if let Some(manager) = manager {
+            manager.stop().await;
+        }
+    }
+
+    /// Starts the agent and the background tasks that maintain the certificate and the manager.
+    pub(super) fn start_agent(self: &Arc<Self>) {
+        let (events, from_agent) = mpsc::channel(EVENT_QUEUE_LEN);
+        let attachments = NetworkAttachments::default();
+        self.bulk.set_manager_addrs(self.state().managers);
+        self.bulk.moved_managers().known.send_replace(self.state().manager_ids);
+        let proxy = ProxySupervisor::new(ProxySupervisorConfig {
+            node: self.id(),
+            overlay: self.overlay.clone(),
+            program: self.engine.program().to_owned(),
+            run_dir: self.proxy_dir.clone(),
+            state_file: self.dir.join(super::state::ROUTES_FILE),
+            lock_file: self.certificates.join(super::LOCK_FILE),
+        });
+        let config = AgentConfig {
+            node: self.id(),
+            description: self.description.clone(),
+            host_addresses: super::address::host_addrs,
+            tls: self.tls_info.subscribe(),
+            bulk_port: BULK_PORT,
+            managers: self.known_managers(),
+            moved_manager: self.bulk.moved_managers().latest.subscribe(),
+            engine: self.engine.clone(),
+            overlay: self.overlay.clone(),
+            proxy: proxy.status(),
+            attachments: attachments.clone(),
+            volumes: self.volumes.clone(),
+            work: self.work.clone(),
+            exits: self.exits.clone(),
+            shutdown: self.shutdown.clone(),
+            connect: Arc::new(SessionConnector(self.channels.clone())),
+            image_peers: Arc::new(self.bulk.clone()),
+        };
+        let networks = SwarmNetworks { overlay: self.overlay.clone(), attachments };
+        self.engine.networks().set_provider(Some(Arc::new(networks)));
+        self.tasks.spawn(self.overlay.clone().run(self.stop.clone()));
+        self.tasks.spawn(proxy.run(self.stop.clone()));
+        let peers = self.overlay.peers();
+        self.tasks.spawn(cluster_ports::protect(self.engine.clone(), self.state(), peers, self.stop.clone()));
+        self.bulk.set_work(Some(self.work.clone()));
+        self.tasks.spawn(self.work.clone().run(self.stop.clone()));
+        self.tasks.spawn(Agent::new(config, events).run(self.stop.clone()));
+        self.tasks.spawn(Self::handle_agent_events(Arc::clone(self), from_agent));
+        self.tasks.spawn(Self::run_certificate_renewal(Arc::clone(self)));
+        self.tasks.spawn(Self::supervise_manager(Arc::clone(self)));
+        self.tasks.spawn(Self::follow_autolock(Arc::clone(self)));
+        tokio::spawn(async {
+            // Drop the pages of the executable that only joining needed, to reduce resident memory.
+            // This is only an optimization, so errors are ignored.
+            tokio::time::sleep(MEMORY_RELEASE_DELAY).await;
+            drop(skep_engine::release_code_pages());
+        });
+    }
+
+    /// Returns the address at which other nodes reach this node. Returns an empty string if it is
+    /// currently unknown.
+    pub fn addr(&self) -> String {
+        let state = self.state();
+        match state.advertise.parse::<SocketAddr>() {
+            Ok(addr) => addr.ip().to_string(),
+            Err(_) => {
+                let seen = state.managers.iter().find_map(|manager| local_addr_towards(manager));
+                seen.map(|addr| addr.to_string()).unwrap_or_default()
+            }
+        }
+    }
+
+    /// Returns the addresses of the managers, starting with the manager on this node if there is
+    /// one.
+    fn known_managers(&self) -> Vec<String> {
+        let state = self.state();
+        let own = self.manager().map(|_| local_manager_addr(state.listen));
+        own.into_iter().chain(state.managers).collect()
+    }
+
+    /// Handles the events of the agent.
+    async fn handle_agent_events(self: Arc<Self>, mut events: mpsc::Receiver<AgentEvent>) {
+        let mut moved = self.bulk.moved_managers().latest.subscribe();
+        loop {
+            let event = tokio::select! {
+                () = self.stop.cancelled() => return,
+                Ok(()) = moved.changed() => {
+                    self.hints.send_modify(|hints| _ = hints.insert(moved.borrow_and_update().clone()));
+                    continue;
+                }
+                event = events.recv() => event,
+            };
+            match event {
+                None => return,
+                Some(AgentEvent::Managers { addrs, ids }) => {
+                    self.bulk.set_managers(ids.clone());
+                    self.bulk.moved_managers().known.send_replace(ids.clone());
+                    self.bulk.set_manager_addrs(addrs.clone());
+                    self.change_state(|state| (state.managers, state.manager_ids) = (addrs, ids));
+                }
+                Some(AgentEvent::Role(role)) => {
+                    if let Err(error) = self.change_role(role).await {
+                        tracing::error!(
+                            role = role.as_str(),
+                            error = format!("{error:#}"),
+                            "cannot change the node's role"
+                        );
+                    }
+                }
+                Some(AgentEvent::Trust { root_pem, issuer_public_key }) => {
+                    if let Err(error) = self.trust_root_certificate(&root_pem).await {
+                        tracing::error!(error = format!("{error:#}"), "cannot change the trusted root certificate");
+                    }
+                    self.expected_issuer.send_replace(issuer_public_key);
+                }
+                Some(AgentEvent::Removed) => self.removed.notify_one(),
+                Some(AgentEvent::Refused(reason)) => {
+                    tracing::error!(reason, "the cluster rejected this node");
+                    *self.rejection_reason.lock().expect("no thread panics while holding the lock") = Some(reason);
+                }
+            }
+        }
+    }
+
+    /// Obtains a certificate for a new role and starts or stops the manager accordingly.
+    async fn change_role(&self, role: NodeRole) -> anyhow::Result<()> {
+        let _guard = self.role.lock().await;
+        if self.stop.is_cancelled() {
+            return Ok(());
+        }
+        if self.tls.peer().role() != role {
+            let deadline = tokio::time::Instant::now() + ROLE_CHANGE_TIMEOUT;
+            while let Err(error) = self.renew(Some(role)).await {
+                anyhow::ensure!(tokio::time::Instant::now() < deadline && !self.stop.is_cancelled(), "{error:#}");
+                tokio::time::sleep(ROLE_RETRY_DELAY).await;
+            }
+            tracing::info!(role = role.as_str(), "received a certificate for the new role");
+        }
+        match role {
+            NodeRole::Manager => {
+                if self.has_left_raft() {
+                    self.stop_manager().await;
+                    self.change_state(|state| state.in_raft = false);
+                }
+                if let Err(error) = self.ensure_manager().await {
+                    self.set_failure(Some(format!("{error:#}")));
+                    // Wake `supervise_manager`, which tries again.
+                    self.manager.send_modify(|_| {});
+                    return Err(error);
+                }
+            }
+            NodeRole::Worker => {
+                // Check for Raft data instead of a running manager: a failed manager has already
+                // stopped, but its data must still be deleted.
+                if self.raft_dir().exists() {
+                    tracing::info!("this node is no longer a manager: deleting its copy of the cluster's state");
+                    self.stop_manager().await;
+                    self.set_failure(None);
+                    skep_host_files::removal::remove_tree(self.raft_dir())?;
+                    self.change_state(|state| state.in_raft = false);
+                }
+                // Autolock is only for managers: a worker must start without the unlock key.
+                self.lock_keys(&SecretBytes::default()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts the manager after a failure, for example after the disk was full.
+    async fn supervise_manager(self: Arc<Self>) {
+        let mut manager = self.manager.subscribe();
+        loop {
+            let current = manager.borrow_and_update().clone();
+            let failure = async {
+                match current {
+                    Some(manager) => manager.failed().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = self.stop.cancelled() => return,
+                changed = manager.changed() => if changed.is_err() { return },
+                failure = failure => {
+                    tracing::error!(failure, "the manager on this node failed: restarting it until it succeeds");
+                    self.set_failure(Some(failure));
+                    let _guard = self.role.lock().await;
+                    self.stop_manager().await;
+                }
+                () = tokio::time::sleep(RESTART_DELAY), if self.manager_failure().is_some() => {
+                    let _guard = self.role.lock().await;
+                    if self.stop.is_cancelled() {
+                        return;
+                    }
+                    let started = self.ensure_manager().await;
+                    self.set_failure(started.err().map(|error| format!("{error:#}")));
+                }
+            }
+        }
+    }
+
+    async fn renew(&self, role: Option<NodeRole>) -> anyhow::Result<()> {
+        let root_pem = self.tls.identity().root_pem;
+        let mut managers = self.known_managers();
+        if role.is_some() {
+            // Ask this node's own manager last. It may not know the new role yet, for example
+            // because it has no connection to the leader.
+            managers.reverse();
+        }
+        let identity = admission::renew(&self.channels, &managers, &root_pem, role).await?;
+        self.replace_identity(|_| identity).await?;
+        // Discard the existing channels. New connections use the new certificate.
+        self.channels.forget_all();
+        Ok(())
+    }
+
+    /// Replaces the trusted root certificate. All later TLS handshakes use the new one.
+    async fn trust_root_certificate(&self, root_pem: &str) -> anyhow::Result<()> {
+        if self.tls.identity().root_pem == root_pem {
+            return Ok(());
+        }
+        self.replace_identity(|before| before.with_root(root_pem)).await?;
+        tracing::info!(root = %CaDigest::from_pem(root_pem), "changed the trusted root certificate");
+        Ok(())
+    }
+
+    /// Replaces the node's identity, first on disk and then in memory.
+    pub(super) async fn replace_identity(
+        &self,
+        change: impl FnOnce(NodeIdentity) -> NodeIdentity,
+    ) -> anyhow::Result<()> {
+        let autolock = self.autolock.lock().await;
+        let identity = change(self.tls.identity());
+        let tls_info = tls_info(&identity)?;
+        identity.save(&self.certificates, autolock.as_ref().map(AutolockKeys::lock))?;
+        self.tls.replace(identity)?;
+        self.tls_info.send_replace(tls_info);
+        Ok(())
+    }
+
+    /// Returns whether the certificate must be renewed because the root CA has changed.
+    fn has_old_issuer(&self) -> bool {
+        let wanted = self.expected_issuer.borrow();
+        !wanted.is_empty() && *wanted != self.tls_info.borrow().cert_issuer_public_key
+    }
+
+    /// Renews the certificate before it expires, and when the root CA changes.
+    async fn run_certificate_renewal(self: Arc<Self>) {
+        let mut wanted = self.expected_issuer.subscribe();
+        let mut retry = Duration::ZERO;
+        loop {
+            let due = match self.has_old_issuer() {
+                // Choose a random delay, so that the nodes do not all renew their certificates at
+                // the same moment after a change of the root CA.
+                true => REISSUE_JITTER.mul_f64(rand::random()),
+                false => self.tls.identity().renew_after(SystemTime::now(), rand::random()),
+            };
+            tokio::select! {
+                () = self.stop.cancelled() => return,
+                changed = wanted.changed() => if changed.is_ok() { continue } else { return },
+                () = tokio::time::sleep(due.max(retry)) => {}
+            }
+            retry = Duration::ZERO;
+            let is_urgent = self.has_old_issuer();
+            if let Err(error) = self.renew(None).await {
+                tracing::warn!(error = format!("{error:#}"), "cannot renew the certificate: trying again later");
+                retry = RENEW_RETRY;
+            }
+            if is_urgent && self.has_old_issuer() {
+                // Retry soon, because the manager that issued the certificate may not know the new
+                // root CA yet.
+                retry = REISSUE_RETRY;
+            }
+        }
+    }
+
+    /// Waits until the cluster state shows this node as ready. Clients expect a ready node as soon
+    /// as creating or recovering a swarm has returned. After `READY_TIMEOUT`, logs a warning and
+    /// returns.
+    pub(super) async fn await_ready(&self, manager: &Manager) {
+        let ready = async {
+            loop {
+                let state =
+                    manager.read().await.ok().and_then(|tables| Some(tables.nodes.get(self.id())?.status.state));
+                if state.is_some_and(|state| state == skep_model::NodeState::Ready) {
+                    return;
+                }
+                tokio::time::sleep(READY_POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(READY_TIMEOUT, ready).await.is_err() {
+            tracing::warn!("the cluster was created, but this node's agent has not connected to its manager yet");
+        }
+    }
+
+    /// Demotes this manager before it leaves the swarm. Without the demotion, the manager would
+    /// still count towards the quorum of the Raft group. If the demotion fails, only logs a
+    /// warning.
+    pub(super) async fn demote_self(&self, manager: &Manager) {
+        if manager.store().voters().len() < 2 {
+            return;
+        }
+        let demoted = tokio::time::timeout(DEMOTE_TIMEOUT, async {
+            let tables = manager.read().await.ok()?;
+            let node = tables.nodes.get(self.id())?;
+            let spec = skep_model::NodeSpec { role: NodeRole::Worker, ..node.spec.clone() };
+            manager.execute(Command::UpdateNode { id: node.id, version: node.meta.version, spec }).await.ok()?;
+            while manager.store().members().iter().any(|(id, _)| *id == manager.raft_id()) {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            Some(())
+        });
+        if !matches!(demoted.await, Ok(Some(()))) {
+            tracing::warn!(
+                "this manager leaves without being demoted: demote it on another manager with 'node demote'"
+            );
+        }
+    }
+
+    /// Stops the agent and the manager. Containers keep running.
+    pub(super) async fn stop(&self) {
+        self.stop.cancel();
+        let _guard = self.role.lock().await;
+        self.stop_manager().await;
+        self.bulk.close().await;
+    }
+
+    /// Returns whether this node is a manager that is not in the Raft group yet, or has lost its
+    /// Raft data. In both cases, this node can only work as a manager after the other managers have
+    /// added it to the group.
+    pub(crate) fn must_join_raft(&self) -> bool {
+        self.is_manager() && !(self.state().in_raft && self.raft_dir().exists())
+    }
+
+    /// Returns whether the manager runs, but is missing from the leader's list of managers. This
+    /// happens if the node was demoted and promoted again while it was down.
+    fn has_left_raft(&self) -> bool {
+        let NodeStateFile { managers: listed, advertise, .. } = self.state();
+        self.manager().filter(|_| !listed.contains(&advertise)).is_some_and(|manager| {
+            !manager.store().members().iter().any(|(id, addr)| *id == manager.raft_id() && listed.contains(addr))
+        })
+    }
+
+    /// Starts the manager if the certificate has the manager role. Joins the Raft group if
+    /// necessary.
+    pub(crate) async fn ensure_manager(&self) -> anyhow::Result<()> {
+        if self.tls.peer().role() != NodeRole::Manager || self.manager().is_some() {
+            return Ok(());
+        }
+        if !self.raft_dir().exists() {
+            self.forget_raft_membership();
+        }
+        let before = self.state();
+        let manager = self.start_manager(None).await.inspect_err(|error| {
+            if matches!(error.downcast_ref(), Some(ManagerError::MissingState)) {
+                self.forget_raft_membership();
+            }
+        })?;
+        if before.in_raft {
+            self.set_failure(None);
+            return Ok(());
+        }
+        let joined = tokio::select! {
+            joined = manager.join(&before.managers, &before.advertise, JOIN_TIMEOUT) => joined.map_err(Into::into),
+            () = self.stop.cancelled() => Err(anyhow::anyhow!("the node is stopping")),
+        };
+        match joined {
+            Ok(()) => self.record_raft_membership(),
+            Err(_) => self.stop_manager().await,
+        }
+        joined
+    }
+
+    fn record_raft_membership(&self) {
+        self.change_state(|state| state.in_raft = true);
+        self.record_own_address();
+        self.set_failure(None);
+    }
+
+    /// Saves the interfaces that have the node's addresses. A manager that has joined without an advertised
+    /// address adopts the one under which the others know it, so that it notices when that changes.
+    pub(super) fn record_own_address(&self) {
+        let (before, host) = (self.state(), super::reconnection::usable_addrs());
+        let mut state = before.clone();
+        if let Some(manager) = self.manager().filter(|_| state.advertise.starts_with(':')) {
+            let is_local = |addr: &String| {
+                addr.parse().is_ok_and(|addr: SocketAddr| host.iter().any(|(_, own)| *own == addr.ip()))
+            };
+            let own = manager.store().members().into_iter().find(|(id, addr)| *id == state.raft_id && is_local(addr));
+            state.advertise = own.map_or(state.advertise, |(_, addr)| addr);
+        }
+        if !state.follow_interfaces(&host)
+            && (&state.advertise, &state.interfaces) != (&before.advertise, &before.interfaces)
+        {
+            self.change_state(|saved| (saved.advertise, saved.interfaces) = (state.advertise, state.interfaces));
+        }
+    }
+
+    /// Gives the manager a new Raft id, so that it joins as a new member at its next start. A manager
+    /// that has lost its data could otherwise vote twice in the same term.
+    fn forget_raft_membership(&self) {
+        self.change_state(|state| {
+            state.raft_id = rand::random();
+            state.in_raft = false;
+        });
+    }
+}
+
+/// Returns the certificate details that a node reports to the managers.
+pub(super) fn tls_info(identity: &NodeIdentity) -> anyhow::Result<TlsInfo> {
+    let issuer = identity.issuer()?;
+    Ok(TlsInfo {
+        trust_root: identity.root_pem.clone(),
+        cert_issuer_subject: issuer.subject,
+        cert_issuer_public_key: issuer.public_key,
+    })
+}
+
+/// The two keys of autolock: `lock` encrypts this manager's key files, and the user's unlock key
+/// encrypts `lock`.
+pub(super) struct AutolockKeys {
+    pub(super) lock: KeyLock,
+    /// The unlock key as text, in the form that users enter.
+    pub(super) key: SecretBytes,
+    /// Whether all keys on disk are encrypted.
+    pub(super) complete: bool,
+}
+
+impl AutolockKeys {
+    pub(super) const fn new(lock: KeyLock, key: SecretBytes) -> Self {
+        Self { lock, key, complete: false }
+    }
+
+    pub(super) const fn lock(&self) -> &KeyLock {
+        &self.lock
+    }
+}
