@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-use skep_model::{Node, NodeId, NodeRole, Timestamp};
+use skep_model::{NodeId, NodeRole, Timestamp};
 use skep_pki::PeerIdentity;
 use skep_raft_store::Tables;
 use tonic::Status;
