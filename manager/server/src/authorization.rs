@@ -91,7 +91,7 @@ pub fn check(
 #[cfg(test)]
 mod tests {
     use skep_model::node::{RaftMember, testing};
-    use skep_model::{ClusterId, NodeSpec, fixtures};
+    use skep_model::{ClusterId, Node, NodeSpec, fixtures};
     use skep_pki::Subject;
     use skep_raft_store::Transaction;
 
