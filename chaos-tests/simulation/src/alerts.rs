@@ -10,6 +10,7 @@ use skep_manager_core::alerts::{AlertCommand, Message};
 use skep_manager_core::control::Command;
 use skep_model::alert::ReceiverSpec;
 use skep_model::units::Nanos;
+use skep_model::user::Principal;
 use tokio::time::Instant;
 
 use crate::certificates::{inject_fault, pause};
@@ -91,7 +92,7 @@ async fn execute(cluster: &Cluster, command: Command) -> Result<(), String> {
     cluster
         .first_manager()
         .await?
-        .execute(command)
+        .execute(Principal::Root, command)
         .await
         .map(drop)
         .map_err(|error| format!("cannot set up alerts: {error}"))

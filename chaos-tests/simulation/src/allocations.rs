@@ -9,6 +9,7 @@ use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_model::TaskState;
 use skep_model::port::PublishMode;
+use skep_model::user::Principal;
 use skep_raft_store::Tables;
 use tokio::time::Instant;
 
@@ -90,7 +91,7 @@ pub(crate) async fn check_freed(manager: &Manager) -> Result<(), String> {
 }
 
 async fn execute(manager: &Manager, action: &str, command: Command) -> Result<(), String> {
-    manager.execute(command).await.map(drop).map_err(|error| format!("cannot {action}: {error}"))
+    manager.execute(Principal::Root, command).await.map(drop).map_err(|error| format!("cannot {action}: {error}"))
 }
 
 /// Returns the first cluster state in which `holds` is true.

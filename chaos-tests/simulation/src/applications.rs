@@ -15,6 +15,7 @@ use skep_model::application::{ApplicationService, ApplicationSpec, ReleaseState}
 use skep_model::service::{UpdateConfig, UpdateOrder};
 use skep_model::task::Interruption;
 use skep_model::units::Nanos;
+use skep_model::user::Principal;
 use skep_raft_store::Tables;
 use tokio::time::Instant;
 
@@ -36,7 +37,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Deploys a first release, and lets two clients change it during faults. Returns the number of faults.
 pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     let first = Command::Deploy { deployment: deployment(0, ["shop:0"; 2]) };
-    cluster.first_manager().await?.execute(first).await.map_err(|error| format!("cannot deploy: {error}"))?;
+    cluster
+        .first_manager()
+        .await?
+        .execute(Principal::Root, first)
+        .await
+        .map_err(|error| format!("cannot deploy: {error}"))?;
     wait_until_ended(cluster).await?;
     let client = || async {
         loop {
@@ -61,7 +67,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
 /// Removes the application afterwards, and returns the number of restarts.
 pub(crate) async fn run_crashing_release(cluster: &Cluster) -> Result<u64, String> {
     let execute = async |command| {
-        let result = cluster.first_manager().await?.execute(command).await;
+        let result = cluster.first_manager().await?.execute(Principal::Root, command).await;
         result.map_err(|error| format!("cannot change the application: {error}"))
     };
     execute(Command::Deploy { deployment: deployment(0, ["shop:0"; 2]) }).await?;
@@ -128,7 +134,7 @@ async fn change(manager: &Manager) {
         2 => Command::Deploy { deployment: deployment(based_on, [&good, BAD_IMAGE]) },
         _ => Command::Deploy { deployment: deployment(based_on, [&good, &good]) },
     };
-    drop(manager.execute(command).await);
+    drop(manager.execute(Principal::Root, command).await);
 }
 
 /// Waits until the rollout has ended, and checks that the application is not left at a bad release.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use skep_manager_core::control::Command;
 use skep_model::ServiceSpec;
 use skep_model::route::Route;
+use skep_model::user::Principal;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
@@ -24,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     let routes = HOSTS.map(|host| Route { port: 80, ..Route::at(host) }).into();
     let spec = ServiceSpec { routes, ..services::service(SERVICE, 0) };
-    let created = cluster.first_manager().await?.execute(Command::CreateService { spec }).await;
+    let created = cluster.first_manager().await?.execute(Principal::Root, Command::CreateService { spec }).await;
     created.map_err(|error| format!("cannot create the routes: {error}"))?;
     let first_term = newest_term(cluster);
     for _ in 0..FAULTS {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::{ControlError, ControlErrorKind};
+use skep_model::user::Principal;
 use skep_model::{Config, ConfigSpec, SecretBytes};
 use skep_raft_store::Tables;
 use tokio::task::JoinSet;
@@ -97,7 +98,7 @@ async fn create_registers(manager: &Manager) -> Result<(), ControlError> {
     for register in 0..REGISTERS {
         let data = SecretBytes::new(b"content".to_vec());
         let spec = ConfigSpec { name: format!("register-{register}"), data, ..ConfigSpec::default() };
-        manager.execute(Command::CreateConfig { spec }).await?;
+        manager.execute(Principal::Root, Command::CreateConfig { spec }).await?;
     }
     Ok(())
 }
@@ -145,7 +146,7 @@ impl ClientState {
         let (mut spec, operation) = (config.spec.clone(), Operation::Change { from, to: called });
         spec.labels.insert(VALUE.into(), called.to_string());
         let update = Command::UpdateConfig { id: config.id, version: config.meta.version, spec };
-        match killed.run_until_cancelled(manager.execute(update)).await {
+        match killed.run_until_cancelled(manager.execute(Principal::Root, update)).await {
             Some(Ok(_)) => self.record(register, Event { operation, called, responded: Some(self.tick()) }),
             // The outcome of the write is unknown: it may take effect now, later or never.
             None | Some(Err(ControlError { reason: ControlErrorKind::Unknown, .. })) => {

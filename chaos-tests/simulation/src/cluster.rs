@@ -9,6 +9,7 @@ use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_model::cluster::RootCa;
 use skep_model::node::testing;
+use skep_model::user::Principal;
 use skep_model::{Availability, Cluster as ClusterObject, ClusterId, Node, NodeId, NodeRole, NodeSpec, SecretBytes};
 use skep_pki::{PendingIdentity, RootAuthority, Subject, TlsIdentity};
 use tokio::time::Instant;
@@ -87,7 +88,10 @@ impl Cluster {
                 supported: skep_model::ClusterVersion::LATEST,
                 token: None,
             };
-            first.execute(admission).await.map_err(|error| format!("cannot admit node {}: {error}", host.addr))?;
+            first
+                .execute(Principal::Root, admission)
+                .await
+                .map_err(|error| format!("cannot admit node {}: {error}", host.addr))?;
             if host.is_manager() {
                 let manager = self.started_manager(at).await?;
                 let joined = manager.join(std::slice::from_ref(&addr), &host.addr.to_string(), START_TIMEOUT).await;

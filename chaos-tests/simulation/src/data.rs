@@ -13,6 +13,7 @@ use skep_manager_core::managed_volumes::{CopySelection, DrainMode, RestoreScope,
 use skep_model::backup::{Location, S3Location};
 use skep_model::container::Mount;
 use skep_model::units::{ByteSize, Nanos};
+use skep_model::user::Principal;
 use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
 use skep_model::{Availability, NodeId, NodeSpec, SecretBytes, ServiceSpec, TaskState};
 use skep_raft_store::Tables;
@@ -97,7 +98,7 @@ async fn request(manager: &Manager, cluster: &Cluster, is_exclusive: bool) {
         _ => VolumeCommand::Move { volume, from: None, to: node, rate: ByteSize(0) },
     };
     tracing::info!(?command, "sent a command");
-    drop(manager.execute(Command::Volumes { command }).await);
+    drop(manager.execute(Principal::Root, Command::Volumes { command }).await);
 }
 
 /// Cuts off the host of a service, or kills its daemon, while its containers keep running.
@@ -138,7 +139,7 @@ async fn activate_nodes(cluster: &Cluster) -> Result<(), String> {
 }
 
 async fn execute(cluster: &Cluster, command: Command) -> Result<(), String> {
-    let executed = cluster.first_manager().await?.execute(command.clone()).await;
+    let executed = cluster.first_manager().await?.execute(Principal::Root, command.clone()).await;
     executed.map(drop).map_err(|error| format!("{command:?} failed in a healthy cluster: {error}"))
 }
 

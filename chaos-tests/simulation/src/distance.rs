@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use skep_manager::Manager;
 use skep_manager_core::control::Command;
+use skep_model::user::Principal;
 use skep_model::{ConfigSpec, SecretBytes};
 use tokio::time::Instant;
 
@@ -35,7 +36,7 @@ fn managers(cluster: &Cluster) -> Vec<Manager> {
 async fn write(manager: &Manager) -> Result<(), String> {
     let (name, data) = (format!("distance-{:x}", rand::random::<u64>()), SecretBytes::new(b"content".to_vec()));
     let command = Command::CreateConfig { spec: ConfigSpec { name, data, ..ConfigSpec::default() } };
-    manager.execute(command).await.map(drop).map_err(|error| format!("a write failed: {error}"))
+    manager.execute(Principal::Root, command).await.map(drop).map_err(|error| format!("a write failed: {error}"))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use skep_manager_core::control::Command;
 use skep_model::node::NodeRemoval;
 use skep_model::units::Nanos;
+use skep_model::user::Principal;
 use skep_model::{NodeId, NodeRole, NodeState, TaskState};
 use skep_raft_store::Tables;
 use tokio::time::Instant;
@@ -49,13 +50,10 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
 async fn request(cluster: &Cluster, id: NodeId) -> Result<(), String> {
     let manager = cluster.first_manager().await?;
     let timeout = Nanos::from_secs(24 * 3600);
-    let requested = manager.execute(Command::StartNodeRemoval {
-        id,
-        force: false,
-        timeout,
-        requested_on: manager.node(),
-        move_volumes: false,
-    });
+    let requested = manager.execute(
+        Principal::Root,
+        Command::StartNodeRemoval { id, force: false, timeout, requested_on: manager.node(), move_volumes: false },
+    );
     requested.await.map(drop).map_err(|error| format!("cannot start the removal of node {id}: {error}"))
 }
 

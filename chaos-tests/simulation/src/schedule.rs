@@ -7,6 +7,7 @@ use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::ControlError;
 use skep_model::schedule::{JobRun, Schedule};
+use skep_model::user::Principal;
 use skep_model::{ServiceMode, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
@@ -26,7 +27,7 @@ pub(crate) async fn create(manager: &Manager) -> Result<(), ControlError> {
         schedule: Some(Schedule { cron: format!("*/{} * * * * *", PERIOD.as_secs()), ..Schedule::default() }),
         ..services::service(NAME, 0)
     };
-    manager.execute(Command::CreateService { spec }).await.map(drop)
+    manager.execute(Principal::Root, Command::CreateService { spec }).await.map(drop)
 }
 
 /// Remembers the runs that any manager has stored.

@@ -13,6 +13,7 @@ use skep_model::container::{ConfigReference, FileTarget, SecretReference};
 use skep_model::port::{PortConfig, PublishMode};
 use skep_model::service::{EndpointSpec, UpdateConfig, UpdateOrder};
 use skep_model::task::NetworkAttachmentConfig;
+use skep_model::user::Principal;
 use skep_model::{Availability, ConfigSpec, NetworkSpec, SecretBytes, SecretSpec, ServiceMode, ServiceSpec};
 use skep_raft_store::Tables;
 
@@ -30,7 +31,7 @@ pub(crate) const PORTS: [u16; 4] = [8080, 30_000, 30_001, 0];
 
 /// Creates the permanent services, each with its own secret and config.
 pub(crate) async fn create(manager: &Manager) -> Result<(), ControlError> {
-    manager.execute(Command::CreateNetwork { spec: network(WEB_NETWORK, Some(WEB_SUBNET)) }).await?;
+    manager.execute(Principal::Root, Command::CreateNetwork { spec: network(WEB_NETWORK, Some(WEB_SUBNET)) }).await?;
     for (name, order) in PERMANENT_SERVICES {
         let mut spec = service(name, 2);
         if name == "web" {
@@ -40,7 +41,7 @@ pub(crate) async fn create(manager: &Manager) -> Result<(), ControlError> {
         spec.update_config = Some(UpdateConfig { order, ..UpdateConfig::ABSENT });
         spec.rollback_config.clone_from(&spec.update_config);
         add_secret_and_config(manager, &mut spec).await?;
-        manager.execute(Command::CreateService { spec }).await?;
+        manager.execute(Principal::Root, Command::CreateService { spec }).await?;
     }
     Ok(())
 }
@@ -50,12 +51,12 @@ async fn add_secret_and_config(manager: &Manager, spec: &mut ServiceSpec) -> Res
     let file = |name: &str| FileTarget { name: name.into(), uid: "0".into(), gid: "0".into(), mode: 0o444 };
     let container = &mut Arc::make_mut(&mut spec.task_template).container;
     let secret = SecretSpec { name: name.clone(), data: data.clone(), ..SecretSpec::default() };
-    if let Outcome::Created(id) = manager.execute(Command::CreateSecret { spec: secret }).await? {
+    if let Outcome::Created(id) = manager.execute(Principal::Root, Command::CreateSecret { spec: secret }).await? {
         let secret_id = id.parse().expect("a manager returns an id");
         container.secrets.push(SecretReference { file: file("key"), secret_id, secret_name: name.clone() });
     }
     let config = ConfigSpec { name: name.clone(), data, ..ConfigSpec::default() };
-    if let Outcome::Created(id) = manager.execute(Command::CreateConfig { spec: config }).await? {
+    if let Outcome::Created(id) = manager.execute(Principal::Root, Command::CreateConfig { spec: config }).await? {
         let config_id = id.parse().expect("a manager returns an id");
         container.configs.push(ConfigReference { file: file("settings"), config_id, config_name: name.clone() });
     }
@@ -108,10 +109,14 @@ pub(crate) async fn change_permanent(manager: &Manager) {
             ServiceChange::Spec(Box::new(spec))
         }
         3 => ServiceChange::RollBack,
-        4 => return drop(manager.execute(Command::Rebalance).await),
+        4 => return drop(manager.execute(Principal::Root, Command::Rebalance).await),
         _ => return change_node(manager, &tables).await,
     };
-    drop(manager.execute(Command::UpdateService { id: service.id, version: service.meta.version, change }).await);
+    drop(
+        manager
+            .execute(Principal::Root, Command::UpdateService { id: service.id, version: service.meta.version, change })
+            .await,
+    );
 }
 
 /// Drains a node, or makes it active again. The first node stays active.
@@ -120,7 +125,7 @@ async fn change_node(manager: &Manager, tables: &Tables) {
     let Some(node) = nodes.get(rand::random_range(0..nodes.len().max(1))) else { return };
     let mut spec = node.spec.clone();
     spec.availability = if rand::random() { Availability::Active } else { Availability::Drain };
-    drop(manager.execute(Command::UpdateNode { id: node.id, version: node.meta.version, spec }).await);
+    drop(manager.execute(Principal::Root, Command::UpdateNode { id: node.id, version: node.meta.version, spec }).await);
 }
 
 /// Creates or removes a temporary network or service, or changes the port of such a service.
@@ -147,5 +152,5 @@ pub(crate) async fn change_temporary(manager: &Manager) {
             Command::UpdateService { id: service.id, version: service.meta.version, change }
         }
     };
-    drop(manager.execute(command).await);
+    drop(manager.execute(Principal::Root, command).await);
 }

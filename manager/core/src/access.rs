@@ -11,7 +11,7 @@ mod tests;
 pub use ownership::{application_of, check_exec, owner};
 use skep_model::cluster::TemporaryToken;
 use skep_model::name::check_object_name;
-use skep_model::user::{Role, SINCE, TokenDigest, UserSpec};
+use skep_model::user::{Principal, Role, SINCE, TokenDigest, UserSpec};
 use skep_model::{Cluster, Extensible, Meta, ObjectKey, Timestamp, User, UserId};
 use skep_tables::{Tables, Transaction, TransactionError};
 
@@ -19,20 +19,6 @@ use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 
 /// Maximum number of users, and of join tokens that have not expired.
 const CREDENTIALS_MAX: usize = 1000;
-
-tokio::task_local! {
-    static ACTING_USER: UserId;
-}
-
-/// Runs `work`. The leader checks all commands that it executes against the rights of `user`.
-pub async fn act_as<T>(user: UserId, work: impl Future<Output = T>) -> T {
-    ACTING_USER.scope(user, work).await
-}
-
-/// Returns the user of the surrounding [`act_as`], or `None` for root.
-pub fn acting_user() -> Option<UserId> {
-    ACTING_USER.try_with(|user| *user).ok()
-}
 
 /// A command that creates or revokes a credential.
 #[derive(Clone, Debug, PartialEq, Extensible)]
@@ -102,12 +88,14 @@ pub(crate) fn use_join_token(tables: &Tables, tx: &mut Transaction, digest: &Tok
     Ok(())
 }
 
-/// Checks the names in a deployment against the rights of the user of the surrounding [`act_as`].
+/// Checks the names in a deployment against the rights of its sender.
 pub(crate) fn check_declared(
     tables: &Tables,
+    principal: Principal,
     deployment: &crate::applications::Deployment,
 ) -> Result<(), ControlError> {
-    let user = acting_user().and_then(|id| tables.users.get(id)).filter(|user| user.spec.role != Role::Admin);
+    let Principal::User(id) = principal else { return Ok(()) };
+    let user = tables.users.get(id).filter(|user| user.spec.role != Role::Admin);
     user.map_or(Ok(()), |user| ownership::check_declared(tables, &user.spec, deployment).map_err(forbidden))
 }
 

@@ -9,7 +9,8 @@ use skep_csi::Drivers;
 use skep_manager_core::control::{Command, RequestId};
 use skep_manager_core::outcome::{ControlError, Outcome};
 use skep_model::node::RaftMember;
-use skep_model::{Node, NodeId, NodeRole, Timestamp, UserId};
+use skep_model::user::Principal;
+use skep_model::{Node, NodeId, NodeRole, Timestamp};
 use skep_pki::{PeerIdentity, TlsIdentity};
 use skep_raft_store::{AddMemberError, ProposeError, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::control_client::ControlClient;
@@ -124,13 +125,14 @@ impl ManagerContext {
     pub(crate) async fn execute_locally(
         &self,
         request: RequestId,
-        user: Option<UserId>,
+        principal: Principal,
         command: Command,
     ) -> Result<Outcome, ControlError> {
         if command.needs_space() {
             self.check_space().await?;
         }
-        crate::writes::execute(&self.store, request, user, command, Timestamp::from_system(SystemTime::now())).await
+        crate::writes::execute(&self.store, request, principal, command, Timestamp::from_system(SystemTime::now()))
+            .await
     }
 
     /// Returns a linearizable view of the cluster state. Fails if no leader confirms it in time.

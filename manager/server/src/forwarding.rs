@@ -7,11 +7,11 @@
 
 use std::time::Duration;
 
-use skep_manager_core::access::acting_user;
 use skep_manager_core::control;
 use skep_manager_core::control::{Command, RequestId};
 use skep_manager_core::outcome::{ControlError, ControlErrorKind, Outcome};
 use skep_model::encoding;
+use skep_model::user::Principal;
 use skep_rpc::grpc::ControlMessage;
 use skep_rpc::grpc::control_client::ControlClient;
 use tonic::{Code, Status};
@@ -27,12 +27,12 @@ const LATE_REPLY_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl ManagerContext {
     /// Executes a command on the leader. If there is no leader, waits for an election.
-    pub(crate) async fn execute(&self, command: Command) -> Result<Outcome, ControlError> {
+    pub(crate) async fn execute(&self, principal: Principal, command: Command) -> Result<Outcome, ControlError> {
         let request = RequestId::random();
         let deadline = tokio::time::Instant::now() + LEADER_TIMEOUT;
         let mut unknown = None;
         loop {
-            let error = match self.try_execute(request, &command).await {
+            let error = match self.try_execute(request, principal, &command).await {
                 Ok(outcome) => return Ok(outcome),
                 Err(error) => error,
             };
@@ -61,11 +61,16 @@ impl ManagerContext {
     /// Makes one attempt to execute a command on the manager that this one regards as the leader.
     /// The error's reason is [`NotLeader`](ControlErrorKind::NotLeader) only if the command
     /// certainly had no effect.
-    async fn try_execute(&self, request: RequestId, command: &Command) -> Result<Outcome, ControlError> {
+    async fn try_execute(
+        &self,
+        request: RequestId,
+        principal: Principal,
+        command: &Command,
+    ) -> Result<Outcome, ControlError> {
         let leadership = self.store.leadership().borrow().clone();
         if leadership.is_leader {
             return match self.dispatcher() {
-                Some(_) => self.execute_locally(request, acting_user(), command.clone()).await,
+                Some(_) => self.execute_locally(request, principal, command.clone()).await,
                 // This manager was just elected and is still catching up.
                 None => Err(ControlError::not_leader()),
             };
@@ -74,9 +79,8 @@ impl ManagerContext {
         let channel =
             self.channels.to(&addr).map_err(|error| ControlError::new(ControlErrorKind::Unavailable, error))?;
         let mut client = ControlClient::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX);
-        let user_id = acting_user().map(|user| user.to_bytes().to_vec()).unwrap_or_default();
         let message =
-            ControlMessage { body: encoding::encode(command), request_id: request.to_bytes().to_vec(), user_id };
+            ControlMessage { body: encoding::encode(&(principal, command)), request_id: request.to_bytes().to_vec() };
         let answer = tokio::select! {
             answer = tokio::time::timeout(FORWARD_TIMEOUT, client.execute(message)) => answer,
             () = async {

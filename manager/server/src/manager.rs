@@ -10,6 +10,7 @@ use skep_csi::Drivers;
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::{ControlError, Outcome};
 use skep_model::node::RaftMember;
+use skep_model::user::Principal;
 use skep_model::version::NodeTooOld;
 use skep_model::{Cluster, ClusterVersion, Node, NodeId, NodeRole, Object, Timestamp, with_causes};
 use skep_pki::{KeyLock, Subject, TlsIdentity};
@@ -399,9 +400,9 @@ impl Manager {
         ca_server::sign(&request, subject, &tables, SystemTime::now())
     }
 
-    /// Executes a command on the leader, which may be another manager.
-    pub async fn execute(&self, command: Command) -> Result<Outcome, ControlError> {
-        self.context.execute(command).await
+    /// Executes a command on the leader, which may be another manager, with the rights of `principal`.
+    pub async fn execute(&self, principal: Principal, command: Command) -> Result<Outcome, ControlError> {
+        self.context.execute(principal, command).await
     }
 
     /// Returns a linearizable view of the cluster state: it contains every change that was

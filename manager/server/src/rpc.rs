@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use skep_manager_core::control::{Command, RequestId};
 use skep_manager_core::outcome::ControlErrorKind;
 use skep_model::encoding;
+use skep_model::user::Principal;
 use skep_raft_store::RpcKind;
 use skep_rpc::grpc::control_server::Control;
 use skep_rpc::grpc::node_ca_server::NodeCa;
@@ -96,7 +97,7 @@ impl NodeCa for GrpcServices {
         let (subject, tables) = match ca_server::decide(&request, info.identity.as_ref(), &tables, SystemTime::now())? {
             CertificateDecision::Renew(subject) => (subject, tables),
             CertificateDecision::Admit { command, subject } => {
-                self.0.execute(*command).await.map_err(|error| match error.reason {
+                self.0.execute(Principal::Root, *command).await.map_err(|error| match error.reason {
                     ControlErrorKind::Forbidden => Status::permission_denied(error.message),
                     _ => Status::unavailable(error.message),
                 })?;
@@ -131,18 +132,14 @@ impl Raft for GrpcServices {
 impl Control for GrpcServices {
     async fn execute(&self, request: Request<ControlMessage>) -> Result<Response<ControlMessage>, Status> {
         let message = request.into_inner();
-        let command: Command =
+        let (principal, command): (Principal, Command) =
             encoding::decode(&message.body).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let id =
             RequestId::from_bytes(&message.request_id).ok_or_else(|| Status::invalid_argument("invalid request id"))?;
         if self.0.dispatcher().is_none() {
             return Err(Status::failed_precondition("this manager is not the leader"));
         }
-        let user = skep_model::UserId::from_bytes(&message.user_id);
-        if user.is_none() && !message.user_id.is_empty() {
-            return Err(Status::invalid_argument("invalid user id"));
-        }
-        let result = self.0.execute_locally(id, user, command).await;
+        let result = self.0.execute_locally(id, principal, command).await;
         if let Err(error) = &result
             && error.reason == ControlErrorKind::NotLeader
         {

@@ -6,7 +6,8 @@ use skep_manager_core::access;
 use skep_manager_core::control::{Command, RequestId, change};
 use skep_manager_core::outcome::{ControlError, ControlErrorKind, Outcome};
 use skep_manager_core::quorum::Quorum;
-use skep_model::{Timestamp, UserId};
+use skep_model::Timestamp;
+use skep_model::user::Principal;
 use skep_raft_store::{ProposeError, Store, Tables, Transaction, UpdateError};
 use tokio::time::Instant;
 
@@ -15,18 +16,22 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Validates a command and writes its change. Returns once the change is applied on this manager.
-/// If the state changes in the meantime, the command is validated again. `user` is `None` for root.
+/// If the state changes in the meantime, the command is validated again.
 pub(crate) async fn execute(
     store: &Store,
     request: RequestId,
-    user: Option<UserId>,
+    principal: Principal,
     command: Command,
     now: Timestamp,
 ) -> Result<Outcome, ControlError> {
     let checked_change = |tables: &Tables, quorum: &Quorum| {
         let (transaction, outcome) =
             skep_raft_store::compute(|| change(tables, quorum, request, command.clone(), now))?;
-        user.map_or(Ok(()), |user| access::check(tables, user, &transaction)).map(|()| (transaction, outcome))
+        match principal {
+            Principal::Root => {}
+            Principal::User(user) => access::check(tables, user, &transaction)?,
+        }
+        Ok((transaction, outcome))
     };
     let outcome = update_with_quorum(store, checked_change).await?;
     if let Command::RemoveNode { id, force } = command {

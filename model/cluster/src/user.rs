@@ -28,6 +28,14 @@ pub struct User {
     pub token: TokenDigest,
 }
 
+/// Whose rights a command has. There is no default, so each sender has to say it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+pub enum Principal {
+    /// The daemon itself, or a client of its socket.
+    Root,
+    User(UserId),
+}
+
 /// The name and the rights of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

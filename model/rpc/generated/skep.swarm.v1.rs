@@ -302,9 +302,6 @@ pub struct ControlMessage {
     /// Random id of a command, 16 bytes. A retry has the same id. An object that the command creates gets this id.
     #[prost(bytes = "vec", tag = "2")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// The user who has sent the command, 16 bytes. Empty for root.
-    #[prost(bytes = "vec", tag = "3")]
-    pub user_id: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndexRequest {}

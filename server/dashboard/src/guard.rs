@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Redirect, Response};
-use skep_http::{Caller, DaemonState, Session};
+use skep_http::{Caller, DaemonState, Identity, Session};
 use skep_model::route::DASHBOARD_SERVICE;
 use skep_model::user::Role;
 use skep_raft_store::Tables;
@@ -87,9 +87,8 @@ impl Site {
 
     /// Returns the caller of a session. A tunnel only accepts the sessions of its owner.
     pub(crate) fn admit(&self, tables: &Tables, session: &Session) -> Option<Caller> {
-        let id = |caller: &Caller| caller.user.as_ref().map(|user| user.id);
         let caller = session.caller(tables, &self.host, &self.client)?;
-        self.tunnel.as_ref().is_none_or(|owner| id(owner) == id(&caller)).then_some(caller)
+        self.tunnel.as_ref().is_none_or(|owner| owner.principal() == caller.principal()).then_some(caller)
     }
 }
 
@@ -104,13 +103,17 @@ pub(crate) struct Visitor {
 impl Visitor {
     /// Returns whether to offer changes to an application. The API decides whether they are allowed.
     pub(crate) fn may_change(&self, application: Option<&str>) -> bool {
-        let is_own = |name| self.caller.user.as_ref().is_some_and(|user| user.spec.may_change(name));
-        self.caller.role() == Role::Admin || application.is_some_and(is_own)
+        match &self.caller.identity {
+            Identity::Root => true,
+            Identity::User(user) => {
+                user.spec.role == Role::Admin || application.is_some_and(|name| user.spec.may_change(name))
+            }
+        }
     }
 
     /// Returns once the session or its user has ended, or the daemon stops.
     pub(crate) fn departure(&self) -> impl Future<Output = ()> + use<> {
-        let revoked = skep_http::revocation(self.daemon.clone(), self.caller.user.as_ref().map(|user| user.id));
+        let revoked = skep_http::revocation(self.daemon.clone(), self.caller.principal());
         let revoked = tokio::time::timeout(self.session.time_left(), revoked);
         async { drop(revoked.await) }
     }

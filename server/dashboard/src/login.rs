@@ -5,7 +5,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Form};
 use serde::Deserialize;
-use skep_http::{Caller, SESSION_LIFETIME, Session, Source};
+use skep_http::{Caller, Identity, SESSION_LIFETIME, Session, Source};
 
 use crate::State;
 use crate::api::{Failure, html};
@@ -38,7 +38,8 @@ pub(crate) async fn log_in(
     let tables = crate::snapshot::manager(&state.daemon).await?.stale_view();
     let (session, error) = if form.code.is_empty() {
         let user = skep_http::user_with_token(&tables, form.token.trim());
-        let caller = user.map(|user| Caller { user: Some(user), source: Source::named(String::new(), String::new()) });
+        let caller = user
+            .map(|user| Caller { identity: Identity::User(user), source: Source::named(String::new(), String::new()) });
         (caller.map(|caller| Session::new(&caller, &site.host)), "The token is wrong, was revoked, or has expired.")
     } else {
         (Session::redeem(&state.daemon, &form.code).await, "This link was already used, or is older than five minutes.")

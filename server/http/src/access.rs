@@ -22,7 +22,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use hyper::body::Body as _;
-use peer::{Caller, Peer};
+use peer::{Caller, Identity, Peer};
 pub(crate) use rules::{ExecOwners, may_tag};
 use skep_model::user::Role;
 
@@ -91,11 +91,11 @@ async fn serve(
     (call, body): (Call, Body),
     next: Next,
 ) -> Result<Response, ApiError> {
-    let user = caller.user.clone();
-    let limited = user.as_ref().filter(|user| user.spec.role != Role::Admin);
-    let redaction = match limited {
-        Some(user) => Some((user, rules::check(state, user, &call).await?)),
-        None => None,
+    let identity = caller.identity.clone();
+    let principal = caller.principal();
+    let redaction = match &identity {
+        Identity::User(user) if user.spec.role != Role::Admin => Some((user, rules::check(state, user, &call).await?)),
+        Identity::User(_) | Identity::Root => None,
     };
     let is_direct = matches!(peer, Peer::Anonymous { .. });
     // Only a connection that belongs to one user can be closed when that user is removed.
@@ -104,8 +104,7 @@ async fn serve(
     }
     let mut request = Request::from_parts(call.head, body);
     request.extensions_mut().insert(caller);
-    let Some(id) = user.as_ref().map(|user| user.id) else { return Ok(next.run(request).await) };
-    let mut response = skep_manager_core::access::act_as(id, next.run(request)).await;
+    let mut response = next.run(request).await;
     if let Some((user, redaction)) = redaction.filter(|_| response.status().is_success()) {
         response = redaction.apply(state, user, response).await?;
     }
@@ -114,6 +113,6 @@ async fn serve(
     if !(is_direct && is_stream) {
         return Ok(response);
     }
-    let revoked = peer::revocation(state.0.clone(), Some(id));
+    let revoked = peer::revocation(state.0.clone(), principal);
     Ok(response.map(|body| Body::from_stream(body.into_data_stream().take_until(revoked))))
 }

@@ -16,7 +16,7 @@ use skep_monitoring::alerts::{Sender, describe_target, receiver_spec};
 use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, parse};
-use crate::{ApiError, DaemonState, State};
+use crate::{ApiError, Caller, DaemonState, State};
 
 /// Interval of the checks whether this node has become a manager.
 const ROLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ pub(super) async fn list(state: State) -> Result<Json<Vec<api::Receiver>>, ApiEr
     ))
 }
 
-pub(super) async fn add(state: State, body: JsonBody) -> Result<Json<api::Receiver>, ApiError> {
+pub(super) async fn add(state: State, caller: Caller, body: JsonBody) -> Result<Json<api::Receiver>, ApiError> {
     let (mut spec, manager) =
         (receiver_spec(parse(&body)?).map_err(ApiError::bad_request)?, state.swarm.manager().await?);
     if spec.name.is_empty() {
@@ -64,14 +64,14 @@ pub(super) async fn add(state: State, body: JsonBody) -> Result<Json<api::Receiv
         spec.name = names.find(|name| tables.alert_receivers.by_name(name).is_none()).unwrap_or_default();
     }
     let described = describe(&spec);
-    manager.execute(Command::Alerts { command: AlertCommand::Add { spec } }).await?;
+    manager.execute(caller.principal(), Command::Alerts { command: AlertCommand::Add { spec } }).await?;
     Ok(Json(described))
 }
 
-pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<(), ApiError> {
+pub(super) async fn remove(state: State, caller: Caller, Path(name): Path<String>) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&*manager.read().await?, &name)?.id;
-    manager.execute(Command::Alerts { command: AlertCommand::Remove { id } }).await?;
+    manager.execute(caller.principal(), Command::Alerts { command: AlertCommand::Remove { id } }).await?;
     Ok(())
 }
 

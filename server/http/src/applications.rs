@@ -5,8 +5,8 @@ mod differences;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use axum::Json;
 use axum::extract::Path;
-use axum::{Extension, Json};
 use differences::Values;
 use serde::Deserialize;
 use skep_api_types::application as api;
@@ -18,6 +18,7 @@ use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{socket_warning, waiting_reason};
 use skep_model::application::{ApplicationService, ApplicationSpec};
+use skep_model::user::Principal;
 use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
 
@@ -161,11 +162,12 @@ fn used_secrets(spec: &ServiceSpec) -> impl Iterator<Item = (SecretId, &String)>
 /// Checks a deployment, and describes its changes. `node` is the ID of this node.
 fn preview(
     tables: &Tables,
+    caller: &Caller,
     node: NodeId,
     deployment: &Deployment,
     values: Values,
 ) -> Result<(Preview, api::Changes), ApiError> {
-    let preview = applications::preview(tables, deployment.clone(), now())?;
+    let preview = applications::preview(tables, caller.principal(), deployment.clone(), now())?;
     let mut warnings = routes::port_warnings(tables, node, &deployment.spec);
     for wanted in &deployment.spec.networks {
         let differs = |found: &NetworkSpec| NetworkSpec { labels: wanted.labels.clone(), ..found.clone() } != *wanted;
@@ -198,6 +200,7 @@ fn preview(
 
 pub(super) async fn plan(
     state: State,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<ValuesQuery>,
     body: JsonBody,
@@ -207,7 +210,7 @@ pub(super) async fn plan(
     let mut deployment = read_deployment(&state, &tables, name, &body).await?;
     // A plan is also useful while another release is being deployed.
     deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
-    let (preview, mut changes) = preview(&tables, manager.node(), &deployment, query.values())?;
+    let (preview, mut changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
     let mut forecasts = tokio::task::spawn_blocking(move || preview.forecast()).await.map_err(ApiError::internal)?;
     for service in &mut changes.services {
         if let Some(forecast) = forecasts.remove(&service.name) {
@@ -220,14 +223,14 @@ pub(super) async fn plan(
 
 /// Replaces the author that the client has reported, if the cluster knows the user.
 pub(crate) fn sign(origin: &mut skep_model::application::Origin, caller: &Caller) {
-    if caller.user.is_some() || origin.user.is_empty() {
+    if caller.principal() != Principal::Root || origin.user.is_empty() {
         origin.user = caller.name();
     }
 }
 
 pub(super) async fn deploy(
     state: State,
-    Extension(caller): Extension<Caller>,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<ValuesQuery>,
     body: JsonBody,
@@ -236,8 +239,12 @@ pub(super) async fn deploy(
     let tables = manager.read().await?;
     let mut deployment = Box::new(read_deployment(&state, &tables, name.clone(), &body).await?);
     sign(&mut deployment.options.origin, &caller);
-    let (_, changes) = preview(&tables, manager.node(), &deployment, query.values())?;
-    let outcome = if changes.is_new { manager.execute(Command::Deploy { deployment }).await? } else { Outcome::Done };
+    let (_, changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
+    let outcome = if changes.is_new {
+        manager.execute(caller.principal(), Command::Deploy { deployment }).await?
+    } else {
+        Outcome::Done
+    };
     let tables = manager.read().await?;
     let created = created_release(&tables, outcome);
     let release = created.map_or_else(|| find(&tables, &name).map(|found| found.current), |new| Ok(new.number))?;
@@ -250,7 +257,7 @@ fn created_release(tables: &Tables, outcome: Outcome) -> Option<&Arc<Release>> {
 
 pub(super) async fn roll_back(
     state: State,
-    Extension(caller): Extension<Caller>,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<ValuesQuery>,
     body: JsonBody,
@@ -263,7 +270,7 @@ pub(super) async fn roll_back(
     let mut options = options(request.options);
     sign(&mut options.origin, &caller);
     let command = Command::RollBackApplication { name: name.clone(), to: request.to, options };
-    let outcome = manager.execute(command).await?;
+    let outcome = manager.execute(caller.principal(), command).await?;
     let tables = manager.read().await?;
     let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
     let release = created_release(&tables, outcome).ok_or_else(removed)?;
@@ -296,9 +303,9 @@ pub(super) async fn diff(
     Ok(Json(api::Changes { release: to, services, ..api::Changes::default() }))
 }
 
-pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<(), ApiError> {
+pub(super) async fn remove(state: State, caller: Caller, Path(name): Path<String>) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     find(&*manager.read().await?, &name)?;
-    manager.execute(Command::RemoveApplication { name }).await?;
+    manager.execute(caller.principal(), Command::RemoveApplication { name }).await?;
     Ok(())
 }

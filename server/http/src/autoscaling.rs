@@ -9,6 +9,7 @@ use skep_api_types::monitoring::{MetricKind, MetricQuery, MetricRange};
 use skep_manager_core::autoscaling::ServiceLoad;
 use skep_manager_core::control::Command;
 use skep_model::route::Route;
+use skep_model::user::Principal;
 use skep_model::{NodeState, Service, with_causes};
 use skep_monitoring::INTERVAL;
 use skep_raft_store::{Key, Tables};
@@ -33,7 +34,7 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
         let measuring: Vec<_> = tables.services.find(Key::Autoscaled).map(|it| measure(&state, &tables, it)).collect();
         let loads: Vec<ServiceLoad> = futures::stream::iter(measuring).buffer_unordered(CONCURRENT_MAX).collect().await;
         for batch in loads.chunks(BATCH_MAX) {
-            if let Err(error) = manager.execute(Command::Autoscale { loads: batch.to_vec() }).await {
+            if let Err(error) = manager.execute(Principal::Root, Command::Autoscale { loads: batch.to_vec() }).await {
                 tracing::warn!(error = with_causes(&error), "cannot scale services");
             }
         }

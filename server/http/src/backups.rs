@@ -10,7 +10,7 @@ use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, parse};
 use crate::operations::{find_node, start};
-use crate::{ApiError, State, nodes, swarm};
+use crate::{ApiError, Caller, State, nodes, swarm};
 
 /// Converts a location for a client, without its credentials.
 fn describe(tables: &Tables, location: &Location) -> BackupLocation {
@@ -69,7 +69,7 @@ pub(super) async fn key(state: State) -> Result<Json<api::BackupKey>, ApiError> 
     Ok(Json(api::BackupKey { key: target(&tables).ok_or_else(missing)?.key.clone() }))
 }
 
-pub(super) async fn set_target(state: State, body: JsonBody) -> Result<Json<Started>, ApiError> {
+pub(super) async fn set_target(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
     let api::TargetRequest { repository, force } = parse(&body)?;
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
@@ -86,23 +86,23 @@ pub(super) async fn set_target(state: State, body: JsonBody) -> Result<Json<Star
              but are no longer listed"
         )));
     }
-    start(&state, VolumeCommand::SetTarget { location, key: repository.key }).await
+    start(&state, &caller, VolumeCommand::SetTarget { location, key: repository.key }).await
 }
 
-pub(super) async fn create(state: State, body: JsonBody) -> Result<Json<Started>, ApiError> {
+pub(super) async fn create(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
     let api::BackupRequest { volumes } = parse(&body)?;
-    start(&state, VolumeCommand::BackUp { volumes }).await
+    start(&state, &caller, VolumeCommand::BackUp { volumes }).await
 }
 
-pub(super) async fn prune(state: State) -> Result<Json<Started>, ApiError> {
-    start(&state, VolumeCommand::Prune).await
+pub(super) async fn prune(state: State, caller: Caller) -> Result<Json<Started>, ApiError> {
+    start(&state, &caller, VolumeCommand::Prune).await
 }
 
-pub(super) async fn verify(state: State) -> Result<Json<Started>, ApiError> {
-    start(&state, VolumeCommand::Verify).await
+pub(super) async fn verify(state: State, caller: Caller) -> Result<Json<Started>, ApiError> {
+    start(&state, &caller, VolumeCommand::Verify).await
 }
 
-pub(super) async fn restore(state: State, body: JsonBody) -> Result<Json<Started>, ApiError> {
+pub(super) async fn restore(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
     let api::RestoreRequest { volume, application, all, backup, new_name, node } = parse(&body)?;
     let is_plain = backup.is_empty() && new_name.is_empty();
     let scope = match (volume, application, all) {
@@ -115,7 +115,7 @@ pub(super) async fn restore(state: State, body: JsonBody) -> Result<Json<Started
             ));
         }
     };
-    start(&state, VolumeCommand::Restore { scope, node: find_node(&state, node.as_ref()).await? }).await
+    start(&state, &caller, VolumeCommand::Restore { scope, node: find_node(&state, node.as_ref()).await? }).await
 }
 
 pub(super) async fn restore_cluster(

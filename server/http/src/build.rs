@@ -32,6 +32,7 @@ use super::networks::endpoints::find_attachable;
 use super::stream::{progress_response, read_body};
 use super::swarm::is_on;
 use super::{ApiError, State};
+use crate::Caller;
 use crate::filters::Filters;
 
 const QUEUED_LINES_MAX: usize = 256;
@@ -259,12 +260,12 @@ async fn unpack_body(engine: &Engine, request: Request) -> Result<ContextDir, Ap
     Ok(context)
 }
 
-pub(super) async fn build(state: State, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn build(state: State, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let query: BuildQuery = read_query(request.uri())?;
     if query.version == "2" {
         return buildkit::build(&state, request, &query).await;
     }
-    let mut options = read_options(&state, &query, request.uri(), request.headers(), request.extensions()).await?;
+    let mut options = read_options(&state, &query, request.uri(), request.headers(), &caller).await?;
     let (context, root) = if query.remote.is_empty() {
         let context = unpack_body(&state.engine, request).await?;
         let root = context.path().to_owned();
@@ -280,10 +281,10 @@ async fn read_options(
     query: &BuildQuery,
     uri: &Uri,
     headers: &HeaderMap,
-    extensions: &axum::http::Extensions,
+    caller: &Caller,
 ) -> Result<BuildOptions, ApiError> {
     let mut options = query.options(headers)?;
-    if let Some(limit) = crate::images::TagLimit::of(state, extensions).await? {
+    if let Some(limit) = crate::images::TagLimit::of(state, caller).await? {
         let is_confined = matches!(query.networkmode.as_str(), "" | "default" | "bridge" | "none")
             && !options.allows_host_network
             && options.cgroup_parent.is_empty()

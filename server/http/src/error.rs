@@ -12,7 +12,7 @@ use skep_membership::SwarmError;
 
 /// An error response for a client.
 #[derive(Debug)]
-pub(crate) struct ApiError {
+pub struct ApiError {
     status: StatusCode,
     message: String,
 }

@@ -35,6 +35,7 @@ use super::query::{Query, is_on};
 use super::stream::{progress_response, read_body, stream_response};
 use super::{ApiError, ForceQuery, State};
 use crate::filters::Filters;
+use crate::{Caller, Identity};
 
 const QUEUED_PROGRESS_MAX: usize = 256;
 /// Timeout for the check of credentials by a registry.
@@ -225,10 +226,12 @@ pub(crate) struct TagLimit {
 }
 
 impl TagLimit {
-    /// Returns `None` if the caller of a request has the rights of root.
-    pub(crate) async fn of(state: &State, extensions: &axum::http::Extensions) -> Result<Option<Self>, ApiError> {
-        let caller = extensions.get::<crate::Caller>().filter(|caller| caller.role() != skep_model::user::Role::Admin);
-        let Some(user) = caller.and_then(|caller| caller.user.clone()) else { return Ok(None) };
+    /// Returns `None` if the caller may create any image.
+    pub(crate) async fn of(state: &State, caller: &Caller) -> Result<Option<Self>, ApiError> {
+        let user = match &caller.identity {
+            Identity::User(user) if user.spec.role != skep_model::user::Role::Admin => user.clone(),
+            Identity::User(_) | Identity::Root => return Ok(None),
+        };
         Ok(Some(Self { tables: state.swarm.manager().await?.stale_view(), user }))
     }
 
@@ -237,9 +240,14 @@ impl TagLimit {
     }
 }
 
-pub(super) async fn load(state: State, query: ImageQuery, request: Request) -> Result<Response, ApiError> {
+pub(super) async fn load(
+    state: State,
+    caller: Caller,
+    query: ImageQuery,
+    request: Request,
+) -> Result<Response, ApiError> {
     let (engine, platforms) = (state.engine.clone(), platforms(&query)?);
-    let limit = TagLimit::of(&state, request.extensions()).await?;
+    let limit = TagLimit::of(&state, &caller).await?;
     let load = move |archive: &mut dyn std::io::Read| {
         engine.images().load(archive, &platforms, &|tag| limit.as_ref().is_none_or(|limit| limit.allows(tag)))
     };

@@ -46,7 +46,7 @@ mod volumes;
 use std::sync::Arc;
 
 pub use access::connections::{BrowserConnection, connect};
-pub use access::peer::{Caller, Peer, Source, forwarded_origin, revocation, user_with_token};
+pub use access::peer::{Caller, Identity, Peer, Source, forwarded_origin, revocation, user_with_token};
 pub use access::sessions::{SESSION_LIFETIME, Session};
 pub use applications::describe_application;
 use axum::Router;

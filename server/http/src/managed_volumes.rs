@@ -13,7 +13,7 @@ use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, parse};
 use crate::operations::{find_node, start};
-use crate::{ApiError, State};
+use crate::{ApiError, Caller, State};
 
 /// Returns a copy that only has the fields of its node. `None` is a node that was removed.
 fn copy_on(node: Option<&Node>) -> api::VolumeCopy {
@@ -87,6 +87,7 @@ pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Js
 
 pub(super) async fn move_to(
     state: State,
+    caller: Caller,
     Path(volume): Path<String>,
     body: JsonBody,
 ) -> Result<Json<Started>, ApiError> {
@@ -94,20 +95,21 @@ pub(super) async fn move_to(
     let to = find_node(&state, Some(&to).filter(|name| !name.is_empty())).await?;
     let to = to.ok_or_else(|| ApiError::bad_request("the new node is missing: set To"))?;
     let (from, rate) = (find_node(&state, from.as_ref()).await?, ByteSize(rate.try_into().unwrap_or(i64::MAX)));
-    start(&state, VolumeCommand::Move { volume, from, to, rate }).await
+    start(&state, &caller, VolumeCommand::Move { volume, from, to, rate }).await
 }
 
 pub(super) async fn promote(
     state: State,
+    caller: Caller,
     Path(volume): Path<String>,
     body: JsonBody,
 ) -> Result<Json<Started>, ApiError> {
     let api::PromoteRequest { copy, force } = parse(&body)?;
     let copy = copy.map(|id| id.parse().map_err(|_| ApiError::bad_request(format!("invalid ID {id:?} of a copy"))));
-    start(&state, VolumeCommand::Promote { volume, copy: copy.transpose()?, force }).await
+    start(&state, &caller, VolumeCommand::Promote { volume, copy: copy.transpose()?, force }).await
 }
 
-pub(super) async fn remove(state: State, body: JsonBody) -> Result<(), ApiError> {
+pub(super) async fn remove(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
     let api::RemoveRequest { volumes, node, outdated } = parse(&body)?;
     let copies = match (node, outdated) {
         (Some(_), true) => return Err(ApiError::bad_request("set either Node or Outdated")),
@@ -126,7 +128,7 @@ pub(super) async fn remove(state: State, body: JsonBody) -> Result<(), ApiError>
     if includes_this_node {
         volumes.iter().try_for_each(|name| check_standalone_users(&state, name))?;
     }
-    start(&state, VolumeCommand::Remove { volumes, copies }).await.map(drop)
+    start(&state, &caller, VolumeCommand::Remove { volumes, copies }).await.map(drop)
 }
 
 /// Fails with Docker's error if a container of this node uses the volume, and is not a task. The

@@ -25,6 +25,7 @@ use skep_raft_store::Tables;
 
 use super::query::{Query, parse_flag};
 use super::{ApiError, State};
+use crate::Caller;
 use crate::filters::Filters;
 
 /// Timeout for removing a network that is still used by tasks that are shutting down.
@@ -417,7 +418,7 @@ fn services(tables: &Tables, network: NetworkId) -> BTreeMap<String, api::Servic
     found
 }
 
-pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+pub(super) async fn remove(state: State, caller: Caller, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
     let id = match find(&state, &name).await? {
         KnownNetwork::Predefined(_) => {
             return Err(ApiError::forbidden(format!("{name} is a pre-defined network and cannot be removed")));
@@ -433,7 +434,7 @@ pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<Sta
     // without waiting for the tasks to stop.
     let deadline = tokio::time::Instant::now() + REMOVAL_TIMEOUT;
     loop {
-        match state.swarm.manager().await?.execute(Command::RemoveNetwork { id }).await {
+        match state.swarm.manager().await?.execute(caller.principal(), Command::RemoveNetwork { id }).await {
             Err(error)
                 if error.reason == ControlErrorKind::TemporarilyInUse && tokio::time::Instant::now() < deadline =>
             {
@@ -452,7 +453,11 @@ pub(super) async fn remove(state: State, Path(name): Path<String>) -> Result<Sta
 }
 
 /// Removes unused networks.
-pub(super) async fn prune(state: State, Query(query): Query<ListQuery>) -> Result<Json<api::PruneResponse>, ApiError> {
+pub(super) async fn prune(
+    state: State,
+    caller: Caller,
+    Query(query): Query<ListQuery>,
+) -> Result<Json<api::PruneResponse>, ApiError> {
     let filters =
         Filters::parse(query.filters.as_deref(), &["label", "label!", "until"]).map_err(ApiError::bad_request)?;
     let until = filters.until().map_err(ApiError::bad_request)?;
@@ -474,7 +479,9 @@ pub(super) async fn prune(state: State, Query(query): Query<ListQuery>) -> Resul
         for network in networks {
             let is_candidate = !network.spec.ingress && is_selected(&network.spec.labels, network.meta.created_at);
             // The manager refuses to remove networks in use.
-            if is_candidate && manager.execute(Command::RemoveNetwork { id: network.id }).await.is_ok() {
+            if is_candidate
+                && manager.execute(caller.principal(), Command::RemoveNetwork { id: network.id }).await.is_ok()
+            {
                 deleted.push(network.spec.name.clone());
             }
         }

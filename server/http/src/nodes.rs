@@ -18,7 +18,7 @@ use super::query::Query;
 use super::system::node_plugins;
 use super::{ApiError, ForceQuery, State};
 use crate::filters::Filters;
-use crate::operations;
+use crate::{Caller, operations};
 
 /// Converts a node for a client. `reachable` has the Raft ids of the managers that answer the
 /// leader.
@@ -93,18 +93,20 @@ pub(super) async fn inspect(state: State, Path(id): Path<String>) -> Result<Json
 
 pub(super) async fn remove(
     state: State,
+    caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<ForceQuery>,
 ) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&*manager.read().await?, &id)?.id;
-    manager.execute(Command::RemoveNode { id, force: query.is_on() }).await?;
+    manager.execute(caller.principal(), Command::RemoveNode { id, force: query.is_on() }).await?;
     Ok(())
 }
 
 /// Drains a node and lets the leader remove it. The node's `Removal` shows the progress.
 pub(super) async fn start_removal(
     state: State,
+    caller: Caller,
     Path(id): Path<String>,
     body: JsonBody,
 ) -> Result<Json<Started>, ApiError> {
@@ -112,23 +114,28 @@ pub(super) async fn start_removal(
     let manager = state.swarm.manager().await?;
     let id = find(&*manager.read().await?, &id)?.id;
     let command = Command::StartNodeRemoval { id, force, timeout, requested_on: manager.node(), move_volumes };
-    Ok(operations::started(manager.execute(command).await?))
+    Ok(operations::started(manager.execute(caller.principal(), command).await?))
 }
 
 /// Drains a node. While its volumes move, the node's `Evacuation` is in progress.
-pub(super) async fn drain(state: State, Path(id): Path<String>, body: JsonBody) -> Result<Json<Started>, ApiError> {
+pub(super) async fn drain(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Started>, ApiError> {
     let mode = match parse(&body)? {
         api::DrainRequest { move_volumes: true, .. } => DrainMode::Move,
         api::DrainRequest { force: true, .. } => DrainMode::Leave,
         api::DrainRequest { .. } => DrainMode::Refuse,
     };
     let node = find(&*state.swarm.manager().await?.read().await?, &id)?.id;
-    operations::start(&state, VolumeCommand::Drain { node, mode }).await
+    operations::start(&state, &caller, VolumeCommand::Drain { node, mode }).await
 }
 
-pub(super) async fn balance_managers(state: State) -> Result<(), ApiError> {
+pub(super) async fn balance_managers(state: State, caller: Caller) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
-    manager.execute(Command::BalanceManagers { requested_on: manager.node() }).await?;
+    manager.execute(caller.principal(), Command::BalanceManagers { requested_on: manager.node() }).await?;
     Ok(())
 }
 
@@ -149,8 +156,8 @@ pub(super) async fn plan_rebalancing(state: State) -> Result<Json<api::Rebalanci
     Ok(Json(api::RebalancingPlan { moves: moves.into_iter().map(describe).collect(), staying: staying.collect() }))
 }
 
-pub(super) async fn rebalance(state: State) -> Result<(), ApiError> {
-    state.swarm.manager().await?.execute(Command::Rebalance).await?;
+pub(super) async fn rebalance(state: State, caller: Caller) -> Result<(), ApiError> {
+    state.swarm.manager().await?.execute(caller.principal(), Command::Rebalance).await?;
     Ok(())
 }
 
@@ -165,6 +172,7 @@ pub(super) struct VersionQuery {
 
 pub(super) async fn update(
     state: State,
+    caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<VersionQuery>,
     body: JsonBody,
@@ -172,7 +180,7 @@ pub(super) async fn update(
     let manager = state.swarm.manager().await?;
     let spec: NodeSpec = parse(&body)?;
     let id = find(&*manager.read().await?, &id)?.id;
-    manager.execute(Command::UpdateNode { id, version: query.version, spec }).await?;
+    manager.execute(caller.principal(), Command::UpdateNode { id, version: query.version, spec }).await?;
     Ok(())
 }
 

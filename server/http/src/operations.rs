@@ -18,7 +18,7 @@ use skep_model::{ManagedVolumeId, NodeId, NodeState, Operation, OperationId};
 use skep_raft_store::Tables;
 
 use crate::query::Query;
-use crate::{ApiError, State, node_calls, nodes};
+use crate::{ApiError, Caller, State, node_calls, nodes};
 
 /// Time in which a node must report the progress of its work. After that, it is left out.
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -26,8 +26,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
 const PROGRESS_LEN_MAX: usize = 1024;
 
 /// Executes a command, and returns the batch of its operations.
-pub(crate) async fn start(state: &State, command: VolumeCommand) -> Result<Json<Started>, ApiError> {
-    Ok(started(state.swarm.manager().await?.execute(Command::Volumes { command }).await?))
+pub(crate) async fn start(state: &State, caller: &Caller, command: VolumeCommand) -> Result<Json<Started>, ApiError> {
+    Ok(started(state.swarm.manager().await?.execute(caller.principal(), Command::Volumes { command }).await?))
 }
 
 pub(crate) fn started(outcome: Outcome) -> Json<Started> {
@@ -129,6 +129,6 @@ pub(super) async fn local_progress(state: State, Path(id): Path<String>) -> Resu
     Ok(Json(state.swarm.node().await?.work().progress(parse_id(&id)?)))
 }
 
-pub(super) async fn cancel(state: State, Path(batch): Path<String>) -> Result<(), ApiError> {
-    start(&state, VolumeCommand::Cancel { batch: parse_id(&batch)? }).await.map(drop)
+pub(super) async fn cancel(state: State, caller: Caller, Path(batch): Path<String>) -> Result<(), ApiError> {
+    start(&state, &caller, VolumeCommand::Cancel { batch: parse_id(&batch)? }).await.map(drop)
 }

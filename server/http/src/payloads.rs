@@ -17,6 +17,7 @@ use super::nodes::VersionQuery;
 use super::query::Query;
 use super::services::created;
 use super::{ApiError, ForceQuery, State};
+use crate::Caller;
 use crate::filters::Filters;
 
 #[derive(Deserialize)]
@@ -108,10 +109,14 @@ pub(super) async fn list_secrets(state: State, Query(query): Query<ListQuery>) -
     select(&state.swarm.manager().await?.read().await?.secrets, &query)
 }
 
-pub(super) async fn create_secret(state: State, body: JsonBody) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
+pub(super) async fn create_secret(
+    state: State,
+    caller: Caller,
+    body: JsonBody,
+) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: SecretSpec = parse(&body)?;
     let name = spec.name.clone();
-    let result = state.swarm.manager().await?.execute(Command::CreateSecret { spec }).await;
+    let result = state.swarm.manager().await?.execute(caller.principal(), Command::CreateSecret { spec }).await;
     let id = created(result.map_err(|error| docker_error(error, "secret", &name))?);
     Ok((StatusCode::CREATED, Json(CreatedObject { id })))
 }
@@ -123,31 +128,35 @@ pub(super) async fn inspect_secret(state: State, Path(id): Path<String>) -> Resu
 
 pub(super) async fn remove_secret(
     state: State,
+    caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<ForceQuery>,
 ) -> Result<StatusCode, ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&manager.read().await?.secrets, &id)?.id;
-    manager.execute(Command::RemoveSecret { id, force: query.is_on() }).await?;
+    manager.execute(caller.principal(), Command::RemoveSecret { id, force: query.is_on() }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn update_secret(
     state: State,
+    caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<VersionQuery>,
     body: JsonBody,
 ) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&manager.read().await?.secrets, &id)?.id;
-    let changed = manager.execute(Command::UpdateSecret { id, version: query.version, spec: parse(&body)? }).await;
+    let changed = manager
+        .execute(caller.principal(), Command::UpdateSecret { id, version: query.version, spec: parse(&body)? })
+        .await;
     changed.map(drop).map_err(|error| docker_error(error, "secret", ""))
 }
 
 /// Creates the next version of a secret. Returns the names of the services that now use it.
 pub(super) async fn rotate_secret(
     state: State,
-    axum::Extension(caller): axum::Extension<crate::Caller>,
+    caller: Caller,
     Path(id): Path<String>,
     body: JsonBody,
 ) -> Result<Json<Vec<String>>, ApiError> {
@@ -155,7 +164,8 @@ pub(super) async fn rotate_secret(
     crate::applications::sign(&mut origin, &caller);
     let manager = state.swarm.manager().await?;
     let id = find(&manager.read().await?.secrets, &id)?.id;
-    let new = created(manager.execute(Command::RotateSecret { id, data, origin }).await?).parse().ok();
+    let new =
+        created(manager.execute(caller.principal(), Command::RotateSecret { id, data, origin }).await?).parse().ok();
     let tables = manager.read().await?;
     let specs = tables.services.iter().filter(|service| !service.removed).map(|service| &service.spec);
     let users = specs.filter(|spec| {
@@ -169,10 +179,14 @@ pub(super) async fn list_configs(state: State, Query(query): Query<ListQuery>) -
     select(&state.swarm.manager().await?.read().await?.configs, &query)
 }
 
-pub(super) async fn create_config(state: State, body: JsonBody) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
+pub(super) async fn create_config(
+    state: State,
+    caller: Caller,
+    body: JsonBody,
+) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: ConfigSpec = parse(&body)?;
     let name = spec.name.clone();
-    let result = state.swarm.manager().await?.execute(Command::CreateConfig { spec }).await;
+    let result = state.swarm.manager().await?.execute(caller.principal(), Command::CreateConfig { spec }).await;
     let id = created(result.map_err(|error| docker_error(error, "config", &name))?);
     Ok((StatusCode::CREATED, Json(CreatedObject { id })))
 }
@@ -184,23 +198,27 @@ pub(super) async fn inspect_config(state: State, Path(id): Path<String>) -> Resu
 
 pub(super) async fn remove_config(
     state: State,
+    caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<ForceQuery>,
 ) -> Result<StatusCode, ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&manager.read().await?.configs, &id)?.id;
-    manager.execute(Command::RemoveConfig { id, force: query.is_on() }).await?;
+    manager.execute(caller.principal(), Command::RemoveConfig { id, force: query.is_on() }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn update_config(
     state: State,
+    caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<VersionQuery>,
     body: JsonBody,
 ) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&manager.read().await?.configs, &id)?.id;
-    let changed = manager.execute(Command::UpdateConfig { id, version: query.version, spec: parse(&body)? }).await;
+    let changed = manager
+        .execute(caller.principal(), Command::UpdateConfig { id, version: query.version, spec: parse(&body)? })
+        .await;
     changed.map(drop).map_err(|error| docker_error(error, "config", ""))
 }

@@ -20,7 +20,7 @@ use skep_model::{NodeId, SecretBytes, Timestamp};
 use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, parse};
-use crate::{ApiError, State, services};
+use crate::{ApiError, Caller, State, services};
 
 /// Maximum number of characters that are shown of a node's problem.
 const PROBLEM_LEN_MAX: usize = 500;
@@ -72,8 +72,13 @@ pub(crate) async fn ca(state: State) -> Result<Json<api::RouteCa>, ApiError> {
     Ok(Json(api::RouteCa { certificate }))
 }
 
-pub(crate) async fn retry(state: State, Path(host): Path<String>) -> Result<(), ApiError> {
-    state.swarm.manager().await?.execute(Command::RetryCertificate { host: Route::at(&host).host }).await?;
+pub(crate) async fn retry(state: State, caller: Caller, Path(host): Path<String>) -> Result<(), ApiError> {
+    state
+        .swarm
+        .manager()
+        .await?
+        .execute(caller.principal(), Command::RetryCertificate { host: Route::at(&host).host })
+        .await?;
     Ok(())
 }
 
@@ -93,7 +98,7 @@ pub(crate) async fn settings(state: State) -> Result<Json<api::RouteSettingsBody
     }))
 }
 
-pub(crate) async fn update_settings(state: State, body: JsonBody) -> Result<(), ApiError> {
+pub(crate) async fn update_settings(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
     let request: api::RouteSettingsBody = parse(&body)?;
     let manager = state.swarm.manager().await?;
     let stored = routes::settings(&*manager.read().await?);
@@ -111,7 +116,9 @@ pub(crate) async fn update_settings(state: State, body: JsonBody) -> Result<(), 
             skip_check: request.skip_dns_check,
         },
     };
-    manager.execute(Command::UpdateRouteSettings { version: request.version, spec: Box::new(spec) }).await?;
+    manager
+        .execute(caller.principal(), Command::UpdateRouteSettings { version: request.version, spec: Box::new(spec) })
+        .await?;
     Ok(())
 }
 

@@ -32,6 +32,7 @@ use super::json::{JsonBody, parse_service};
 use super::nodes::VersionQuery;
 use super::query::{Query, parse_flag};
 use super::{ApiError, State};
+use crate::Caller;
 use crate::filters::Filters;
 use crate::logs::LogParams;
 
@@ -218,6 +219,7 @@ pub(super) fn check_ports(state: &State, spec: &ServiceSpec, before: &[&ServiceS
 
 pub(super) async fn create(
     state: State,
+    caller: Caller,
     headers: HeaderMap,
     body: JsonBody,
 ) -> Result<(axum::http::StatusCode, Json<api::CreateResponse>), ApiError> {
@@ -230,7 +232,7 @@ pub(super) async fn create(
     warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&tables, &spec));
     warnings.extend(skep_manager_core::problems::socket_warning(&tables, &spec));
     platforms::restrict(&state, &tables, &mut spec).await;
-    let outcome = state.swarm.manager().await?.execute(Command::CreateService { spec }).await?;
+    let outcome = state.swarm.manager().await?.execute(caller.principal(), Command::CreateService { spec }).await?;
     Ok((axum::http::StatusCode::CREATED, Json(api::CreateResponse { id: created(outcome), warnings })))
 }
 
@@ -302,10 +304,10 @@ fn insert_defaults(service: &mut api::Service) {
     template.container.stop_grace_period.get_or_insert(STOP_GRACE_PERIOD);
 }
 
-pub(super) async fn remove(state: State, Path(id): Path<String>) -> Result<(), ApiError> {
+pub(super) async fn remove(state: State, caller: Caller, Path(id): Path<String>) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&*manager.read().await?, &id)?.id;
-    manager.execute(Command::RemoveService { id }).await?;
+    manager.execute(caller.principal(), Command::RemoveService { id }).await?;
     Ok(())
 }
 
@@ -346,9 +348,9 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
 
 pub(super) async fn update(
     state: State,
+    caller: Caller,
     Path(id): Path<String>,
-    Query(version): Query<VersionQuery>,
-    Query(query): Query<UpdateQuery>,
+    (Query(version), Query(query)): (Query<VersionQuery>, Query<UpdateQuery>),
     headers: HeaderMap,
     body: JsonBody,
 ) -> Result<Json<api::UpdateResponse>, ApiError> {
@@ -394,7 +396,7 @@ pub(super) async fn update(
         "previous" => ServiceChange::RollBack,
         other => return Err(ApiError::bad_request(format!("unknown rollback={other}: use previous"))),
     };
-    manager.execute(Command::UpdateService { id, version: version.version, change }).await?;
+    manager.execute(caller.principal(), Command::UpdateService { id, version: version.version, change }).await?;
     Ok(Json(api::UpdateResponse { warnings }))
 }
 

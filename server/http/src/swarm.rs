@@ -17,6 +17,7 @@ use super::json::{JsonBody, parse};
 pub(super) use super::query::is_on;
 use super::query::{Query, parse_flag};
 use super::{ApiError, State};
+use crate::Caller;
 
 /// Converts the cluster for a client, without its join tokens.
 pub(super) fn describe(cluster: &Cluster) -> Swarm {
@@ -65,7 +66,7 @@ fn reject_external_ca(spec: &SwarmSpec) -> Result<(), ApiError> {
     ))
 }
 
-pub(super) async fn init(state: State, body: JsonBody) -> Result<Json<String>, ApiError> {
+pub(super) async fn init(state: State, caller: Caller, body: JsonBody) -> Result<Json<String>, ApiError> {
     let mut body: api::InitRequest = parse(&body)?;
     reject_external_ca(&body.spec)?;
     body.spec.encryption_config.auto_lock_managers |= body.auto_lock_managers;
@@ -88,7 +89,7 @@ pub(super) async fn init(state: State, body: JsonBody) -> Result<Json<String>, A
     let is_new = !body.force_new_cluster;
     let node_id = if is_new { state.swarm.init(request).await? } else { state.swarm.recover(request).await? };
     if has_custom_root || !is_new {
-        let applied = apply_spec(&state, body.spec).await;
+        let applied = apply_spec(&state, &caller, body.spec).await;
         if applied.is_err() && is_new {
             // Return the original error rather than one from the cleanup.
             let _ = state.swarm.leave(true).await;
@@ -100,7 +101,7 @@ pub(super) async fn init(state: State, body: JsonBody) -> Result<Json<String>, A
 
 /// Applies the settings in the request to an existing swarm. Settings missing from the request stay
 /// unchanged.
-async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError> {
+async fn apply_spec(state: &State, caller: &Caller, requested: SwarmSpec) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
     let cluster = tables.cluster().ok_or_else(|| ApiError::internal("the cluster has no settings"))?;
@@ -117,7 +118,7 @@ async fn apply_spec(state: &State, requested: SwarmSpec) -> Result<(), ApiError>
         rotate_manager_token: false,
         rotate_unlock_key: false,
     };
-    manager.execute(command).await?;
+    manager.execute(caller.principal(), command).await?;
     // With a single node, the rotation of the root certificate completes quickly. Wait for it, as
     // the join tokens contain the root's digest.
     let rotated = async {
@@ -200,7 +201,12 @@ pub(super) struct UpdateQuery {
     rotate_manager_unlock_key: String,
 }
 
-pub(super) async fn update(state: State, Query(query): Query<UpdateQuery>, body: JsonBody) -> Result<(), ApiError> {
+pub(super) async fn update(
+    state: State,
+    caller: Caller,
+    Query(query): Query<UpdateQuery>,
+    body: JsonBody,
+) -> Result<(), ApiError> {
     let requested: SwarmSpec = parse(&body)?;
     reject_external_ca(&requested)?;
     let root_key = requested.ca_config.root_key();
@@ -212,7 +218,7 @@ pub(super) async fn update(state: State, Query(query): Query<UpdateQuery>, body:
         rotate_unlock_key: parse_flag("rotateManagerUnlockKey", &query.rotate_manager_unlock_key)?,
         root_key,
     };
-    state.swarm.manager().await?.execute(command).await?;
+    state.swarm.manager().await?.execute(caller.principal(), command).await?;
     Ok(())
 }
 

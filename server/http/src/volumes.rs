@@ -14,6 +14,7 @@ use super::json::{JsonBody, parse};
 use super::nodes::VersionQuery;
 use super::query::Query;
 use super::{ApiError, ForceQuery, RequestedVersion, State};
+use crate::Caller;
 use crate::filters::Filters;
 
 /// Converts a volume of this host for a client.
@@ -72,10 +73,14 @@ pub(super) async fn list(
     Ok(Json(api::VolumeList { volumes, warnings: Vec::new() }))
 }
 
-pub(super) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, Json<api::Volume>), ApiError> {
+pub(super) async fn create(
+    state: State,
+    caller: Caller,
+    body: JsonBody,
+) -> Result<(StatusCode, Json<api::Volume>), ApiError> {
     let mut body: api::VolumeCreate = parse(&body)?;
     if let Some(spec) = body.cluster_volume_spec.take() {
-        return Ok((StatusCode::CREATED, Json(cluster::create(&state, body, spec).await?)));
+        return Ok((StatusCode::CREATED, Json(cluster::create(&state, &caller, body, spec).await?)));
     }
     if !matches!(body.driver.as_str(), "" | "local") {
         let driver = body.driver;
@@ -99,11 +104,12 @@ pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Js
 
 pub(super) async fn remove(
     state: State,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<ForceQuery>,
 ) -> Result<StatusCode, ApiError> {
     match state.engine.volumes().remove(&name) {
-        Err(EngineError::NoVolume(_)) if cluster::remove(&state, &name, query.is_on()).await? => {}
+        Err(EngineError::NoVolume(_)) if cluster::remove(&state, &caller, &name, query.is_on()).await? => {}
         Err(EngineError::NoVolume(_)) if query.is_on() => {}
         other => other?,
     }
@@ -112,6 +118,7 @@ pub(super) async fn remove(
 
 pub(super) async fn update(
     state: State,
+    caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<VersionQuery>,
     body: JsonBody,
@@ -123,7 +130,7 @@ pub(super) async fn update(
             "volume {name} is a local volume: only cluster volumes can be updated"
         )));
     }
-    cluster::update(&state, &name, query.version, spec).await
+    cluster::update(&state, &caller, &name, query.version, spec).await
 }
 
 /// From this minor API version on, pruning only removes anonymous volumes by default. Older clients

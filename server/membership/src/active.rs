@@ -12,6 +12,7 @@ use skep_manager::transport::Channels;
 use skep_manager::{Manager, ManagerConfig, ManagerError};
 use skep_manager_core::control::Command;
 use skep_model::node::{DataPath, TlsInfo};
+use skep_model::user::Principal;
 use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes, with_causes};
 use skep_overlay_net::Overlay;
 use skep_pki::{CaDigest, KeyLock, NodeIdentity, TlsIdentity};
@@ -579,7 +580,10 @@ impl ActiveNode {
             let tables = manager.read().await.ok()?;
             let node = tables.nodes.get(self.id())?;
             let spec = skep_model::NodeSpec { role: NodeRole::Worker, ..node.spec.clone() };
-            manager.execute(Command::UpdateNode { id: node.id, version: node.meta.version, spec }).await.ok()?;
+            manager
+                .execute(Principal::Root, Command::UpdateNode { id: node.id, version: node.meta.version, spec })
+                .await
+                .ok()?;
             while manager.store().members().iter().any(|(id, _)| *id == manager.raft_id()) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }

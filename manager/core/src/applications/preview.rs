@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use skep_model::application::ApplicationSpec;
+use skep_model::user::Principal;
 use skep_model::{ReleaseId, Timestamp};
 use skep_tables::Tables;
 
@@ -26,11 +27,18 @@ pub struct Preview {
 }
 
 /// Checks a deployment as the leader would, without changing anything.
-pub fn preview(tables: &Tables, deployment: Deployment, now: Timestamp) -> Result<Preview, ControlError> {
+pub fn preview(
+    tables: &Tables,
+    principal: Principal,
+    deployment: Deployment,
+    now: Timestamp,
+) -> Result<Preview, ControlError> {
     let application = deployment.application.clone();
-    crate::access::check_declared(tables, &deployment)?;
+    crate::access::check_declared(tables, principal, &deployment)?;
     let transaction = deploy(tables, ReleaseId::random(), deployment, now)?;
-    crate::access::acting_user().map_or(Ok(()), |user| crate::access::check(tables, user, &transaction))?;
+    if let Principal::User(user) = principal {
+        crate::access::check(tables, user, &transaction)?;
+    }
     crate::routes::check(tables, &transaction)?;
     let (is_needed, before) = (!transaction.is_empty(), services::snapshot(tables, &application, &[]));
     let mut tables = tables.clone();

@@ -207,7 +207,10 @@ fn task_without_a_node_is_predicted_and_fails_the_release_after_the_timeout() {
     let mut nowhere = service("api", "2");
     Arc::make_mut(&mut nowhere.task_template).placement.constraints.push("node.labels.gpu==1".into());
     let services = vec![nowhere, service("db", "pg2")];
-    let forecast = preview(&world.tables, deployment(&world, services.clone()), world.now).unwrap().forecast();
+    let forecast =
+        preview(&world.tables, skep_model::user::Principal::Root, deployment(&world, services.clone()), world.now)
+            .unwrap()
+            .forecast();
     assert!(forecast["api"].problem.contains("constraint") && forecast["db"].problem.is_empty(), "{forecast:?}");
     assert_eq!((forecast["db"].stopped, forecast["db"].started.values().sum::<u64>()), (1, 1));
     up(&mut world, services);

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use axum::Extension;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
@@ -42,7 +41,7 @@ pub(crate) struct ConnectionQuery {
 pub(crate) async fn open(
     state: State,
     Query(query): Query<ConnectionQuery>,
-    Extension(caller): Extension<Caller>,
+    caller: Caller,
     mut request: Request,
 ) -> Result<Response, ApiError> {
     if !request.headers().contains_key(header::UPGRADE) {
@@ -77,7 +76,7 @@ fn until_revoked(
     mut client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> DuplexStream {
     let (mut near, far) = tokio::io::duplex(BUFFER_LEN);
-    let revoked = revocation(daemon.clone(), caller.user.as_ref().map(|user| user.id));
+    let revoked = revocation(daemon.clone(), caller.principal());
     tokio::spawn(async move {
         tokio::select! {
             _ = tokio::io::copy_bidirectional_with_sizes(&mut client, &mut near, BUFFER_LEN, BUFFER_LEN) => {}

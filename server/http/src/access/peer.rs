@@ -4,9 +4,11 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use skep_api_types::team::AuditEntry;
-use skep_model::user::{Role, TokenDigest};
+use skep_model::user::{Principal, Role, TokenDigest};
 use skep_model::{SecretBytes, Timestamp, User, UserId};
 use skep_raft_store::Tables;
 
@@ -71,28 +73,53 @@ impl Source {
     }
 }
 
-/// The sender of a request.
+/// The sender of a request. As an argument of a handler, it fails a request that has none.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// `None` for root.
-    pub user: Option<Arc<User>>,
+    pub identity: Identity,
     pub source: Arc<Source>,
 }
 
+/// Who a caller is.
+#[derive(Clone, Debug)]
+pub enum Identity {
+    Root,
+    User(Arc<User>),
+}
+
+impl<S: Sync> FromRequestParts<S> for Caller {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        head.extensions.get().cloned().ok_or_else(|| ApiError::forbidden("the sender of this request is not known"))
+    }
+}
+
 impl Caller {
+    #[must_use]
+    pub fn principal(&self) -> Principal {
+        match &self.identity {
+            Identity::Root => Principal::Root,
+            Identity::User(user) => Principal::User(user.id),
+        }
+    }
+
     /// Returns the name of the user, or `root` with the account on the host.
     #[must_use]
     pub fn name(&self) -> String {
-        match (&self.user, self.source.describe().0.as_str()) {
-            (Some(user), _) => user.spec.name.clone(),
-            (None, "" | "root") => "root".to_owned(),
-            (None, account) => format!("root ({account})"),
+        match (&self.identity, self.source.describe().0.as_str()) {
+            (Identity::User(user), _) => user.spec.name.clone(),
+            (Identity::Root, "" | "root") => "root".to_owned(),
+            (Identity::Root, account) => format!("root ({account})"),
         }
     }
 
     #[must_use]
     pub fn role(&self) -> Role {
-        self.user.as_ref().map_or(Role::Admin, |user| user.spec.role)
+        match &self.identity {
+            Identity::Root => Role::Admin,
+            Identity::User(user) => user.spec.role,
+        }
     }
 
     pub(super) fn entry(&self, action: String) -> AuditEntry {
@@ -140,14 +167,14 @@ impl Peer {
         let token = bearer.filter(|token| token.starts_with(TOKEN_PREFIX));
         let (source, known) = match (self, token) {
             (Self::Manager, _) => {
-                return Ok(Caller { user: None, source: Source::named(String::new(), "manager".into()) });
+                return Ok(Caller { identity: Identity::Root, source: Source::named(String::new(), "manager".into()) });
             }
-            (Self::Root(source), None) => return Ok(Caller { user: None, source: source.clone() }),
-            (Self::Known(caller @ Caller { user: None, .. }), _) => return Ok(caller.clone()),
+            (Self::Root(source), None) => return Ok(Caller { identity: Identity::Root, source: source.clone() }),
+            (Self::Known(caller @ Caller { identity: Identity::Root, .. }), _) => return Ok(caller.clone()),
             (Self::Anonymous { .. }, None) => {
                 return Err(ApiError::unauthorized("this request needs a token: set SKEP_TOKEN"));
             }
-            (Self::Known(Caller { user: Some(user), source }), _) => (source.clone(), Some(user.id)),
+            (Self::Known(Caller { identity: Identity::User(user), source }), _) => (source.clone(), Some(user.id)),
             (Self::Root(source), Some(_)) => (source.clone(), None),
             (Self::Anonymous { uid }, Some(_)) => (Source::named(String::new(), forwarded_origin(headers, *uid)), None),
         };
@@ -161,14 +188,14 @@ impl Peer {
             user = find(&*manager.read().await?);
         }
         let user = user.ok_or_else(|| ApiError::unauthorized("the token is wrong, was revoked, or has expired"))?;
-        Ok(Caller { user: Some(user), source })
+        Ok(Caller { identity: Identity::User(user), source })
     }
 }
 
-/// Returns once a user was removed or has expired, or the daemon stops. `None` stands for root.
-pub async fn revocation(state: Arc<DaemonState>, user: Option<UserId>) {
+/// Returns once a user was removed or has expired, or the daemon stops.
+pub async fn revocation(state: Arc<DaemonState>, principal: Principal) {
     let watch = async {
-        let Some(id) = user else { return std::future::pending().await };
+        let Principal::User(id) = principal else { return std::future::pending().await };
         while state.swarm.manager().await.is_ok_and(|manager| active_user(&manager.stale_view(), id).is_some()) {
             tokio::time::sleep(REVOCATION_INTERVAL).await;
         }

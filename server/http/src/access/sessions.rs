@@ -7,20 +7,21 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use axum::Json;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{Method, StatusCode};
-use axum::{Extension, Json};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use futures::StreamExt as _;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use skep_api_types::team::{Credential, LinkRequest};
-use skep_model::{NodeId, Timestamp, UserId};
+use skep_model::user::Principal;
+use skep_model::{NodeId, Timestamp};
 use skep_raft_store::Tables;
 
-use super::peer::{Caller, Source, active_user, now};
+use super::peer::{Caller, Identity, Source, active_user, now};
 use crate::json::{JsonBody, parse};
 use crate::{ApiError, DaemonState, State, node_calls};
 
@@ -34,8 +35,7 @@ const HOST_LEN_MAX: usize = 260;
 /// The right to use the dashboard under one host name, as one caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// `None` for root.
-    user: Option<UserId>,
+    principal: Principal,
     /// The account on a host from which root has asked for the link.
     account: String,
     host: String,
@@ -45,8 +45,8 @@ pub struct Session {
 impl Session {
     #[must_use]
     pub fn new(caller: &Caller, host: &str) -> Self {
-        let (user, account) = (caller.user.as_ref().map(|user| user.id), caller.source.describe().0.clone());
-        Self { user, account, host: host.to_owned(), expires: now().plus(SESSION_LIFETIME) }
+        let account = caller.source.describe().0.clone();
+        Self { principal: caller.principal(), account, host: host.to_owned(), expires: now().plus(SESSION_LIFETIME) }
     }
 
     /// Returns the session for the code of a link. Each code only works once.
@@ -81,9 +81,12 @@ impl Session {
     /// Returns the caller, if the session is for this host, and neither it nor its user has ended.
     #[must_use]
     pub fn caller(&self, tables: &Tables, host: &str, origin: &str) -> Option<Caller> {
-        let user = self.user.map_or(Some(None), |id| active_user(tables, id).map(Some))?;
+        let identity = match self.principal {
+            Principal::Root => Identity::Root,
+            Principal::User(id) => Identity::User(active_user(tables, id)?),
+        };
         let source = Source::named(self.account.clone(), format!("{origin}, dashboard"));
-        (self.host == host && now() < self.expires).then_some(Caller { user, source })
+        (self.host == host && now() < self.expires).then_some(Caller { identity, source })
     }
 
     /// Returns the time until the session ends.
@@ -120,18 +123,14 @@ impl Links {
     }
 }
 
-pub(crate) async fn create_link(
-    state: State,
-    Extension(caller): Extension<Caller>,
-    body: JsonBody,
-) -> Result<Json<Credential>, ApiError> {
+pub(crate) async fn create_link(state: State, caller: Caller, body: JsonBody) -> Result<Json<Credential>, ApiError> {
     let (LinkRequest { host }, node) = (parse(&body)?, state.swarm.manager().await?.node());
     if !(1..=HOST_LEN_MAX).contains(&host.len()) {
         return Err(ApiError::bad_request("invalid Host"));
     }
     let (secret, session) = (format!("{:032x}", rand::random::<u128>()), Session::new(&caller, &host));
     let mut links = state.links.unexpired();
-    if links.values().filter(|(other, _)| other.user == session.user).count() >= LINKS_MAX {
+    if links.values().filter(|(other, _)| other.principal == session.principal).count() >= LINKS_MAX {
         return Err(ApiError::unavailable("you have too many unused links: try again in five minutes"));
     }
     links.insert(secret.clone(), (session, now().plus(LINK_LIFETIME)));
@@ -144,7 +143,7 @@ pub(crate) async fn redeem_local(state: State, Path(secret): Path<String>) -> Re
 
 #[cfg(test)]
 mod tests {
-    use skep_model::{SecretBytes, cluster};
+    use skep_model::{SecretBytes, UserId, cluster};
     use skep_raft_store::Transaction;
 
     use super::*;
@@ -160,7 +159,7 @@ mod tests {
 
     #[test]
     fn cookie_only_works_unchanged_for_its_cluster_host_and_time() {
-        let (tables, root) = (cluster_with_key("one"), Caller { user: None, source: Default::default() });
+        let (tables, root) = (cluster_with_key("one"), Caller { identity: Identity::Root, source: Default::default() });
         let works = |cookie: &str, tables, host| {
             Session::verify(tables, cookie).and_then(|it| it.caller(tables, host, "")).is_some()
         };
@@ -171,7 +170,8 @@ mod tests {
                 && !works(&cookie, &tables, "b.test")
                 && !works(&cookie, &other, "a.test")
         );
-        let removed = Session { user: Some(UserId::random()), ..session.clone() }.sign(&tables).unwrap();
+        let removed =
+            Session { principal: Principal::User(UserId::random()), ..session.clone() }.sign(&tables).unwrap();
         let forged = format!("{}.{}", cookie.split_once('.').unwrap().0, removed.split_once('.').unwrap().1);
         let expired = Session { expires: now(), ..session }.sign(&tables).unwrap();
         assert!([removed, forged, expired].iter().all(|cookie| !works(cookie, &tables, "a.test")));

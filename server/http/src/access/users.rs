@@ -12,10 +12,10 @@ use skep_pki::{CaDigest, JoinToken};
 
 use super::peer::{TOKEN_PREFIX, now};
 use crate::json::{JsonBody, parse};
-use crate::{ApiError, State};
+use crate::{ApiError, Caller, State};
 
-async fn execute(state: &State, command: AccessCommand) -> Result<(), ApiError> {
-    state.swarm.manager().await?.execute(Command::Access { command }).await?;
+async fn execute(state: &State, caller: &Caller, command: AccessCommand) -> Result<(), ApiError> {
+    state.swarm.manager().await?.execute(caller.principal(), Command::Access { command }).await?;
     Ok(())
 }
 
@@ -29,20 +29,20 @@ pub(crate) async fn list(state: State) -> Result<Json<Vec<api::User>>, ApiError>
     Ok(Json(users.collect()))
 }
 
-pub(crate) async fn add(state: State, body: JsonBody) -> Result<Json<Credential>, ApiError> {
+pub(crate) async fn add(state: State, caller: Caller, body: JsonBody) -> Result<Json<Credential>, ApiError> {
     let [high, low]: [u128; 2] = rand::random();
     let token = format!("{TOKEN_PREFIX}{high:032x}{low:032x}");
-    execute(&state, AccessCommand::AddUser { spec: parse(&body)?, token: digest(&token) }).await?;
+    execute(&state, &caller, AccessCommand::AddUser { spec: parse(&body)?, token: digest(&token) }).await?;
     Ok(Json(Credential { token }))
 }
 
-pub(crate) async fn remove(state: State, Path(name): Path<String>) -> Result<(), ApiError> {
+pub(crate) async fn remove(state: State, caller: Caller, Path(name): Path<String>) -> Result<(), ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
     let user = tables.users.by_name(&name).ok_or_else(|| ApiError::not_found(format!("user {name} not found")))?;
-    execute(&state, AccessCommand::RemoveUser { id: user.id }).await
+    execute(&state, &caller, AccessCommand::RemoveUser { id: user.id }).await
 }
 
-pub(crate) async fn add_join_token(state: State, body: JsonBody) -> Result<Json<Credential>, ApiError> {
+pub(crate) async fn add_join_token(state: State, caller: Caller, body: JsonBody) -> Result<Json<Credential>, ApiError> {
     let api::JoinTokenRequest { manager, lifetime, single_use } = parse(&body)?;
     if lifetime.0 <= 0 {
         return Err(ApiError::bad_request("invalid lifetime of the token: must be positive"));
@@ -52,6 +52,6 @@ pub(crate) async fn add_join_token(state: State, body: JsonBody) -> Result<Json<
     let text = JoinToken::generate(CaDigest::from_pem(&cluster.root_ca.certificate_pem)).expose();
     let (role, expires) = (if manager { NodeRole::Manager } else { NodeRole::Worker }, now().plus(lifetime.duration()));
     let token = TemporaryToken { digest: digest(&text), role, expires, is_single_use: single_use };
-    execute(&state, AccessCommand::AddJoinToken { token }).await?;
+    execute(&state, &caller, AccessCommand::AddJoinToken { token }).await?;
     Ok(Json(Credential { token: text }))
 }

@@ -11,13 +11,13 @@ use skep_builder::{BuildClient, BuildEvent, BuildOptions, NamedContext};
 use super::{
     BuildQuery, PreparedBuild, RequestSecrets, fetch_context, map, read_options, read_query, start, unpack_body,
 };
-use crate::{ApiError, State};
+use crate::{ApiError, Caller, State};
 
 /// Handles `POST /skep/v1/build`. [`BuildInputs`] describes the request.
-pub(crate) async fn build(state: State, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let query: BuildQuery = read_query(request.uri())?;
     let inputs: BuildInputs = map("inputs", &query.inputs)?;
-    let mut options = read_options(&state, &query, request.uri(), request.headers(), request.extensions()).await?;
+    let mut options = read_options(&state, &query, request.uri(), request.headers(), &caller).await?;
     let mut secrets = RequestSecrets::read(request.headers())?;
     for (id, key) in inputs.agents {
         secrets.agents.insert(id, state.build_agents.take(&key)?);

@@ -15,7 +15,7 @@ use skep_model::{NetworkSpec, Subnet, SubnetV6};
 
 use crate::json::{JsonBody, parse};
 use crate::services::created;
-use crate::{ApiError, State};
+use crate::{ApiError, Caller, State};
 
 /// The driver for networks on a physical interface of the host.
 const MACVLAN: &str = "macvlan";
@@ -183,7 +183,11 @@ async fn require_free_name(state: &State, name: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-pub(crate) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, Json<CreateResponse>), ApiError> {
+pub(crate) async fn create(
+    state: State,
+    caller: Caller,
+    body: JsonBody,
+) -> Result<(StatusCode, Json<CreateResponse>), ApiError> {
     let body: NetworkCreate = parse(&body)?;
     if body.name.is_empty() {
         return Err(ApiError::bad_request("the network's name is missing: set Name"));
@@ -214,7 +218,7 @@ pub(crate) async fn create(state: State, body: JsonBody) -> Result<(StatusCode, 
         return Ok((StatusCode::CREATED, Json(CreateResponse { id, warning: String::new() })));
     }
     let spec = overlay_spec(&state, body)?;
-    let outcome = state.swarm.manager().await?.execute(Command::CreateNetwork { spec }).await?;
+    let outcome = state.swarm.manager().await?.execute(caller.principal(), Command::CreateNetwork { spec }).await?;
     Ok((StatusCode::CREATED, Json(CreateResponse { id: created(outcome), warning: String::new() })))
 }
 

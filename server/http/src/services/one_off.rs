@@ -11,6 +11,7 @@ use skep_api_types::commands::OneOffStatus;
 use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_model::one_off::OneOff;
+use skep_model::user::Principal;
 use skep_model::{ServiceId, TaskState, TaskStatus, with_causes};
 use skep_raft_store::Tables;
 use tokio::sync::watch;
@@ -19,31 +20,37 @@ use tokio_stream::wrappers::WatchStream;
 use super::{created, find};
 use crate::json::{JsonBody, parse};
 use crate::stream::json_line;
-use crate::{ApiError, State};
+use crate::{ApiError, Caller, State};
 
 /// Creates a one-off container, and streams its status with one JSON value per line.
-pub(crate) async fn create(state: State, Path(id): Path<String>, body: JsonBody) -> Result<Response, ApiError> {
+pub(crate) async fn create(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<Response, ApiError> {
     let manager = state.swarm.manager().await?;
     let service = find(&*manager.read().await?, &id)?.id;
-    let id = created(manager.execute(Command::CreateOneOff { service, spec: parse(&body)? }).await?);
+    let id =
+        created(manager.execute(caller.principal(), Command::CreateOneOff { service, spec: parse(&body)? }).await?);
     let (status, changes) = watch::channel(OneOffStatus { id: id.clone(), ..OneOffStatus::default() });
     let id = id.parse().map_err(ApiError::internal)?;
-    tokio::spawn(state.stop.clone().run_until_cancelled_owned(serve(manager, id, status)));
+    tokio::spawn(state.stop.clone().run_until_cancelled_owned(serve(manager, caller.principal(), id, status)));
     Ok(Body::from_stream(WatchStream::new(changes).map(|status| json_line(&status))).into_response())
 }
 
-pub(crate) async fn start(state: State, Path(id): Path<String>) -> Result<(), ApiError> {
+pub(crate) async fn start(state: State, caller: Caller, Path(id): Path<String>) -> Result<(), ApiError> {
     let id = id.parse().map_err(ApiError::bad_request)?;
-    state.swarm.manager().await?.execute(Command::RenewOneOff { id, is_attached: true }).await?;
+    state.swarm.manager().await?.execute(caller.principal(), Command::RenewOneOff { id, is_attached: true }).await?;
     Ok(())
 }
 
 /// Keeps the container's job until the client disconnects. If this manager fails, the lease expires.
-async fn serve(manager: Manager, id: ServiceId, status: watch::Sender<OneOffStatus>) {
+async fn serve(manager: Manager, principal: Principal, id: ServiceId, status: watch::Sender<OneOffStatus>) {
     let renew = async {
         loop {
             tokio::time::sleep(OneOff::RENEWAL_INTERVAL).await;
-            if let Err(error) = manager.execute(Command::RenewOneOff { id, is_attached: false }).await {
+            if let Err(error) = manager.execute(principal, Command::RenewOneOff { id, is_attached: false }).await {
                 tracing::warn!(service = %id, error = with_causes(&error), "cannot renew the lease of a one-off container");
             }
             // Only a write detects a client whose host has gone away.
@@ -56,7 +63,7 @@ async fn serve(manager: Manager, id: ServiceId, status: watch::Sender<OneOffStat
         () = renew => {}
     }
     // Ignore errors: the job is already removed, or its lease will expire.
-    drop(manager.execute(Command::RemoveService { id }).await);
+    drop(manager.execute(principal, Command::RemoveService { id }).await);
 }
 
 /// Reports each change of the task, until its job is removed.

@@ -9,28 +9,34 @@ use skep_model::{Service, TaskState};
 use skep_raft_store::Tables;
 
 use super::find;
-use crate::{ApiError, State};
+use crate::{ApiError, Caller, State};
 
-pub(crate) async fn stop(state: State, Path(id): Path<String>) -> Result<(), ApiError> {
+pub(crate) async fn stop(state: State, caller: Caller, Path(id): Path<String>) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let id = find(&*manager.read().await?, &id)?.id;
-    manager.execute(Command::StopService { id }).await?;
+    manager.execute(caller.principal(), Command::StopService { id }).await?;
     Ok(())
 }
 
-pub(crate) async fn start(state: State, Path(id): Path<String>) -> Result<(), ApiError> {
+pub(crate) async fn start(state: State, caller: Caller, Path(id): Path<String>) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
     let service = find(&*manager.read().await?, &id)?.clone();
-    manager.execute(Command::StartService { id: service.id, version: service.meta.version }).await?;
+    manager
+        .execute(caller.principal(), Command::StartService { id: service.id, version: service.meta.version })
+        .await?;
     Ok(())
 }
 
 /// Starts a run of a scheduled job, and returns its number.
-pub(crate) async fn trigger(state: State, Path(id): Path<String>) -> Result<Json<api::JobRun>, ApiError> {
+pub(crate) async fn trigger(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+) -> Result<Json<api::JobRun>, ApiError> {
     let manager = state.swarm.manager().await?;
     let service = find(&*manager.read().await?, &id)?.clone();
     let number = service.job_status.map_or(0, |job| job.iteration) + 1;
-    manager.execute(Command::TriggerJob { id: service.id, number }).await?;
+    manager.execute(caller.principal(), Command::TriggerJob { id: service.id, number }).await?;
     Ok(Json(api::JobRun { number, ..api::JobRun::default() }))
 }
 

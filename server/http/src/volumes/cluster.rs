@@ -12,6 +12,7 @@ use skep_model::{CsiVolume, CsiVolumeSpec};
 use skep_raft_store::Tables;
 
 use super::super::{ApiError, State};
+use crate::Caller;
 use crate::filters::Filters;
 
 /// The first API version with cluster volumes.
@@ -71,12 +72,13 @@ pub(crate) fn spec(body: api::VolumeCreate) -> CsiVolumeSpec {
 
 pub(super) async fn create(
     state: &State,
+    caller: &Caller,
     body: api::VolumeCreate,
     cluster: ClusterVolumeSpec,
 ) -> Result<api::Volume, ApiError> {
     let spec = spec(api::VolumeCreate { cluster_volume_spec: Some(cluster), ..body });
     let manager = state.swarm.manager().await?;
-    let Outcome::Created(id) = manager.execute(Command::CreateVolume { spec }).await? else {
+    let Outcome::Created(id) = manager.execute(caller.principal(), Command::CreateVolume { spec }).await? else {
         return Ok(api::Volume::default());
     };
     Ok(describe(find(&*manager.read().await?, &id).ok_or_else(|| not_found(&id))?))
@@ -103,16 +105,17 @@ pub(super) async fn inspect(state: &State, name: &str) -> Option<api::Volume> {
 }
 
 /// Removes a volume. Returns false if it does not exist, or if this node is not a manager.
-pub(super) async fn remove(state: &State, name: &str, force: bool) -> Result<bool, ApiError> {
+pub(super) async fn remove(state: &State, caller: &Caller, name: &str, force: bool) -> Result<bool, ApiError> {
     let Ok(manager) = state.swarm.manager().await else { return Ok(false) };
     let tables = manager.read().await?;
     let Some(volume) = find(&tables, name) else { return Ok(false) };
-    manager.execute(Command::RemoveVolume { id: volume.id, force }).await?;
+    manager.execute(caller.principal(), Command::RemoveVolume { id: volume.id, force }).await?;
     Ok(true)
 }
 
 pub(super) async fn update(
     state: &State,
+    caller: &Caller,
     name: &str,
     version: u64,
     cluster: ClusterVolumeSpec,
@@ -121,6 +124,6 @@ pub(super) async fn update(
     let tables = manager.read().await?;
     let volume = find(&tables, name).ok_or_else(|| not_found(name))?;
     let spec = CsiVolumeSpec { cluster, ..volume.spec.clone() };
-    manager.execute(Command::UpdateVolume { id: volume.id, version, spec }).await?;
+    manager.execute(caller.principal(), Command::UpdateVolume { id: volume.id, version, spec }).await?;
     Ok(())
 }
