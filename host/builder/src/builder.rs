@@ -153,6 +153,7 @@ impl StageBuilder {
             }
             None => name,
         };
+        self.plan.rights.check_image(name).map_err(BuildError::Dockerfile)?;
         let image = match self.plan.engine.images().get_for(name, platform) {
             Ok(image) if !self.plan.options.pull || is_builtin(name) => image,
             _ => {

@@ -65,11 +65,18 @@ impl BuildRecord {
     }
 }
 
-/// Returns the build cache stored in the given images.
+/// Returns the build cache stored in the given images. An image can only offer its own layers.
+/// Otherwise, a forged one could make a build read any layer on this host.
 pub(super) fn imported_steps(engine: &Engine, images: &[String]) -> BTreeMap<String, StepLayer> {
     let images = images.iter().filter_map(|name| engine.images().get(name).ok());
     let blobs = images.filter_map(|image| engine.images().store().config_blob(&image.id).ok());
-    blobs.filter_map(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok()).flat_map(|blob| blob.build_cache).collect()
+    let mut steps = BTreeMap::new();
+    for mut blob in blobs.filter_map(|raw| serde_json::from_slice::<ConfigBlob>(&raw).ok()) {
+        blob.build_cache
+            .retain(|_, StepLayer(layer)| layer.as_ref().is_none_or(|it| blob.rootfs.diff_ids.contains(it)));
+        steps.extend(blob.build_cache);
+    }
+    steps
 }
 
 /// Creates an image that contains only the build cache and its layers. Other hosts can use the

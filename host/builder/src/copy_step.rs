@@ -81,7 +81,7 @@ impl StageBuilder {
         let mut inputs = CopyInputs::default();
         for source in sources {
             let is_remote = source.contains("://") || !matches!(GitSource::parse(source), Ok(None));
-            if is_add && is_remote && self.plan.options.untrusted_client.is_some() {
+            if is_add && is_remote && self.plan.rights.is_confined() {
                 return Err(failed("only admins can use ADD with a URL: download the file with RUN".to_owned()));
             }
             if let Some(name) = source.strip_prefix("<<").filter(|_| flags.checksum.is_none()) {

@@ -20,6 +20,7 @@ use crate::error::BuildError;
 use crate::events::BuildEvent;
 use crate::options::BuildOptions;
 use crate::plan::BuildPlan;
+use crate::rights::BuildRights;
 use crate::stage_state::StageState;
 
 /// The maximum number of queued events per stage. A stage's events wait until all events of earlier
@@ -33,6 +34,7 @@ const PARALLEL_MIN: usize = 4;
 /// Builds an image from the directory `context`, and sends events to `output`.
 pub async fn build(
     engine: &Arc<Engine>,
+    rights: &BuildRights,
     context: &Path,
     options: &BuildOptions,
     output: &mpsc::Sender<BuildEvent>,
@@ -48,7 +50,8 @@ pub async fn build(
         .collect::<Result<_, _>>()?;
     let context = SourceTree::context(context, dockerfile_dir, name)
         .map_err(|error| BuildError::Dockerfile(format!(".dockerignore: {error}")))?;
-    let plan = BuildPlan::new(engine.clone(), options.clone(), context, file).map_err(BuildError::Dockerfile)?;
+    let plan = BuildPlan::new(engine.clone(), rights.clone(), options.clone(), context, file)
+        .map_err(BuildError::Dockerfile)?;
     let plan = Arc::new(plan);
     let stage = run(&plan, output).await?;
     let image = plan.store_image(stage, tags.clone())?;

@@ -55,9 +55,6 @@ pub struct BuildOptions {
     /// Whether the output of parallel stages is sent immediately. Otherwise, it is sent in the
     /// order of the Dockerfile.
     pub interleaves_output: bool,
-    /// The name of a client that is not root on this host. Its build shares no cache with those of
-    /// other clients, and cannot make the daemon download files.
-    pub untrusted_client: Option<String>,
 }
 
 /// An additional build context.

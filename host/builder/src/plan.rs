@@ -19,6 +19,7 @@ use crate::cache::{self, cache_key};
 use crate::context::SourceTree;
 use crate::error::BuildError;
 use crate::options::{BuildOptions, NamedContext, PROXY_ARGS};
+use crate::rights::BuildRights;
 use crate::run_flags;
 use crate::stage_state::StageState;
 use crate::stages::{self, ParsedStage};
@@ -26,6 +27,7 @@ use crate::stages::{self, ParsedStage};
 /// A Dockerfile, together with everything that is needed to build it.
 pub(super) struct BuildPlan {
     pub(super) engine: Arc<Engine>,
+    pub(super) rights: BuildRights,
     pub(super) options: BuildOptions,
     pub(super) context: SourceTree,
     /// The only layers to use as cache. `None` allows all layers.
@@ -72,6 +74,7 @@ fn layers_of(engine: &Engine, images: &[String]) -> BTreeSet<Digest> {
 impl BuildPlan {
     pub(super) fn new(
         engine: Arc<Engine>,
+        rights: BuildRights,
         options: BuildOptions,
         context: SourceTree,
         file: Dockerfile,
@@ -79,12 +82,14 @@ impl BuildPlan {
         if let Some(image) = options.build_args.get("BUILDKIT_SYNTAX").cloned().flatten() {
             parse::require_frontend(&image)?;
         }
+        rights.check_options(&options)?;
         let allowed_layers = (!options.cache_from.is_empty()).then(|| layers_of(&engine, &options.cache_from));
         let imported_steps = cache::imported_steps(&engine, &[&options.cache_from[..], &options.caches].concat());
         let globals = platform_args(&options.platform.clone().unwrap_or_else(Platform::host));
         let (global_args, stages) = stages::parse(file.instructions)?;
         let mut plan = Self {
             engine,
+            rights,
             options,
             context,
             allowed_layers,
@@ -169,6 +174,10 @@ impl BuildPlan {
                 (None, Some(base)) => self.stages[base].on_build(),
                 (context, _) => {
                     let name = if let Some(NamedContext::Image(image)) = context { image } else { &base };
+                    if self.rights.check_image(name).is_err() {
+                        // The stage reports this, if it is needed.
+                        continue;
+                    }
                     let platform = self.platform(stage).ok().flatten();
                     let image = self.engine.images().get_for(name, platform.as_ref());
                     let image = image.inspect(|image| self.options.steps.lease(&self.engine, &image.id));
@@ -322,9 +331,7 @@ const NO_LAYER: &str = "none";
 
 impl BuildPlan {
     pub(super) fn cache_path(&self, key: &str) -> PathBuf {
-        let client = self.options.untrusted_client.as_deref();
-        let name = client.map_or_else(|| key.to_owned(), |client| cache_key(&[client, key]));
-        self.engine.images().store().dir().join("cache").join(name)
+        self.engine.images().store().dir().join("cache").join(self.rights.own_key(key))
     }
 
     /// Returns the cached result of a step: `Some(None)` if the step changed no files, `None` if

@@ -14,6 +14,7 @@ use crate::error::BuildError;
 use crate::events::{BuildEvent, BuildStep};
 use crate::executor::build;
 use crate::options::BuildOptions;
+use crate::rights::BuildRights;
 
 const QUEUED_EVENTS_MAX: usize = 64;
 
@@ -22,6 +23,7 @@ const QUEUED_EVENTS_MAX: usize = 64;
 /// builds for the platform of this host.
 pub async fn build_for(
     engine: &Arc<Engine>,
+    rights: &BuildRights,
     platforms: &[Platform],
     context: &Path,
     options: &BuildOptions,
@@ -29,7 +31,7 @@ pub async fn build_for(
 ) -> Result<Vec<Image>, BuildError> {
     let [_, _, ..] = platforms else {
         let options = BuildOptions { platform: platforms.first().cloned(), ..options.clone() };
-        return Ok(vec![build(engine, context, &options, output).await?]);
+        return Ok(vec![build(engine, rights, context, &options, output).await?]);
     };
     let mut images = Vec::new();
     for platform in platforms {
@@ -45,7 +47,7 @@ pub async fn build_for(
             }
         };
         let building = async {
-            let built = build(engine, context, &options, &sender).await;
+            let built = build(engine, rights, context, &options, &sender).await;
             drop(sender);
             built
         };

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use skep_model::with_causes;
 
 use crate::git::{GitCredentials, GitSource};
+use crate::rights::RootRights;
 
 /// A downloaded build context.
 #[derive(Debug)]
@@ -26,8 +27,8 @@ pub fn keep_git_dir(build_args: &BTreeMap<String, Option<String>>) -> bool {
 }
 
 /// Downloads a build context into a directory. If it is a git repository, `keep_git_dir`
-/// determines whether to keep the `.git` directory.
-pub async fn fetch(remote: &str, keep_git_dir: bool, into: &Path) -> Result<RemoteContext, String> {
+/// determines whether to keep the `.git` directory. Git uses the credentials of root.
+pub async fn fetch(_: RootRights, remote: &str, keep_git_dir: bool, into: &Path) -> Result<RemoteContext, String> {
     let remote = match remote.starts_with("github.com/") {
         true => &format!("https://{}.git", remote.trim_end_matches(".git")),
         false => remote,

@@ -174,9 +174,7 @@ impl StageBuilder {
         let namespace = self.plan.options.build_args.get("BUILDKIT_CACHE_MOUNT_NS").cloned().flatten();
         for mount in &mut mounts {
             let RunMountKind::Cache { id, from, source, owner, mode, .. } = &mut mount.kind else { continue };
-            if let Some(client) = &self.plan.options.untrusted_client {
-                *id = cache_key(&[id, "client", client]);
-            }
+            *id = self.plan.rights.own_key(id);
             if let Some(namespace) = &namespace {
                 *id = cache_key(&[id, namespace]);
             }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use skep_builder::{BuildClient, BuildError, BuildRecord, NamedContext, build_for, remote};
+use skep_builder::{BuildClient, BuildError, BuildRecord, BuildRights, NamedContext, RootRights, build_for, remote};
 use skep_buildkit_protocol::SolveRequest;
 use skep_buildkit_protocol::upload::BytesMessage;
 use skep_buildkit_protocol::upload::upload_client::UploadClient;
@@ -203,7 +203,9 @@ impl BuildJob {
         let building_engine = engine.clone();
         // The build is cancelled and its containers are removed when nobody waits for the result.
         let building = AbortOnDropHandle::new(tokio::spawn(async move {
-            let built = build_for(&building_engine, &platforms, &root, &options, &output).await;
+            // `BuildKit::begin` and `BuildKit::serve` only admit root.
+            let built =
+                build_for(&building_engine, &BuildRights::Root(RootRights), &platforms, &root, &options, &output).await;
             drop((dir, cached));
             built
         }));
@@ -373,7 +375,8 @@ impl ContextFetcher<'_> {
                 .map(|()| dir.to_owned())
             }
             ContextSource::Url(url) => {
-                let fetched = remote::fetch(url, self.keep_git_dir, dir).await.map_err(Status::invalid_argument)?;
+                let fetched =
+                    remote::fetch(RootRights, url, self.keep_git_dir, dir).await.map_err(Status::invalid_argument)?;
                 Ok(fetched.root)
             }
             ContextSource::Image(image) => {

@@ -34,6 +34,7 @@ pub use job::{BuildJob, RunningJob};
 pub use output::Output;
 pub use request::{HOST_NETWORK, allows_host_network, extra_hosts};
 use session::{KEEPALIVE_INTERVAL, Sessions, WINDOW_LEN};
+use skep_builder::RootRights;
 use skep_buildkit_protocol::SolveRequest;
 use skep_buildkit_protocol::control_server::ControlServer;
 use skep_buildkit_protocol::frontend::llb_bridge_server::LlbBridgeServer;
@@ -118,12 +119,17 @@ impl BuildKit {
     }
 
     /// Registers a build. `uploaded_context` is the build context, if it was part of the HTTP request.
-    pub fn begin(&self, request: &SolveRequest, uploaded_context: Option<ContextDir>) -> Result<RunningJob, Status> {
+    pub fn begin(
+        &self,
+        _: RootRights,
+        request: &SolveRequest,
+        uploaded_context: Option<ContextDir>,
+    ) -> Result<RunningJob, Status> {
         self.jobs.begin(request, uploaded_context)
     }
 
-    /// Serves BuildKit's gRPC API on an upgraded connection.
-    pub async fn serve(self: Arc<Self>, connection: Upgraded) {
+    /// Serves BuildKit's gRPC API on an upgraded connection. Its builds cannot be confined.
+    pub async fn serve(self: Arc<Self>, _: RootRights, connection: Upgraded) {
         let control = ControlServer::from_arc(self.clone()).max_decoding_message_size(CALL_LEN_MAX);
         let gateway = LlbBridgeServer::from_arc(self).max_decoding_message_size(CALL_LEN_MAX);
         let routes = TowerToHyperService::new(Routes::new(control).add_service(gateway).prepare());

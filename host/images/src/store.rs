@@ -258,9 +258,8 @@ impl ImageStore {
         if !tagged.is_empty() {
             return tagged;
         }
-        let id = name.strip_prefix("sha256:").unwrap_or(name);
-        let hex = id.len() >= 4 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let mut matching = images.values().filter(|image| hex && image.id.hex().starts_with(id));
+        let Some(prefix) = id_prefix(name) else { return Vec::new() };
+        let mut matching = images.values().filter(|image| image.id.hex().starts_with(prefix));
         matching.next().filter(|_| matching.next().is_none()).cloned().into_iter().collect()
     }
 
@@ -558,6 +557,13 @@ fn remove_incoming(dir: &Path) {
             }
         }
     }
+}
+
+/// Returns the hexadecimal digits of a name that can be an image's ID, or the start of one.
+#[must_use]
+pub fn id_prefix(name: &str) -> Option<&str> {
+    let digits = name.strip_prefix("sha256:").unwrap_or(name);
+    (digits.len() >= 4 && digits.bytes().all(|byte| byte.is_ascii_hexdigit())).then_some(digits)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use hyper::body::Body as _;
 use peer::{Caller, Identity, Peer};
-pub(crate) use rules::{ExecOwners, may_tag};
+pub(crate) use rules::{ExecOwners, ImageRights};
 use skep_model::user::Role;
 
 use crate::{ApiError, BODY_LEN_MAX, State};

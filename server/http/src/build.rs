@@ -18,7 +18,9 @@ use serde::Deserialize;
 use skep_api_types::build::PruneResponse;
 use skep_api_types::json;
 use skep_api_types::progress::{Aux, Progress};
-use skep_builder::{BuildClient, BuildError, BuildEvent, BuildOptions, BuildSession, SessionFuture, build_for, remote};
+use skep_builder::{
+    BuildClient, BuildError, BuildEvent, BuildOptions, BuildRights, BuildSession, SessionFuture, build_for, remote,
+};
 use skep_buildkit::{CacheRetention, ContextDir, allows_host_network, extra_hosts};
 use skep_engine::{Engine, NetworkMode, ResourceLimits};
 use skep_images::Platform;
@@ -33,6 +35,7 @@ use super::stream::{progress_response, read_body};
 use super::swarm::is_on;
 use super::{ApiError, State};
 use crate::Caller;
+use crate::access::ImageRights;
 use crate::filters::Filters;
 
 const QUEUED_LINES_MAX: usize = 256;
@@ -263,64 +266,56 @@ async fn unpack_body(engine: &Engine, request: Request) -> Result<ContextDir, Ap
 pub(super) async fn build(state: State, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let query: BuildQuery = read_query(request.uri())?;
     if query.version == "2" {
-        return buildkit::build(&state, request, &query).await;
+        let rights = buildkit::require_root(&state, &caller).await?;
+        return buildkit::build(&state, rights, request, &query).await;
     }
-    let mut options = read_options(&state, &query, request.uri(), request.headers(), &caller).await?;
+    let (rights, mut options) = read_options(&state, &query, request.uri(), request.headers(), &caller).await?;
     let (context, root) = if query.remote.is_empty() {
         let context = unpack_body(&state.engine, request).await?;
         let root = context.path().to_owned();
         (context, root)
     } else {
-        fetch_context(&state, &query.remote, &mut options).await?
+        fetch_context(&state, &rights, &query.remote, &mut options).await?
     };
-    start(&state, &query, PreparedBuild { options, root, dirs: vec![context], reports_steps: false })
+    start(&state, &query, PreparedBuild { rights, options, root, dirs: vec![context], reports_steps: false })
 }
 
+/// Returns the rights of a build, and its options. Fails if they do not fit together.
 async fn read_options(
     state: &State,
     query: &BuildQuery,
     uri: &Uri,
     headers: &HeaderMap,
     caller: &Caller,
-) -> Result<BuildOptions, ApiError> {
+) -> Result<(BuildRights, BuildOptions), ApiError> {
+    let images = ImageRights::of(state, caller).await?;
     let mut options = query.options(headers)?;
-    if let Some(limit) = crate::images::TagLimit::of(state, caller).await? {
-        let is_confined = matches!(query.networkmode.as_str(), "" | "default" | "bridge" | "none")
-            && !options.allows_host_network
-            && options.cgroup_parent.is_empty()
-            && options.ulimits.is_empty();
-        if !is_confined {
-            return Err(ApiError::forbidden(
-                "only admins may choose the network, the cgroup or the ulimits of a build",
-            ));
-        } else if let Some(tag) = lists(uri)?.0.iter().find(|tag| !limit.allows(tag)) {
-            return Err(ApiError::forbidden(format!(
-                "a deployer's image must be named APPLICATION-NAME, and {tag} is not: remove 'image' from the service"
-            )));
-        }
-        options.untrusted_client = Some(limit.user.id.to_string());
-    }
     options.network = network(state, &query.networkmode).await?;
     (options.tags, options.hosts) = lists(uri)?;
     for tag in &options.tags {
         skep_images::normalize_new_tag(tag).map_err(ApiError::bad_request)?;
+        if !images.may_tag(tag) {
+            return Err(ApiError::forbidden(format!(
+                "a deployer's image must be named APPLICATION-NAME, and {tag} is not: remove 'image' from the service"
+            )));
+        }
     }
-    Ok(options)
+    let rights = images.for_build();
+    rights.check_options(&options).map_err(ApiError::forbidden)?;
+    Ok((rights, options))
 }
 
 /// Downloads a build context. Returns its temporary directory, and the root of the context in it.
 async fn fetch_context(
     state: &State,
+    rights: &BuildRights,
     url: &str,
     options: &mut BuildOptions,
 ) -> Result<(ContextDir, PathBuf), ApiError> {
-    // The daemon would use the Git credentials of root.
-    if options.untrusted_client.is_some() {
-        return Err(ApiError::forbidden("only admins may build from a URL"));
-    }
+    let &BuildRights::Root(root) = rights else { return Err(ApiError::forbidden("only admins may build from a URL")) };
     let context = ContextDir::new(&state.engine).map_err(ApiError::internal)?;
     let keep_git_dir = remote::keep_git_dir(&options.build_args);
-    let fetched = remote::fetch(url, keep_git_dir, context.path()).await.map_err(ApiError::bad_request)?;
+    let fetched = remote::fetch(root, url, keep_git_dir, context.path()).await.map_err(ApiError::bad_request)?;
     if fetched.is_dockerfile {
         options.dockerfile = "Dockerfile".into();
     }
@@ -329,6 +324,7 @@ async fn fetch_context(
 
 /// A build whose files have arrived.
 struct PreparedBuild {
+    rights: BuildRights,
     options: BuildOptions,
     /// The root of the build context.
     root: PathBuf,
@@ -340,7 +336,7 @@ struct PreparedBuild {
 
 /// Starts a build, and returns the response that streams its progress.
 fn start(state: &State, query: &BuildQuery, build: PreparedBuild) -> Result<Response, ApiError> {
-    let PreparedBuild { options, root, dirs, reports_steps } = build;
+    let PreparedBuild { rights, options, root, dirs, reports_steps } = build;
     let dockerfile_dir = options.dockerfile_dir.as_deref().unwrap_or(&root);
     skep_builder::check_dockerfile(dockerfile_dir, &options.dockerfile).map_err(ApiError::bad_request)?;
     let platforms = Platform::parse_list(&query.platform).map_err(ApiError::bad_request)?;
@@ -366,7 +362,7 @@ fn start(state: &State, query: &BuildQuery, build: PreparedBuild) -> Result<Resp
         };
         let built = async {
             let built = tokio::select! {
-                built = build_for(&engine, &platforms, &root, &options, &output) => built,
+                built = build_for(&engine, &rights, &platforms, &root, &options, &output) => built,
                 // Cancel the build when the client disconnects, even during a step without output.
                 () = lines.closed() => Err(BuildError::Cancelled),
             };

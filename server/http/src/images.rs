@@ -34,8 +34,9 @@ use super::json::parse;
 use super::query::{Query, is_on};
 use super::stream::{progress_response, read_body, stream_response};
 use super::{ApiError, ForceQuery, State};
+use crate::Caller;
+use crate::access::ImageRights;
 use crate::filters::Filters;
-use crate::{Caller, Identity};
 
 const QUEUED_PROGRESS_MAX: usize = 256;
 /// Timeout for the check of credentials by a registry.
@@ -219,27 +220,6 @@ fn save(state: &State, names: &[String], query: &ImageQuery) -> Result<Response,
     Ok(stream_response("application/x-tar", move |to| engine.images().save(&images, to)))
 }
 
-/// The images that a deployer may create.
-pub(crate) struct TagLimit {
-    tables: std::sync::Arc<skep_raft_store::Tables>,
-    pub(crate) user: std::sync::Arc<skep_model::User>,
-}
-
-impl TagLimit {
-    /// Returns `None` if the caller may create any image.
-    pub(crate) async fn of(state: &State, caller: &Caller) -> Result<Option<Self>, ApiError> {
-        let user = match &caller.identity {
-            Identity::User(user) if user.spec.role != skep_model::user::Role::Admin => user.clone(),
-            Identity::User(_) | Identity::Root => return Ok(None),
-        };
-        Ok(Some(Self { tables: state.swarm.manager().await?.stale_view(), user }))
-    }
-
-    pub(crate) fn allows(&self, tag: &str) -> bool {
-        crate::access::may_tag(&self.tables, &self.user.spec, tag)
-    }
-}
-
 pub(super) async fn load(
     state: State,
     caller: Caller,
@@ -247,10 +227,9 @@ pub(super) async fn load(
     request: Request,
 ) -> Result<Response, ApiError> {
     let (engine, platforms) = (state.engine.clone(), platforms(&query)?);
-    let limit = TagLimit::of(&state, &caller).await?;
-    let load = move |archive: &mut dyn std::io::Read| {
-        engine.images().load(archive, &platforms, &|tag| limit.as_ref().is_none_or(|limit| limit.allows(tag)))
-    };
+    let rights = ImageRights::of(&state, &caller).await?;
+    let load =
+        move |archive: &mut dyn std::io::Read| engine.images().load(archive, &platforms, &|tag| rights.may_tag(tag));
     let loaded = read_body(request.into_body(), load).await;
     let messages: Vec<_> = match loaded.map_err(ApiError::internal)? {
         Ok(messages) => messages.iter().map(|text| Progress::output(format!("{text}\n"))).collect(),

@@ -4,17 +4,19 @@
 mod tests;
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use axum::http::Method;
 use serde::Deserialize;
 use skep_api_types::exec::ExecConfig;
+use skep_builder::{BuildRights, ConfinedClient, RootRights};
 use skep_model::user::Role::{self, Deployer, Viewer};
 use skep_model::user::UserSpec;
 use skep_model::{User, UserId};
 use skep_raft_store::Tables;
 
 use super::Call;
+use super::peer::{Caller, Identity};
 use super::redaction::Redaction;
 use crate::json::parse;
 use crate::query::{Query, is_on};
@@ -41,7 +43,7 @@ enum Condition {
     ImageDetails,
     /// The request pulls an image, and does not import one.
     Pull,
-    /// The handler limits the build or the tags with [`may_tag`].
+    /// The handler limits the build or the tags with [`ImageRights`].
     OwnImages,
 }
 
@@ -176,13 +178,53 @@ fn check_task(tables: &Tables, user: &UserSpec, call: &Call) -> Result<(), Strin
 
 /// Returns whether a user may give an image this tag. Otherwise, a deployer could replace the image that
 /// an admin deploys next.
-pub(crate) fn may_tag(tables: &Tables, user: &UserSpec, tag: &str) -> bool {
+fn may_tag(tables: &Tables, user: &UserSpec, tag: &str) -> bool {
     let name = crate::images::without_tag(tag).trim_start_matches("docker.io/").trim_start_matches("library/");
     let is_prefix =
         |application: &&str| name.strip_prefix(*application).is_some_and(|rest| rest.starts_with(['-', '_']));
     let known = tables.services.iter().filter_map(|service| service.spec.application());
     let owner = known.chain(user.applications.iter().map(String::as_str)).filter(is_prefix).max_by_key(|it| it.len());
     user.role == Role::Admin || !name.contains('/') && owner.is_some_and(|application| user.may_change(application))
+}
+
+/// Returns whether a user's build may read an image. `reference` is as written, and never an image's ID.
+fn may_use_image(_tables: &Tables, _user: &UserSpec, _reference: &str) -> bool {
+    true
+}
+
+/// The images that a caller may create and read.
+pub(crate) enum ImageRights {
+    All,
+    OfUser { tables: Arc<Tables>, user: Arc<User> },
+}
+
+impl ImageRights {
+    pub(crate) async fn of(state: &State, caller: &Caller) -> Result<Self, ApiError> {
+        Ok(match &caller.identity {
+            Identity::Root => Self::All,
+            Identity::User(user) if user.spec.role == Role::Admin => Self::All,
+            Identity::User(user) => {
+                Self::OfUser { tables: state.swarm.manager().await?.stale_view(), user: user.clone() }
+            }
+        })
+    }
+
+    pub(crate) fn may_tag(&self, tag: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::OfUser { tables, user } => may_tag(tables, &user.spec, tag),
+        }
+    }
+
+    pub(crate) fn for_build(self) -> BuildRights {
+        match self {
+            Self::All => BuildRights::Root(RootRights),
+            Self::OfUser { tables, user } => BuildRights::Confined(ConfinedClient {
+                id: user.id.to_string(),
+                may_read: Arc::new(move |reference| may_use_image(&tables, &user.spec, reference)),
+            }),
+        }
+    }
 }
 
 /// The execs that deployers have created through this manager, oldest first.

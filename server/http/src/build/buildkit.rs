@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper::upgrade::OnUpgrade;
 use skep_api_types::progress::{Aux, Progress};
+use skep_builder::{BuildRights, RootRights};
 use skep_buildkit::{HOST_NETWORK, Output};
 use skep_buildkit_protocol::{Exporter, SolveRequest, SolveResponse, StatusResponse};
 use tokio::sync::mpsc;
@@ -18,16 +19,30 @@ use tonic::Status;
 use tonic_prost::prost::Message as _;
 
 use super::{BuildQuery, QUEUED_LINES_MAX, lists, map, unpack_body};
+use crate::access::ImageRights;
 use crate::stream::progress_response;
 use crate::swarm::is_on;
-use crate::{ApiError, State};
+use crate::{ApiError, Caller, State};
 
 const PROTOCOL: HeaderValue = HeaderValue::from_static("h2c");
 /// The value of `remote` if the build context is in the client's session.
 const CLIENT_SESSION_CONTEXT: &str = "client-session";
 
+/// Fails for a caller whose builds must be confined.
+pub(super) async fn require_root(state: &State, caller: &Caller) -> Result<RootRights, ApiError> {
+    match ImageRights::of(state, caller).await?.for_build() {
+        BuildRights::Root(rights) => Ok(rights),
+        BuildRights::Confined(_) => Err(ApiError::forbidden("only admins may use BuildKit's API: use 'skep build'")),
+    }
+}
+
 /// Runs a BuildKit build for a classic build request.
-pub(crate) async fn build(state: &State, request: Request, query: &BuildQuery) -> Result<Response, ApiError> {
+pub(crate) async fn build(
+    state: &State,
+    rights: RootRights,
+    request: Request,
+    query: &BuildQuery,
+) -> Result<Response, ApiError> {
     let solve_request = solve_request(request.uri(), query)?;
     Output::read(&solve_request).map_err(|status| ApiError::bad_request(status.message()))?;
     let uploaded_context = match query.remote.as_str() {
@@ -35,7 +50,7 @@ pub(crate) async fn build(state: &State, request: Request, query: &BuildQuery) -
         _ => None,
     };
     let build_kit = state.build_kit.clone();
-    let job = build_kit.begin(&solve_request, uploaded_context);
+    let job = build_kit.begin(rights, &solve_request, uploaded_context);
     let job = job.map_err(|status| ApiError::internal(status.message()))?;
     let (lines, stream) = mpsc::channel(QUEUED_LINES_MAX);
     let quiet = is_on(&query.q);
@@ -191,13 +206,14 @@ fn upgrade_to_h2c(request: Request) -> Result<(OnUpgrade, Response), ApiError> {
 }
 
 /// Serves BuildKit's API on the upgraded connection.
-pub(crate) async fn grpc(state: State, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn grpc(state: State, caller: Caller, request: Request) -> Result<Response, ApiError> {
+    let rights = require_root(&state, &caller).await?;
     let (upgrade, response) = upgrade_to_h2c(request)?;
     tokio::spawn(async move {
         let Ok(connection) = upgrade.await else { return };
         tokio::select! {
             () = state.stop.cancelled() => {}
-            () = state.build_kit.clone().serve(connection) => {}
+            () = state.build_kit.clone().serve(rights, connection) => {}
         }
     });
     Ok(response)

@@ -17,7 +17,7 @@ use crate::{ApiError, Caller, State};
 pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let query: BuildQuery = read_query(request.uri())?;
     let inputs: BuildInputs = map("inputs", &query.inputs)?;
-    let mut options = read_options(&state, &query, request.uri(), request.headers(), &caller).await?;
+    let (rights, mut options) = read_options(&state, &query, request.uri(), request.headers(), &caller).await?;
     let mut secrets = RequestSecrets::read(request.headers())?;
     for (id, key) in inputs.agents {
         secrets.agents.insert(id, state.build_agents.take(&key)?);
@@ -28,7 +28,7 @@ pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Res
     let root = if query.remote.is_empty() {
         directory(&top, CONTEXT_DIR)?
     } else {
-        let (dir, root) = fetch_context(&state, &query.remote, &mut options).await?;
+        let (dir, root) = fetch_context(&state, &rights, &query.remote, &mut options).await?;
         dirs.push(dir);
         root
     };
@@ -40,16 +40,14 @@ pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Res
             AdditionalContext::Directory(dir) => NamedContext::Files(directory(&top, &dir)?),
             AdditionalContext::Image(image) => NamedContext::Image(image),
             AdditionalContext::Url(url) => {
-                let mut own =
-                    BuildOptions { untrusted_client: options.untrusted_client.clone(), ..BuildOptions::default() };
-                let (dir, root) = fetch_context(&state, &url, &mut own).await?;
+                let (dir, root) = fetch_context(&state, &rights, &url, &mut BuildOptions::default()).await?;
                 dirs.push(dir);
                 NamedContext::Files(root)
             }
         };
         options.contexts.insert(name, context);
     }
-    start(&state, &query, PreparedBuild { options, root, dirs, reports_steps: true })
+    start(&state, &query, PreparedBuild { rights, options, root, dirs, reports_steps: true })
 }
 
 /// Returns the path of a directory at the top of the unpacked archive. Refuses symbolic links,
