@@ -189,17 +189,13 @@ fn serve_socket(
         (Socket::Tcp(listener), Some(tls)) => {
             serve_api(daemon, TlsListener::new(listener, tls)?, servers, move |_, addr| remote(addr));
         }
-        (Socket::ReadOnly(listener), _) => {
-            let service = axum::ServiceExt::into_make_service(skep_http::read_only_service(daemon.clone()));
-            let server = axum::serve(listener, service).with_graceful_shutdown(daemon.stop.clone().cancelled_owned());
-            servers.spawn(async move { drop(server.await) });
-        }
+        (Socket::ReadOnly(listener), _) => serve_api(daemon, listener, servers, |_, _| Peer::ReadOnly),
         (Socket::Users(listener), _) => drop(servers.spawn(dashboard.clone().serve_users(listener))),
     }
     Ok(())
 }
 
-/// Serves the API with the rights of root. `peer_of` describes the other end of a connection.
+/// Serves the API. `peer_of` describes the other end of a connection, which decides about its rights.
 fn serve_api<L: axum::serve::Listener<Addr: std::fmt::Debug>>(
     daemon: &Arc<DaemonState>,
     listener: L,

@@ -1,8 +1,8 @@
 //! Finds out who sends a request, checks it against the user's role, and records it (ADR 55).
 //!
 //! - `peer` identifies the caller.
-//! - `rules` has the table of the routes that viewers and deployers may use, and `redaction` removes
-//!   from responses what they may not see. The leader checks the changes themselves.
+//! - `rules` has the table of the routes that viewers, deployers and the read-only socket may use, and
+//!   `redaction` removes from responses what they may not see. The leader checks the changes themselves.
 //! - `audit` writes and reads the audit log.
 //! - `connections` and `sessions` bring clients and browsers to the API.
 
@@ -23,6 +23,8 @@ use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use hyper::body::Body as _;
 use peer::{Caller, Identity, Peer};
+pub(crate) use redaction::EventFilter;
+use redaction::LimitedClient;
 pub(crate) use rules::{ExecOwners, ImageRights};
 use skep_model::user::Role;
 
@@ -40,19 +42,25 @@ struct Call {
 }
 
 impl Call {
-    /// Returns the call, and the body that the handler still has to read.
-    async fn read(request: Request) -> Result<(Self, Body), ApiError> {
+    /// Returns the call without its body, and the body.
+    async fn read_head(request: Request) -> (Self, Body) {
         let (mut head, body) = request.into_parts();
         let route = head.extensions.get::<MatchedPath>().map(|path| path.as_str().to_owned()).unwrap_or_default();
         let params = RawPathParams::from_request_parts(&mut head, &()).await;
         let params = params.iter().flatten().map(|(_, value)| value.to_owned()).collect();
-        let path = head.uri.path();
+        (Self { head, route, params, body: None }, body)
+    }
+
+    /// Returns the call, and the body that the handler still has to read.
+    async fn read(request: Request) -> Result<(Self, Body), ApiError> {
+        let (call, body) = Self::read_head(request).await;
+        let path = call.head.uri.path();
         let is_named = ["/create", "/users", "/alerts", "/volume-removals"].iter().any(|end| path.ends_with(end));
         if !(path.ends_with("/exec") || path.ends_with("/run") || is_named && !path.contains("/images/")) {
-            return Ok((Self { head, route, params, body: None }, body));
+            return Ok((call, body));
         }
         let bytes = axum::body::to_bytes(body, BODY_LEN_MAX).await.map_err(ApiError::bad_request)?;
-        Ok((Self { head, route, params, body: Some(bytes.clone()) }, bytes.into()))
+        Ok((Self { body: Some(bytes.clone()), ..call }, bytes.into()))
     }
 
     fn param(&self) -> &str {
@@ -63,6 +71,11 @@ impl Call {
 /// The middleware around all routes.
 pub(super) async fn authorize(state: State, request: Request, next: Next) -> Response {
     let peer = request.extensions().get::<Peer>().cloned().unwrap_or(Peer::Anonymous { uid: None });
+    if matches!(peer, Peer::ReadOnly) {
+        // Such a client changes nothing, and must not push other entries out of the audit log.
+        let (call, body) = Call::read_head(request).await;
+        return serve_limited(&state, LimitedClient::ReadOnlySocket, call, body, next).await.into_response();
+    }
     let is_change = !request.method().is_safe();
     let read = async {
         let caller = peer.identify(&state, request.headers(), is_change).await?;
@@ -88,31 +101,46 @@ async fn serve(
     state: &State,
     peer: &Peer,
     caller: Caller,
-    (call, body): (Call, Body),
+    (mut call, body): (Call, Body),
     next: Next,
 ) -> Result<Response, ApiError> {
-    let identity = caller.identity.clone();
-    let principal = caller.principal();
-    let redaction = match &identity {
-        Identity::User(user) if user.spec.role != Role::Admin => Some((user, rules::check(state, user, &call).await?)),
-        Identity::User(_) | Identity::Root => None,
-    };
     let is_direct = matches!(peer, Peer::Anonymous { .. });
     // Only a connection that belongs to one user can be closed when that user is removed.
     if is_direct && call.head.headers.contains_key(header::UPGRADE) && call.route != connections::ROUTE {
         return Err(ApiError::bad_request(format!("send this request through POST {}", connections::ROUTE)));
     }
-    let mut request = Request::from_parts(call.head, body);
-    request.extensions_mut().insert(caller);
-    let mut response = next.run(request).await;
-    if let Some((user, redaction)) = redaction.filter(|_| response.status().is_success()) {
-        response = redaction.apply(state, user, response).await?;
-    }
+    call.head.extensions.insert(caller.clone());
+    let response = match &caller.identity {
+        Identity::User(user) if user.spec.role != Role::Admin => {
+            serve_limited(state, LimitedClient::User(user), call, body, next).await?
+        }
+        Identity::User(_) | Identity::Root => {
+            call.head.extensions.insert(EventFilter::ALL);
+            next.run(Request::from_parts(call.head, body)).await
+        }
+    };
     let is_stream =
         response.body().size_hint().exact().is_none() && response.status() != StatusCode::SWITCHING_PROTOCOLS;
     if !(is_direct && is_stream) {
         return Ok(response);
     }
-    let revoked = peer::revocation(state.0.clone(), principal);
+    let revoked = peer::revocation(state.0.clone(), caller.principal());
     Ok(response.map(|body| Body::from_stream(body.into_data_stream().take_until(revoked))))
+}
+
+/// Serves a request if the table allows it, and filters the response.
+async fn serve_limited(
+    state: &State,
+    client: LimitedClient<'_>,
+    mut call: Call,
+    body: Body,
+    next: Next,
+) -> Result<Response, ApiError> {
+    let redaction = rules::check(state, client, &call).await?;
+    call.head.extensions.insert(EventFilter::PUBLIC);
+    let response = next.run(Request::from_parts(call.head, body)).await;
+    if !response.status().is_success() {
+        return Ok(response);
+    }
+    redaction.apply(state, client, response).await
 }

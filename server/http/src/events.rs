@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
@@ -21,6 +22,7 @@ use super::images::without_tag;
 use super::networks::predefined_id;
 use super::query::Query;
 use super::{ApiError, State};
+use crate::access::EventFilter;
 use crate::filters::Filters;
 
 const QUEUED_EVENTS_MAX: usize = 256;
@@ -67,18 +69,9 @@ fn media_type(headers: &HeaderMap) -> &'static str {
 
 pub(super) async fn events(
     state: State,
+    Extension(EventFilter(restrict)): Extension<EventFilter>,
     Query(query): Query<EventsQuery>,
     headers: HeaderMap,
-) -> Result<Response, ApiError> {
-    subscribe(state, query, headers, Some).await
-}
-
-/// Streams events. `restrict` returns the part of each event that the client may see, if any.
-pub(super) async fn subscribe(
-    state: State,
-    query: EventsQuery,
-    headers: HeaderMap,
-    restrict: fn(Event) -> Option<Event>,
 ) -> Result<Response, ApiError> {
     let known = [
         "type",

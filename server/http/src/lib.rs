@@ -31,7 +31,6 @@ mod operations;
 mod payloads;
 mod problems;
 pub(crate) mod query;
-mod read_only;
 mod routes;
 mod services;
 mod skep_routes;
@@ -109,21 +108,7 @@ pub fn service(daemon: &Arc<DaemonState>, peer: Peer) -> ApiService {
             .layer(from_fn(stream::drain_request_body))
             .with_state(daemon.clone())
     };
-    accept_versions(daemon.router.get_or_init(build).clone(), peer)
-}
-
-/// Returns the HTTP service for the read-only socket. It never forwards a request to another node.
-pub fn read_only_service(daemon: Arc<DaemonState>) -> ApiService {
-    let router = read_only::router()
-        .layer(map_response(system::add_common_headers))
-        .layer(map_response(error::as_json))
-        .layer(from_fn(log_request))
-        .with_state(daemon);
-    accept_versions(router, Peer::Anonymous { uid: None })
-}
-
-/// Makes `router` also serve paths that start with an API version, and tells it the peer.
-fn accept_versions(router: Router, peer: Peer) -> ApiService {
+    let router = daemon.router.get_or_init(build).clone();
     let prepare = move |mut request: Request| {
         request.extensions_mut().insert(peer.clone());
         strip_version(request)

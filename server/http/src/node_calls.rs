@@ -23,7 +23,7 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::{ReaderStream, StreamReader};
 
 use crate::state::DaemonState;
-use crate::{ApiError, RequestedVersion, State};
+use crate::{ApiError, Caller, RequestedVersion, State};
 
 /// Time in which a node must begin its response to a call of this daemon. Requests of clients, such
 /// as `stop`, may take longer.
@@ -252,6 +252,10 @@ impl RemoteExecs {
 /// Forwards a request if it is about the container of a task on another node, or about an exec in
 /// such a container. Containers of this host take precedence.
 pub(super) async fn forward_for_tasks(state: State, request: Request, next: Next) -> Response {
+    // The node would serve the request with the rights of root. The read-only socket has no caller.
+    if request.extensions().get::<Caller>().is_none() {
+        return next.run(request).await;
+    }
     let node = match find_node(&state, request.uri().path()).await {
         Ok(Some(node)) => node,
         Ok(None) => return next.run(request).await,

@@ -28,6 +28,8 @@ pub enum Peer {
     Manager,
     /// A client of the socket for users, which needs a token.
     Anonymous { uid: Option<u32> },
+    /// A client of the read-only socket. It never becomes a [`Caller`], not even with a token.
+    ReadOnly,
     /// A client that was identified when it opened the connection.
     Known(Caller),
 }
@@ -171,7 +173,7 @@ impl Peer {
             }
             (Self::Root(source), None) => return Ok(Caller { identity: Identity::Root, source: source.clone() }),
             (Self::Known(caller @ Caller { identity: Identity::Root, .. }), _) => return Ok(caller.clone()),
-            (Self::Anonymous { .. }, None) => {
+            (Self::ReadOnly, _) | (Self::Anonymous { .. }, None) => {
                 return Err(ApiError::unauthorized("this request needs a token: set SKEP_TOKEN"));
             }
             (Self::Known(Caller { identity: Identity::User(user), source }), _) => (source.clone(), Some(user.id)),

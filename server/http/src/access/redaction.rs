@@ -1,6 +1,8 @@
-//! Removes from responses what a user may not see: variables, commands, labels, options and the like.
+//! Removes from responses what a client may not see: variables, commands, options and the like.
 //!
-//! Each function copies the fields that are allowed, so a new field stays hidden.
+//! Each function copies the fields that are allowed, so a new field stays hidden. Users also see the
+//! progress of tasks and updates. The read-only socket does not, because an error message can quote a
+//! command. It sees labels and addresses instead, which proxies need.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,32 +12,65 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_api_types::Created;
 use skep_api_types::application::{Changes, FieldChange};
+use skep_api_types::container::{
+    Container, ContainerConfig, ContainerSummary, EndpointSettings, Health, HostConfig, HostConfigSummary,
+    NetworkSettings, NetworkSettingsSummary, State as ContainerState,
+};
+use skep_api_types::event::{Actor, Event};
 use skep_api_types::managed_volume::ManagedVolumeList;
-use skep_api_types::network::Network;
+use skep_api_types::network::{Ipam, Network};
+use skep_api_types::node::{Node, NodeDescription, NodeStatus};
 use skep_api_types::payload::Payload;
 use skep_api_types::service::Service;
-use skep_api_types::system::Info;
-use skep_api_types::task::Task;
+use skep_api_types::system::{Info, SwarmInfo};
+use skep_api_types::task::{AttachedNetwork, NetworkAttachment, Task};
 use skep_api_types::volume::{Volume, VolumeList};
 use skep_manager_core::access::{application_of, owner};
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::container::ContainerSpec;
 use skep_model::route::Route;
-use skep_model::{ServiceSpec, TaskSpec, User};
+use skep_model::task::NetworkAttachmentConfig;
+use skep_model::{ServiceSpec, TaskSpec, TaskStatus, User};
 use skep_raft_store::Tables;
 
-use crate::read_only::fields::PublicFields as _;
 use crate::{ApiError, State};
 
 /// The settings whose old and new values anybody may see.
 const VISIBLE_FIELDS: [&str; 7] =
     ["image", "deploy.replicas", "deploy.mode", "deploy.resources.", "deploy.placement.", "ports.", "update_config."];
 
+const EVENT_KINDS: [&str; 4] = ["container", "network", "node", "service"];
+/// The actions of events. Exec events are left out, because they contain the command line.
+const EVENT_ACTIONS: &str =
+    "connect create destroy die disconnect health_status kill pause remove rename restart start stop unpause update";
+const EVENT_ATTRIBUTES: [&str; 4] = ["container", "image", "name", "type"];
+
+/// A client without the rights of root.
+#[derive(Clone, Copy)]
+pub(super) enum LimitedClient<'a> {
+    ReadOnlySocket,
+    /// A viewer or a deployer.
+    User(&'a User),
+}
+
+/// A function that returns the part of an event that the client of a request may see, if any.
+#[derive(Clone, Copy)]
+pub(crate) struct EventFilter(pub(crate) fn(Event) -> Option<Event>);
+
+impl EventFilter {
+    pub(super) const ALL: Self = Self(Some);
+    pub(super) const PUBLIC: Self = Self(public_event);
+}
+
 /// The type of a response, if it has to be looked at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Redaction {
     None,
     Info,
+    Node,
+    Nodes,
+    Container,
+    Containers,
     Service,
     Services,
     Task,
@@ -52,24 +87,39 @@ pub(super) enum Redaction {
 }
 
 impl Redaction {
-    pub(super) async fn apply(self, state: &State, user: &User, response: Response) -> Result<Response, ApiError> {
-        let tables = state.swarm.manager().await?.stale_view();
-        let view = View { tables: &tables, user };
+    pub(super) async fn apply(
+        self,
+        state: &State,
+        client: LimitedClient<'_>,
+        response: Response,
+    ) -> Result<Response, ApiError> {
+        let view = match client {
+            // This socket also works on a worker, and outside of a cluster.
+            LimitedClient::ReadOnlySocket => View::ReadOnlySocket,
+            LimitedClient::User(user) => View::User { tables: state.swarm.manager().await?.stale_view(), user },
+        };
         match self {
             Self::None => Ok(response),
-            Self::Info => map(response, |it| Some(info(it))).await,
+            Self::Info => map(response, |it| Some(view.info(it))).await,
+            Self::Node => map(response, |it| Some(view.node(it))).await,
+            Self::Nodes => map_list(response, |it| Some(view.node(it))).await,
+            Self::Container => map(response, |it| Some(container(it))).await,
+            Self::Containers => map_list(response, |it| Some(container_summary(it))).await,
             Self::Service => map(response, |it| Some(view.service(it))).await,
             Self::Services => map_list(response, |it| Some(view.service(it))).await,
             Self::Task => map(response, |it| Some(view.task(it))).await,
             Self::Tasks => map_list(response, |it| Some(view.task(it))).await,
-            Self::Network => map(response, |it| Some(network(it))).await,
-            Self::Networks => map_list(response, |it| Some(network(it))).await,
+            Self::Network => map(response, |it| Some(view.network(it))).await,
+            Self::Networks => map_list(response, |it| Some(view.network(it))).await,
             Self::Volumes => map(response, |it| Some(volumes(it))).await,
             Self::ManagedVolumes => map(response, |it| Some(managed_volumes(it))).await,
             Self::Payload => map(response, |it| view.payload(it)).await,
             Self::Payloads => map_list(response, |it| view.payload(it)).await,
             Self::Differences => map(response, |it| Some(differences(it))).await,
             Self::NewExec => {
+                let LimitedClient::User(user) = client else {
+                    return Err(ApiError::forbidden("only users may create an exec"));
+                };
                 map(response, |it: Created| Some(it).inspect(|it| state.exec_owners.add(it.id.clone(), user.id))).await
             }
         }
@@ -95,60 +145,170 @@ async fn map_list<T: Serialize + DeserializeOwned>(
     map(response, move |list: Vec<T>| Some(list.into_iter().filter_map(change).collect())).await
 }
 
-/// A deployer sees everything of its own applications.
-struct View<'a> {
-    tables: &'a Tables,
-    user: &'a User,
+/// The client for which responses are filtered. A deployer sees everything of its own applications.
+enum View<'a> {
+    ReadOnlySocket,
+    User { tables: Arc<Tables>, user: &'a User },
 }
 
 impl View<'_> {
     fn owns_service(&self, id: &str) -> bool {
-        let service = id.parse().ok().and_then(|id| self.tables.services.get(id));
-        service.and_then(|it| application_of(self.tables, it)).is_some_and(|name| self.user.spec.may_change(name))
+        let Self::User { tables, user } = self else { return false };
+        let service = id.parse().ok().and_then(|id| tables.services.get(id));
+        service.and_then(|it| application_of(tables, it)).is_some_and(|name| user.spec.may_change(name))
+    }
+
+    fn payload(&self, payload: Payload) -> Option<Payload> {
+        let Self::User { tables, user } = self else { return None };
+        let application = owner(tables, &payload.spec.name, &payload.spec.labels);
+        application.is_some_and(|name| user.spec.may_change(name)).then_some(payload)
+    }
+
+    fn labels(&self, labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+        match self {
+            Self::ReadOnlySocket => labels,
+            Self::User { .. } => namespace(labels),
+        }
     }
 
     fn service(&self, service: Service) -> Service {
         if self.owns_service(&service.id) {
             return service;
         }
-        let spec = service.spec.clone();
-        let route =
-            |route: &Route| Route { port: route.port, http_only: route.http_only, ..Route::at(&route.address()) };
-        let spec = ServiceSpec {
-            name: spec.name,
-            labels: namespace(spec.labels),
-            task_template: task_spec(&spec.task_template),
-            mode: spec.mode,
-            update_config: spec.update_config,
-            endpoint_spec: spec.endpoint_spec,
-            depends_on: spec.depends_on,
-            schedule: spec.schedule,
-            routes: spec.routes.iter().map(route).collect(),
-            ..ServiceSpec::default()
+        let spec = service.spec;
+        let mut shown = Service {
+            id: service.id,
+            version: service.version,
+            created_at: service.created_at,
+            updated_at: service.updated_at,
+            spec: ServiceSpec {
+                name: spec.name,
+                labels: self.labels(spec.labels),
+                mode: spec.mode,
+                endpoint_spec: spec.endpoint_spec,
+                task_template: self.task_spec(&spec.task_template),
+                ..ServiceSpec::default()
+            },
+            endpoint: service.endpoint,
+            service_status: service.service_status,
+            ..Service::default()
         };
-        let Service { update_status, job_status, stopped, next_run, .. } = service.clone();
-        Service { spec, update_status, job_status, stopped, next_run, ..service.public_fields() }
+        if let Self::User { .. } = self {
+            let route =
+                |route: &Route| Route { port: route.port, http_only: route.http_only, ..Route::at(&route.address()) };
+            shown.spec.routes = spec.routes.iter().map(route).collect();
+            shown.spec.update_config = spec.update_config;
+            shown.spec.depends_on = spec.depends_on;
+            shown.spec.schedule = spec.schedule;
+            shown.update_status = service.update_status;
+            shown.job_status = service.job_status;
+            shown.stopped = service.stopped;
+            shown.next_run = service.next_run;
+        }
+        shown
     }
 
     fn task(&self, task: Task) -> Task {
         if self.owns_service(&task.service_id) {
             return task;
         }
-        let Task { labels, spec, status, job_iteration, .. } = task.clone();
-        let labels = namespace(labels);
-        Task {
-            labels,
-            spec: task_spec(&spec),
-            status,
-            job_iteration,
-            networks_attachments: Vec::new(),
-            ..task.public_fields()
+        let shown = Task {
+            id: task.id,
+            version: task.version,
+            created_at: task.created_at,
+            updated_at: task.updated_at,
+            labels: self.labels(task.labels),
+            spec: self.task_spec(&task.spec),
+            service_id: task.service_id,
+            slot: task.slot,
+            node_id: task.node_id,
+            desired_state: task.desired_state,
+            ..Task::default()
+        };
+        match self {
+            Self::User { .. } => Task { status: task.status, job_iteration: task.job_iteration, ..shown },
+            Self::ReadOnlySocket => {
+                let TaskStatus { timestamp, state, container_status, port_status, .. } = task.status;
+                let status = TaskStatus { timestamp, state, container_status, port_status, ..TaskStatus::default() };
+                let networks_attachments = task.networks_attachments.into_iter().map(attachment).collect();
+                Task { status, networks_attachments, ..shown }
+            }
         }
     }
 
-    fn payload(&self, payload: Payload) -> Option<Payload> {
-        let application = owner(self.tables, &payload.spec.name, &payload.spec.labels);
-        application.is_some_and(|name| self.user.spec.may_change(name)).then_some(payload)
+    fn task_spec(&self, spec: &TaskSpec) -> Arc<TaskSpec> {
+        let container = ContainerSpec { image: spec.container.image.clone(), ..ContainerSpec::default() };
+        let mut shown = TaskSpec { container, runtime: spec.runtime.clone(), ..TaskSpec::default() };
+        match self {
+            Self::User { .. } => {
+                shown.resources = spec.resources.clone();
+                shown.restart_policy.clone_from(&spec.restart_policy);
+                shown.placement.clone_from(&spec.placement);
+            }
+            Self::ReadOnlySocket => {
+                let network = |target| NetworkAttachmentConfig { target, ..NetworkAttachmentConfig::default() };
+                shown.networks = spec.networks.iter().map(|it| network(it.target.clone())).collect();
+                shown.container.labels.clone_from(&spec.container.labels);
+            }
+        }
+        Arc::new(shown)
+    }
+
+    fn info(&self, info: Info) -> Info {
+        let mut shown = Info {
+            id: info.id,
+            name: info.name,
+            server_version: info.server_version,
+            os_type: info.os_type,
+            architecture: info.architecture,
+            swarm: SwarmInfo {
+                node_id: info.swarm.node_id,
+                node_addr: info.swarm.node_addr,
+                local_node_state: info.swarm.local_node_state,
+                control_available: info.swarm.control_available,
+                ..SwarmInfo::default()
+            },
+            ..Info::default()
+        };
+        if let Self::User { .. } = self {
+            shown.swarm.nodes = info.swarm.nodes;
+            shown.swarm.managers = info.swarm.managers;
+        }
+        shown
+    }
+
+    fn node(&self, node: Node) -> Node {
+        if let Self::User { .. } = self {
+            return node;
+        }
+        Node {
+            id: node.id,
+            version: node.version,
+            created_at: node.created_at,
+            updated_at: node.updated_at,
+            spec: node.spec,
+            description: NodeDescription { hostname: node.description.hostname, ..NodeDescription::default() },
+            status: NodeStatus { state: node.status.state, addr: node.status.addr, ..NodeStatus::default() },
+            ..Node::default()
+        }
+    }
+
+    fn network(&self, network: Network) -> Network {
+        Network {
+            name: network.name,
+            id: network.id,
+            created: network.created,
+            scope: network.scope,
+            driver: network.driver,
+            enable_ipv4: network.enable_ipv4,
+            enable_ipv6: network.enable_ipv6,
+            ipam: Ipam { driver: network.ipam.driver, config: network.ipam.config, ..Ipam::default() },
+            internal: network.internal,
+            attachable: network.attachable,
+            ingress: network.ingress,
+            labels: self.labels(network.labels),
+            ..Network::default()
+        }
     }
 }
 
@@ -157,26 +317,93 @@ fn namespace(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
     labels
 }
 
-fn task_spec(spec: &TaskSpec) -> Arc<TaskSpec> {
-    Arc::new(TaskSpec {
-        container: ContainerSpec { image: spec.container.image.clone(), ..ContainerSpec::default() },
-        resources: spec.resources.clone(),
-        restart_policy: spec.restart_policy.clone(),
-        placement: spec.placement.clone(),
-        runtime: spec.runtime.clone(),
-        ..TaskSpec::default()
+fn attachment(attachment: NetworkAttachment) -> NetworkAttachment {
+    let AttachedNetwork { id, spec, .. } = attachment.network;
+    NetworkAttachment {
+        network: AttachedNetwork { id, spec, ..AttachedNetwork::default() },
+        addresses: attachment.addresses,
+    }
+}
+
+fn container_summary(container: ContainerSummary) -> ContainerSummary {
+    ContainerSummary {
+        id: container.id,
+        names: container.names,
+        image: container.image,
+        created: container.created,
+        ports: container.ports,
+        labels: container.labels,
+        state: container.state,
+        status: container.status,
+        host_config: HostConfigSummary {
+            network_mode: container.host_config.network_mode,
+            ..HostConfigSummary::default()
+        },
+        network_settings: NetworkSettingsSummary { networks: endpoints(container.network_settings.networks) },
+        health: container.health,
+        ..ContainerSummary::default()
+    }
+}
+
+fn container(container: Container) -> Container {
+    Container {
+        id: container.id,
+        created: container.created,
+        name: container.name,
+        state: ContainerState {
+            status: container.state.status,
+            running: container.state.running,
+            paused: container.state.paused,
+            restarting: container.state.restarting,
+            started_at: container.state.started_at,
+            health: container.state.health.map(|health| Health { status: health.status, ..Health::default() }),
+            ..ContainerState::default()
+        },
+        host_config: HostConfig { network_mode: container.host_config.network_mode, ..HostConfig::default() },
+        config: ContainerConfig {
+            image: container.config.image,
+            labels: container.config.labels,
+            exposed_ports: container.config.exposed_ports,
+            ..ContainerConfig::default()
+        },
+        network_settings: NetworkSettings {
+            ports: container.network_settings.ports,
+            networks: endpoints(container.network_settings.networks),
+            ..NetworkSettings::default()
+        },
+        ..Container::default()
+    }
+}
+
+fn endpoints(all: BTreeMap<String, EndpointSettings>) -> BTreeMap<String, EndpointSettings> {
+    let addresses = |endpoint: EndpointSettings| EndpointSettings {
+        network_id: endpoint.network_id,
+        ip_address: endpoint.ip_address,
+        ip_prefix_len: endpoint.ip_prefix_len,
+        global_ipv6_address: endpoint.global_ipv6_address,
+        global_ipv6_prefix_len: endpoint.global_ipv6_prefix_len,
+        ..EndpointSettings::default()
+    };
+    all.into_iter().map(|(network, endpoint)| (network, addresses(endpoint))).collect()
+}
+
+/// Returns the public fields of an event, or `None` if the whole event is hidden.
+fn public_event(event: Event) -> Option<Event> {
+    let Event { kind, action, actor, scope, time, time_nano, .. } = event;
+    // Some actions have details: `health_status: healthy`.
+    let is_public = EVENT_ACTIONS.split(' ').any(|name| action.split(':').next() == Some(name));
+    let attributes = actor.attributes.into_iter().filter(|(name, _)| EVENT_ATTRIBUTES.contains(&name.as_str()));
+    (is_public && EVENT_KINDS.contains(&kind.as_str())).then(|| Event {
+        status: action.clone(),
+        id: actor.id.clone(),
+        actor: Actor { id: actor.id, attributes: attributes.collect() },
+        kind,
+        action,
+        scope,
+        time,
+        time_nano,
+        ..Event::default()
     })
-}
-
-fn info(info: Info) -> Info {
-    let (nodes, managers) = (info.swarm.nodes, info.swarm.managers);
-    let mut public = info.public_fields();
-    (public.swarm.nodes, public.swarm.managers) = (nodes, managers);
-    public
-}
-
-fn network(network: Network) -> Network {
-    Network { labels: namespace(network.labels.clone()), ..network.public_fields() }
 }
 
 fn volumes(list: VolumeList) -> VolumeList {

@@ -1,4 +1,4 @@
-//! The routes that viewers and deployers may use. Any other route is only for admins.
+//! The routes that viewers, deployers and the read-only socket may use. Any other route is only for admins.
 
 #[cfg(test)]
 mod tests;
@@ -10,20 +10,38 @@ use axum::http::Method;
 use serde::Deserialize;
 use skep_api_types::exec::ExecConfig;
 use skep_builder::{BuildRights, ConfinedClient, RootRights};
-use skep_model::user::Role::{self, Deployer, Viewer};
-use skep_model::user::UserSpec;
+use skep_model::user::{Role, UserSpec};
 use skep_model::{User, UserId};
 use skep_raft_store::Tables;
 
 use super::Call;
 use super::peer::{Caller, Identity};
-use super::redaction::Redaction;
+use super::redaction::{LimitedClient, Redaction};
+use crate::filters::Filters;
 use crate::json::parse;
 use crate::query::{Query, is_on};
 use crate::{ApiError, State};
 
 /// Maximum number of execs whose user this manager remembers. It forgets the oldest first.
 const EXECS_MAX: usize = 16_384;
+
+/// The filters for containers that do not test a hidden field.
+const CONTAINER_FILTERS: [&str; 7] = ["health", "id", "is-task", "label", "name", "network", "status"];
+
+/// A role without the rights of root.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LimitedRole {
+    /// The role of the read-only socket, which no user can have. Proxies such as Traefik find services
+    /// with it. They face the internet, and may be compromised.
+    ReadOnly,
+    Viewer,
+    Deployer,
+}
+
+const ALL: &[LimitedRole] = &[LimitedRole::ReadOnly, LimitedRole::Viewer, LimitedRole::Deployer];
+const READ_ONLY: &[LimitedRole] = &[LimitedRole::ReadOnly];
+const USERS: &[LimitedRole] = &[LimitedRole::Viewer, LimitedRole::Deployer];
+const DEPLOYERS: &[LimitedRole] = &[LimitedRole::Deployer];
 
 /// A condition in addition to the role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +51,8 @@ enum Condition {
     Command,
     /// The logs come without their details, which can contain variables.
     PlainLogs,
+    /// The request does not measure containers, and only filters them by visible fields.
+    PlainContainers,
     /// The path names one of the user's applications.
     OwnApplication,
     /// The path names the container of an unprivileged task of the user's applications.
@@ -47,84 +67,93 @@ enum Condition {
     OwnImages,
 }
 
-/// The methods, the pattern of the route, the lowest role, its condition, and the change of the response.
-type Rule = (&'static str, &'static str, Role, Condition, Redaction);
+/// The methods, the pattern of the route, the roles, their condition, and the change of the response.
+type Rule = (&'static str, &'static str, &'static [LimitedRole], Condition, Redaction);
 
 #[rustfmt::skip]
 const RULES: &[Rule] = &[
-    ("GET HEAD", "/_ping", Viewer, Condition::None, Redaction::None),
-    ("GET", "/version", Viewer, Condition::None, Redaction::None),
-    ("GET", "/info", Viewer, Condition::None, Redaction::Info),
-    ("GET", "/nodes", Viewer, Condition::None, Redaction::None),
-    ("GET", "/nodes/{id}", Viewer, Condition::None, Redaction::None),
-    ("GET", "/services", Viewer, Condition::None, Redaction::Services),
-    ("GET", "/services/{id}", Viewer, Condition::None, Redaction::Service),
-    ("GET", "/services/{id}/logs", Viewer, Condition::PlainLogs, Redaction::None),
-    ("GET", "/tasks", Viewer, Condition::None, Redaction::Tasks),
-    ("GET", "/tasks/{id}", Viewer, Condition::None, Redaction::Task),
-    ("GET", "/tasks/{id}/logs", Viewer, Condition::PlainLogs, Redaction::None),
-    ("GET", "/networks", Viewer, Condition::None, Redaction::Networks),
-    ("GET", "/networks/{id}", Viewer, Condition::None, Redaction::Network),
-    ("GET", "/volumes", Viewer, Condition::None, Redaction::Volumes),
-    ("GET", "/skep/v1/applications/{name}", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/applications/{name}/diff", Viewer, Condition::None, Redaction::Differences),
-    ("GET", "/skep/v1/backups", Viewer, Condition::None, Redaction::None),
-    ("POST", "/skep/v1/connection", Viewer, Condition::None, Redaction::None),
-    ("POST", "/skep/v1/dashboard/links", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/logs", Viewer, Condition::PlainLogs, Redaction::None),
-    ("GET", "/skep/v1/metrics", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/operations", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/problems", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/resolve", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/routes", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/routes/ca", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/routes/logs", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/services/{id}/runs", Viewer, Condition::None, Redaction::None),
-    ("GET", "/skep/v1/volumes", Viewer, Condition::None, Redaction::ManagedVolumes),
+    ("GET HEAD", "/_ping", ALL, Condition::None, Redaction::None),
+    ("GET", "/version", ALL, Condition::None, Redaction::None),
+    ("GET", "/info", ALL, Condition::None, Redaction::Info),
+    ("GET", "/nodes", ALL, Condition::None, Redaction::Nodes),
+    ("GET", "/nodes/{id}", ALL, Condition::None, Redaction::Node),
+    ("GET", "/services", ALL, Condition::None, Redaction::Services),
+    ("GET", "/services/{id}", ALL, Condition::None, Redaction::Service),
+    ("GET", "/services/{id}/logs", USERS, Condition::PlainLogs, Redaction::None),
+    ("GET", "/tasks", ALL, Condition::None, Redaction::Tasks),
+    ("GET", "/tasks/{id}", ALL, Condition::None, Redaction::Task),
+    ("GET", "/tasks/{id}/logs", USERS, Condition::PlainLogs, Redaction::None),
+    ("GET", "/networks", ALL, Condition::None, Redaction::Networks),
+    ("GET", "/networks/{id}", ALL, Condition::None, Redaction::Network),
+    ("GET", "/volumes", USERS, Condition::None, Redaction::Volumes),
+    ("GET", "/skep/v1/applications/{name}", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/applications/{name}/diff", USERS, Condition::None, Redaction::Differences),
+    ("GET", "/skep/v1/backups", USERS, Condition::None, Redaction::None),
+    ("POST", "/skep/v1/connection", USERS, Condition::None, Redaction::None),
+    ("POST", "/skep/v1/dashboard/links", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/logs", USERS, Condition::PlainLogs, Redaction::None),
+    ("GET", "/skep/v1/metrics", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/operations", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/problems", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/resolve", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/routes", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/routes/ca", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/routes/logs", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/services/{id}/runs", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/volumes", USERS, Condition::None, Redaction::ManagedVolumes),
 
-    ("DELETE", "/skep/v1/applications/{name}", Deployer, Condition::OwnApplication, Redaction::None),
-    ("POST", "/skep/v1/applications/{name}/deploy", Deployer, Condition::OwnApplication, Redaction::None),
-    ("POST", "/skep/v1/applications/{name}/plan", Deployer, Condition::OwnApplication, Redaction::None),
-    ("POST", "/skep/v1/applications/{name}/rollback", Deployer, Condition::OwnApplication, Redaction::None),
-    ("POST", "/services/create", Deployer, Condition::Command, Redaction::None),
-    ("DELETE", "/services/{id}", Deployer, Condition::Command, Redaction::None),
-    ("POST", "/services/{id}/update", Deployer, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/services/{id}/run", Deployer, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/services/{id}/runs", Deployer, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/services/{id}/start", Deployer, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/services/{id}/stop", Deployer, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/one-offs/{id}/start", Deployer, Condition::Command, Redaction::None),
-    ("GET", "/secrets", Deployer, Condition::None, Redaction::Payloads),
-    ("GET", "/secrets/{id}", Deployer, Condition::None, Redaction::Payload),
-    ("DELETE", "/secrets/{id}", Deployer, Condition::Command, Redaction::None),
-    ("POST", "/secrets/create", Deployer, Condition::Command, Redaction::None),
-    ("POST", "/skep/v1/secrets/{id}/rotate", Deployer, Condition::Command, Redaction::None),
-    ("GET", "/configs", Deployer, Condition::None, Redaction::Payloads),
-    ("GET", "/configs/{id}", Deployer, Condition::None, Redaction::Payload),
-    ("DELETE", "/configs/{id}", Deployer, Condition::Command, Redaction::None),
-    ("POST", "/configs/create", Deployer, Condition::Command, Redaction::None),
-    ("GET", "/containers/{id}/json", Deployer, Condition::OwnTask, Redaction::None),
-    ("GET HEAD PUT", "/containers/{id}/archive", Deployer, Condition::OwnTask, Redaction::None),
-    ("POST", "/containers/{id}/attach", Deployer, Condition::OwnTask, Redaction::None),
-    ("POST", "/containers/{id}/exec", Deployer, Condition::OwnTask, Redaction::NewExec),
-    ("POST", "/containers/{id}/kill", Deployer, Condition::OwnTask, Redaction::None),
-    ("POST", "/containers/{id}/resize", Deployer, Condition::OwnTask, Redaction::None),
-    ("POST", "/containers/{id}/wait", Deployer, Condition::OwnTask, Redaction::None),
-    ("POST", "/skep/v1/containers/{id}/connect", Deployer, Condition::OwnTask, Redaction::None),
-    ("GET", "/exec/{id}/json", Deployer, Condition::OwnExec, Redaction::None),
-    ("POST", "/exec/{id}/resize", Deployer, Condition::OwnExec, Redaction::None),
-    ("POST", "/exec/{id}/start", Deployer, Condition::OwnExec, Redaction::None),
-    ("GET", "/distribution/{*rest}", Deployer, Condition::None, Redaction::None),
-    ("GET", "/images/{*rest}", Deployer, Condition::ImageDetails, Redaction::None),
-    ("POST", "/images/create", Deployer, Condition::Pull, Redaction::None),
-    ("POST", "/images/load", Deployer, Condition::OwnImages, Redaction::None),
-    ("POST", "/build", Deployer, Condition::OwnImages, Redaction::None),
-    ("POST", "/skep/v1/build", Deployer, Condition::OwnImages, Redaction::None),
-    ("POST", "/skep/v1/build/agents", Deployer, Condition::None, Redaction::None),
+    ("GET", "/containers/json", READ_ONLY, Condition::PlainContainers, Redaction::Containers),
+    ("GET", "/containers/{id}/json", READ_ONLY, Condition::PlainContainers, Redaction::Container),
+    // The handler applies the `EventFilter`.
+    ("GET", "/events", READ_ONLY, Condition::None, Redaction::None),
+    ("GET", "/networks/", READ_ONLY, Condition::None, Redaction::Networks),
+    ("GET HEAD", "/unsupported-api-version/{version}", READ_ONLY, Condition::None, Redaction::None),
+
+    ("DELETE", "/skep/v1/applications/{name}", DEPLOYERS, Condition::OwnApplication, Redaction::None),
+    ("POST", "/skep/v1/applications/{name}/deploy", DEPLOYERS, Condition::OwnApplication, Redaction::None),
+    ("POST", "/skep/v1/applications/{name}/plan", DEPLOYERS, Condition::OwnApplication, Redaction::None),
+    ("POST", "/skep/v1/applications/{name}/rollback", DEPLOYERS, Condition::OwnApplication, Redaction::None),
+    ("POST", "/services/create", DEPLOYERS, Condition::Command, Redaction::None),
+    ("DELETE", "/services/{id}", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/services/{id}/update", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/services/{id}/run", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/services/{id}/runs", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/services/{id}/start", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/services/{id}/stop", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/one-offs/{id}/start", DEPLOYERS, Condition::Command, Redaction::None),
+    ("GET", "/secrets", DEPLOYERS, Condition::None, Redaction::Payloads),
+    ("GET", "/secrets/{id}", DEPLOYERS, Condition::None, Redaction::Payload),
+    ("DELETE", "/secrets/{id}", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/secrets/create", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/secrets/{id}/rotate", DEPLOYERS, Condition::Command, Redaction::None),
+    ("GET", "/configs", DEPLOYERS, Condition::None, Redaction::Payloads),
+    ("GET", "/configs/{id}", DEPLOYERS, Condition::None, Redaction::Payload),
+    ("DELETE", "/configs/{id}", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/configs/create", DEPLOYERS, Condition::Command, Redaction::None),
+    ("GET", "/containers/{id}/json", DEPLOYERS, Condition::OwnTask, Redaction::None),
+    ("GET HEAD PUT", "/containers/{id}/archive", DEPLOYERS, Condition::OwnTask, Redaction::None),
+    ("POST", "/containers/{id}/attach", DEPLOYERS, Condition::OwnTask, Redaction::None),
+    ("POST", "/containers/{id}/exec", DEPLOYERS, Condition::OwnTask, Redaction::NewExec),
+    ("POST", "/containers/{id}/kill", DEPLOYERS, Condition::OwnTask, Redaction::None),
+    ("POST", "/containers/{id}/resize", DEPLOYERS, Condition::OwnTask, Redaction::None),
+    ("POST", "/containers/{id}/wait", DEPLOYERS, Condition::OwnTask, Redaction::None),
+    ("POST", "/skep/v1/containers/{id}/connect", DEPLOYERS, Condition::OwnTask, Redaction::None),
+    ("GET", "/exec/{id}/json", DEPLOYERS, Condition::OwnExec, Redaction::None),
+    ("POST", "/exec/{id}/resize", DEPLOYERS, Condition::OwnExec, Redaction::None),
+    ("POST", "/exec/{id}/start", DEPLOYERS, Condition::OwnExec, Redaction::None),
+    ("GET", "/distribution/{*rest}", DEPLOYERS, Condition::None, Redaction::None),
+    ("GET", "/images/{*rest}", DEPLOYERS, Condition::ImageDetails, Redaction::None),
+    ("POST", "/images/create", DEPLOYERS, Condition::Pull, Redaction::None),
+    ("POST", "/images/load", DEPLOYERS, Condition::OwnImages, Redaction::None),
+    ("POST", "/build", DEPLOYERS, Condition::OwnImages, Redaction::None),
+    ("POST", "/skep/v1/build", DEPLOYERS, Condition::OwnImages, Redaction::None),
+    ("POST", "/skep/v1/build/agents", DEPLOYERS, Condition::None, Redaction::None),
 ];
 
-fn find(method: &Method, route: &str, role: Role) -> Option<&'static Rule> {
-    RULES.iter().find(|rule| rule.0.split(' ').any(|it| it == method.as_str()) && rule.1 == route && rule.2 <= role)
+fn find(method: &Method, route: &str, role: LimitedRole) -> Option<&'static Rule> {
+    RULES
+        .iter()
+        .find(|rule| rule.0.split(' ').any(|it| it == method.as_str()) && rule.1 == route && rule.2.contains(&role))
 }
 
 #[derive(Default, Deserialize)]
@@ -133,33 +162,65 @@ struct RestrictedQuery {
     details: String,
     values: String,
     from_src: Option<String>,
+    size: String,
+    filters: Option<String>,
 }
 
-/// Fails unless a viewer or a deployer may make a call. Returns the change of its response.
-pub(super) async fn check(state: &State, user: &User, call: &Call) -> Result<Redaction, ApiError> {
-    let (UserSpec { name, role, .. }, method, subject) = (&user.spec, &call.head.method, call.param());
-    let denied = || format!("{name} is a {}, and may not use {method} {}", role.as_str(), call.head.uri.path());
+/// Fails unless a client may make a call. Returns the change of its response.
+pub(super) async fn check(state: &State, client: LimitedClient<'_>, call: &Call) -> Result<Redaction, ApiError> {
+    let subject = call.param();
+    let denied = || {
+        let request = format!("{} {}", call.head.method, call.head.uri.path());
+        match client {
+            LimitedClient::ReadOnlySocket => format!("{request} is not allowed on the read-only socket"),
+            LimitedClient::User(User { spec, .. }) => {
+                format!("{} is a {}, and may not use {request}", spec.name, spec.role.as_str())
+            }
+        }
+    };
+    let role = match client {
+        LimitedClient::ReadOnlySocket => LimitedRole::ReadOnly,
+        LimitedClient::User(user) if user.spec.role == Role::Deployer => LimitedRole::Deployer,
+        LimitedClient::User(_) => LimitedRole::Viewer,
+    };
     let &(_, _, _, condition, redaction) =
-        find(method, &call.route, *role).ok_or_else(|| ApiError::forbidden(denied()))?;
+        find(&call.head.method, &call.route, role).ok_or_else(|| ApiError::forbidden(denied()))?;
+
     let Query(query): Query<RestrictedQuery> = Query::from_uri(&call.head.uri)?;
     if is_on(&query.values) {
         return Err(ApiError::forbidden("only admins may use --show-values"));
     }
     let require = |is_allowed: bool| if is_allowed { Ok(()) } else { Err(denied()) };
-    let checked = match condition {
-        Condition::None | Condition::Command | Condition::OwnImages => Ok(()),
-        Condition::PlainLogs => require(!is_on(&query.details)).map_err(|_| "only admins may use --details".to_owned()),
-        Condition::OwnApplication => {
-            require(user.spec.may_change(subject)).map_err(|_| format!("{name} may not change application {subject}"))
+    let checked = match (condition, client) {
+        (Condition::None | Condition::Command | Condition::OwnImages, _) => Ok(()),
+        (Condition::PlainLogs, _) => {
+            require(!is_on(&query.details)).map_err(|_| "only admins may use --details".to_owned())
         }
-        Condition::OwnTask => check_task(&state.swarm.manager().await?.stale_view(), &user.spec, call),
-        Condition::OwnExec => require(state.exec_owners.has(subject, user.id)),
-        Condition::ImageDetails => require(subject.ends_with("/json")),
-        Condition::Pull => require(query.from_src.is_none()),
+        (Condition::PlainContainers, _) => {
+            Filters::parse(query.filters.as_deref(), &CONTAINER_FILTERS).map_err(ApiError::bad_request)?;
+            // Measuring a container walks through all of its files.
+            require(!is_on(&query.size))
+                .map_err(|_| "the read-only socket does not report the sizes of containers".to_owned())
+        }
+        (Condition::ImageDetails, _) => require(subject.ends_with("/json")),
+        (Condition::Pull, _) => require(query.from_src.is_none()),
+        (Condition::OwnApplication, LimitedClient::User(User { spec, .. })) => {
+            require(spec.may_change(subject)).map_err(|_| format!("{} may not change application {subject}", spec.name))
+        }
+        (Condition::OwnTask, LimitedClient::User(user)) => {
+            check_task(&state.swarm.manager().await?.stale_view(), &user.spec, call)
+        }
+        (Condition::OwnExec, LimitedClient::User(user)) => require(state.exec_owners.has(subject, user.id)),
+        (Condition::OwnApplication | Condition::OwnTask | Condition::OwnExec, LimitedClient::ReadOnlySocket) => {
+            Err(denied())
+        }
     };
     checked.map_err(ApiError::forbidden)?;
-    let is_own = condition == Condition::None && redaction == Redaction::Differences && user.spec.may_change(subject);
-    Ok(if is_own { Redaction::None } else { redaction })
+
+    match (redaction, client) {
+        (Redaction::Differences, LimitedClient::User(user)) if user.spec.may_change(subject) => Ok(Redaction::None),
+        _ => Ok(redaction),
+    }
 }
 
 fn check_task(tables: &Tables, user: &UserSpec, call: &Call) -> Result<(), String> {

@@ -4,13 +4,24 @@ use super::*;
 
 #[test]
 fn viewer_changes_nothing() {
-    let writes = RULES.iter().filter(|rule| rule.2 == Viewer && !rule.0.starts_with("GET")).map(|rule| rule.1);
+    let writes = RULES
+        .iter()
+        .filter(|rule| rule.2.contains(&LimitedRole::Viewer) && !rule.0.starts_with("GET"))
+        .map(|rule| rule.1);
     assert_eq!(writes.collect::<Vec<_>>(), ["/skep/v1/connection", "/skep/v1/dashboard/links"]);
 }
 
 #[test]
+fn read_only_socket_only_gets_filtered_objects() {
+    let rules = || RULES.iter().filter(|rule| rule.2.contains(&LimitedRole::ReadOnly));
+    assert!(rules().all(|rule| matches!(rule.0, "GET" | "GET HEAD")));
+    let unfiltered: Vec<_> = rules().filter(|rule| rule.4 == Redaction::None).map(|rule| rule.1).collect();
+    assert_eq!(unfiltered, ["/_ping", "/version", "/events", "/unsupported-api-version/{version}"]);
+}
+
+#[test]
 fn deployer_only_tags_the_images_of_its_applications() {
-    let user = UserSpec { role: Deployer, applications: ["shop".to_owned()].into(), ..UserSpec::default() };
+    let user = UserSpec { role: Role::Deployer, applications: ["shop".to_owned()].into(), ..UserSpec::default() };
     for (tag, expected) in [
         ("shop-web", true),
         ("docker.io/library/shop_web:2", true),
