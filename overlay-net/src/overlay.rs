@@ -74,6 +74,8 @@ pub struct ContainerNetworkConfig {
     /// DNS names that the container can resolve through its other networks, which are not overlay
     /// networks.
     pub local_names: Zone,
+    /// Whether the container must not reach metadata services.
+    pub is_confined: bool,
 }
 
 impl ContainerNetworkConfig {
@@ -85,6 +87,7 @@ impl ContainerNetworkConfig {
             resolvers: self.resolvers.clone(),
             is_default_route: self.is_default_route,
             local_names: self.local_names.clone(),
+            is_confined: self.is_confined,
         }
     }
 }

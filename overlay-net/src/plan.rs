@@ -37,6 +37,8 @@ pub(crate) struct LocalContainer {
     /// DNS names that the container can resolve through its other networks, which are not overlay
     /// networks.
     pub(crate) local_names: Zone,
+    /// Whether the container must not reach metadata services.
+    pub(crate) is_confined: bool,
 }
 
 /// The address of a container in a network.
@@ -437,6 +439,9 @@ fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, (id, local): (&st
     for interface in &local.addresses {
         let Some((network, address)) = own(interface) else { continue };
         rules.insert("container_addresses", [Value::Device(link_name(id, interface.link)), address.into()]);
+        if local.is_confined {
+            rules.insert("confined", [address.into()]);
+        }
         rules.insert("hairpin", [address.into(), address.into()]);
         if let Some(gateway) = gateway_in(family, network) {
             rules.map("gateway_of", [address.into()], gateway.into());

@@ -8,11 +8,11 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use skep_host_net::conntrack::UdpForwards;
-use skep_host_net::has_ipv6;
 use skep_host_net::nfnetlink::{Batch, PacketFilter};
 use skep_host_net::nftables::{
     Chain, DnatTarget, Expression, Family, Field, Hook, HookPoint, MapKind, Table, UDP, Value, delete_table,
 };
+use skep_host_net::{has_ipv6, metadata};
 use skep_model::IpSubnet;
 use skep_model::port::Protocol;
 
@@ -157,6 +157,7 @@ fn declare_overlay_sets(family: Family) -> Table {
         table.declare_subnets(set, &[Source]);
     }
     table.declare("hairpin", &[Source, Destination], None);
+    table.declare("confined", &[Source], None);
     table.declare("proxies", &[Source], None);
     table.declare("vips", &[Destination], None);
     table.declare("gateway_of", &[Source], Some(MapKind::Address));
@@ -178,7 +179,7 @@ fn declare_overlay_sets(family: Family) -> Table {
 pub(crate) fn overlay_table(family: Family) -> Table {
     use Expression::{
         Accept, ClampSegmentSize, Drop, GotoByMap, HasConnectionMark, In, Is, IsKnownConnection, IsNeighborDiscovery,
-        IsNewConnection, IsNot, IsReply, IsTranslated, IsUnknownConnection, Masquerade, NotIn, Reject,
+        IsNewConnection, IsNot, IsReply, IsTranslated, IsUnknownConnection, Jump, Masquerade, NotIn, Reject,
         ResetTcpConnection, RestoreMark, SetConnectionMark, SourceNatByMap,
     };
     use Field::{Destination, DestinationPort, InputDevice, OutputDevice, Source};
@@ -226,6 +227,8 @@ pub(crate) fn overlay_table(family: Family) -> Table {
         vec![from(CONTAINERS), In(source(), "proxies"), In(destination(), "ingress_subnets"), Accept],
         accept_ingress(DEVICE),
         accept_ingress(VXLAN_DEVICE),
+        // The chain `anti_spoofing` has checked the source.
+        vec![from(CONTAINERS), In(source(), "confined"), Jump(metadata::CHAIN)],
         // Only containers on this node may use the uplink. Another node could otherwise reach this
         // host's ports and private networks through the tunnel.
         vec![from(CONTAINERS), Is(OutputDevice, UPLINK.into()), In(source(), "egress_subnets"), Accept],
@@ -236,6 +239,7 @@ pub(crate) fn overlay_table(family: Family) -> Table {
         // The source of these packets was not checked above.
         isolation.insert(0, vec![IsNeighborDiscovery, Drop]);
     }
+    metadata::add_chain(&mut table);
     table.hook("isolation", Hook { drops: true, ..Hook::filter(HookPoint::Forward, 0) }, isolation);
     let source_nat = vec![
         vec![In(vec![Source, Destination], "hairpin"), SourceNatByMap("gateway_of")],
@@ -293,6 +297,15 @@ pub(crate) fn host_table(family: Family) -> Table {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn confined_containers_are_checked_before_they_may_use_the_uplink() {
+        for (family, subnet) in [(Family::V4, "169.254.0.0/16"), (Family::V6, "fd00:ec2::/64")] {
+            let rules = overlay_table(family).to_string();
+            assert!(rules.find("@confined jump reject_metadata").unwrap() < rules.find("@egress_subnets").unwrap());
+            assert!(rules.contains(&format!("daddr {subnet} reject")), "{rules}");
+        }
+    }
 
     #[test]
     fn only_local_containers_can_open_connections_through_the_uplink() {

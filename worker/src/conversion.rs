@@ -67,6 +67,7 @@ pub(crate) fn container_config(
         devices: volumes.into_iter().map(volume_device).chain(devices.into_iter().map(device)).collect(),
         cdi_devices: cdi_devices.into_iter().map(|device| device.path_on_host.clone()).collect(),
         privileged: spec.privileged,
+        is_confined: task.is_confined,
         needs_lease: task.spec.exclusive,
         payloads,
         init: spec.init,
@@ -99,6 +100,22 @@ pub(crate) fn container_config(
         open_stdin: spec.open_stdin,
         ..ContainerConfig::default()
     })
+}
+
+/// Fails if a confined container would get a device or a directory of the host through a volume. A
+/// volume that exists keeps its own options, which the leader may not know.
+pub(crate) fn check_volumes(config: &ContainerConfig, has_device: impl Fn(&str) -> bool) -> Result<(), String> {
+    for mount in &config.mounts {
+        if let MountSource::Volume { name, .. } = &mount.source
+            && config.is_confined
+            && has_device(name)
+        {
+            return Err(format!(
+                "cannot use volume {name} in a confined application: on this node, it mounts a device or a directory of the host"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns additional lines for `/etc/hosts`: the `--host` entries, and the task's own DNS names.
@@ -283,6 +300,19 @@ mod tests {
         let check = health_check(Some(&config(&[], 7)), Some(&config(&["CMD-SHELL", "test -f /ok"], 9))).unwrap();
         assert_eq!(check.command, ["/bin/sh", "-c", "test -f /ok"]);
         assert_eq!((check.interval, check.retries), (Duration::from_secs(7), 3));
+    }
+
+    #[test]
+    fn confined_container_gets_no_volume_with_a_device() {
+        let check = |is_confined, volume: &str| {
+            let mount = Mount { kind: MountKind::Volume, source: volume.to_owned(), ..Mount::default() };
+            let config =
+                ContainerConfig { is_confined, mounts: vec![container_mount(&mount)], ..ContainerConfig::default() };
+            check_volumes(&config, |name| name == "disk")
+        };
+        assert!(check(true, "disk").unwrap_err().contains("volume disk"));
+        assert_eq!(check(true, "data"), Ok(()));
+        assert_eq!(check(false, "disk"), Ok(()));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use skep_overlay_net::Overlay;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
-use crate::conversion::container_config;
+use crate::conversion::{check_volumes, container_config};
 use crate::copies::CopyKeeper;
 use crate::exits::TaskExits;
 use crate::images::ImagePuller;
@@ -288,6 +288,7 @@ impl TaskRunner {
         }
         // The engine would create an empty volume if the copy were set aside meanwhile.
         let _in_place = self.await_copies().await?;
+        check_volumes(&config, |name| self.engine.volumes().get(name).is_ok_and(|volume| volume.has_device()))?;
         self.engine.containers().create(config).map(drop).map_err(|error| with_causes(&error))
     }
 

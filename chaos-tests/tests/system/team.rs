@@ -160,6 +160,7 @@ fn team_shares_a_cluster_without_sharing_root() {
     shop("environment: {VERSION: '1'}");
     deployer.ok("up");
     assert_eq!(deployer.ok("exec web cat /note"), "built\n");
+    refuse_metadata_service(&cluster, &deployer);
     for (settings, reason) in ESCAPES {
         shop(settings);
         deployer.is_refused("up", reason);
@@ -198,6 +199,17 @@ fn team_shares_a_cluster_without_sharing_root() {
     }
 
     revoke_and_read_the_audit_log(&cluster, &admin, &deployer);
+}
+
+/// Checks that a confined task reaches an address of its host, unless it is link-local.
+fn refuse_metadata_service(cluster: &TestCluster, deployer: &User<'_>) {
+    for (address, is_reachable) in [("198.51.100.99", true), ("169.254.169.254", false)] {
+        for host in cluster.hosts() {
+            assert!(host.exec("ip", &["addr", "add", &format!("{address}/32"), "dev", "lo"]).success);
+        }
+        let ping = deployer.run(&format!("exec web ping -c 1 -W 5 {address}"));
+        assert_eq!(ping.success, is_reachable, "{}", ping.stdout);
+    }
 }
 
 fn refuse_indirect_attacks(host: &Host, deployer: &User<'_>) {

@@ -57,6 +57,7 @@ impl StageBuilder {
             seccomp: true,
             no_new_privileges: Some(false),
             network,
+            is_confined: self.plan.rights.is_confined(),
             hosts: self.plan.options.hosts.clone(),
             limits: self.plan.options.limits.clone(),
             shm_size_bytes: self.plan.options.shm_size_bytes,

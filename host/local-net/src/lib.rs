@@ -5,6 +5,7 @@
 //! in nftables tables that are always replaced as a whole.
 
 mod cluster_ports;
+mod confined;
 mod endpoint;
 mod firewall_updates;
 mod forwarder;
@@ -33,8 +34,8 @@ pub use endpoint::{Endpoint, EndpointSpec, MacAddress, ProviderEndpoint};
 pub use forwarder::forward_main;
 pub use guard::guard;
 pub use local::{
-    BridgeConfig, DEFAULT_NETWORK, GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_BINDING, HOST_SOURCE,
-    HOST_SOURCE_V6, Ipv4Subnet, Ipv6Subnet, LocalNetwork, MTU,
+    BridgeConfig, CONFINED_NETWORK, DEFAULT_NETWORK, GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_BINDING,
+    HOST_SOURCE, HOST_SOURCE_V6, Ipv4Subnet, Ipv6Subnet, LocalNetwork, MTU,
 };
 pub use parent::Parent;
 pub use provider::{ConnectParams, NetworkProvider, ProvidedNetwork, ProviderFuture};
@@ -75,6 +76,8 @@ pub struct ContainerNetConfig<'a> {
     pub names: Vec<String>,
     pub ports: &'a [PublishedPort],
     pub resolvers: &'a [String],
+    /// Whether the container must not reach metadata services.
+    pub is_confined: bool,
     /// The user namespace that owns the container's network namespace. `None` is the host's.
     pub user_namespace: Option<PathBuf>,
 }
@@ -364,7 +367,8 @@ impl LocalNetworks {
                 None => self.attach(container, spec, &netns, inside.handle()).await?,
             });
         }
-        if !ports.is_empty() {
+        // A confined container must not start before its rules, which another one may still be writing.
+        if !ports.is_empty() || specs.iter().any(|spec| spec.network == CONFINED_NETWORK) {
             self.write_rules().await?;
         }
         self.update_dns().await;

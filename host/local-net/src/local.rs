@@ -11,6 +11,8 @@ use super::Parent;
 
 /// The id and name of the default network.
 pub const DEFAULT_NETWORK: &str = "bridge";
+/// The id, name and bridge of the network that replaces the default one for confined containers.
+pub const CONFINED_NETWORK: &str = "skep-confined";
 
 /// Docker's options for the gateway mode of a network, by address family.
 pub const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv4";
@@ -219,7 +221,7 @@ impl LocalNetwork {
     }
 
     pub(super) fn has_dns(&self) -> bool {
-        self.id != DEFAULT_NETWORK
+        self.id != DEFAULT_NETWORK && self.id != CONFINED_NETWORK
     }
 }
 

@@ -67,4 +67,6 @@ pub struct ConnectParams {
     pub is_default_route: bool,
     /// The DNS names that the container can resolve through its local networks.
     pub neighbours: Zone,
+    /// Whether the container must not reach metadata services.
+    pub is_confined: bool,
 }

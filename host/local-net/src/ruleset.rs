@@ -4,10 +4,14 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
+use skep_host_net::metadata;
 use skep_host_net::nftables::{self, DnatTarget, Expression, Field, Hook, HookPoint, ICMP, ICMPV6, Rule, Table, Value};
 
 use crate::lease::AddressLease;
-use crate::{GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_SOURCE, HOST_SOURCE_V6, LocalNetwork, PublishedPort};
+use crate::{
+    CONFINED_NETWORK, GATEWAY_MODE, GATEWAY_MODE_V6, GatewayMode, HOST_SOURCE, HOST_SOURCE_V6, LocalNetwork,
+    PublishedPort,
+};
 
 /// The name of the tables.
 pub(super) const TABLE: &str = "skep";
@@ -53,7 +57,19 @@ pub(super) fn ruleset(networks: &BTreeMap<String, LocalNetwork>, leases: &BTreeM
         Some((Value::Subnet(v4.subnet.base().into(), v4.subnet.prefix_len()), v4.gateway.into()))
     };
     let subnets: Vec<_> = networks.values().filter_map(|network| Some((network, subnet_of(network)?))).collect();
-    table(FamilyConfig::v4(), networks, &subnets, published(networks, leases))
+    let mut table = table(FamilyConfig::v4(), networks, &subnets, published(networks, leases));
+    // This network has no IPv6.
+    if let Some(confined) = networks.get(CONFINED_NETWORK) {
+        metadata::add_chain(&mut table);
+        for (name, point) in [("confined_input", HookPoint::Input), ("confined_forward", HookPoint::Forward)] {
+            table.hook(
+                name,
+                Hook::filter(point, 0),
+                vec![vec![from(&confined.device), Expression::Jump(metadata::CHAIN)]],
+            );
+        }
+    }
+    table
 }
 
 /// The device through which containers in the swarm's networks reach the host.
@@ -321,6 +337,15 @@ mod tests {
     use super::*;
     use crate::lease::LeasedEndpoint;
     use crate::{Ipv4Subnet, Ipv6Subnet};
+
+    #[test]
+    fn confined_bridge_leads_to_no_metadata_service() {
+        let network = LocalNetwork::new(CONFINED_NETWORK, Some(Ipv4Subnet::new("10.1.0.0/16".parse().unwrap())));
+        let jump = format!("iifname \"{}\" jump reject_metadata", network.device);
+        let rules = ruleset(&[(network.id.clone(), network)].into(), &BTreeMap::new()).to_string();
+        assert_eq!(rules.matches(&jump).count(), 2, "{rules}");
+        assert!(rules.contains("ip daddr 169.254.0.0/16 reject"), "{rules}");
+    }
 
     #[test]
     fn rules_forward_ports_and_isolate_networks() {

@@ -8,6 +8,7 @@ pub mod conntrack;
 mod features;
 pub mod firewall;
 mod ipv6;
+pub mod metadata;
 mod netlink;
 mod netns;
 pub mod nfnetlink;

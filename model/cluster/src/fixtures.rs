@@ -31,6 +31,7 @@ pub fn task(id: u8, node: u128, network: u128) -> Task {
         assigned: Vec::new(),
         volumes: Vec::new(),
         own_names: Vec::new(),
+        is_confined: false,
         awaited_ports: Vec::new(),
         targets: BTreeMap::new(),
         drain_timeout: None,

@@ -407,6 +407,10 @@ pub struct Task {
     /// with one replica.
     #[serde(skip)]
     pub own_names: Vec<String>,
+    /// Whether the task belongs to a confined application. Its node then keeps it away from metadata
+    /// services, from the default bridge, and from volumes that mount a device.
+    #[serde(skip)]
+    pub is_confined: bool,
     /// The TCP ports of the task that this one replaces in a start-first update. It only counts as
     /// running once it listens on them, so that no request is refused.
     #[serde(skip)]

@@ -173,6 +173,7 @@ fn task() -> Task {
         assigned: Vec::new(),
         volumes: Vec::new(),
         own_names: Vec::new(),
+        is_confined: false,
         awaited_ports: Vec::new(),
         targets: BTreeMap::new(),
         drain_timeout: None,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use skep_api_types::container::HostConfig;
 use skep_images::digest::Digest;
 pub use skep_local_net::PublishedPort;
-use skep_local_net::{DEFAULT_NETWORK, EndpointSpec};
+use skep_local_net::{CONFINED_NETWORK, DEFAULT_NETWORK, EndpointSpec};
 use skep_log_drivers::config::LogConfig;
 use skep_model::container::{HealthConfig, Ulimit};
 
@@ -124,6 +124,9 @@ pub struct ContainerConfig {
     /// Whether the container only runs while it has a lease. See `Containers::renew_lease`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_lease: bool,
+    /// Whether the container must reach neither metadata services nor the containers of local networks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_confined: bool,
     /// The original settings from the client's create request, for `docker inspect`. `None` for
     /// containers of services.
     #[serde(deserialize_with = "requested_settings")]
@@ -329,6 +332,13 @@ pub fn log_attributes(
 const SHM_SIZE_BYTES: i64 = 64 << 20;
 
 impl ContainerConfig {
+    /// Returns the container's endpoint in the mode [`NetworkMode::Bridge`].
+    #[must_use]
+    pub fn bridge_endpoint(&self) -> EndpointSpec {
+        let network = if self.is_confined { CONFINED_NETWORK } else { DEFAULT_NETWORK };
+        EndpointSpec { network: network.into(), ..EndpointSpec::default() }
+    }
+
     /// Returns the paths to hide in the container, or `None` if the container is privileged.
     #[must_use]
     pub fn masked_paths(&self) -> Option<Vec<String>> {

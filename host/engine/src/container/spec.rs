@@ -162,6 +162,10 @@ pub(crate) fn capabilities(config: &ContainerConfig) -> BTreeSet<String> {
     };
     set.retain(|capability| !drop.contains(capability));
     set.extend(add.into_iter().filter(|capability| capability != "CAP_ALL"));
+    // With forged ARP packets, it would get the traffic of other containers on its bridge.
+    if config.is_confined && matches!(config.network, NetworkMode::Bridge | NetworkMode::Container(_)) {
+        set.remove("CAP_NET_RAW");
+    }
     set
 }
 
@@ -665,5 +669,8 @@ mod tests {
         assert_eq!(capabilities(&config(&[], &[])).len(), 14);
         assert_eq!(capabilities(&config(&["net_admin"], &["ALL"])), ["CAP_NET_ADMIN".to_owned()].into());
         assert!(!capabilities(&config(&[], &["CAP_CHOWN"])).contains("CAP_CHOWN"));
+        assert!(
+            !capabilities(&ContainerConfig { is_confined: true, ..config(&["NET_RAW"], &[]) }).contains("CAP_NET_RAW")
+        );
     }
 }

@@ -271,6 +271,12 @@ impl Networks {
         let container = self.table.find(container)?;
         let _guard = container.begin_operation().await?;
         let config = container.config();
+        if config.is_confined {
+            return Err(EngineError::Forbidden(format!(
+                "container {} is confined, and cannot join another network",
+                config.name
+            )));
+        }
         let mut specs = endpoint_specs(&config.network).ok_or_else(|| {
             let rule = match &config.network {
                 NetworkMode::None => {
@@ -499,9 +505,15 @@ impl Networks {
             ports: Vec::new(),
             endpoints: Vec::new(),
         };
+        if config.is_confined {
+            self.prepare_confinement(&config.network)?;
+        }
         match &config.network {
             NetworkMode::Bridge | NetworkMode::Local(_) => {
-                let specs = endpoint_specs(&config.network).unwrap_or_default();
+                let specs = match &config.network {
+                    NetworkMode::Local(specs) => specs.clone(),
+                    _ => vec![config.bridge_endpoint()],
+                };
                 let net_config = net_config(container, config);
                 self.local.set_links(&container.id, &specs);
                 let granted = self.request_endpoints(&net_config, &specs).await?;
@@ -520,6 +532,27 @@ impl Networks {
                 let own = networks.iter().find(|network| !network.is_ingress).or_else(|| networks.first());
                 let address = own.map_or(Ipv4Addr::LOCALHOST, |network| network.address);
                 Ok(NetworkSetup { address, forward_address, ports, endpoints: Vec::new() })
+            }
+        }
+    }
+
+    /// Fails unless the host can filter the traffic of a confined container in this mode.
+    fn prepare_confinement(&self, mode: &NetworkMode) -> io::Result<()> {
+        match mode {
+            NetworkMode::Bridge => self.local.ensure_confined_network(),
+            NetworkMode::None | NetworkMode::Joined(_) => Ok(()),
+            NetworkMode::Container(id) => {
+                let owner = self.table.owner_of_network(id).map_err(io::Error::other)?;
+                if owner.config().is_confined {
+                    return Ok(());
+                }
+                Err(io::Error::other(format!(
+                    "a confined container cannot share the network of {}, which is not confined",
+                    owner.name()
+                )))
+            }
+            NetworkMode::Host | NetworkMode::Local(_) => {
+                Err(io::Error::other(format!("a confined container cannot use the network {}", mode.name())))
             }
         }
     }
@@ -685,6 +718,7 @@ impl Networks {
             resolvers: net_config.resolvers.to_vec(),
             is_default_route,
             neighbours: self.local.neighbours(net_config.id),
+            is_confined: net_config.is_confined,
         }
     }
 }
@@ -750,6 +784,7 @@ fn net_config<'a>(container: &'a Container, config: &'a ContainerConfig) -> Cont
         names,
         ports: &config.ports,
         resolvers: &config.dns,
+        is_confined: config.is_confined,
         user_namespace: container.dirs.remap.as_ref().map(UserRemap::user_namespace),
     }
 }

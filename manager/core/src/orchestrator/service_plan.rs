@@ -362,6 +362,7 @@ impl ServicePlan {
             assigned: Vec::new(),
             volumes: Vec::new(),
             own_names: own_names(spec),
+            is_confined: false,
             awaited_ports: Vec::new(),
             targets: spec.targets(),
             drain_timeout: None,

@@ -315,7 +315,7 @@ fn network_settings(engine: &Engine, container: &ContainerDetails) -> api::Netwo
 
 /// Returns the container's endpoints with the names of their networks. The container's main network comes first.
 pub(super) fn networks(engine: &Engine, container: &ContainerDetails) -> Vec<(String, EndpointSettings)> {
-    let default = [EndpointSpec { network: DEFAULT_NETWORK.into(), ..EndpointSpec::default() }];
+    let default = [container.config.bridge_endpoint()];
     let specs = match &container.config.network {
         NetworkMode::Bridge => &default[..],
         NetworkMode::Local(specs) => specs,
