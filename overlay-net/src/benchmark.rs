@@ -68,7 +68,12 @@ impl BenchmarkCluster {
         let mut address = || addresses.next().expect("the subnet has enough addresses");
         for number in 0..services {
             let id = ServiceId::from_u128(number);
-            let joined = ServiceNetwork { network: NETWORK, vip: Some(address()), aliases: Vec::new() };
+            let joined = ServiceNetwork {
+                network: NETWORK,
+                vip: Some(address()),
+                aliases: Vec::new(),
+                private_aliases: Vec::new(),
+            };
             let name = format!("service-{number}");
             for task in 0..tasks {
                 many.add(NetworkObject::Task(OverlayTask {
@@ -79,10 +84,18 @@ impl BenchmarkCluster {
                     addresses: vec![(NETWORK, address())],
                     serving: true,
                     other_names: Vec::new(),
+                    private_hostname: None,
+                    owner: skep_model::Owner::Cluster,
                     own_targets: skep_model::target::Targets::new(),
                 }));
             }
-            many.add(NetworkObject::Service(OverlayService { id, name, networks: vec![joined], ports: Vec::new() }));
+            many.add(NetworkObject::Service(OverlayService {
+                id,
+                owner: skep_model::Owner::Cluster,
+                name,
+                networks: vec![joined],
+                ports: Vec::new(),
+            }));
         }
         many.planned = plan(&many.input());
         many.planner = Some(Planner::new(&many.input()));

@@ -12,8 +12,8 @@ use skep_model::overlay::{
 };
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::target::{Frontend, Targets};
-use skep_model::{AttachmentId, IpSubnet, NetworkId, NodeId, SecretBytes, ServiceId, TaskId};
-use skep_name_server::Zone;
+use skep_model::{AttachmentId, IpSubnet, NetworkId, NodeId, Owner, SecretBytes, ServiceId, TaskId};
+use skep_name_server::{Group, Zone};
 
 use crate::fast_path_state::{FastPathState, PeerTransport};
 use crate::kernel::mtu::OVERHEAD_BYTES;
@@ -368,6 +368,7 @@ fn container_dns(input: &DataPlaneInputs<'_>, id: &str, local: &LocalContainer) 
     ContainerDns {
         netns: local.netns.clone(),
         networks: networks.chain(local_zone(id, local).map(|(key, _)| key)).collect(),
+        addresses: local.addresses.iter().map(|interface| interface.address).collect(),
         forward: !local.is_default_route || joined().any(|network| !network.internal),
         resolvers: local.resolvers.clone(),
     }
@@ -576,7 +577,7 @@ fn zone(network: &OverlayNetwork, members: &Members<'_>, backends: &Backends) ->
     };
     for &(service, joined) in &members.services {
         let tasks: Vec<Ipv4Addr> = backends.get(&(service.id, network.id)).into_iter().flatten().copied().collect();
-        for (name, addresses) in service_names(service, joined, &tasks) {
+        for (name, addresses) in service_names(std::iter::once(&service.name).chain(&joined.aliases), joined, &tasks) {
             add(&name, &addresses);
         }
     }
@@ -595,26 +596,66 @@ fn zone(network: &OverlayNetwork, members: &Members<'_>, backends: &Backends) ->
             zone.names.entry(name).or_default().push(attachment.address);
         }
     }
+    add_private_names(&mut zone, network, members, backends, &reserved);
     zone.reverse = reverse_names(members).map(|(at, name)| (at, format!("{name}.{}", network.name))).collect();
     if let Some(ipv6) = network.v6 {
         let to_v6 = |&at: &Ipv4Addr| ipv6.address(network.subnet, at);
         let record_v6 = |(name, at): (&String, &Vec<Ipv4Addr>)| (name.clone(), at.iter().map(to_v6).collect());
         zone.names_v6 = zone.names.iter().map(record_v6).collect();
         zone.reverse_v6 = zone.reverse.iter().map(|(at, name)| (to_v6(at), name.clone())).collect();
+        for addresses in zone.private_names.values_mut() {
+            addresses.v6 = addresses.v4.iter().map(to_v6).collect();
+        }
     }
     zone
 }
 
-/// Returns a service's DNS records in one network. Its name and aliases resolve to its VIP, or to
+/// Adds the names that only the tasks of one application resolve, and the application of each task.
+/// Host names cannot replace the names in `reserved`.
+fn add_private_names(
+    zone: &mut Zone,
+    network: &OverlayNetwork,
+    members: &Members<'_>,
+    backends: &Backends,
+    reserved: &BTreeSet<String>,
+) {
+    let group = |owner| match owner {
+        Owner::Application(id) => Some(Group(id.to_bytes())),
+        Owner::Cluster => None,
+    };
+    for &(service, joined) in &members.services {
+        let Some(group) = group(service.owner) else { continue };
+        let tasks: Vec<Ipv4Addr> = backends.get(&(service.id, network.id)).into_iter().flatten().copied().collect();
+        for (name, addresses) in service_names(joined.private_aliases.iter(), joined, &tasks) {
+            let known = &mut zone.private_names.entry((group, name.to_lowercase())).or_default().v4;
+            known.extend(addresses);
+            known.sort_unstable();
+            known.dedup();
+        }
+    }
+
+    let aliases: BTreeSet<_> = zone.private_names.keys().cloned().collect();
+    for &(task, address) in &members.tasks {
+        let Some(group) = group(task.owner) else { continue };
+        zone.groups.insert(address, group);
+        let Some(hostname) = &task.private_hostname else { continue };
+        let key = (group, hostname.to_lowercase());
+        if !reserved.contains(&key.1) && !aliases.contains(&key) {
+            zone.private_names.entry(key).or_default().v4.push(address);
+        }
+    }
+}
+
+/// Returns a service's DNS records in one network. The `names` resolve to its VIP, or to
 /// all task addresses if it has no VIP. `tasks.NAME` always resolves to all task addresses.
-fn service_names(
-    service: &OverlayService,
+fn service_names<'a>(
+    names: impl Iterator<Item = &'a String>,
     joined: &ServiceNetwork,
     tasks: &[Ipv4Addr],
 ) -> Vec<(String, Vec<Ipv4Addr>)> {
     let own = joined.vip.map_or_else(|| tasks.to_vec(), |vip| vec![vip]);
     let both = |name: &String| [(name.clone(), own.clone()), (format!("tasks.{name}"), tasks.to_vec())];
-    std::iter::once(&service.name).chain(&joined.aliases).flat_map(both).collect()
+    names.flat_map(both).collect()
 }
 
 /// Returns the name of each address in a network, for reverse lookups.

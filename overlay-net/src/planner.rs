@@ -159,7 +159,7 @@ fn visit_resources(input: &DataPlaneInputs<'_>, mut visit: impl FnMut(&Part, Res
         service.ports.iter().for_each(|port| visit(Resource::PublishedPort(port.published_port)));
         for joined in &service.networks {
             joined.vip.into_iter().for_each(|vip| visit(Resource::Address(vip)));
-            let names = std::iter::once(&service.name).chain(&joined.aliases);
+            let names = std::iter::once(&service.name).chain(&joined.aliases).chain(&joined.private_aliases);
             names.for_each(|name| visit(Resource::name(joined.network, name)));
         }
     }
@@ -167,7 +167,8 @@ fn visit_resources(input: &DataPlaneInputs<'_>, mut visit: impl FnMut(&Part, Res
         let mut visit = |resource| visit(&Part::Service(task.service), resource);
         for &(network, address) in &task.addresses {
             visit(Resource::Address(address));
-            std::iter::once(&task.name).chain(&task.other_names).for_each(|name| visit(Resource::name(network, name)));
+            let names = std::iter::once(&task.name).chain(&task.other_names).chain(&task.private_hostname);
+            names.for_each(|name| visit(Resource::name(network, name)));
         }
     }
     for attachment in input.attachments() {
@@ -191,7 +192,7 @@ mod tests {
     use skep_model::port::{PortConfig, Protocol};
     use skep_model::scaling::Locality;
     use skep_model::target::{Frontend, Target, Targets};
-    use skep_model::{AttachmentId, OverlayIpv6, ServiceId, Subnet, TaskId};
+    use skep_model::{ApplicationId, AttachmentId, OverlayIpv6, Owner, ServiceId, Subnet, TaskId};
 
     use super::*;
     use crate::path::message::DnsZoneKey;
@@ -234,12 +235,19 @@ mod tests {
             network: NetworkId::from_u128(network),
             vip: (id == 0 || network < 2).then(|| address(network, id, 9)),
             aliases: aliases.to_vec(),
+            private_aliases: Vec::new(),
         };
         let port =
             PortConfig { published_port: 8080 + u16::try_from(id).unwrap(), target_port: 80, ..PortConfig::default() };
         let networks = (0..3).map(joined).collect();
         let id = ServiceId::from_u128(id);
-        NetworkObject::Service(OverlayService { id, name: format!("Web{id}"), networks, ports: vec![port] })
+        NetworkObject::Service(OverlayService {
+            id,
+            owner: Owner::Cluster,
+            name: format!("Web{id}"),
+            networks,
+            ports: vec![port],
+        })
     }
 
     fn task(service: u128, number: u128, serving: bool) -> NetworkObject {
@@ -251,6 +259,8 @@ mod tests {
             addresses: (0..3).map(|n| (NetworkId::from_u128(n), address(n, service, number))).collect(),
             serving,
             other_names: Vec::new(),
+            private_hostname: None,
+            owner: Owner::Cluster,
             own_targets: Targets::new(),
         })
     }
@@ -294,6 +304,42 @@ mod tests {
         assert_eq!(rules.chains["port-tcp-8080"], distribute(Some(Protocol::Tcp), vec![target(0, 80), target(1, 70)]));
     }
 
+    fn application(id: u128) -> Owner {
+        Owner::Application(ApplicationId::from_u128(id))
+    }
+
+    #[test]
+    fn private_names_are_only_resolved_within_their_application() {
+        // Each service is an application with the alias `db`. The first task has the host name `primary`.
+        let mut objects = objects(&[true; 6], &[]);
+        for object in objects.values_mut() {
+            let owner = |service| application(u128::from(service == ServiceId::from_u128(1)));
+            match object {
+                NetworkObject::Service(service) => {
+                    service.owner = owner(service.id);
+                    service.networks[1].private_aliases.push("DB".into());
+                }
+                NetworkObject::Task(task) => {
+                    task.owner = owner(task.service);
+                    task.private_hostname = (task.id == TaskId::from_u128(0)).then(|| "primary".into());
+                }
+                _ => {}
+            }
+        }
+        let zones = plan(&input(&objects, &BTreeMap::new(), &BTreeMap::new(), &[])).path.zones;
+        let zone = &zones[&DnsZoneKey::Network(NetworkId::from_u128(1))];
+        let find = |name, client| zone.find(name, &[client]).map(|addresses| addresses.v4);
+        let [first, second, standalone] = [0, 1, 2].map(|service| address(1, service, 1));
+
+        assert_eq!(find("db", first), Some(vec![address(1, 0, 9)]));
+        assert_eq!(find("db", second), Some(vec![address(1, 1, 9)]));
+        assert_eq!(find("primary", first), Some(vec![address(1, 0, 0)]));
+        assert_eq!(find("primary", second), None);
+        assert!(["db", "tasks.db", "primary"].iter().all(|name| find(name, standalone).is_none()));
+        assert_eq!(find("web0", standalone), Some(vec![address(1, 0, 9)]));
+        assert!(zone.reverse.values().all(|name| name.to_lowercase().starts_with("web")));
+    }
+
     /// Returns a network and an address in it. There are so few that parts often share one.
     fn any_address() -> impl Strategy<Value = (NetworkId, Ipv4Addr)> {
         (0..3u128, 0..12u128).prop_map(|(network, host)| (NetworkId::from_u128(network), address(network, 0, host)))
@@ -305,20 +351,37 @@ mod tests {
 
     fn any_object() -> impl Strategy<Value = NetworkObject> {
         let (id, node) = (|| 0..5u128, || (0..3u128).prop_map(NodeId::from_u128));
-        let joined =
-            (any_address(), any::<bool>(), vec(any_name(), 0..2)).prop_map(|((network, vip), has_vip, aliases)| {
-                ServiceNetwork { network, vip: has_vip.then_some(vip), aliases }
-            });
+        let names = || vec(any_name(), 0..2);
+        let owner = || (0..3u128).prop_map(|id| if id == 0 { Owner::Cluster } else { application(id) });
+        let joined = (any_address(), any::<bool>(), names(), names());
+        let joined = joined.prop_map(|((network, vip), has_vip, aliases, private_aliases)| ServiceNetwork {
+            network,
+            vip: has_vip.then_some(vip),
+            aliases,
+            private_aliases,
+        });
         let port = (80..86u16).prop_map(|published_port| PortConfig { published_port, ..PortConfig::default() });
-        let service = (id(), any_name(), vec(joined, 0..3), vec(port, 0..2)).prop_map(|(id, name, networks, ports)| {
-            NetworkObject::Service(OverlayService { id: ServiceId::from_u128(id), name, networks, ports })
+        let service = (id(), owner(), any_name(), vec(joined, 0..3), vec(port, 0..2));
+        let service = service.prop_map(|(id, owner, name, networks, ports)| {
+            NetworkObject::Service(OverlayService { id: ServiceId::from_u128(id), owner, name, networks, ports })
         });
-        let task = (0..8u128, id(), any_name(), node(), vec(any_address(), 0..3), any::<bool>(), vec(any_name(), 0..2));
-        let task = task.prop_map(|(id, service, name, node, addresses, serving, other_names)| {
-            let (id, service) = (TaskId::from_u128(id), ServiceId::from_u128(service));
-            let own_targets = Targets::new();
-            NetworkObject::Task(OverlayTask { id, service, name, node, addresses, serving, other_names, own_targets })
-        });
+        let task_names = (any_name(), names(), proptest::option::of(any_name()));
+        let task = (0..8u128, id(), owner(), node(), vec(any_address(), 0..3), any::<bool>(), task_names);
+        let task =
+            task.prop_map(|(id, service, owner, node, addresses, serving, (name, other_names, private_hostname))| {
+                NetworkObject::Task(OverlayTask {
+                    id: TaskId::from_u128(id),
+                    service: ServiceId::from_u128(service),
+                    owner,
+                    name,
+                    node,
+                    addresses,
+                    serving,
+                    other_names,
+                    private_hostname,
+                    own_targets: Targets::new(),
+                })
+            });
         let attachment = (id(), node(), any_address(), vec(any_name(), 0..2));
         let attachment = attachment.prop_map(|(id, node, (network, address), names)| {
             NetworkObject::Attachment(OverlayAttachment {

@@ -71,6 +71,8 @@ mod tests {
                 addresses: vec![address],
                 serving,
                 other_names: Vec::new(),
+                private_hostname: None,
+                owner: skep_model::Owner::Cluster,
                 own_targets: skep_model::target::Targets::new(),
             })
         };

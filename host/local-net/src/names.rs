@@ -82,6 +82,8 @@ impl LocalNetworks {
                     networks: std::iter::once(links_zone_name(id))
                         .chain(networks.iter().filter(|n| n.has_dns()).map(|n| n.id.clone()))
                         .collect(),
+                    // Local networks have no private names.
+                    addresses: Vec::new(),
                     forward: networks.iter().any(|network| !network.internal),
                     resolvers: own.collect(),
                 },

@@ -9,7 +9,7 @@ fn fuzz_dns_messages() {
     bolero::check!().with_iterations(2_000).for_each(|message: &[u8]| {
         let zone = tests::zone();
         for transport in [Transport::Udp, Transport::Tcp] {
-            check(message, transport, &answer(message, &[&zone], transport, 1));
+            check(message, transport, &answer(message, &[&zone], &[], transport, 1));
             check(message, transport, &error_reply(message, ResponseCode::ServFail, transport));
         }
     });

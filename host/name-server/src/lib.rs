@@ -37,6 +37,37 @@ pub struct Zone {
     pub reverse: BTreeMap<Ipv4Addr, String>,
     pub names_v6: BTreeMap<String, Vec<Ipv6Addr>>,
     pub reverse_v6: BTreeMap<Ipv6Addr, String>,
+    /// The names that only the containers of one group resolve. For them, these hide the others.
+    /// Reverse lookups never return them.
+    pub private_names: BTreeMap<(Group, String), Addresses>,
+    /// The group of each container that has one, by the container's address.
+    pub groups: BTreeMap<Ipv4Addr, Group>,
+}
+
+/// The ID of a set of containers that share private names, such as the tasks of an application.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct Group(pub [u8; 16]);
+
+/// The addresses of one name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Addresses {
+    pub v4: Vec<Ipv4Addr>,
+    pub v6: Vec<Ipv6Addr>,
+}
+
+impl Zone {
+    /// Returns the addresses of a name, as the container with the addresses `client` sees them.
+    #[must_use]
+    pub fn find(&self, name: &str, client: &[Ipv4Addr]) -> Option<Addresses> {
+        let group = client.iter().find_map(|address| self.groups.get(address));
+        if let Some(private) = group.and_then(|&group| self.private_names.get(&(group, name.to_owned()))) {
+            return Some(private.clone());
+        }
+        match (self.names.get(name), self.names_v6.get(name)) {
+            (None, None) => None,
+            (v4, v6) => Some(Addresses { v4: v4.cloned().unwrap_or_default(), v6: v6.cloned().unwrap_or_default() }),
+        }
+    }
 }
 
 /// The result of a query.
@@ -56,10 +87,10 @@ pub enum Transport {
     Tcp,
 }
 
-/// Answers a query from a container in the networks of `zones`. The addresses are rotated by `rotation`
-/// positions (round-robin DNS).
+/// Answers a query from the container that has the addresses `client` in the networks of `zones`. The
+/// addresses in the reply are rotated by `rotation` positions (round-robin DNS).
 #[must_use]
-pub fn answer(request: &[u8], zones: &[&Zone], transport: Transport, rotation: usize) -> Answer {
+pub fn answer(request: &[u8], zones: &[&Zone], client: &[Ipv4Addr], transport: Transport, rotation: usize) -> Answer {
     let Some(message) = parse_query(request) else { return Answer::Ignore };
     let [query] = message.queries.as_slice() else { return Answer::Ignore };
     if message.metadata.op_code != OpCode::Query {
@@ -70,7 +101,7 @@ pub fn answer(request: &[u8], zones: &[&Zone], transport: Transport, rotation: u
         return Answer::Forward;
     }
     let name = query.name().to_ascii().to_lowercase();
-    match look_up(&name, query, zones, rotation) {
+    match look_up(&name, query, zones, client, rotation) {
         LookupResult::Records(records) => reply(&message, query, ResponseCode::NoError, records, transport),
         LookupResult::NoSuchName => reply(&message, query, ResponseCode::NXDomain, Vec::new(), transport),
         LookupResult::External => Answer::Forward,
@@ -98,7 +129,7 @@ enum LookupResult {
     External,
 }
 
-fn look_up(name: &str, query: &Query, zones: &[&Zone], rotation: usize) -> LookupResult {
+fn look_up(name: &str, query: &Query, zones: &[&Zone], client: &[Ipv4Addr], rotation: usize) -> LookupResult {
     let reversed = name.strip_suffix(REVERSE_SUFFIX).map(|reversed| {
         let address = reversed_address(reversed);
         address.and_then(|address| zones.iter().find_map(|zone| zone.reverse.get(&address)))
@@ -115,17 +146,16 @@ fn look_up(name: &str, query: &Query, zones: &[&Zone], rotation: usize) -> Looku
         };
     }
     let name_without_dot = name.trim_end_matches('.');
-    let has = |zone: &Zone, name: &str| zone.names.contains_key(name) || zone.names_v6.contains_key(name);
-    let exact = zones.iter().find(|zone| has(zone, name_without_dot)).map(|zone| (zone, name_without_dot));
-    let with_name = exact.or_else(|| {
-        let within = |zone: &&Zone| name_without_dot.strip_suffix(zone.network.as_str())?.strip_suffix('.');
-        let named = zones.iter().filter(|zone| !zone.network.is_empty());
-        named.filter_map(|zone| Some((zone, within(zone)?))).find(|(zone, name)| has(zone, name))
+    let exact = zones.iter().find_map(|zone| zone.find(name_without_dot, client));
+    let found = exact.or_else(|| {
+        let within = |zone: &Zone| name_without_dot.strip_suffix(zone.network.as_str())?.strip_suffix('.');
+        let mut named = zones.iter().filter(|zone| !zone.network.is_empty());
+        named.find_map(|zone| zone.find(within(zone)?, client))
     });
-    if let Some((zone, name)) = with_name {
+    if let Some(Addresses { v4, v6 }) = found {
         let is_requested = |kind| [kind, RecordType::ANY].contains(&query.query_type());
-        let v4 = rotated(zone.names.get(name).filter(|_| is_requested(RecordType::A)), rotation);
-        let v6 = rotated(zone.names_v6.get(name).filter(|_| is_requested(RecordType::AAAA)), rotation);
+        let v4 = if is_requested(RecordType::A) { rotated(v4, rotation) } else { Vec::new() };
+        let v6 = if is_requested(RecordType::AAAA) { rotated(v6, rotation) } else { Vec::new() };
         let v6 = v6.into_iter().map(|address| RData::AAAA(AAAA(address)));
         return LookupResult::Records(v4.into_iter().map(|address| RData::A(A(address))).chain(v6).collect());
     }
@@ -135,8 +165,7 @@ fn look_up(name: &str, query: &Query, zones: &[&Zone], rotation: usize) -> Looku
     if is_single_label && !name_without_dot.is_empty() { LookupResult::NoSuchName } else { LookupResult::External }
 }
 
-fn rotated<A: Clone>(addresses: Option<&Vec<A>>, rotation: usize) -> Vec<A> {
-    let mut addresses = addresses.cloned().unwrap_or_default();
+fn rotated<A>(mut addresses: Vec<A>, rotation: usize) -> Vec<A> {
     if !addresses.is_empty() {
         let first = rotation % addresses.len();
         addresses.rotate_left(first);
@@ -200,6 +229,7 @@ mod tests {
             reverse: [(address(3), "web.1.abc".to_owned())].into(),
             names_v6: [("web".to_owned(), vec!["fd00::2".parse().unwrap()])].into(),
             reverse_v6: [("fd00::2".parse().unwrap(), "web.1.abc".to_owned())].into(),
+            ..Zone::default()
         }
     }
 
@@ -207,7 +237,7 @@ mod tests {
         let mut message = Message::query();
         message.metadata.id = 7;
         message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
-        answer(&message.to_vec().unwrap(), &[&Zone::default(), &zone()], transport, 1)
+        answer(&message.to_vec().unwrap(), &[&Zone::default(), &zone()], &[], transport, 1)
     }
 
     #[track_caller]
@@ -230,7 +260,7 @@ mod tests {
         let mut message = Message::query();
         message.metadata.op_code = OpCode::Update;
         message.add_query(Query::query(Name::from_ascii("corp.example.").unwrap(), RecordType::SOA));
-        assert!(matches!(answer(&message.to_vec().unwrap(), &[], Transport::Udp, 0), Answer::Reply(_)));
+        assert!(matches!(answer(&message.to_vec().unwrap(), &[], &[], Transport::Udp, 0), Answer::Reply(_)));
     }
 
     #[test]
@@ -247,6 +277,30 @@ mod tests {
         check("example.com.", RecordType::A, "forward");
         check("3.1.0.10.in-addr.arpa.", RecordType::PTR, "NoError web.1.abc.");
         check("9.9.9.9.in-addr.arpa.", RecordType::PTR, "forward");
+    }
+
+    #[test]
+    fn private_name_does_not_hide_other_networks_or_the_outside_from_strangers() {
+        let address = |last| Ipv4Addr::new(10, 0, 1, last);
+        let private =
+            |name: &str| ((Group([1; 16]), name.to_owned()), Addresses { v4: vec![address(9)], v6: Vec::new() });
+        let shared = Zone {
+            private_names: [private("web"), private("example.com")].into(),
+            groups: [(address(5), Group([1; 16])), (address(6), Group([2; 16]))].into(),
+            ..Zone::default()
+        };
+        let resolve = |name: &str, client| {
+            let query = Query::query(Name::from_ascii(name).unwrap(), RecordType::A);
+            match look_up(name, &query, &[&shared, &zone()], &[address(client)], 0) {
+                LookupResult::Records(records) => records[0].to_string(),
+                LookupResult::NoSuchName => "unknown".to_owned(),
+                LookupResult::External => "forward".to_owned(),
+            }
+        };
+        assert_eq!([resolve("web.", 5), resolve("example.com.", 5)], ["10.0.1.9", "10.0.1.9"]);
+        for stranger in [6, 7] {
+            assert_eq!([resolve("web.", stranger), resolve("example.com.", stranger)], ["10.0.1.2", "forward"]);
+        }
     }
 
     #[test]
@@ -271,7 +325,7 @@ mod tests {
     proptest! {
         #[test]
         fn invalid_messages_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            drop(answer(&bytes, &[&zone()], Transport::Udp, 0));
+            drop(answer(&bytes, &[&zone()], &[], Transport::Udp, 0));
         }
     }
 }

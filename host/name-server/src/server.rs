@@ -53,6 +53,8 @@ pub struct NameServerConfig<K> {
     pub netns: PathBuf,
     /// Zones of the container's networks, in search order.
     pub networks: Vec<K>,
+    /// The container's own addresses, which decide about the private names that it resolves.
+    pub addresses: Vec<Ipv4Addr>,
     /// Whether queries for names outside the container's zones are forwarded to upstream servers.
     pub forward: bool,
     /// Upstream servers. If there are none, the host's DNS servers are used.
@@ -313,7 +315,7 @@ impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
         };
         let zones: Vec<&Zone> = zones.iter().map(AsRef::as_ref).collect();
         // A counter would skip addresses, because clients send their queries in fixed patterns.
-        answer(query, &zones, transport, rand::random::<u32>() as usize)
+        answer(query, &zones, &self.config().addresses, transport, rand::random::<u32>() as usize)
     }
 
     /// Forwards a query to the upstream servers, one after the other.
@@ -404,8 +406,13 @@ mod tests {
     #[tokio::test]
     async fn forwarded_queries_are_limited_and_do_not_delay_other_replies() {
         let zone = Zone { names: [("web".to_owned(), vec![Ipv4Addr::new(10, 0, 1, 2)])].into(), ..Zone::default() };
-        let config =
-            NameServerConfig { netns: PathBuf::new(), networks: vec![1], forward: true, resolvers: Vec::new() };
+        let config = NameServerConfig {
+            netns: PathBuf::new(),
+            networks: vec![1],
+            addresses: Vec::new(),
+            forward: true,
+            resolvers: Vec::new(),
+        };
         let zones: Zones<i32> = Arc::new(RwLock::new([(1, Arc::new(zone))].into()));
         let server = Arc::new(Server::new(config, zones));
         // Pretend that all upstream servers are slow.
@@ -434,8 +441,13 @@ mod tests {
     fn clients_that_also_ask_for_ipv6_get_every_address_first() {
         let addresses = Vec::from_iter((2..6).map(|host| Ipv4Addr::new(10, 0, 1, host)));
         let zone = Zone { names: [("web".to_owned(), addresses)].into(), ..Zone::default() };
-        let config =
-            NameServerConfig { netns: PathBuf::new(), networks: vec![1], forward: false, resolvers: Vec::new() };
+        let config = NameServerConfig {
+            netns: PathBuf::new(),
+            networks: vec![1],
+            addresses: Vec::new(),
+            forward: false,
+            resolvers: Vec::new(),
+        };
         let server = Server::new(config, Arc::new(RwLock::new([(1, Arc::new(zone))].into())));
         let mut for_ipv6 = Message::query();
         for_ipv6.add_query(Query::query(Name::from_ascii("web.").unwrap(), RecordType::AAAA));

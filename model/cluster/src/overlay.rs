@@ -13,6 +13,7 @@ use crate::certificate::CertificateId;
 use crate::encoding;
 use crate::id::{AttachmentId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::ipv6::OverlayIpv6;
+use crate::owner::Owner;
 use crate::port::PortConfig;
 use crate::proxy::{ProxySettings, ServedCertificate, ServiceRoutes};
 use crate::scaling::Locality;
@@ -197,6 +198,7 @@ impl OverlayNetwork {
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct OverlayService {
     pub id: ServiceId,
+    pub owner: Owner,
     pub name: String,
     pub networks: Vec<ServiceNetwork>,
     /// Ports that every node publishes for the service.
@@ -209,7 +211,10 @@ pub struct ServiceNetwork {
     pub network: NetworkId,
     /// `None`: the DNS names of the service resolve to the addresses of its tasks.
     pub vip: Option<Ipv4Addr>,
+    /// The aliases that all members of the network resolve.
     pub aliases: Vec<String>,
+    /// The aliases that only the tasks of the service's application resolve.
+    pub private_aliases: Vec<String>,
 }
 
 /// A task with network addresses. Present from before the task starts until it has ended.
@@ -217,14 +222,17 @@ pub struct ServiceNetwork {
 pub struct OverlayTask {
     pub id: TaskId,
     pub service: ServiceId,
+    pub owner: Owner,
     /// The full name: `service.slot.task-id`.
     pub name: String,
     pub node: NodeId,
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
     /// Whether the task gets new connections. Existing connections continue in any case.
     pub serving: bool,
-    /// The container's host name and short ID, if known.
+    /// The container's short ID if it is known, and its host name unless that is private.
     pub other_names: Vec<String>,
+    /// The container's host name, if only the tasks of the same application resolve it.
+    pub private_hostname: Option<String>,
     /// The targets in which the task differs from the current spec of its service. Usually empty.
     #[added]
     pub own_targets: Targets,
@@ -278,6 +286,8 @@ mod tests {
             addresses,
             serving,
             other_names: Vec::new(),
+            private_hostname: None,
+            owner: Owner::Cluster,
             own_targets: Targets::new(),
         })
     }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use skep_model::encoding::{Decode, Encode};
 use skep_model::{IpSubnet, NetworkId, NodeId, SecretBytes, encoding};
-use skep_name_server::{NameServerConfig, Zone};
+use skep_name_server::{Addresses, Group, NameServerConfig, Zone};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::map_changes::{Changes, changes, merge};
@@ -90,6 +90,8 @@ pub(crate) struct DnsNameUpdates {
     reverse: Changes<Ipv4Addr, String>,
     names_v6: Changes<String, Vec<Ipv6Addr>>,
     reverse_v6: Changes<Ipv6Addr, String>,
+    private_names: Changes<(Group, String), Addresses>,
+    groups: Changes<Ipv4Addr, Group>,
 }
 
 impl DnsNameUpdates {
@@ -99,6 +101,8 @@ impl DnsNameUpdates {
             reverse: changes(&before.reverse, &after.reverse),
             names_v6: changes(&before.names_v6, &after.names_v6),
             reverse_v6: changes(&before.reverse_v6, &after.reverse_v6),
+            private_names: changes(&before.private_names, &after.private_names),
+            groups: changes(&before.groups, &after.groups),
         }
     }
 
@@ -107,6 +111,8 @@ impl DnsNameUpdates {
         merge(&mut zone.reverse, self.reverse.clone());
         merge(&mut zone.names_v6, self.names_v6.clone());
         merge(&mut zone.reverse_v6, self.reverse_v6.clone());
+        merge(&mut zone.private_names, self.private_names.clone());
+        merge(&mut zone.groups, self.groups.clone());
     }
 }
 

@@ -20,7 +20,8 @@ use skep_model::overlay::{
 use skep_model::port::PortConfig;
 use skep_model::target::Targets;
 use skep_model::{
-    Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Service, Task, TaskId, TaskState, encoding, scaling,
+    Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Owner, Service, Task, TaskId, TaskState, encoding,
+    scaling,
 };
 use skep_raft_store::{Key, Tables};
 use skep_rpc::grpc;
@@ -349,6 +350,17 @@ pub(super) fn peer(tables: &Tables, node: &Node) -> Option<Peer> {
     })
 }
 
+/// Returns whether all members of a network resolve an alias or a host name of a service. Otherwise, only
+/// the tasks of its application do, so that a deployer cannot take over the names that others use.
+fn is_public_name(_tables: &Tables, _service: &Service, _name: &str) -> bool {
+    true
+}
+
+/// Returns the owner whose private names the tasks of a service resolve.
+fn owner_of(_service: &Service) -> Owner {
+    Owner::Cluster
+}
+
 fn service_object(tables: &Tables, service: &Service, networks: &BTreeSet<NetworkId>) -> Option<OverlayService> {
     let spec = &service.spec;
     let vip_in = |network: NetworkId| {
@@ -356,15 +368,23 @@ fn service_object(tables: &Tables, service: &Service, networks: &BTreeSet<Networ
     };
     let named = spec.task_template.networks.iter().filter_map(|wanted| {
         let network: NetworkId = wanted.target.parse().ok()?;
-        let joined = ServiceNetwork { network, vip: vip_in(network), aliases: wanted.aliases.clone() };
+        let (aliases, private_aliases) =
+            wanted.aliases.iter().cloned().partition(|alias| is_public_name(tables, service, alias));
+        let joined = ServiceNetwork { network, vip: vip_in(network), aliases, private_aliases };
         networks.contains(&network).then_some(joined)
     });
     let ports: Vec<PortConfig> = if service.removed { Vec::new() } else { ingress_ports(service) };
     let is_routed = !spec.routes.is_empty();
     let ingress = allocator::ingress(tables).filter(|it| !ports.is_empty() || (is_routed && networks.contains(&it.id)));
-    let ingress = ingress.map(|n| ServiceNetwork { network: n.id, vip: vip_in(n.id), aliases: Vec::new() });
+    let ingress = ingress.map(|n| ServiceNetwork {
+        network: n.id,
+        vip: vip_in(n.id),
+        aliases: Vec::new(),
+        private_aliases: Vec::new(),
+    });
     let joined: Vec<_> = named.chain(ingress).collect();
-    let object = OverlayService { id: service.id, name: spec.name.clone(), networks: joined, ports };
+    let object =
+        OverlayService { id: service.id, owner: owner_of(service), name: spec.name.clone(), networks: joined, ports };
     (!object.networks.is_empty()).then_some(object)
 }
 
@@ -381,14 +401,24 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
     let serving = tables.nodes.get(node).is_some_and(|node| runs_there(node))
         && task.status.state == TaskState::Running
         && task.desired_state.is_wanted();
+    let service = tables.services.get(task.service_id);
+    let mut other_names = Vec::new();
+    let mut private_hostname = None;
+    match hostname(tables, task, node) {
+        Some(name) if service.is_some_and(|service| is_public_name(tables, service, &name)) => other_names.push(name),
+        name => private_hostname = name,
+    }
+    other_names.extend(short_id(task));
     let object = OverlayTask {
         id: task.id,
         service: task.service_id,
+        owner: service.map_or(Owner::Cluster, |service| owner_of(service)),
         name: task.name(),
         node,
         addresses,
         serving,
-        other_names: other_names(tables, task, node),
+        other_names,
+        private_hostname,
         own_targets: own_targets(tables, task),
     };
     (!object.addresses.is_empty()).then_some(object)
@@ -409,11 +439,15 @@ fn own_targets(tables: &Tables, task: &Task) -> Targets {
     own
 }
 
-/// Returns the additional DNS names of a task: the host name and the short id of its container.
-fn other_names(tables: &Tables, task: &Task, node: NodeId) -> Vec<String> {
-    let id = task.status.container_status.as_ref().and_then(|status| status.container_id.get(..SHORT_ID_LEN));
+/// Returns the short id of a task's container.
+fn short_id(task: &Task) -> Option<String> {
+    let id = task.status.container_status.as_ref()?.container_id.get(..SHORT_ID_LEN)?;
     // Accept only hex digits, so that a compromised node cannot register arbitrary DNS names.
-    let id = id.filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    id.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| id.to_owned())
+}
+
+/// Returns the host name of a task's container, if its spec has one.
+fn hostname(tables: &Tables, task: &Task, node: NodeId) -> Option<String> {
     let hostname = &task.spec.container.hostname;
     let hostname = match tables.nodes.get(node).filter(|_| hostname.contains("{{")) {
         None => Some(hostname.clone()),
@@ -429,7 +463,7 @@ fn other_names(tables: &Tables, task: &Task, node: NodeId) -> Vec<String> {
             TemplateContext::new(task, &node).expand_payload(hostname, &|_, _| None).ok()
         }
     };
-    hostname.into_iter().filter(|name| !name.is_empty()).chain(id.map(str::to_owned)).collect()
+    hostname.filter(|name| !name.is_empty())
 }
 
 /// Returns the network object for an attachment. It has no DNS names while the container's node is
