@@ -219,7 +219,8 @@ impl AssignmentsAssembler {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::Meta;
+    use skep_model::container::{ConfigReference, SecretReference};
+    use skep_model::{Meta, NodeId, fixtures};
 
     use super::*;
 
@@ -248,5 +249,90 @@ mod tests {
         assert_eq!(stored(&payloads), [1, 2, 3]);
         inbox.receive(message(true, true, &[4]), &payloads).unwrap().unwrap();
         assert_eq!(stored(&payloads), [2, 4]);
+    }
+
+    /// Returns the files of a task with the secret `pass` and the config `motd`. Both are templates.
+    fn files(secret: &str, config: &str) -> Result<Vec<InMemoryFile>, String> {
+        let content = |text: &str, is_secret| SecretOrConfigContent {
+            bytes: SecretBytes::new(text.into()),
+            is_template: true,
+            is_secret,
+            len_max: 50,
+        };
+        let store = SecretAndConfigStore::default();
+        store.lock().secrets.insert(SecretId::from_u128(1), content(secret, true));
+        store.lock().configs.insert(ConfigId::from_u128(2), content(config, false));
+        files_from(&store)
+    }
+
+    fn files_from(store: &SecretAndConfigStore) -> Result<Vec<InMemoryFile>, String> {
+        let mut task = fixtures::task(1, 1, 1);
+        let container = &mut Arc::make_mut(&mut task.spec).container;
+        container.env = vec!["WHO=bee".into()];
+        let file = FileTarget { name: "pass".into(), uid: "7".into(), gid: "8".into(), mode: 0o400 };
+        container.secrets =
+            vec![SecretReference { file, secret_id: SecretId::from_u128(1), secret_name: "pass".into() }];
+        let file = FileTarget { name: "motd".into(), ..FileTarget::default() };
+        container.configs =
+            vec![ConfigReference { file, config_id: ConfigId::from_u128(2), config_name: "motd".into() }];
+        let node = TemplateNode {
+            id: NodeId::from_u128(1),
+            hostname: "n1".into(),
+            os: "linux".into(),
+            architecture: "x86_64".into(),
+        };
+        store.for_task(&task, &node)
+    }
+
+    #[test]
+    fn files_have_their_default_directory_and_the_requested_owner() {
+        let files = files("a", "b").unwrap();
+        let found: Vec<_> = files.iter().map(|file| (file.target.as_str(), file.uid, file.gid, file.mode)).collect();
+        assert_eq!(found, [("/run/secrets/pass", 7, 8, 0o400), ("/motd", 0, 0, 0o444)]);
+    }
+
+    #[test]
+    fn templates_read_the_task_its_variables_and_its_secrets() {
+        for (template, want) in [
+            ("{{.Service.Name}}.{{.Task.Slot}}", "web.1"),
+            (r#"{{env "WHO"}}"#, "bee"),
+            (r#"{{env "WH"}}"#, ""),
+            (r#"{{secret "pass"}}"#, "hunter2"),
+        ] {
+            assert_eq!(files("hunter2", template).unwrap()[1].bytes.expose(), want.as_bytes(), "{template}");
+        }
+    }
+
+    #[test]
+    fn template_errors_are_reported_without_secret_content() {
+        for (secret, config, want) in [
+            ("hunter2", r#"{{secret "nope"}}"#, "no secret with the target nope"),
+            ("hunter2", "{{.Nope}}", "Nope"),
+            (r#"hunter2 {{.hunter3 "hunter4"}}"#, "", "cannot expand the template of pass"),
+            ("hunter2", r#"{{secret "pass"}}{{.hunter3}}"#, "cannot expand the template of motd"),
+            ("hunter2", &r#"{{secret "pass"}}"#.repeat(8), "motd has 56 bytes"),
+        ] {
+            let error = files(secret, config).unwrap_err();
+            assert!(error.contains(want) && !error.contains("hunter"), "{secret} {config}: {error}");
+        }
+    }
+
+    #[test]
+    fn task_does_not_start_without_its_secrets() {
+        let error = files_from(&SecretAndConfigStore::default()).unwrap_err();
+        assert_eq!(error, "this node has not received pass from the managers");
+    }
+
+    #[test]
+    fn tasks_of_a_split_update_arrive_together() {
+        let (mut inbox, payloads) = (AssignmentsAssembler::default(), SecretAndConfigStore::default());
+        let part = |id, last| Assignments {
+            tasks: vec![encoding::encode(&fixtures::task(id, 1, 1))],
+            last,
+            ..Assignments::default()
+        };
+        assert!(inbox.receive(part(1, false), &payloads).unwrap().is_none());
+        assert_eq!(inbox.receive(part(2, true), &payloads).unwrap().unwrap().tasks.len(), 2);
+        assert_eq!(inbox.receive(part(3, true), &payloads).unwrap().unwrap().tasks.len(), 1);
     }
 }

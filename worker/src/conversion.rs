@@ -286,6 +286,13 @@ pub fn health_check(service: Option<&HealthConfig>, image: Option<&HealthConfig>
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use skep_model::container::{AppArmorOptions, Privileges, SeccompOptions};
+    use skep_model::task::{Limits, NetworkAttachmentConfig};
+    use skep_model::units::ByteSize;
+    use skep_model::{TaskId, TaskSpec, fixtures};
+
     use super::*;
 
     #[test]
@@ -319,5 +326,131 @@ mod tests {
     fn host_mode_port_is_published_only_on_its_host_ip() {
         let config = skep_model::port::PortConfig { host_ip: Some([127, 0, 0, 1].into()), ..Default::default() };
         assert_eq!(port(&config).host_ip, Some([127, 0, 0, 1].into()));
+    }
+
+    /// Returns the container of a task without networks, after `change` has edited its spec.
+    fn convert(change: impl FnOnce(&mut TaskSpec)) -> ContainerConfig {
+        let mut task = Task { networks: Vec::new(), ..fixtures::task(1, 1, 1) };
+        change(Arc::make_mut(&mut task.spec));
+        convert_task(&task)
+    }
+
+    fn convert_task(task: &Task) -> ContainerConfig {
+        let node = TemplateNode {
+            id: NodeId::from_u128(1),
+            hostname: "n1".into(),
+            os: "linux".into(),
+            architecture: "x86_64".into(),
+        };
+        let image = ImageConfig { cmd: vec!["of-image".into()], ..ImageConfig::default() };
+        let volumes = BTreeMap::from([("/data".to_owned(), PathBuf::from("/mounted/volume"))]);
+        container_config(task, &node, Vec::new(), &volumes, &image, LogConfig::default()).unwrap()
+    }
+
+    fn strings(words: &[&str]) -> Vec<String> {
+        words.iter().map(|&word| word.to_owned()).collect()
+    }
+
+    #[test]
+    fn empty_entrypoint_keeps_the_command_of_the_image() {
+        for (command, args, want) in
+            [(&[""][..], &[][..], &["of-image"][..]), (&[""], &["own"], &["own"]), (&["sh"], &[], &[])]
+        {
+            let config = convert(|spec| {
+                spec.container.command = strings(command);
+                spec.container.args = strings(args);
+            });
+            assert_eq!(config.args, want, "{command:?} {args:?}");
+        }
+    }
+
+    #[test]
+    fn templates_get_the_values_of_the_task_and_its_node() {
+        let config = convert(|spec| {
+            spec.container.hostname = "{{.Node.Hostname}}-{{.Task.Slot}}".into();
+            spec.container.env = strings(&["WHO={{.Service.Name}}"]);
+        });
+        assert_eq!(config.hostname, "n1-1");
+        assert_eq!(config.env, ["WHO=web"]);
+    }
+
+    #[test]
+    fn service_cannot_forge_the_labels_of_its_task() {
+        let config = convert(|spec| {
+            spec.container.labels = [(TASK_ID_LABEL.into(), "other".into()), ("team".into(), "a".into())].into();
+        });
+        assert_eq!(config.labels[TASK_ID_LABEL], TaskId::from_u128(1).to_string());
+        assert_eq!(config.labels["team"], "a");
+    }
+
+    #[test]
+    fn security_options_only_change_what_they_name() {
+        let config = |privileges| convert(|spec| spec.container.privileges = Some(privileges));
+        let plain = config(Privileges::default());
+        assert!(plain.seccomp && plain.apparmor.is_empty() && !plain.privileged);
+
+        for value in [Some(true), Some(false)] {
+            let want = ContainerConfig { no_new_privileges: value, ..plain.clone() };
+            assert_eq!(config(Privileges { no_new_privileges: value, ..Privileges::default() }), want);
+        }
+        for (mode, seccomp) in [(SeccompMode::Default, true), (SeccompMode::Unconfined, false)] {
+            let options = Some(SeccompOptions { mode, ..SeccompOptions::default() });
+            assert_eq!(
+                config(Privileges { seccomp: options, ..Privileges::default() }),
+                ContainerConfig { seccomp, ..plain.clone() }
+            );
+        }
+        for (mode, profile) in [(AppArmorMode::Default, ""), (AppArmorMode::Disabled, "unconfined")] {
+            let want = ContainerConfig { apparmor: profile.into(), ..plain.clone() };
+            assert_eq!(config(Privileges { apparmor: Some(AppArmorOptions { mode }), ..Privileges::default() }), want);
+        }
+    }
+
+    #[test]
+    fn swap_limit_of_the_container_includes_its_memory() {
+        for (swap_bytes, want) in
+            [(None, 0), (Some(-1), -1), (Some(0), 100), (Some(20), 120), (Some(i64::MAX), i64::MAX)]
+        {
+            let config = convert(|spec| {
+                spec.resources.limits = Some(Limits { memory_bytes: ByteSize(100), ..Limits::default() });
+                spec.resources.swap_bytes = swap_bytes;
+            });
+            assert_eq!(config.limits.memory_swap_bytes, want, "{swap_bytes:?}");
+        }
+    }
+
+    #[test]
+    fn task_without_addresses_uses_a_network_of_its_host() {
+        assert_eq!(convert(|_| ()).network, NetworkMode::Bridge);
+        for (target, want) in [("host", NetworkMode::Host), ("none", NetworkMode::None)] {
+            let network = NetworkAttachmentConfig { target: target.into(), ..NetworkAttachmentConfig::default() };
+            assert_eq!(convert(|spec| spec.networks = vec![network]).network, want);
+        }
+    }
+
+    #[test]
+    fn cluster_volume_is_mounted_from_its_path_on_the_host() {
+        for (kind, want) in [(MountKind::Cluster, "/mounted/volume"), (MountKind::Bind, "/source")] {
+            let mount = Mount { kind, source: "/source".into(), target: "/data".into(), ..Mount::default() };
+            let source = convert(|spec| spec.container.mounts = vec![mount]).mounts.remove(0).source;
+            assert!(matches!(&source, MountSource::Bind { path, .. } if path == want), "{source:?}");
+        }
+    }
+
+    #[test]
+    fn devices_keep_their_path_by_default_and_cdi_names_are_no_paths() {
+        let mapping = |path: &str| DeviceMapping { path_on_host: path.into(), ..DeviceMapping::default() };
+        let config = convert(|spec| spec.container.devices = vec![mapping("/dev/fuse"), mapping("example.com/gpu=0")]);
+        assert_eq!(
+            config.devices,
+            [HostDevice { host_path: "/dev/fuse".into(), path: "/dev/fuse".into(), access: "rwm".into() }]
+        );
+        assert_eq!(config.cdi_devices, ["example.com/gpu=0"]);
+    }
+
+    #[test]
+    fn own_names_resolve_to_the_task_itself() {
+        let task = Task { own_names: strings(&["web", "shop"]), ..fixtures::task(1, 1, 1) };
+        assert_eq!(convert_task(&task).hosts, [format!("{OWN_ADDRESS} web shop")]);
     }
 }

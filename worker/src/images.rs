@@ -12,6 +12,7 @@ use skep_images::Platform;
 use skep_images::credentials::Credentials;
 use skep_images::sharing::{ImagePeer, PeerPull};
 use skep_images::store::ImageConfig;
+use skep_model::container::ContainerSpec;
 use skep_model::{SecretBytes, TaskSpec, with_causes};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -69,15 +70,11 @@ impl ImagePuller {
 
     /// Pulls the images that a task mounts, unless they are stored for any platform.
     pub(crate) async fn get_mounted(&self, engine: &Arc<Engine>, spec: &TaskSpec) -> Result<(), String> {
-        let registry = |name: &str| skep_images::repository(name).split('/').next().map(str::to_owned);
         for name in spec.images().skip(1) {
             if engine.images().get(name).is_ok_and(|image| engine.images().is_usable(&image)) {
                 continue;
             }
-            // Other registries must not see the credentials for the container's image.
-            let is_same_registry = registry(name) == registry(&spec.container.image);
-            let auth = if is_same_registry { spec.container.registry_auth.clone() } else { SecretBytes::default() };
-            self.join(engine, name, &auth).await?;
+            self.join(engine, name, &credentials_for(name, &spec.container)).await?;
         }
         Ok(())
     }
@@ -97,6 +94,13 @@ impl ImagePuller {
         }
         pull
     }
+}
+
+/// Returns the credentials for an image that `container` mounts. Other registries must not see
+/// those for the container's own image.
+fn credentials_for(image: &str, container: &ContainerSpec) -> SecretBytes {
+    let registry = |name: &str| skep_images::repository(name).split('/').next().map(str::to_owned);
+    if registry(image) == registry(&container.image) { container.registry_auth.clone() } else { SecretBytes::default() }
 }
 
 /// Gets an image from other nodes, or from its registry if none of them has it or they are slow.
@@ -142,10 +146,44 @@ async fn wait_until_slow(progress: watch::Receiver<(u64, u64)>) {
     let start = Instant::now();
     loop {
         let (received, total) = *progress.borrow();
-        let deadline = start + PEER_START_TIME + Duration::from_secs(received / PEER_RATE_MIN);
-        if received < total && Instant::now() >= deadline {
+        if is_slow(received, total, start.elapsed()) {
             return;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+fn is_slow(received: u64, total: u64, elapsed: Duration) -> bool {
+    received < total && elapsed >= PEER_START_TIME + Duration::from_secs(received / PEER_RATE_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn credentials_are_only_sent_to_the_registry_of_the_container() {
+        for (own, mounted, want) in [
+            ("corp.test/app", "corp.test/team/models:2", true),
+            ("corp.test/app", "corp.test:5000/models", false),
+            ("corp.test/app", "evil.test/corp.test/app", false),
+            ("corp.test/app", "busybox", false),
+            ("team/app", "busybox", true),
+        ] {
+            let registry_auth = SecretBytes::new(b"token".to_vec());
+            let container = ContainerSpec { image: own.into(), registry_auth, ..ContainerSpec::default() };
+            assert_eq!(credentials_for(mounted, &container) == container.registry_auth, want, "{own} mounts {mounted}");
+        }
+    }
+
+    #[test]
+    fn other_nodes_are_slow_once_they_fall_behind_the_minimum_rate() {
+        for (received_mib, seconds, want) in
+            [(0, 9, false), (0, 10, true), (50, 59, false), (50, 60, true), (100, 999, false)]
+        {
+            let is_slow = is_slow(received_mib << 20, 100 << 20, Duration::from_secs(seconds));
+            assert_eq!(is_slow, want, "{received_mib} of 100 MiB after {seconds} s");
+        }
     }
 }

@@ -76,3 +76,34 @@ impl Leases {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    fn grant(leases: &Leases, requested_at: Duration, task: TaskId) {
+        let number = requested_at.as_nanos().try_into().unwrap();
+        leases.handle_grant(&LeaseGrant { number, tasks: vec![task.to_bytes().to_vec()] });
+    }
+
+    #[test]
+    fn lease_begins_with_its_request_and_never_in_the_future() {
+        let (leases, task) = (Leases::default(), TaskId::from_u128(1));
+        let ends = leases.subscribe();
+        let earlier = lease_clock() / 2;
+        grant(&leases, earlier, task);
+        assert_eq!(ends.borrow()[&task], earlier + LEASE_PERIOD);
+        grant(&leases, lease_clock() + Duration::from_secs(3600), task);
+        assert!(ends.borrow()[&task] <= lease_clock() + LEASE_PERIOD);
+    }
+
+    #[test]
+    fn lease_is_not_renewed_by_a_grant_for_other_tasks() {
+        let leases = Leases::default();
+        let ends = leases.subscribe();
+        grant(&leases, lease_clock(), TaskId::from_u128(1));
+        grant(&leases, lease_clock(), TaskId::from_u128(2));
+        assert!(ends.borrow().keys().eq([&TaskId::from_u128(2)]));
+    }
+}

@@ -22,7 +22,11 @@ pub(crate) async fn count(pid: i32, ports: &[u16]) -> usize {
 /// that only accept connections from the container itself. Omits ports that the kernel may have chosen,
 /// unless they are `expected`.
 pub(crate) async fn ports(pid: i32, expected: &BTreeSet<u16>) -> (Vec<u16>, Vec<u16>) {
-    let mut all = listeners(pid).await;
+    classify(listeners(pid).await, expected)
+}
+
+/// Divides the result of [`listeners`] as described for [`ports`].
+fn classify(mut all: Vec<(u16, bool)>, expected: &BTreeSet<u16>) -> (Vec<u16>, Vec<u16>) {
     all.retain(|(port, _)| *port < EPHEMERAL_PORT_MIN || expected.contains(port));
     let reachable: BTreeSet<u16> = all.iter().filter(|(_, is_loopback)| !is_loopback).map(|&(port, _)| port).collect();
     let others: BTreeSet<u16> = all.iter().map(|&(port, _)| port).filter(|port| !reachable.contains(port)).collect();
@@ -37,12 +41,14 @@ pub(crate) fn host_ports() -> BTreeSet<u16> {
 /// Returns the UDP ports to which programs of this host have bound a socket without a peer.
 pub(crate) fn host_udp_ports() -> BTreeSet<u16> {
     let tables = ["udp", "udp6"].map(|file| std::fs::read_to_string(format!("/proc/thread-self/net/{file}")));
-    let port = |line: &str| {
-        let mut fields = line.split_whitespace().skip(1);
-        let (local, remote) = (fields.next()?, fields.next()?);
-        u16::from_str_radix(local.rsplit_once(':')?.1, 16).ok().filter(|_| remote.ends_with(":0000"))
-    };
-    tables.iter().flatten().flat_map(|table| table.lines().filter_map(port)).collect()
+    tables.iter().flatten().flat_map(|table| table.lines().filter_map(unconnected_port)).collect()
+}
+
+/// Returns the local port in a line of `/proc/net/udp`, unless the socket has a peer.
+fn unconnected_port(line: &str) -> Option<u16> {
+    let mut fields = line.split_whitespace().skip(1);
+    let (local, remote) = (fields.next()?, fields.next()?);
+    u16::from_str_radix(local.rsplit_once(':')?.1, 16).ok().filter(|_| remote.ends_with(":0000"))
 }
 
 /// Returns whether other containers can connect to a TCP port of the container of process `pid`.
@@ -84,4 +90,27 @@ async fn inside<T: Default + Send + 'static>(pid: i32, read: fn() -> io::Result<
         });
         T::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn ports_are_reachable_unless_they_are_only_bound_to_loopback_or_ephemeral() {
+        let listeners = vec![(80, false), (80, true), (5432, true), (40000, false), (50051, false)];
+        assert_eq!(classify(listeners, &[50051].into()), (vec![80, 50051], vec![5432]));
+    }
+
+    #[test]
+    fn udp_sockets_with_a_peer_occupy_no_port() {
+        for (line, want) in [
+            ("  sl  local_address rem_address   st", None),
+            ("  7: 00000000:0035 00000000:0000 07", Some(53)),
+            ("  8: 0100007F:A000 0100007F:0035 01", None),
+        ] {
+            assert_eq!(unconnected_port(line), want, "{line}");
+        }
+    }
 }

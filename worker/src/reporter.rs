@@ -80,3 +80,50 @@ impl TaskStatusReporter {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use skep_model::TaskState;
+
+    use super::*;
+
+    fn report(reporter: &TaskStatusReporter, id: u128, state: TaskState) {
+        reporter.report(TaskId::from_u128(id), TaskStatus { state, ..TaskStatus::default() });
+    }
+
+    /// Returns the states in the next batch, or none if the reporter would wait.
+    fn sent(reporter: &TaskStatusReporter) -> Vec<TaskState> {
+        let updates = reporter.next_batch().now_or_never().unwrap_or_default().updates;
+        updates.iter().map(|update| encoding::decode::<TaskStatus>(&update.status).unwrap().state).collect()
+    }
+
+    #[test]
+    fn only_the_newest_status_is_sent_and_only_once() {
+        let reporter = TaskStatusReporter::default();
+        report(&reporter, 1, TaskState::Starting);
+        report(&reporter, 1, TaskState::Running);
+        assert_eq!(sent(&reporter), [TaskState::Running]);
+        assert_eq!(sent(&reporter), []);
+    }
+
+    #[test]
+    fn new_session_gets_the_statuses_of_all_remaining_tasks() {
+        let reporter = TaskStatusReporter::default();
+        report(&reporter, 1, TaskState::Running);
+        report(&reporter, 2, TaskState::Failed);
+        sent(&reporter);
+        reporter.forget(TaskId::from_u128(2));
+        reporter.begin_session();
+        assert_eq!(sent(&reporter), [TaskState::Running]);
+    }
+
+    #[test]
+    fn many_statuses_are_split_into_batches() {
+        let reporter = TaskStatusReporter::default();
+        for id in 0..=BATCH_MAX {
+            report(&reporter, id as u128, TaskState::Running);
+        }
+        assert_eq!([sent(&reporter).len(), sent(&reporter).len()], [BATCH_MAX, 1]);
+    }
+}

@@ -617,3 +617,24 @@ fn has_ended(state: &ContainerState) -> bool {
 fn now() -> Timestamp {
     Timestamp::from_system(SystemTime::now())
 }
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn desired_state_never_moves_back() {
+        let task = |desired_state| Task { desired_state, ..skep_model::fixtures::task(1, 1, 1) };
+        let handle = RunnerHandle::new(&task(TaskState::Ready));
+        for (sent, want) in [
+            (TaskState::Running, TaskState::Running),
+            (TaskState::Ready, TaskState::Running),
+            (TaskState::Shutdown, TaskState::Shutdown),
+            (TaskState::Running, TaskState::Shutdown),
+        ] {
+            handle.update(&task(sent));
+            assert_eq!(*handle.desired.borrow(), want, "after {sent:?}");
+        }
+    }
+}

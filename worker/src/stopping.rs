@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use skep_engine::{ContainerConfig, ContainerState, Engine, MountSource, NetworkMode};
+use skep_engine::{ContainerConfig, ContainerState, Engine, MountSource, NetworkMode, PublishedPort};
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 
 use crate::conversion::SERVICE_ID_LABEL;
@@ -53,7 +53,7 @@ fn is_in_the_way(old: &ContainerConfig, new: &ContainerConfig) -> bool {
     // The ports of a container in the host's network are unknown.
     let uses_host_network = [old, new].iter().any(|config| config.network == NetworkMode::Host);
     let shares_port = old.ports.iter().any(|old| {
-        let is_same = |new: &skep_engine::PublishedPort| (new.protocol, new.host_port) == (old.protocol, old.host_port);
+        let is_same = |new: &PublishedPort| (new.protocol, new.host_port) == (old.protocol, old.host_port);
         old.host_port != 0 && new.ports.iter().any(is_same)
     });
     let shares_files = old.mounts.iter().any(|old| {
@@ -66,4 +66,63 @@ fn is_in_the_way(old: &ContainerConfig, new: &ContainerConfig) -> bool {
         })
     });
     shares_port || shares_files || (is_same_service && uses_host_network)
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::container::{Mount, MountKind};
+    use skep_model::port::Protocol;
+
+    use super::*;
+    use crate::conversion::container_mount;
+
+    fn container(service: &str) -> ContainerConfig {
+        ContainerConfig {
+            labels: [(SERVICE_ID_LABEL.to_owned(), service.to_owned())].into(),
+            ..ContainerConfig::default()
+        }
+    }
+
+    #[test]
+    fn task_waits_for_a_port_of_the_host() {
+        let publishing = |service, protocol, host_port| {
+            let port = PublishedPort { protocol, container_port: 80, host_ip: None, host_port, host_port_last: 0 };
+            ContainerConfig { ports: vec![port], ..container(service) }
+        };
+        for (old, protocol, new, want) in [
+            (80, Protocol::Tcp, 80, true),
+            (80, Protocol::Udp, 80, false),
+            (80, Protocol::Tcp, 81, false),
+            (0, Protocol::Tcp, 0, false),
+        ] {
+            let waits = is_in_the_way(&publishing("a", Protocol::Tcp, old), &publishing("b", protocol, new));
+            assert_eq!(waits, want, "{old} and {new}/{protocol:?}");
+        }
+    }
+
+    #[test]
+    fn task_in_the_network_of_the_host_only_waits_for_its_own_service() {
+        let old = ContainerConfig { network: NetworkMode::Host, ..container("a") };
+        assert!(is_in_the_way(&old, &container("a")));
+        assert!(!is_in_the_way(&old, &container("b")));
+        assert!(!is_in_the_way(&container("a"), &container("a")));
+    }
+
+    #[test]
+    fn task_waits_for_files_that_it_could_damage() {
+        use MountKind::{Bind, Volume};
+        let mounting = |service, kind, source: &str, read_only| {
+            let mount = Mount { kind, source: source.into(), read_only, ..Mount::default() };
+            ContainerConfig { mounts: vec![container_mount(&mount)], ..container(service) }
+        };
+        for (case, kind, new, want) in [
+            ("the same volume", Volume, mounting("b", Volume, "data", false), true),
+            ("another volume", Volume, mounting("a", Volume, "other", false), false),
+            ("the same directory", Bind, mounting("a", Bind, "data", false), true),
+            ("a directory that is only read", Bind, mounting("a", Bind, "data", true), false),
+            ("a socket of an unrelated service", Bind, mounting("b", Bind, "data", false), false),
+        ] {
+            assert_eq!(is_in_the_way(&mounting("a", kind, "data", false), &new), want, "{case}");
+        }
+    }
 }

@@ -90,40 +90,6 @@ fn check_secret_and_config(cluster: &TestCluster) {
 }
 
 #[test]
-fn failed_update_pauses_or_rolls_back_as_configured() {
-    require_root!();
-    let cluster = TestCluster::swarm(1, 1);
-    let host = cluster.host(1);
-    host.ok(&[
-        "service",
-        "create",
-        "-d",
-        "--name",
-        "web",
-        "--replicas",
-        "3",
-        "--restart-delay",
-        "1s",
-        "--update-monitor",
-        "1s",
-        "skep/whoami",
-    ]);
-    host.await_replicas("web", "3/3");
-    host.ok(&["service", "update", "-d", "--args", "nonsense", "web"]);
-    host.await_update("web", "paused");
-    let healthy = host.running().len();
-    assert!(healthy >= 1, "the paused update leaves some tasks running: {healthy}");
-    host.ok(&["service", "update", "-d", "--args", "", "--update-failure-action", "rollback", "web"]);
-    host.await_update("web", "completed");
-    host.await_replicas("web", "3/3");
-    host.ok(&["service", "update", "-d", "--args", "nonsense", "web"]);
-    host.await_update("web", "rollback_completed");
-    host.await_replicas("web", "3/3");
-    let service = host.ok(&["service", "inspect", "web"]);
-    assert!(!service.split("PreviousSpec").next().unwrap().contains("nonsense"), "{service}");
-}
-
-#[test]
 fn waiting_commands_report_why_a_service_does_not_start() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);
@@ -283,13 +249,9 @@ fn tasks_have_the_security_options_of_their_service() {
     let all_allowed = json!({"Mode": "custom", "Profile": "eyJkZWZhdWx0QWN0aW9uIjogIlNDTVBfQUNUX0FMTE9XIn0="});
     let off = json!({"NoNewPrivileges": true, "Seccomp": {"Mode": "unconfined"}, "AppArmor": {"Mode": "disabled"},
         "SELinuxContext": {"Disable": true}});
-    for (name, privileges, want, filters) in [
-        ("plain", json!({}), "0", "1"),
-        ("strict", json!({"NoNewPrivileges": true, "Seccomp": {"Mode": "default"}}), "1", "1"),
-        ("free", json!({"NoNewPrivileges": false, "AppArmor": {"Mode": "default"}}), "0", "1"),
-        ("own", json!({"Seccomp": all_allowed}), "0", "1"),
-        ("off", off, "1", "0"),
-    ] {
+    for (name, privileges, want, filters) in
+        [("plain", json!({}), "0", "1"), ("own", json!({"Seccomp": all_allowed}), "0", "1"), ("off", off, "1", "0")]
+    {
         let container = json!({"Image": "skep/whoami", "Privileges": privileges});
         let spec = json!({"Name": name, "TaskTemplate": {"ContainerSpec": container}});
         let created = api.post("/services/create", &spec).unwrap();

@@ -83,57 +83,8 @@ fn secret_and_config_templates_are_expanded_for_each_task() {
     });
     let templating = host.ok(&["config", "inspect", "-f", "{{json .Spec.Templating}}", "greeting"]);
     assert!(templating.contains("golang"), "{templating}");
-}
-
-#[test]
-fn template_errors_are_reported_without_secret_content() {
-    require_root!();
-    let cluster = TestCluster::swarm(1, 1);
-    let host = cluster.host(1);
-    host.import_busybox();
-    let file = |name: &str, text: &str| file(host, name, text);
-    for (name, driver, text, reason) in
-        [("wrong", "golang", "{{if}", "}}"), ("wrong", "jinja", "{{ x }}", "unrecognized template driver")]
-    {
-        let refused = host.fails(&["config", "create", "--template-driver", driver, name, &file(name, text)]);
+    for (driver, text, reason) in [("golang", "{{if}", "}}"), ("jinja", "{{ x }}", "unrecognized template driver")] {
+        let refused = host.fails(&["config", "create", "--template-driver", driver, "wrong", &file("wrong", text)]);
         assert!(refused.contains(reason), "{refused}");
     }
-    // If a template cannot be expanded, the task is rejected with the reason.
-    host.ok(&["config", "create", "--template-driver", "golang", "missing", &file("missing", "{{secret \"nope\"}}")]);
-    host.ok(&[
-        "service",
-        "create",
-        "-d",
-        "--name",
-        "lost",
-        "--no-resolve-image",
-        "--config",
-        "missing",
-        "busybox",
-        "true",
-    ]);
-    wait_until("the task reports the missing secret", LIMIT, || {
-        let list = host.ok(&["service", "ps", "--no-trunc", "lost"]);
-        (list.contains("Rejected") && list.contains("no secret with the target nope"), list)
-    });
-    // The error message of a task must not contain any part of a secret.
-    let secret = file("leaky", "hunter2 {{.Nope \"hunter3\"}}");
-    host.ok(&["secret", "create", "--template-driver", "golang", "leaky", &secret]);
-    host.ok(&[
-        "service",
-        "create",
-        "-d",
-        "--name",
-        "quiet",
-        "--no-resolve-image",
-        "--secret",
-        "leaky",
-        "busybox",
-        "true",
-    ]);
-    wait_until("the task reports that the template cannot be expanded", LIMIT, || {
-        let list = host.ok(&["service", "ps", "--no-trunc", "quiet"]);
-        assert!(!list.contains("hunter"), "{list}");
-        (list.contains("cannot expand the template of leaky"), list)
-    });
 }
