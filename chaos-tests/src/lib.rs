@@ -16,6 +16,7 @@ mod registry;
 mod requirements;
 mod schema;
 mod security_fixture;
+mod shared_host;
 mod test_cluster;
 mod wait;
 
@@ -26,5 +27,6 @@ pub use example::Example;
 pub use host::{CommandOutput, Host, within_network_of};
 pub use requirements::{TestGuard, has_aes_instructions, has_docker, is_root, skip, start_test};
 pub use security_fixture::{SECRET, SecurityFixture};
+pub use shared_host::SharedHost;
 pub use test_cluster::{TestCluster, program};
-pub use wait::{LIMIT, wait_for, wait_until};
+pub use wait::{LIMIT, poll_quickly, wait_for, wait_until};

@@ -1,7 +1,9 @@
 //! Validates responses of the daemon against the Engine API's schema.
 
-use std::sync::OnceLock;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
 
+use jsonschema::Validator;
 use serde_json::{Map, Value, json};
 
 const API_SPEC: &str = include_str!("../schema/engine-api-1.56.json");
@@ -30,9 +32,22 @@ pub(crate) fn violations(method: &str, path: &str, status: u16, body: &Value) ->
         Value::Null => return Vec::new(),
         response_schema => response_schema,
     };
-    let schema = json!({ "allOf": [response_schema], "definitions": api_spec["definitions"] });
-    let validator = jsonschema::draft4::new(&schema).expect("the API specification is a schema");
-    validator.iter_errors(body).map(|error| format!("{}: {error}", error.instance_path())).collect()
+    validator(response_schema).iter_errors(body).map(|error| format!("{}: {error}", error.instance_path())).collect()
+}
+
+/// Returns the validator for a response. Validators are kept, because creating one checks all
+/// definitions of the API.
+fn validator(response_schema: &Value) -> Arc<Validator> {
+    static VALIDATORS: Mutex<BTreeMap<String, Arc<Validator>>> = Mutex::new(BTreeMap::new());
+    let lock = || VALIDATORS.lock().expect("no test panics while holding the lock");
+    let key = response_schema.to_string();
+    if let Some(validator) = lock().get(&key) {
+        return validator.clone();
+    }
+    let schema = json!({ "allOf": [response_schema], "definitions": api_spec()["definitions"] });
+    let validator = Arc::new(jsonschema::draft4::new(&schema).expect("the API specification is a schema"));
+    lock().insert(key, validator.clone());
+    validator
 }
 
 fn api_spec() -> &'static Value {

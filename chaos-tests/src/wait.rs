@@ -1,24 +1,39 @@
 //! Waits for a condition with a deadline. On a timeout, the panic message contains the last
 //! observation.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Default timeout for [`wait_for`] and [`wait_until`]. Only a failing test should reach it.
 pub const LIMIT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(300);
+
+static POLLS_QUICKLY: AtomicBool = AtomicBool::new(false);
+
+/// Makes all waits of this process check every 20 ms, for benchmarks that measure how long they take.
+pub fn poll_quickly() {
+    POLLS_QUICKLY.store(true, Ordering::Relaxed);
+}
+
+/// Returns the pause before the next check. It grows with the time already `waited`: most checks start a
+/// client, which needs over 20 ms of processor time that the daemons then lack.
+fn pause(waited: Duration) -> Duration {
+    if POLLS_QUICKLY.load(Ordering::Relaxed) { PAUSE_MIN } else { (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX) }
+}
 
 /// Calls `check` until it returns `Ok`. Panics after `limit` with the last `Err`, which describes
 /// the current state.
 #[track_caller]
 pub fn wait_for<T>(condition: &str, limit: Duration, mut check: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + limit;
+    let start = Instant::now();
     loop {
         match check() {
             Ok(value) => return value,
-            Err(state) if Instant::now() >= deadline => {
+            Err(state) if start.elapsed() >= limit => {
                 panic!("timed out after {limit:?} waiting for: {condition}\nlast state: {state}")
             }
-            Err(_) => std::thread::sleep(POLL_INTERVAL),
+            Err(_) => std::thread::sleep(pause(start.elapsed())),
         }
     }
 }

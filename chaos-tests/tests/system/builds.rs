@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use skep_chaos_tests::{LIMIT, TestCluster, program, require_root, wait_until};
+use skep_chaos_tests::{Host, LIMIT, SharedHost, TestCluster, program, require_root, wait_until};
 
 /// Creates a host with a busybox image, and a build context that contains a Dockerfile.
 fn fixture(dockerfile: &str) -> (TestCluster, tempfile::TempDir) {
@@ -65,21 +65,21 @@ fn independent_stages_are_built_concurrently() {
 #[test]
 fn small_dockerfiles_build_or_fail_as_expected() {
     require_root!();
-    let (cluster, _) = fixture("");
-    check_heredoc_with_shebang(&cluster);
-    check_invalid_mounts_are_named_in_errors(&cluster);
-    check_patterns_of_official_images(&cluster);
-    check_image_from_scratch(&cluster);
+    let host = &SharedHost::acquire();
+    check_heredoc_with_shebang(host);
+    check_invalid_mounts_are_named_in_errors(host);
+    check_patterns_of_official_images(host);
+    check_image_from_scratch(host);
 }
 
-fn check_heredoc_with_shebang(cluster: &TestCluster) {
+fn check_heredoc_with_shebang(host: &Host) {
     let script = "#!/bin/busybox awk -f\nBEGIN { print \"written by awk\" > \"/file\" }";
     let context = build_context(&format!("FROM busybox\nRUN <<EOF\n{script}\nEOF\nCMD cat /file\n"));
-    cluster.host(1).ok(&["build", "-t", "script", context.path().to_str().unwrap()]);
-    assert_eq!(cluster.host(1).ok(&["run", "--rm", "script"]), "written by awk\n");
+    host.ok(&["build", "-t", "script", context.path().to_str().unwrap()]);
+    assert_eq!(host.ok(&["run", "--rm", "script"]), "written by awk\n");
 }
 
-fn check_invalid_mounts_are_named_in_errors(cluster: &TestCluster) {
+fn check_invalid_mounts_are_named_in_errors(host: &Host) {
     for (mount, want) in [
         ("type=secret,id=pass,required", "secret pass: not found: add --secret id=pass,src=FILE"),
         ("type=ssh,required", "SSH agent default: not found"),
@@ -88,14 +88,14 @@ fn check_invalid_mounts_are_named_in_errors(cluster: &TestCluster) {
         ("type=bind,source=../../etc,target=/mnt", "etc"),
     ] {
         let context = build_context(&format!("FROM busybox\nRUN --mount={mount} cat /mnt/passwd\n"));
-        let reason = cluster.host(1).fails(&["build", context.path().to_str().unwrap()]);
+        let reason = host.fails(&["build", context.path().to_str().unwrap()]);
         assert!(reason.contains(want), "{mount}: {reason}");
     }
 }
 
 /// Checks common patterns of official Dockerfiles: optional lock files, `WORKDIR` after `USER`, and
 /// parts of a version number.
-fn check_patterns_of_official_images(cluster: &TestCluster) {
+fn check_patterns_of_official_images(host: &Host) {
     let lines = [
         "FROM busybox",
         "ARG VERSION=v1.2.3",
@@ -107,7 +107,6 @@ fn check_patterns_of_official_images(cluster: &TestCluster) {
         "CMD ls /lists && cat owners && echo $PLAIN $MAJOR",
     ];
     let context = build_context(&lines.join("\n"));
-    let host = cluster.host(1);
     for file in ["package.json", "yarn.lock"] {
         std::fs::write(context.path().join(file), "{}").unwrap();
     }
@@ -116,12 +115,12 @@ fn check_patterns_of_official_images(cluster: &TestCluster) {
 }
 
 /// Checks an image that contains a single program, as is common for Go.
-fn check_image_from_scratch(cluster: &TestCluster) {
+fn check_image_from_scratch(host: &Host) {
     let context = build_context("FROM scratch\nCOPY bin /bin\nWORKDIR /work\nCMD [\"/bin/busybox\", \"ls\", \"/\"]\n");
     std::fs::create_dir(context.path().join("bin")).unwrap();
     std::fs::copy("/bin/busybox", context.path().join("bin/busybox")).unwrap();
-    cluster.host(1).ok(&["build", "-t", "tiny", context.path().to_str().unwrap()]);
-    assert_eq!(cluster.host(1).ok(&["run", "--rm", "tiny"]), "bin\ndev\netc\nproc\nsys\nwork\n");
+    host.ok(&["build", "-t", "tiny", context.path().to_str().unwrap()]);
+    assert_eq!(host.ok(&["run", "--rm", "tiny"]), "bin\ndev\netc\nproc\nsys\nwork\n");
 }
 
 #[test]
@@ -254,8 +253,8 @@ const BUILDKIT_CASES: &[(&str, &str)] = &[
 #[test]
 fn dockerfiles_build_like_with_buildkit() {
     require_root!();
-    let (cluster, context) = fixture("");
-    let host = cluster.host(1);
+    let host = &SharedHost::acquire();
+    let context = build_context("");
     for (lines, want) in BUILDKIT_CASES {
         std::fs::write(context.path().join("Dockerfile"), lines).unwrap();
         let args = ["build", "--build-arg", "GIVEN=yes", "-t", "built", context.path().to_str().unwrap()];
@@ -283,8 +282,8 @@ fn dockerfiles_build_like_with_buildkit() {
 #[test]
 fn owners_modes_and_dates_are_kept() {
     require_root!();
-    let (cluster, context) = fixture("");
-    let host = cluster.host(1);
+    let host = &SharedHost::acquire();
+    let context = build_context("");
     let served = host.dir().join("served");
     std::fs::create_dir(&served).unwrap();
     std::fs::write(served.join("file"), "served\n").unwrap();
@@ -327,8 +326,8 @@ fn copy_supports_parents_exclude_and_chmod() {
         "COPY --exclude=*.md --chmod=u=rwX,go=rX --parents=false src /all",
         "CMD cd /lists && find . -type f | sort && cd /all && find . -type f -exec stat -c '%a %n' {} + | sort",
     ];
-    let (cluster, context) = fixture(&lines.join("\n"));
-    let host = cluster.host(1);
+    let host = &SharedHost::acquire();
+    let context = build_context(&lines.join("\n"));
     for (path, mode) in [("src/a/package.json", 0o600), ("src/b/c/package.json", 0o600), ("src/run", 0o700)] {
         let path = context.path().join(path);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -428,8 +427,8 @@ CMD ["cat", "/first"]
 #[test]
 fn cache_mounts_are_initialized_from_their_source() {
     require_root!();
-    let (cluster, context) = fixture(SEEDED_CACHE);
-    let host = cluster.host(1);
+    let host = &SharedHost::acquire();
+    let context = build_context(SEEDED_CACHE);
     let build = |lines: &str, who: &str| {
         std::fs::write(context.path().join("Dockerfile"), lines).unwrap();
         let who = format!("WHO={who}");
@@ -476,8 +475,7 @@ COPY --from=two /bin/busybox /two
 #[test]
 fn locked_cache_mounts_do_not_deadlock() {
     require_root!();
-    let (cluster, _) = fixture("");
-    let host = cluster.host(1);
+    let host = &SharedHost::acquire();
     for dockerfile in [LOCKED_CACHES, LOCKED_CACHE_WITH_MUCH_OUTPUT] {
         let context = build_context(dockerfile);
         let (skep, dir) = (program().display().to_string(), context.path().display().to_string());

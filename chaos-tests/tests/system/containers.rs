@@ -69,30 +69,6 @@ fn docker_client_runs_containers() {
 }
 
 #[test]
-fn connections_of_killed_clients_are_closed_even_if_the_container_is_silent() {
-    require_root!();
-    let Some(cluster) = one_host() else { return };
-    let host = cluster.host(1);
-    let (code, _, stderr) = docker(&cluster, &["run", "-d", "--name", "web", "skep/whoami"]);
-    assert_eq!(code, 0, "{stderr}");
-    // The client runs outside the simulated host, so run `ss` in this test's own namespaces.
-    let socket = host.socket();
-    let path = socket.trim_start_matches("unix://");
-    let list = || String::from_utf8(Command::new("ss").arg("-xH").output().unwrap().stdout).unwrap();
-    let connections = || list().lines().filter(|line| line.contains(path)).count();
-    let mut client = Command::new("docker").arg("-H").arg(host.socket()).args(["attach", "web"]).spawn().unwrap();
-    wait_until("the client is attached", LIMIT, || (connections() > 0, list()));
-    // The daemon periodically looks for disconnected clients. Wait for one such check, which must
-    // not affect a connected client.
-    std::thread::sleep(std::time::Duration::from_secs(6));
-    assert!(client.try_wait().unwrap().is_none(), "the client is still connected");
-    client.kill().unwrap();
-    client.wait().unwrap();
-    wait_until("the client's connections are closed", LIMIT, || (connections() == 0, list()));
-    assert_eq!(docker(&cluster, &["rm", "-f", "web"]).0, 0);
-}
-
-#[test]
 fn docker_client_uses_streams_terminals_and_execs() {
     require_root!();
     let Some(cluster) = one_host() else { return };
@@ -543,31 +519,15 @@ fn connections_of_disconnected_clients_are_closed() {
         }
     }
     wait_until("the clients are connected", LIMIT, || (open_files() >= before + 15, String::new()));
+    // The daemon periodically looks for disconnected clients. Wait for one such check, which must
+    // not affect connected clients.
+    std::thread::sleep(std::time::Duration::from_secs(6));
     for mut client in clients {
+        assert!(client.try_wait().unwrap().is_none(), "the client is still connected");
         client.kill().unwrap();
         client.wait().unwrap();
     }
     wait_until("the connections of exited clients are closed", LIMIT, || {
         (open_files() < before + 5, open_files().to_string())
     });
-}
-
-#[test]
-fn stopped_container_does_not_start_again() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = cluster.host(1);
-    host.start_daemon();
-    host.import_busybox();
-    // The container exits on its first start, and keeps running after the restart.
-    let script = "[ -e /failed ] && exec sleep 1000; touch /failed";
-    for attempt in 0..20 {
-        host.ok(&["run", "-d", "--name", "box", "--restart", "always", "busybox", "sh", "-c", script]);
-        // Vary the delay, so that `stop` hits different phases of the automatic restart.
-        std::thread::sleep(std::time::Duration::from_millis(60 + attempt * 10));
-        host.ok(&["stop", "-t", "0", "box"]);
-        std::thread::sleep(std::time::Duration::from_millis(100));
-        assert_eq!(host.ok(&["inspect", "-f", "{{.State.Status}}", "box"]), "exited\n");
-        host.ok(&["rm", "box"]);
-    }
 }

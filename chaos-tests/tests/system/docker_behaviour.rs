@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
+use skep_chaos_tests::{Host, LIMIT, SharedHost, TestCluster, has_docker, require_root, wait_until};
 
 pub(crate) fn run(host: &Host, args: &[&str]) -> String {
     host.docker(&[&["run", "--rm"], args].concat())
@@ -76,14 +76,16 @@ fn links_make_containers_available_under_an_alias() {
 #[test]
 fn containers_start_with_the_requested_directory_command_and_hosts() {
     require_root!();
-    let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
-    let host = cluster.host(1);
+    if !has_docker() {
+        return;
+    }
+    let host = &SharedHost::acquire();
     // A missing working directory is created, also in a volume.
     assert_eq!(run(host, &["-w", "/not/there/yet", "busybox", "pwd"]).trim(), "/not/there/yet");
-    assert_eq!(run(host, &["-v", "data:/data", "-w", "/data/below", "busybox", "pwd"]).trim(), "/data/below");
+    assert_eq!(run(host, &["-v", "workdirs:/data", "-w", "/data/below", "busybox", "pwd"]).trim(), "/data/below");
     // A missing working directory is not created in a read-only volume.
-    host.docker_fails(&["run", "--rm", "-v", "data:/data:ro", "-w", "/data/kept/out", "busybox", "true"]);
-    assert!(!run(host, &["-v", "data:/data", "busybox", "ls", "/data"]).contains("kept"));
+    host.docker_fails(&["run", "--rm", "-v", "workdirs:/data:ro", "-w", "/data/kept/out", "busybox", "true"]);
+    assert!(!run(host, &["-v", "workdirs:/data", "busybox", "ls", "/data"]).contains("kept"));
     assert!(host.docker_fails(&["run", "--rm", "-w", "/bin/busybox", "busybox", "true"]).contains("/bin/busybox"));
     // An empty entrypoint replaces the image's. `-e NAME` without a value removes a variable.
     host.import("entered", &["ENTRYPOINT [\"echo\",\"entered\"]", "CMD [\"image\"]", "ENV COLOUR=red"], |_| {});
@@ -210,8 +212,10 @@ fn mounts_have_the_requested_content_and_options() {
 #[test]
 fn copied_files_are_those_that_the_container_sees() {
     require_root!();
-    let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
-    let host = cluster.host(1);
+    if !has_docker() {
+        return;
+    }
+    let host = &SharedHost::acquire();
     // Copy a mounted file, the target of a link, and the content of a directory.
     let copied = host.dir().join("copied");
     std::fs::create_dir(&copied).unwrap();
@@ -269,15 +273,17 @@ fn copied_files_are_those_that_the_container_sees() {
     host.docker(&["create", "--name", "owned", "-u", "33:44", "busybox", "ls", "-ln", "/tmp/hostname"]);
     host.docker(&["cp", "-a", &into("hostname"), "owned:/tmp/hostname"]);
     assert!(host.docker(&["start", "-a", "owned"]).contains(" 33 "));
-    host.docker(&["run", "-d", "--name", "guarded", "-v", "data:/data:ro", "busybox", "sleep", "600"]);
+    host.docker(&["run", "-d", "--name", "guarded", "-v", "guarded:/data:ro", "busybox", "sleep", "600"]);
     assert!(host.docker_fails(&["cp", &into("hostname"), "guarded:/data"]).contains("marked read-only"));
 }
 
 #[test]
 fn operations_complete_although_the_container_or_client_exits() {
     require_root!();
-    let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
-    let host = cluster.host(1);
+    if !has_docker() {
+        return;
+    }
+    let host = &SharedHost::acquire();
     let archive = host.dir().join("archive").display().to_string();
     for number in 0..10 {
         let name = format!("short-{number}");
@@ -317,8 +323,10 @@ fn operations_complete_although_the_container_or_client_exits() {
 #[test]
 fn ipv6_subnet_enables_ipv6_and_can_reserve_addresses() {
     require_root!();
-    let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
-    let host = cluster.host(1);
+    if !has_docker() {
+        return;
+    }
+    let host = &SharedHost::acquire();
     let subnet = ["--subnet", "fd00:5::/64", "--ip-range", "fd00:5::100/120"];
     host.docker(&[&["network", "create"], &subnet[..], &["--aux-address", "router=fd00:5::100", "green"]].concat());
     let address = "{{(index .NetworkSettings.Networks \"green\").GlobalIPv6Address}}";

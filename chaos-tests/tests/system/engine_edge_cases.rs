@@ -7,14 +7,7 @@ use std::net::TcpListener;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root};
-
-fn start_host() -> TestCluster {
-    let cluster = TestCluster::new(1);
-    cluster.host(1).start_daemon();
-    cluster.host(1).import_busybox();
-    cluster
-}
+use skep_chaos_tests::{Host, LIMIT, SharedHost, TestCluster, has_docker, require_root};
 
 /// Creates a build context that only contains a Dockerfile, and returns its path.
 fn build_context(host: &Host, dockerfile: &str) -> String {
@@ -25,27 +18,28 @@ fn build_context(host: &Host, dockerfile: &str) -> String {
 }
 
 #[test]
-fn killed_container_does_not_start_again() {
+fn killed_or_stopped_container_does_not_start_again() {
     require_root!();
-    let cluster = start_host();
-    let host = cluster.host(1);
+    let host = &SharedHost::acquire();
     // The container exits immediately on its first start, and keeps running after the restart.
     let script = "[ -e /exited ] && exec sleep 1000; touch /exited";
-    for attempt in 0..10 {
-        host.ok(&["run", "-d", "--name", "box", "--restart", "always", "busybox", "sh", "-c", script]);
-        // Vary the delay, so that the signal hits different phases of the automatic restart.
-        std::thread::sleep(Duration::from_millis(70 + attempt * 15));
-        host.ok(&["kill", "box"]);
-        // `rm` waits for a start in progress, and fails if the container runs afterwards.
-        host.ok(&["rm", "box"]);
+    for request in [&["kill", "flaky"][..], &["stop", "-t", "0", "flaky"]] {
+        for attempt in 0..10 {
+            host.ok(&["run", "-d", "--name", "flaky", "--restart", "always", "busybox", "sh", "-c", script]);
+            // Vary the delay, so that the request hits different phases of the automatic restart.
+            std::thread::sleep(Duration::from_millis(70 + attempt * 15));
+            host.ok(request);
+            // `rm` waits for a start in progress, and fails if the container runs afterwards.
+            std::thread::sleep(Duration::from_millis(100));
+            host.ok(&["rm", "flaky"]);
+        }
     }
 }
 
 #[test]
 fn connecting_a_network_keeps_links_in_etc_hosts() {
     require_root!();
-    let cluster = start_host();
-    let host = cluster.host(1);
+    let host = &SharedHost::acquire();
     host.ok(&["run", "-d", "--name", "db", "busybox", "sleep", "600"]);
     host.ok(&["run", "-d", "--name", "app", "--link", "db:my-db", "busybox", "sleep", "600"]);
     host.ok(&["network", "create", "second"]);
@@ -59,8 +53,7 @@ fn connecting_a_network_keeps_links_in_etc_hosts() {
 #[test]
 fn cached_workdir_has_the_same_history() {
     require_root!();
-    let cluster = start_host();
-    let host = cluster.host(1);
+    let host = &SharedHost::acquire();
     let context = build_context(host, "FROM busybox\nWORKDIR /new\nCOPY Dockerfile .\n");
     let layer_sizes = |name: &str| {
         // The label makes the builder store a new image even if all steps are cached.
@@ -75,8 +68,9 @@ fn cached_workdir_has_the_same_history() {
 fn downloads_are_not_held_in_memory() {
     const SENT_KIB: usize = 128 << 10;
     require_root!();
-    let cluster = start_host();
+    let cluster = TestCluster::new(1);
     let host = cluster.host(1);
+    host.start_daemon();
     let listener = host.within_network(|| TcpListener::bind("127.0.0.1:0").unwrap());
     let url = format!("http://{}/large", listener.local_addr().unwrap());
     let pid = host.daemon_pid();
@@ -129,10 +123,12 @@ fn manager_reports_its_id_and_applies_prune_filters() {
 #[test]
 fn copies_respect_the_root_directory_and_mounts() {
     require_root!();
-    let Some(cluster) = TestCluster::with_docker_and_busybox() else { return };
-    let host = cluster.host(1);
+    if !has_docker() {
+        return;
+    }
+    let host = &SharedHost::acquire();
     let local = |name: &str| host.dir().join(name).display().to_string();
-    host.ok(&["run", "-d", "--name", "box", "-v", "data:/data", "busybox", "sleep", "1000"]);
+    host.ok(&["run", "-d", "--name", "box", "-v", "notes:/data", "busybox", "sleep", "1000"]);
     host.ok(&["exec", "box", "sh", "-c", "echo 1 >/first && ln /first /second"]);
     host.docker(&["cp", "box:/", &local("by-docker")]);
     host.ok(&["cp", "box:/", &local("by-skep")]);
@@ -145,5 +141,5 @@ fn copies_respect_the_root_directory_and_mounts() {
     fs::create_dir_all(local("tree/data")).unwrap();
     fs::write(local("tree/data/note"), "in the volume").unwrap();
     host.docker(&["cp", &local("tree/."), "box:/"]);
-    assert_eq!(host.ok(&["run", "--rm", "-v", "data:/data", "busybox", "cat", "/data/note"]), "in the volume");
+    assert_eq!(host.ok(&["run", "--rm", "-v", "notes:/data", "busybox", "cat", "/data/note"]), "in the volume");
 }

@@ -24,6 +24,7 @@ use skep_chaos_tests::{is_root, program};
 
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
+    skep_chaos_tests::poll_quickly();
     println!("binary: {}", program().display());
     let benchmarks: [(&str, fn()); 24] = [
         ("one-node", swarm::one_node),
