@@ -12,10 +12,12 @@ PROTO := $(wildcard model/rpc/proto/*.proto host/buildkit-protocol/proto/*.proto
 PROFILE = quick
 FEATURES = $(if $(filter release,$(PROFILE)),cloud-logs)
 BINARY = target/$(PROFILE)/skep
+# `demo` and `test` select the same packages and features, so that they share one build.
+WORKSPACE = --locked --workspace --all-features
 SEED ?= 1
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme try-examples demo test soak fuzz compare-compose grpc format dependencies lint bench clean
+.PHONY: help build install packages dist try-readme try-examples demo check test soak fuzz compare-compose grpc format dependencies lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -48,21 +50,27 @@ try-examples: $(if $(SKEP_BIN),,build) ## Build and deploy all examples with rea
 	@scripts/bootstrap try-examples
 	@scripts/as-root scripts/try-examples $(abspath $(or $(SKEP_BIN),$(BINARY)))
 
+# Cargo only enables the features that tests need if it builds a test. `remove` is the smallest one.
 demo: ## Show three nodes, a service, an update and a lost leader on this machine
 ifndef SKEP_BIN
 	@scripts/bootstrap build
-	cargo build --locked --package skep
+	cargo build $(WORKSPACE) --bin skep --test remove
 endif
 	@scripts/as-root $(abspath $(or $(SKEP_BIN),target/debug/skep)) demo
 
+check: format ## Run lints, and the unit tests that a change affects (needs no root)
+	@scripts/bootstrap test
+	@scripts/check
+
 test: ## Run all tests (system tests require root)
 	@scripts/bootstrap test
-	cargo build --locked --workspace --all-targets --all-features
+	cargo build $(WORKSPACE) --all-targets
 	@scripts/test
 
 soak: ## Run randomized tests for several hours: make soak SEED=1000
 	@scripts/bootstrap test
-	SKEP_TEST_SEED=$(SEED) SKEP_TEST_RUNS=500 cargo test --locked --release --workspace --lib --test power_loss power_cut
+	SKEP_TEST_SEED=$(SEED) SKEP_TEST_RUNS=500 cargo test --locked --release --workspace --lib --test power_loss -- \
+		power_cut random_updates incremental_plans
 	cargo run --locked --release --package skep-simulation -- --seed $(SEED) --count 100000
 
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
@@ -92,7 +100,7 @@ dependencies: ## Check licences, duplicate versions and security advisories of d
 	@scripts/check-dependencies
 
 lint: format dependencies ## Check format and lints, warnings as errors
-	cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
+	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
 	cargo clippy --locked --package skep --no-default-features -- -D warnings
 
 bench: ## Run the benchmarks (see docs/PERFORMANCE.md)

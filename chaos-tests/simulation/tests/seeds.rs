@@ -4,7 +4,8 @@
 
 use std::process::Command;
 
-const SEEDS: &str = "1000";
+/// The control plane is not optimized in tests. `make soak` optimizes it, and runs many more seeds.
+const SEEDS: &str = "100";
 
 /// Runs the simulation and returns its standard output. Panics if it fails.
 #[track_caller]
@@ -22,7 +23,7 @@ fn clusters_recover_from_faults_and_lose_no_data() {
 
 #[test]
 fn runs_with_the_same_seed_are_identical() {
-    for seed in ["1", "2", "3", "4", "5"] {
+    for seed in ["1", "2", "3"] {
         assert_eq!(simulate(&["--quiet", "--seed", seed]), simulate(&["--seed", seed]));
     }
 }

@@ -25,6 +25,14 @@ pub(crate) use world::World;
 
 use super::{Plan, plan};
 
+/// Returns the seeds of a randomized test. `SKEP_TEST_RUNS` overrides their number, and
+/// `SKEP_TEST_SEED` sets the first one.
+pub(crate) fn seeds(count: u64) -> std::ops::Range<u64> {
+    let variable = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first = variable("SKEP_TEST_SEED", 0);
+    first..first + variable("SKEP_TEST_RUNS", count)
+}
+
 pub(crate) fn replicated(replicas: u64) -> ServiceSpec {
     ServiceSpec { name: "web".into(), mode: ServiceMode::Replicated { replicas }, ..ServiceSpec::default() }
 }

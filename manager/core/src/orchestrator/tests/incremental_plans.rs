@@ -17,13 +17,13 @@ use skep_model::units::ByteSize;
 use skep_model::{Availability, NetworkSpec, Node, NodeState, ServiceMode, ServiceSpec, Task, TaskId, TaskState};
 use skep_tables::Action;
 
-use super::{World, replicated};
+use super::{World, replicated, seeds};
 use crate::control::{Command, RequestId, change};
 use crate::objects::network;
 use crate::objects::service::ServiceChange;
 use crate::quorum::Quorum;
 
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 20;
 const STEPS: u32 = 200;
 
 /// Executes a command, unless it is invalid in the current state.
@@ -130,7 +130,7 @@ fn take_step(world: &mut World, random: &mut StdRng) {
 
 #[test]
 fn incremental_plans_equal_complete_ones() {
-    for seed in 0..SEEDS {
+    for seed in seeds(SEEDS) {
         let (mut random, mut world) = (StdRng::seed_from_u64(seed), World::new(4, replicated(0)));
         world.write(vec![Action::Create(skep_model::fixtures::cluster().into())]);
         let ipam = Ipam { subnet: "10.0.1.0/29".parse().ok(), ..Ipam::default() };

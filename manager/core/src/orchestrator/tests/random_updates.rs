@@ -13,13 +13,13 @@ use skep_model::units::Nanos;
 use skep_model::{Availability, NodeId, NodeState, ServiceMode, Task, TaskId, TaskState};
 use skep_tables::Action;
 
-use super::{World, with_update};
+use super::{World, seeds, with_update};
 use crate::control::{Command, RequestId, change};
 use crate::objects::service::ServiceChange;
 use crate::orchestrator::Plan;
 
 const NODES: u128 = 4;
-const SEEDS: u64 = 400;
+const SEEDS: u64 = 80;
 const STEPS: u32 = 400;
 
 /// The behavior of tasks of one version of the service.
@@ -236,7 +236,7 @@ fn is_up(task: &Task) -> bool {
 
 #[test]
 fn updates_respect_their_limits_and_always_end() {
-    for seed in 0..SEEDS {
+    for seed in seeds(SEEDS) {
         let mut run = Run::new(seed);
         run.history.push(format!("seed {seed}"));
         for _ in 0..STEPS {
