@@ -14,7 +14,6 @@ pub struct ProxyConfig {
     pub services: Vec<ServiceRoutes>,
     pub certificates: Vec<ServedCertificate>,
     /// The targets in which tasks of an earlier version differ from their routes, by the tasks' addresses.
-    #[added]
     pub own_targets: BTreeMap<Ipv4Addr, Targets>,
 }
 

@@ -354,8 +354,8 @@ impl Agent {
         let unwanted = update.tasks.iter().filter(|task| !task.is_runnable()).map(Task::name);
         self.stopping.add(&self.config.engine, containers.values().cloned().chain(unwanted));
         self.config.volumes.apply(update.complete, update.volumes, &update.removed_volumes);
-        if update.complete || update.volume_orders.is_some() {
-            self.config.work.apply(update.volume_orders);
+        if let Some(orders) = update.volume_orders {
+            self.config.work.apply(orders);
         }
         for id in removed {
             if let Some(runner) = self.runners.remove(&id) {

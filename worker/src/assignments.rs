@@ -45,7 +45,7 @@ pub(crate) struct AssignmentsUpdate {
     pub(crate) removed: Vec<TaskId>,
     pub(crate) volumes: Vec<VolumeAssignment>,
     pub(crate) removed_volumes: Vec<CsiVolumeId>,
-    /// `None` if the orders have not changed, or in a cluster before version 4.
+    /// `None` if the orders have not changed.
     pub(crate) volume_orders: Option<VolumeOrders>,
 }
 

@@ -27,7 +27,7 @@ const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration:
 /// The time after which a task reports that it waits for a copy.
 const WAIT_REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// The orders about copies. `None` until the first ones arrive, and in a cluster before version 4.
+/// The orders about copies. `None` until the first ones arrive.
 type Orders = Option<Arc<[CopyOrder]>>;
 
 /// The result of one attempt to fulfil the orders.
@@ -75,8 +75,8 @@ impl CopyKeeper {
         }
     }
 
-    pub(crate) fn set_orders(&self, orders: Option<Vec<CopyOrder>>) {
-        self.orders.send_replace(orders.map(Into::into));
+    pub(crate) fn set_orders(&self, orders: Vec<CopyOrder>) {
+        self.orders.send_replace(Some(orders.into()));
     }
 
     pub(crate) fn order(&self, copy: CopyId) -> Option<CopyOrder> {

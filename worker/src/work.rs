@@ -137,10 +137,8 @@ impl VolumeWork {
         self.0.listed.lock().expect("no thread panics while holding the lock")
     }
 
-    /// Replaces the orders. `None` stands for a cluster before version 4.
-    pub(crate) fn apply(&self, orders: Option<VolumeOrders>) {
-        let (copies, work) = orders.map(|orders| (orders.copies, orders.work)).unzip();
-        let work = work.unwrap_or_default();
+    /// Replaces the orders.
+    pub(crate) fn apply(&self, VolumeOrders { copies, work }: VolumeOrders) {
         let mut listed = self.listed();
         for (_, old) in listed.extract_if(.., |id, _| work.iter().all(|work| work.id != *id)) {
             old.context.cancelled.cancel();

@@ -228,7 +228,7 @@ impl BulkTransport for Endpoint {
                 return Err("the snapshot belongs to another incarnation of the cluster".to_owned());
             }
             let response = tokio::select! {
-                response = store.handle_snapshot(envelope.recipient(store), &header, parts) => response,
+                response = store.handle_snapshot(envelope.to, &header, parts) => response,
                 () = listener.killed.cancelled() => return Err("the connection was lost".to_owned()),
             };
             if !self.network.deliver(to, self.addr, CONNECTION_TIMEOUT).await {

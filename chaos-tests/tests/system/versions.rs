@@ -1,38 +1,133 @@
 //! Tests clusters whose nodes or data come from different versions of Skep.
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
+use std::fs;
+use std::path::{Path, PathBuf};
 
-/// Starts a host with the stored state of a single-node cluster at the given cluster version. Every
-/// later build must open these files, so never replace them. `stored/README.md` lists their objects.
-fn start_stored(cluster: &TestCluster, version: u32) -> &Host {
-    let archive = format!("{}/tests/system/stored/cluster-{version}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
+use skep_model::ClusterVersion;
+
+/// Maximum size of a stored cluster in bytes. It stays in the repository forever.
+const ARCHIVE_LEN_MAX: u64 = 256 << 10;
+
+/// The file in the application's volume, relative to the data root.
+const VOLUME_FILE: &str = "volumes/shop_data/_data/file";
+
+/// The application of the stored cluster. Its image is built in, so every later build has it.
+const SHOP: &str = r#"
+name: shop
+services:
+  web: {image: skep/whoami, secrets: [word], deploy: {update_config: {monitor: 100ms}}}
+  db: {image: skep/whoami, volumes: ["data:/data"], x-exclusive: true, deploy: {update_config: {monitor: 100ms}}}
+  report: {image: skep/whoami, x-schedule: "0 3 1 1 *"}
+secrets: {word: {file: word}}
+volumes:
+  data: {x-backup: {keep: {daily: 2}}, x-standby: {every: 1h}}
+"#;
+
+fn archive(version: ClusterVersion) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/system/stored/cluster-{version}.tar.gz"))
+}
+
+/// Creates a single-node cluster that uses every feature, and packs its state. See `stored/README.md`.
+fn store_cluster(archive: &Path) {
+    assert!(!archive.exists(), "{} exists, and a stored cluster is never replaced", archive.display());
+    let cluster = TestCluster::new(1);
     let host = cluster.host(1);
-    std::fs::create_dir_all(host.data()).unwrap();
-    assert!(host.exec("tar", &["-xf", &archive, "-C", host.data().to_str().unwrap()]).success);
+    let skep = |line: &str| host.ok(&line.split_whitespace().collect::<Vec<_>>());
+    let write = |name: &str, text: &str| {
+        let path = host.dir().join(name);
+        fs::write(&path, text).unwrap();
+        path.display().to_string()
+    };
     host.start_daemon();
+    skep(&format!("swarm init --advertise-addr {} --cert-expiry 87600h", host.addr()));
+    skep("swarm update --auto-rebalance 10m --manager-down-delay 1h --cleanup-threshold 99");
+    skep("swarm join-token --expires 1h worker");
+    skep("node update --label-add zone=garden n1");
+
+    // Docker's objects. The image comes after the service, so that the service is not tied to its digest.
+    skep(&format!("secret create password {}", write("password", "honey\n")));
+    skep(&format!("config create settings {}", write("settings", "bees=3\n")));
+    skep("network create -d overlay backend");
+    skep(
+        "service create -d --no-resolve-image --name plain --label release=1 --network backend -p 8080:80 \
+         --secret password --config settings --restart-delay 100ms busybox sleep 1000000",
+    );
+    skep("service update -d --label-add release=2 plain");
     host.import_busybox();
-    host
+    host.await_replicas("plain", "1/1");
+
+    // An application with two releases, and a volume with a backup.
+    let file = write("compose.yaml", SHOP);
+    for word in ["one", "two"] {
+        write("word", word);
+        skep(&format!("up -f {file}"));
+    }
+    fs::write(host.data().join(VOLUME_FILE), "honey\n").unwrap();
+    skep(&format!("backup init {}", host.dir().join("backups").display()));
+    skep("backup now");
+    skep("stop shop_db");
+
+    // A route with a certificate, autoscaling, and the team.
+    skep(&format!("secret create users {}", write("users", "ann:honey\n")));
+    skep("route settings --trusted-proxy 10.1.0.0/24");
+    skep(
+        "service create --name web --route host=shop.test,port=8000,basic-auth=users \
+         --label skep.autoscale=min=1,max=5,cpu=70% --label skep.prefer=zone skep/whoami",
+    );
+    await_route(host);
+    skep("user add ci --role deployer --app shop");
+    skep("alert add --name hook http://127.0.0.1:9/hook");
+
+    host.stop_daemon();
+    let (data, path) = (host.data().display().to_string(), archive.display().to_string());
+    assert!(host.exec("tar", &["-C", &data, "-czSf", &path, "swarm", "volumes"]).success);
+    let len = archive.metadata().unwrap().len();
+    assert!(len <= ARCHIVE_LEN_MAX, "{path} has {len} bytes: delete it, and store less");
+}
+
+fn await_route(host: &Host) {
+    let root = host.dir().join("root.pem").display().to_string();
+    let request =
+        format!("curl -sS --noproxy '*' --cacert {root} --connect-to ::127.0.0.1: https://ann:honey@shop.test");
+    wait_until("the route answers", LIMIT, || {
+        fs::write(&root, host.run(&["route", "ca"]).stdout).unwrap();
+        let ran = host.exec("sh", &["-c", &request]);
+        (ran.stdout.contains("Hostname"), format!("{ran:?}"))
+    });
 }
 
 #[test]
 fn cluster_of_the_first_release_starts_with_all_its_objects() {
     require_root!();
+    if std::env::var_os("SKEP_UPDATE_STORED").is_some() {
+        store_cluster(&archive(ClusterVersion::LATEST));
+    }
     let cluster = TestCluster::new(1);
-    let host = start_stored(&cluster, 1);
-    host.await_replicas("shop", "1/1");
-    let task = host.ok(&["ps", "-q"]);
+    let host = cluster.host(1);
+    fs::create_dir_all(host.data()).unwrap();
+    let archive = archive(ClusterVersion(1));
+    let unpacked = host.exec("tar", &["-xf", archive.to_str().unwrap(), "-C", host.data().to_str().unwrap()]);
+    assert!(unpacked.success, "{unpacked:?}");
+    host.start_daemon();
+    host.import_busybox();
+
+    // Docker's objects.
+    host.await_replicas("plain", "1/1");
+    let task = host.ok(&["ps", "-q", "--filter", "name=plain"]);
     assert_eq!(host.ok(&["exec", task.trim(), "cat", "/run/secrets/password", "/settings"]), "honey\nbees=3\n");
     assert_eq!(host.ok(&["node", "inspect", "-f", "{{.Spec.Labels.zone}}", "self"]), "garden\n");
     assert!(host.ok(&["network", "ls"]).contains("backend"));
-    host.ok(&["service", "rollback", "-d", "shop"]);
-    assert_eq!(host.ok(&["service", "inspect", "-f", "{{.Spec.Labels.release}}", "shop"]), "1\n");
-}
+    host.ok(&["service", "rollback", "-d", "plain"]);
+    assert_eq!(host.ok(&["service", "inspect", "-f", "{{.Spec.Labels.release}}", "plain"]), "1\n");
 
-#[test]
-fn application_of_cluster_version_2_can_be_rolled_back() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = start_stored(&cluster, 2);
+    // The volume keeps its data and its backup.
+    assert!(host.ok(&["backup", "ls", "--format", "{{.Volume}}", "shop_data"]).contains("shop_data\n"));
+    host.ok(&["start", "shop_db"]);
+    host.await_replicas("shop_db", "1/1");
+    assert_eq!(fs::read_to_string(host.data().join(VOLUME_FILE)).unwrap(), "honey\n");
+
+    // The application can be rolled back.
     host.await_replicas("shop_web", "1/1");
     let format = "{{(index .Spec.TaskTemplate.ContainerSpec.Secrets 0).SecretID}}";
     let used = || host.ok(&["service", "inspect", "-f", format, "shop_web"]);
@@ -40,54 +135,14 @@ fn application_of_cluster_version_2_can_be_rolled_back() {
     assert_eq!(used(), id("shop_word"));
     host.ok(&["rollback", "-p", "shop"]);
     assert_eq!(used(), id("shop_word.1"));
-}
 
-#[test]
-fn route_of_cluster_version_3_is_served() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = start_stored(&cluster, 3);
-    host.await_replicas("web", "1/1");
-    let root = host.dir().join("root.pem").display().to_string();
-    std::fs::write(&root, host.ok(&["route", "ca"])).unwrap();
-    let request =
-        format!("curl -sS --noproxy '*' --cacert {root} --connect-to ::127.0.0.1: https://ann:honey@shop.test");
-    wait_until("the route answers", LIMIT, || {
-        let ran = host.exec("sh", &["-c", &request]);
-        (ran.stdout.contains("Hostname"), format!("{ran:?}"))
-    });
-}
-
-#[test]
-fn volume_of_cluster_version_4_keeps_its_data_and_backups() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = start_stored(&cluster, 4);
-    assert_eq!(host.ok(&["backup", "ls", "--format", "{{.Volume}}", "shop_data"]), "shop_data\n");
-    // The service names the digest of an image that this host does not have.
-    host.ok(&["tag", "busybox", "shell"]);
-    host.ok(&["service", "update", "-d", "--image", "shell", "shop_db"]);
-    host.ok(&["start", "shop_db"]);
-    assert_eq!(host.ok(&["exec", "shop_db", "cat", "/data/file"]), "honey\n");
-}
-
-#[test]
-fn users_and_receivers_of_cluster_version_5_are_kept() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = start_stored(&cluster, 5);
-    assert_eq!(host.ok(&["user", "ls", "--format", "{{.Name}} {{.Role}} {{.Applications}}"]), "ci deployer shop\n");
-    assert_eq!(host.ok(&["alert", "ls", "--format", "{{.Name}} {{.Target}}"]), "hook 127.0.0.1\n");
-}
-
-#[test]
-fn scaling_settings_of_cluster_version_6_are_kept() {
-    require_root!();
-    let cluster = TestCluster::new(1);
-    let host = start_stored(&cluster, 6);
-    assert!(host.ok(&["why", "web"]).contains("scales between 2 and 5 replicas"));
+    // The route, the settings for scaling, and the team.
+    await_route(host);
+    assert!(host.ok(&["why", "web"]).contains("scales between 1 and 5 replicas"));
     let settings = host.api().get("/swarm").unwrap().body["Spec"]["Orchestration"].clone();
     assert_eq!([&settings["AutoRebalance"], &settings["ManagerDownDelay"]], [600_000_000_000_u64, 3_600_000_000_000]);
+    assert_eq!(host.ok(&["user", "ls", "--format", "{{.Name}} {{.Role}} {{.Applications}}"]), "ci deployer shop\n");
+    assert_eq!(host.ok(&["alert", "ls", "--format", "{{.Name}} {{.Target}}"]), "hook 127.0.0.1\n");
 }
 
 #[test]

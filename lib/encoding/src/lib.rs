@@ -28,7 +28,7 @@ pub mod codec {
 
 /// The format version that this build reads and writes. Lower ones were only used before the
 /// first release.
-pub const FORMAT_VERSION: u8 = 3;
+pub const FORMAT_VERSION: u8 = 4;
 
 /// Maximum size of a decoded value in bytes. Limits the memory that a length in invalid data can
 /// allocate.

@@ -11,9 +11,9 @@ mod tests;
 pub use ownership::{application_of, check_exec, owner};
 use skep_model::cluster::TemporaryToken;
 use skep_model::name::check_object_name;
-use skep_model::user::{Principal, Role, SINCE, TokenDigest, UserSpec};
+use skep_model::user::{Principal, Role, TokenDigest, UserSpec};
 use skep_model::{Cluster, Extensible, Meta, ObjectKey, Timestamp, User, UserId};
-use skep_tables::{Tables, Transaction, TransactionError};
+use skep_tables::{Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 
@@ -35,7 +35,6 @@ pub(crate) fn execute(
     id: u128,
     command: AccessCommand,
 ) -> Result<Outcome, ControlError> {
-    tables.require_version(SINCE, "this command").map_err(TransactionError::UpgradeNeeded)?;
     let too_many = |kind| ControlError::invalid(format!("the cluster already has {CREDENTIALS_MAX} {kind}"));
     match command {
         AccessCommand::AddUser { .. } if tables.users.len() >= CREDENTIALS_MAX => return Err(too_many("users")),

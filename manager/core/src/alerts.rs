@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use skep_model::alert::ReceiverSpec;
 use skep_model::name::check_object_name;
-use skep_model::{AlertReceiver, AlertReceiverId, Extensible, Meta, ObjectKey, user};
-use skep_tables::{Tables, Transaction, TransactionError};
+use skep_model::{AlertReceiver, AlertReceiverId, Extensible, Meta, ObjectKey};
+use skep_tables::{Tables, Transaction};
 
 pub use self::plan::{Message, Observations};
 use crate::outcome::{ControlError, Outcome};
@@ -31,7 +31,6 @@ pub(crate) fn execute(
     id: u128,
     command: AlertCommand,
 ) -> Result<Outcome, ControlError> {
-    tables.require_version(user::SINCE, "an alert").map_err(TransactionError::UpgradeNeeded)?;
     match command {
         AlertCommand::Add { spec } => {
             check_object_name("receiver", &spec.name).map_err(ControlError::invalid)?;

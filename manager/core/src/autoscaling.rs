@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use skep_model::scaling::{Autoscale, SINCE, ScalingStatus};
+use skep_model::scaling::{Autoscale, ScalingStatus};
 use skep_model::{Extensible, Service, ServiceId, ServiceMode, TaskState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
@@ -35,7 +35,7 @@ pub struct ServiceLoad {
 
 /// Writes the services whose number of replicas or whose [`ScalingStatus`] changes.
 pub(crate) fn scale(tables: &Tables, tx: &mut Transaction, loads: &[ServiceLoad]) -> Outcome {
-    for load in loads.iter().filter(|_| tables.require_version(SINCE, "").is_ok()) {
+    for load in loads {
         let Some(service) = tables.services.get(load.service).filter(|it| !it.removed && !it.stopped) else { continue };
         let (Ok(Some(limits)), ServiceMode::Replicated { replicas }) = (service.spec.autoscale(), service.spec.mode)
         else {

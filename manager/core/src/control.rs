@@ -74,7 +74,6 @@ pub enum Command {
     RemoveSecret {
         id: SecretId,
         /// Whether to remove the secret even if an earlier release of an application needs it.
-        #[added]
         force: bool,
     },
     CreateConfig {
@@ -87,7 +86,6 @@ pub enum Command {
     },
     RemoveConfig {
         id: ConfigId,
-        #[added]
         force: bool,
     },
     CreateNetwork {
@@ -105,7 +103,6 @@ pub enum Command {
         /// The highest cluster version that the node supports.
         supported: ClusterVersion,
         /// The temporary join token that the node has presented, if any.
-        #[added]
         token: Option<TokenDigest>,
     },
     CreateVolume {
@@ -127,7 +124,6 @@ pub enum Command {
         timeout: Nanos,
         requested_on: NodeId,
         /// Whether to move the node's volumes first. The outcome is then the batch of the moves.
-        #[added]
         move_volumes: bool,
     },
     /// Promotes or demotes nodes, so that the cluster has one, three or five managers.

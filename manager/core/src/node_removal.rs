@@ -71,10 +71,11 @@ fn step(
 mod tests {
     use std::time::Duration;
 
-    use skep_model::node::{AUTO_PROMOTE_LABEL, NodeVolume, RaftMember, VolumeUse, testing};
+    use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
+    use skep_model::node::{AUTO_PROMOTE_LABEL, NodeVolume, RaftMember, testing};
     use skep_model::task::Slot;
     use skep_model::units::Nanos;
-    use skep_model::{Availability, NodeId, fixtures};
+    use skep_model::{Availability, CopyId, ManagedVolume, NodeId, fixtures};
 
     use super::*;
     use crate::control::{Command, RequestId, change};
@@ -229,16 +230,13 @@ mod tests {
         world.remove(2, false).unwrap();
         world.change(2, |node| {
             node.description.volumes.push(NodeVolume { name: "data".into(), ..NodeVolume::default() });
-            let (volume, service) = ("data".into(), "db".into());
-            node.volume_uses.insert(VolumeUse {
-                volume,
-                service,
-                slot: Slot::Replica(1),
-                ended: None,
-                is_outdated: false,
-            });
             node.status.state = NodeState::Down;
         });
+        let mut copy = VolumeCopy::new(CopyId::from_u128(1), world.node(2), CopyState::Current);
+        copy.users.insert(VolumeUser { service: "db".into(), slot: Slot::Replica(1) });
+        let mut transaction = Transaction::new(world.now);
+        transaction.create(ManagedVolume { copies: vec![copy], ..ManagedVolume::new("data") });
+        world.write(transaction);
         world.settle();
         assert!(world.failure(2).contains("data (of db)"));
         assert!(world.remove(2, false).unwrap_err().message.contains("data (of db)"));

@@ -84,7 +84,6 @@ pub(crate) fn update_settings(
     version: u64,
     spec: RouteSettingsSpec,
 ) -> Result<Outcome, ControlError> {
-    require_support(tables)?;
     let constraints: Result<Vec<Constraint>, _> = spec.constraints.iter().map(|text| text.parse()).collect();
     let constraints = constraints.map_err(ControlError::invalid)?;
     if !tables.nodes.iter().any(|node| constraints.iter().all(|constraint| constraint.is_satisfied_by(node))) {
@@ -111,11 +110,6 @@ pub(crate) fn update_settings(
         None => tx.create(RouteSettings { spec, ..RouteSettings::default() }),
     }
     Ok(Outcome::Done)
-}
-
-fn require_support(tables: &Tables) -> Result<(), ControlError> {
-    let required = tables.require_version(route::SINCE, "a route");
-    required.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error))
 }
 
 /// Chooses the newest version of each secret that the routes of `spec` only name.
@@ -147,7 +141,6 @@ pub(crate) fn check(before: &Tables, transaction: &Transaction) -> Result<(), Co
     after.apply_to_copy(transaction.clone())?;
     check_ports(&after)?;
     for service in changed.into_iter().filter(|service| !service.spec.routes.is_empty()) {
-        require_support(&after)?;
         for route in &service.spec.routes {
             check_unique(&after, service, route)?;
             check_references(&after, route, transaction.at)

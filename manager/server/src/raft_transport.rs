@@ -34,13 +34,6 @@ pub struct Envelope {
 }
 
 impl Envelope {
-    /// Returns the Raft id to which the message is addressed. If the sender did not set one,
-    /// returns the id of `store`, the local store that received the message.
-    #[must_use]
-    pub fn recipient(&self, store: &Store) -> u64 {
-        if self.to == 0 { store.raft_id() } else { self.to }
-    }
-
     /// Compares the sender's number of disaster recoveries (its incarnation) with that of `store`.
     /// Returns the store's number if they differ.
     ///

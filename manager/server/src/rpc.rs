@@ -51,7 +51,7 @@ impl GrpcServices {
             return Ok(Response::new(RaftMessage { incarnation, ..RaftMessage::default() }));
         }
         self.0.check(&info, Permission::Manager)?;
-        let answered = store.handle_rpc(envelope.recipient(store), kind, &message.body).await;
+        let answered = store.handle_rpc(envelope.to, kind, &message.body).await;
         let body = answered.map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(RaftMessage { body, incarnation: message.incarnation, to: 0 }))
     }

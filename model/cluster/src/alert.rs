@@ -28,7 +28,6 @@ pub struct AlertReceiver {
     pub error: String,
     /// The events that the receiver has not got yet, oldest first. An event, such as a rollback, is sent
     /// once and has no end.
-    #[added]
     pub events: Vec<Problem>,
 }
 

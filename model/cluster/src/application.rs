@@ -13,7 +13,6 @@ use skep_encoding::Extensible;
 use crate::id::{TaskId, ids};
 use crate::meta::Meta;
 use crate::units::Nanos;
-use crate::version::ClusterVersion;
 use crate::{CsiVolumeSpec, NetworkSpec, ServiceSpec, Timestamp};
 
 ids! {
@@ -23,8 +22,6 @@ ids! {
     ReleaseId,
 }
 
-/// The cluster version that introduced applications.
-pub const SINCE: ClusterVersion = ClusterVersion(2);
 /// Number of releases that are kept for each application. The last successful one is kept in addition.
 pub const RELEASES_MAX: usize = 10;
 /// The default for [`Rollout::timeout`].
@@ -44,10 +41,8 @@ pub struct Application {
     pub rollout: Option<Rollout>,
     /// Whether the application is being removed. It has no releases then, and is deleted with its
     /// networks, secrets and configs once its tasks have stopped.
-    #[added]
     pub removed: bool,
     /// The releases that have succeeded recently, oldest first.
-    #[added]
     pub probations: Vec<Probation>,
 }
 
@@ -167,11 +162,9 @@ pub struct ReleaseFailure {
     /// The reason why the return to the last good release failed, too. Empty if it did not.
     pub rollback_error: String,
     /// The problem that the failed service had. A rollback usually ends it.
-    #[added]
     pub problem: Option<Box<crate::problem::Problem>>,
     /// The number of the release to which the cluster has returned after the release had already
     /// succeeded. No client has seen such a rollback.
-    #[added]
     pub late_rollback_to: Option<u64>,
 }
 

@@ -118,7 +118,6 @@ pub struct RouteSettings {
     /// The CA for private names. `None` until the first route has such a name.
     pub private_ca: Option<PrivateCa>,
     /// The current key and the previous one. The API never returns them.
-    #[added]
     pub ticket_keys: Vec<TicketKey>,
 }
 

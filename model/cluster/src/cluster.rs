@@ -39,17 +39,14 @@ pub struct OrchestrationConfig {
     /// The usage of a node's disk, in percent, from which its unused images and its build cache are
     /// removed. 100: never. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[added]
     pub cleanup_threshold: Option<u8>,
     /// Time for which nodes must have been unchanged before tasks are moved to balance them. Zero or
     /// `None`: never. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[added]
     pub auto_rebalance: Option<Nanos>,
     /// Time for which a manager can be down before another node takes its place. Zero: never. Not part of
     /// Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[added]
     pub manager_down_delay: Option<Nanos>,
 }
 
@@ -254,7 +251,6 @@ pub struct Cluster {
     /// The highest version that all nodes have supported at the same time.
     pub version: ClusterVersion,
     /// The join tokens that expire, in addition to `join_tokens`.
-    #[added]
     pub temporary_tokens: Vec<TemporaryToken>,
 }
 

@@ -15,10 +15,6 @@ use crate::id::{NodeId, ids};
 use crate::meta::Meta;
 use crate::task::{Slot, Task};
 use crate::units::ByteSize;
-use crate::version::ClusterVersion;
-
-/// The cluster version that introduced managed volumes, backups and exclusive services.
-pub const SINCE: ClusterVersion = ClusterVersion(4);
 
 ids! {
     /// The ID of a managed volume. It is derived from the name.

@@ -13,7 +13,6 @@ use crate::managed_volume::{CopyId, CopyReport};
 use crate::meta::Meta;
 use crate::resources::{Platform, Resources};
 use crate::subnet::Subnet;
-use crate::task::Slot;
 use crate::units::{ByteSize, Nanos, is_zero};
 use crate::version::ClusterVersion;
 
@@ -147,36 +146,28 @@ pub struct NodeDescription {
     pub cluster_version: ClusterVersion,
     /// The reason why the node's proxy does not run although it should. Otherwise empty.
     #[serde(skip)]
-    #[added]
     pub proxy_problem: String,
     /// The node's copies of named volumes, in any state.
     #[serde(skip)]
-    #[added]
     pub copies: Vec<CopyReport>,
     /// The usage of the file system with the node's data root. Nodes only report noticeable changes.
     #[serde(skip)]
-    #[added]
     pub disk: DiskUsage,
     /// The programs of the host that listen on ports of the routing mesh.
     #[serde(skip)]
-    #[added]
     pub port_conflicts: Vec<PortConflict>,
     /// The IPv4 subnets to which the host has routes. Overlay networks must not use them.
     #[serde(skip)]
-    #[added]
     pub routed_subnets: Vec<Subnet>,
     /// The overlaps between the node's local networks and its routes that it cannot resolve itself.
     #[serde(skip)]
-    #[added]
     pub subnet_conflicts: Vec<String>,
     /// Whether the node is about to stop all its containers, or has stopped them and not returned yet.
     #[serde(skip)]
-    #[added]
     pub is_shutting_down: bool,
     /// The tasks whose containers had exited when the daemon started, for example after a reboot. They
     /// get no connections, although the node may not have reported their end yet.
     #[serde(skip)]
-    #[added]
     pub exited_tasks: BTreeSet<TaskId>,
 }
 
@@ -215,22 +206,7 @@ pub struct NodeVolume {
     /// node.
     pub has_device: bool,
     /// The ID that the volume has as a copy, or `None` if no cluster has recorded it.
-    #[added]
     pub copy: Option<CopyId>,
-}
-
-/// A record from before cluster version 4 that a slot uses a local volume of a node, or has used it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]
-pub struct VolumeUse {
-    pub volume: String,
-    /// The name of the service, which may have been removed since.
-    pub service: String,
-    pub slot: Slot,
-    /// `None` while the slot has a task on the node. Otherwise, a sequence number that is higher
-    /// for uses that ended later. It is not a time, because the clocks of leaders can differ.
-    pub ended: Option<u64>,
-    /// Whether the slot has since moved to a volume of the same name on another node.
-    pub is_outdated: bool,
 }
 
 /// A node's endpoint of the encrypted tunnels between nodes.
@@ -388,13 +364,9 @@ pub struct Node {
     /// Port of the node's QUIC endpoint at [`NodeStatus::addr`].
     #[serde(skip)]
     pub bulk_port: u16,
-    /// The records of older versions. The orchestrator turns them into named volumes.
-    #[serde(skip)]
-    pub volume_uses: BTreeSet<VolumeUse>,
     #[serde(skip)]
     pub removal: Option<NodeRemoval>,
     #[serde(skip)]
-    #[added]
     pub evacuation: Option<Evacuation>,
 }
 
@@ -410,7 +382,6 @@ impl Node {
             status: NodeStatus::default(),
             raft: None,
             bulk_port: 0,
-            volume_uses: BTreeSet::new(),
             removal: None,
             evacuation: None,
         }

@@ -56,37 +56,37 @@ macro_rules! with_object_kinds {
             }
             Application($crate::Application, $crate::ApplicationId) {
                 table: applications,
-                since: 2,
+                since: 1,
                 name: |application| Some(&application.name),
                 spec: |application| &application.rollout,
             }
             Release($crate::Release, $crate::ReleaseId) {
-                table: releases, since: 2, name: |_release| None, spec: |release| &release.spec,
+                table: releases, since: 1, name: |_release| None, spec: |release| &release.spec,
             }
             RouteSettings($crate::RouteSettings, $crate::RouteSettingsId) {
-                table: route_settings, since: 3, name: |_settings| None, spec: |settings| &settings.spec,
+                table: route_settings, since: 1, name: |_settings| None, spec: |settings| &settings.spec,
             }
             Certificate($crate::Certificate, $crate::CertificateId) {
                 table: certificates,
-                since: 3,
+                since: 1,
                 name: |certificate| Some(&certificate.host),
                 spec: |certificate| &certificate.challenge,
             }
             ManagedVolume($crate::ManagedVolume, $crate::ManagedVolumeId) {
-                table: managed_volumes, since: 4, name: |_volume| None, spec: |volume| &volume.name,
+                table: managed_volumes, since: 1, name: |_volume| None, spec: |volume| &volume.name,
             }
             BackupTarget($crate::BackupTarget, $crate::BackupTargetId) {
-                table: backup_targets, since: 4, name: |_target| None, spec: |target| &target.location,
+                table: backup_targets, since: 1, name: |_target| None, spec: |target| &target.location,
             }
             Operation($crate::Operation, $crate::OperationId) {
-                table: operations, since: 4, name: |_operation| None, spec: |operation| &operation.batch,
+                table: operations, since: 1, name: |_operation| None, spec: |operation| &operation.batch,
             }
             User($crate::User, $crate::UserId) {
-                table: users, since: 5, name: |user| Some(&user.spec.name), spec: |user| &user.spec,
+                table: users, since: 1, name: |user| Some(&user.spec.name), spec: |user| &user.spec,
             }
             AlertReceiver($crate::AlertReceiver, $crate::AlertReceiverId) {
                 table: alert_receivers,
-                since: 5,
+                since: 1,
                 name: |receiver| Some(&receiver.spec.name),
                 spec: |receiver| &receiver.spec,
             }

@@ -234,7 +234,6 @@ pub struct OverlayTask {
     /// The container's host name, if only the tasks of the same application resolve it.
     pub private_hostname: Option<String>,
     /// The targets in which the task differs from the current spec of its service. Usually empty.
-    #[added]
     pub own_targets: Targets,
 }
 

@@ -19,7 +19,6 @@ pub struct ProxySettings {
     pub cluster: ClusterId,
     pub trusted_proxies: Vec<AddressRange>,
     /// The secrets of the cluster's [`TicketKey`](crate::certificate::TicketKey)s, the newest first.
-    #[added]
     pub ticket_keys: Vec<SecretBytes>,
 }
 

@@ -14,11 +14,8 @@ use crate::name::check_service_name;
 use crate::spec_error::ServiceSpecError;
 use crate::target::Target;
 use crate::units::{ByteSize, Nanos};
-use crate::version::ClusterVersion;
 use crate::{SecretId, ServiceSpec};
 
-/// The cluster version that introduced routes and certificates.
-pub const SINCE: ClusterVersion = ClusterVersion(3);
 /// The name of the service that gives the dashboard its routes.
 pub const DASHBOARD_SERVICE: &str = "skep-dashboard";
 /// The ports on which the proxy listens: HTTP and HTTPS.
@@ -101,21 +98,17 @@ pub struct Route {
     #[serde(skip_serializing_if = "is_default")]
     pub certificate: Option<RouteSecret>,
     /// Whether the tasks serve HTTPS on `port` instead of plain HTTP. Their certificate is not checked.
-    #[added]
     #[serde(skip_serializing_if = "is_default")]
     pub container_https: bool,
     /// Maximum rate of requests from one client address to one node. Further ones get status 429.
-    #[added]
     #[serde(skip_serializing_if = "is_default")]
     pub rate_limit: Option<RequestRate>,
     /// Maximum number of open requests from one client address to one node. Further ones get status 429.
-    #[added]
     #[serde(skip_serializing_if = "is_default")]
     pub concurrency_limit: Option<NonZeroU32>,
     /// Maximum time for which a task that should stop may finish its requests before it gets its stop
     /// signal. The longest time of a service's routes applies to all of them. Default: 30 s.
     #[serde(skip_serializing_if = "is_default")]
-    #[added]
     pub drain_timeout: Option<Nanos>,
 }
 

@@ -6,10 +6,8 @@ use std::str::FromStr;
 
 use skep_encoding::Extensible;
 
-use crate::{ClusterVersion, Node, ServiceMode, ServiceSpec, Timestamp};
+use crate::{Node, ServiceMode, ServiceSpec, Timestamp};
 
-/// The cluster version that introduced these settings, and rebalancing.
-pub const SINCE: ClusterVersion = ClusterVersion(6);
 /// The service label with an [`Autoscale`], such as `min=2,max=10,cpu=70%`.
 pub const AUTOSCALE_LABEL: &str = "skep.autoscale";
 /// The service label with a [`Locality`]: `node` or `zone`.

@@ -7,10 +7,7 @@ use skep_encoding::Extensible;
 
 use crate::spec_error::ServiceSpecError;
 use crate::units::Nanos;
-use crate::{ClusterVersion, Service, ServiceSpec, Timestamp};
-
-/// The cluster version that introduced [`Schedule::timeout`].
-pub const TIMEOUT_SINCE: ClusterVersion = ClusterVersion(7);
+use crate::{Service, ServiceSpec, Timestamp};
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 const CRON_LEN_MAX: usize = 256;
@@ -30,7 +27,6 @@ pub struct Schedule {
     /// The time after which a run is stopped and counts as failed, measured from the start of its first
     /// task. Default: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[added]
     pub timeout: Option<Nanos>,
 }
 
@@ -103,7 +99,6 @@ pub struct JobRun {
     pub ended_at: Option<Timestamp>,
     pub state: RunState,
     /// Whether the run has failed because it reached [`Schedule::timeout`].
-    #[added]
     pub timed_out: bool,
 }
 

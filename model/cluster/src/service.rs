@@ -48,15 +48,12 @@ pub struct ServiceSpec {
     /// The times at which a job runs. Without a schedule, it runs when it is created or updated. Not
     /// part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[added]
     pub schedule: Option<Schedule>,
     /// The host names and paths under which the cluster serves the service. Not part of Docker's API.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[added]
     pub routes: Vec<Route>,
     /// The backups and standby copies of the service's volumes. Not part of Docker's API.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[added]
     pub volume_policies: Vec<VolumePolicy>,
 }
 
@@ -104,7 +101,6 @@ pub struct UpdateConfig {
     /// Whether a start-first update stops the old task first if no node has room for both. Not part
     /// of Docker's API.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[added]
     pub stop_first_if_full: bool,
 }
 
@@ -252,21 +248,16 @@ pub struct Service {
     pub awaits_dependencies: bool,
     /// Whether the service is stopped. It keeps its spec, addresses and logs, but runs no tasks.
     #[serde(skip)]
-    #[added]
     pub stopped: bool,
     #[serde(skip)]
-    #[added]
     pub schedule_status: ScheduleStatus,
     /// Present if this is the temporary job of a one-off container.
     #[serde(skip)]
-    #[added]
     pub one_off: Option<OneOff>,
     /// The tasks that the current update moves to other nodes. Empty unless the cluster is rebalanced.
     #[serde(skip)]
-    #[added]
     pub moving: BTreeSet<crate::TaskId>,
     #[serde(skip)]
-    #[added]
     pub scaling: crate::scaling::ScalingStatus,
 }
 

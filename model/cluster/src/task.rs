@@ -94,19 +94,15 @@ pub struct TaskStatus {
     pub port_status: PortStatus,
     /// TCP ports on which the running task accepts connections from other tasks.
     #[serde(skip)]
-    #[added]
     pub listening_ports: Vec<u16>,
     /// TCP ports on which the running task only accepts connections from its own container.
     #[serde(skip)]
-    #[added]
     pub loopback_ports: Vec<u16>,
     /// The kind of the failure that `error` describes.
     #[serde(skip)]
-    #[added]
     pub failure: FailureKind,
     /// Set if the task has ended for a reason other than its program or its spec.
     #[serde(skip)]
-    #[added]
     pub interruption: Option<Interruption>,
 }
 
@@ -190,12 +186,10 @@ pub struct TaskSpec {
     /// Names of services whose volumes the task shares. The task runs on the node of their first
     /// replica. Not part of Docker's API.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[added]
     pub colocated_with: Vec<String>,
     /// Whether the task only runs while it holds a lease, so that its replica never runs twice. Not
     /// part of Docker's API.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    #[added]
     pub exclusive: bool,
 }
 
@@ -414,17 +408,14 @@ pub struct Task {
     /// The TCP ports of the task that this one replaces in a start-first update. It only counts as
     /// running once it listens on them, so that no request is refused.
     #[serde(skip)]
-    #[added]
     pub awaited_ports: Vec<u16>,
     /// How routes and published ports reach the task. They follow the service's spec until an update
     /// makes the task outdated.
     #[serde(skip)]
-    #[added]
     pub targets: Targets,
     /// The longest time for which the stop signal waits for open requests. The leader sets it when it
     /// stops the task. Default: [`DRAIN_TIMEOUT_DEFAULT`](crate::route::DRAIN_TIMEOUT_DEFAULT).
     #[serde(skip)]
-    #[added]
     pub drain_timeout: Option<Nanos>,
 }
 

@@ -8,11 +8,7 @@ use skep_encoding::Extensible;
 
 use crate::id::ids;
 use crate::meta::Meta;
-use crate::version::ClusterVersion;
 use crate::{SecretBytes, Timestamp};
-
-/// The cluster version that introduced users, alerts and join tokens with limits.
-pub const SINCE: ClusterVersion = ClusterVersion(5);
 
 ids! {
     /// The ID of a user. A new user of the same name has another one.

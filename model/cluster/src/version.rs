@@ -60,13 +60,7 @@ impl ClusterVersion {
     /// The highest version that this build supports.
     ///
     /// 1. The first release.
-    /// 2. Applications and their releases.
-    /// 3. Routes and their certificates.
-    /// 4. Named volumes, backups and exclusive services.
-    /// 5. Users, alerts and join tokens with limits.
-    /// 6. Rebalancing, autoscaling, and the preference for nearby tasks.
-    /// 7. Targets for each task, and time-outs for scheduled runs.
-    pub const LATEST: Self = Self(7);
+    pub const LATEST: Self = Self(1);
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

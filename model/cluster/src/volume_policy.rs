@@ -101,7 +101,7 @@ pub struct StandbyPolicy {
 }
 
 impl ServiceSpec {
-    /// Returns whether the spec has settings that need [`crate::managed_volume::SINCE`].
+    /// Returns whether the spec has backups or standby copies, or is exclusive.
     #[must_use]
     pub fn protects_data(&self) -> bool {
         self.task_template.exclusive || !self.volume_policies.is_empty()

@@ -1,9 +1,10 @@
 //! Tests that this version can read objects stored by older versions.
 //!
-//! `stored/objects.bin` was written by the first build with encoding format 3 and must not change.
+//! `stored/objects.bin` was written at cluster version 1, with `SKEP_UPDATE_STORED=1`, and must not change.
 //! If this test fails, an upgrade would make the state of existing swarms unreadable.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
 
 use skep_model::attachment::NetworkAttachment;
 use skep_model::cluster::{Cluster, ClusterSpec, JoinTokens, RootCa};
@@ -106,7 +107,6 @@ fn node() -> Node {
         status: NodeStatus { state: NodeState::Ready, addr: "10.99.0.1".into(), ..NodeStatus::default() },
         raft: Some(RaftMember { raft_id: 5, addr: "10.99.0.1:2377".into() }),
         bulk_port: 7946,
-        volume_uses: BTreeSet::new(),
         removal: None,
         evacuation: None,
     }
@@ -213,7 +213,8 @@ fn network() -> Network {
     }
 }
 
-/// Returns one object of each kind, with a value in every field that existed in the first build.
+/// Returns one object of each of Docker's kinds. A field that is added later has its default value here.
+/// The stored cluster of the system tests has the other kinds.
 fn objects() -> Vec<Object> {
     let secret = SecretSpec {
         name: "s".into(),
@@ -246,6 +247,10 @@ fn objects() -> Vec<Object> {
 
 #[test]
 fn objects_stored_by_the_first_release_are_readable() {
+    if std::env::var_os("SKEP_UPDATE_STORED").is_some() {
+        let mut file = std::fs::File::create_new(STORED).expect("stored objects are never replaced");
+        file.write_all(&encoding::encode(&objects())).expect("the file is written");
+    }
     let stored = std::fs::read(STORED).expect("the file is there");
     let read: Vec<Object> = encoding::decode(&stored).expect("this build reads it");
     assert_eq!(read, objects());
@@ -253,7 +258,7 @@ fn objects_stored_by_the_first_release_are_readable() {
 
 #[test]
 fn truncated_or_corrupt_objects_cause_no_panic() {
-    let stored = std::fs::read(STORED).expect("the file is there");
+    let stored = encoding::encode(&objects());
     for len in 0..stored.len() {
         assert!(encoding::decode::<Vec<Object>>(&stored[..len]).is_err(), "cut at {len}");
     }
@@ -263,12 +268,4 @@ fn truncated_or_corrupt_objects_cause_no_panic() {
         // Many changes result in another valid value. This only checks that there is no panic.
         let _ = encoding::decode::<Vec<Object>>(&changed);
     }
-}
-
-/// Writes the stored objects. Only run this for a new kind of object or a new format version, never
-/// for a new field: `cargo test -- --ignored write`.
-#[test]
-#[ignore = "writes what the other tests read"]
-fn write() {
-    std::fs::write(STORED, encoding::encode(&objects())).expect("the file is written");
 }

@@ -264,7 +264,7 @@ pub struct Assignments {
     #[prost(bytes = "vec", repeated, tag = "10")]
     pub removed_volumes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     /// Encoded VolumeOrders of `skep_model::work`, which replace the earlier ones. Empty if they have
-    /// not changed. A complete set only lacks them in a cluster before version 4.
+    /// not changed. A complete set always has them.
     #[prost(bytes = "vec", tag = "11")]
     pub volume_orders: ::prost::alloc::vec::Vec<u8>,
 }
@@ -291,7 +291,7 @@ pub struct RaftMessage {
     /// The sender's Cluster::incarnation, or 0 if it has none yet. If the receiver's differs, the reply has no body.
     #[prost(uint64, tag = "2")]
     pub incarnation: u64,
-    /// Raft id of the manager that should receive the request. Older versions send 0.
+    /// Raft id of the manager that should receive the request. 0 in a reply.
     #[prost(uint64, tag = "3")]
     pub to: u64,
 }
@@ -309,7 +309,7 @@ pub struct ReadIndexRequest {}
 pub struct ReadIndexReply {
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Raft ids of the managers that the leader can reach. Older versions leave it empty.
+    /// Raft ids of the managers that the leader can reach.
     #[prost(uint64, repeated, tag = "2")]
     pub reachable: ::prost::alloc::vec::Vec<u64>,
 }

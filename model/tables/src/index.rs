@@ -109,7 +109,7 @@ impl Indexed for Node {
         let description = &self.description;
         let is_leaving = matches!(self.removal, Some(NodeRemoval::InProgress(_)))
             || matches!(self.evacuation, Some(Evacuation::InProgress { .. }));
-        let has_volumes = description.volumes.len() + description.copies.len() + self.volume_uses.len() > 0;
+        let has_volumes = !description.volumes.is_empty() || !description.copies.is_empty();
         let tunnel_keys = description.data_path.iter().flat_map(|path| &path.keys);
         let tunnel_keys = tunnel_keys.filter_map(|key| key.first_chunk().copied().map(Key::TunnelKey));
         let others = those_that_apply([

@@ -30,7 +30,7 @@ fn copy_on(node: Option<&Node>) -> api::VolumeCopy {
 fn describe(tables: &Tables, catalog: &Catalog<'_>, name: &str) -> api::ManagedVolume {
     let empty = ManagedVolume::new(name);
     let volume = catalog.get(name).unwrap_or(&empty);
-    // Before cluster version 4, the catalog derives records that commands cannot change.
+    // The catalog also has records that the leader has not stored yet. Commands cannot change these.
     let is_recorded = tables.managed_volumes.get(volume.id).is_some();
     let copies = volume.copies.iter().map(|copy| {
         let node = tables.nodes.get(copy.node);

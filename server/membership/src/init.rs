@@ -104,7 +104,6 @@ impl Swarm {
             status: NodeStatus::default(),
             raft: None,
             bulk_port: BULK_PORT,
-            volume_uses: BTreeSet::new(),
             removal: None,
             evacuation: None,
         };

@@ -26,17 +26,14 @@ pub struct NodeStateFile {
     pub(crate) advertise: String,
     pub managers: Vec<String>,
     /// The IDs of the managers. Only they can tell this node a new address.
-    #[serde(default)]
     pub(crate) manager_ids: BTreeSet<NodeId>,
     /// The network interfaces that had the addresses in this file, as far as these belong to this host.
-    #[serde(default)]
     pub(crate) interfaces: BTreeMap<IpAddr, Interface>,
     /// The node's id in the Raft group. A new one is generated at each promotion.
     pub(crate) raft_id: u64,
     /// Whether the node is a member of the Raft group.
     pub(crate) in_raft: bool,
     /// The address of this node's data path. Empty to use the advertised address.
-    #[serde(default)]
     pub(crate) data_path_addr: String,
     pub(crate) data_path_port: u16,
     /// Whether the cluster still lacks objects of the backup from which it is being restored.

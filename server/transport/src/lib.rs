@@ -283,7 +283,7 @@ impl BulkEndpoint {
         for _ in 0..parts {
             received.push(Bytes::from(read_frame(&mut recv, FRAME_LEN_MAX).await?));
         }
-        let reply = store.handle_snapshot(envelope.recipient(&store), &header, received).await?;
+        let reply = store.handle_snapshot(envelope.to, &header, received).await?;
         write_frame(&mut send, &reply).await?;
         Ok(send.finish()?)
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::application::{
-    self, ApplicationSpec, Fallback, Origin, RELEASES_MAX, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
+    ApplicationSpec, Fallback, Origin, RELEASES_MAX, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
 use skep_model::name::check_object_name;
 use skep_model::units::Nanos;
@@ -60,8 +60,6 @@ pub(crate) fn deploy(
     now: Timestamp,
 ) -> Result<Transaction, ControlError> {
     let Deployment { application: name, mut spec, secrets, configs, removed, based_on, force, options } = deployment;
-    let upgrade = tables.require_version(application::SINCE, "an application");
-    upgrade.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error))?;
     check_names(&name, &spec)?;
     let application = tables.applications.by_name(&name);
     let current = application.and_then(|application| release(tables, application, application.current));

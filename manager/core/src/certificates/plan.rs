@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use skep_model::certificate::{AcmeAccount, Attempt, Order, PrivateCa, TicketKey};
-use skep_model::route::{self, is_private_name};
+use skep_model::route::is_private_name;
 use skep_model::{
     Certificate, CertificateId, ClusterId, Meta, Node, NodeId, NodeState, ObjectKey, RouteSettings, SecretBytes,
     Timestamp,
@@ -48,7 +48,7 @@ pub fn plan(tables: &Tables, applied: &dyn Fn(NodeId) -> u64, now: Timestamp) ->
     let (mut tx, hosts) = (Transaction::new(now), wanted_hosts(tables));
     let serves_https = routes::all(tables).any(|(_, route)| !route.http_only);
     let has_work = serves_https || !tables.certificates.is_empty();
-    let Some(cluster) = tables.cluster().filter(|cluster| has_work && cluster.version >= route::SINCE) else {
+    let Some(cluster) = tables.cluster().filter(|_| has_work) else {
         return (tx, Plan::default());
     };
     let stored = tables.route_settings.iter().next();

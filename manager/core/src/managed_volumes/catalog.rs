@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 use skep_model::container::Mount;
-use skep_model::managed_volume::{CopyReport, CopyState, SINCE, VolumeCopy, VolumeUser};
+use skep_model::managed_volume::{CopyReport, CopyState, VolumeCopy, VolumeUser};
 use skep_model::task::Slot;
 use skep_model::{
     BackupTarget, CopyId, ManagedVolume, ManagedVolumeId, Node, NodeId, NodeState, Object, ObjectKey, Task, TaskState,
@@ -62,9 +62,6 @@ pub(super) fn rejoined_host<'a>(tables: &'a Tables, copy: &VolumeCopy) -> Option
 }
 
 /// The managed volumes of a cluster.
-///
-/// Before cluster version 4, the store cannot have these records. They are then derived again for
-/// each plan, from the tasks and from the records of older versions.
 #[derive(Debug)]
 pub struct Catalog<'a> {
     pub(super) tables: &'a Tables,
@@ -76,7 +73,6 @@ impl<'a> Catalog<'a> {
     pub fn new(tables: &'a Tables) -> Self {
         let volumes = tables.managed_volumes.iter().map(|volume| (volume.name.clone(), volume.clone())).collect();
         let mut catalog = Self { tables, volumes };
-        catalog.convert_old_records();
         let mut tasks: Vec<&Task> = tables.tasks.find(Key::Volumes).map(AsRef::as_ref).collect();
         tasks.retain(|task| task.status.state >= TaskState::Assigned);
         tasks.sort_by_key(|task| (task.is_runnable(), task.meta.spec_version));
@@ -154,29 +150,10 @@ impl<'a> Catalog<'a> {
         Arc::make_mut(self.volumes.entry(name.to_owned()).or_insert_with(|| Arc::new(ManagedVolume::new(name))))
     }
 
-    fn convert_old_records(&mut self) {
-        let tables = self.tables;
-        for node in tables.nodes.find(Key::Volumes) {
-            let uses = node.volume_uses.iter().filter(|used| stored(tables, &used.volume).is_none());
-            for used in uses.filter(|used| node.description.volume(&used.volume).is_some()) {
-                let volume = self.edit(&used.volume);
-                if volume.copies.iter().all(|copy| copy.node != node.id) {
-                    let copy = new_copy(tables, &used.volume, node, CopyState::Outdated);
-                    volume.copies.push(VolumeCopy { is_unconfirmed: true, ..copy });
-                }
-                for copy in volume.copies.iter_mut().filter(|copy| copy.node == node.id && !used.is_outdated) {
-                    copy.state = CopyState::Current;
-                    copy.users.insert(VolumeUser { service: used.service.clone(), slot: used.slot });
-                }
-            }
-        }
-    }
-
     /// Records the copies of assigned tasks that the store lacks. Returns the volumes that unfinished
     /// tasks use, each with its node.
     fn record_tasks(&mut self, tasks: &[&Task]) -> BTreeSet<(String, NodeId)> {
         let (tables, mut in_use) = (self.tables, BTreeSet::new());
-        let has_records = tables.require_version(SINCE, "").is_ok();
         for task in tasks {
             let Some(node) = task.node_id.and_then(|id| tables.nodes.get(id)) else { continue };
             for (name, mount) in named_mounts(task) {
@@ -188,7 +165,7 @@ impl<'a> Catalog<'a> {
                     }
                     None if task.is_runnable() => true,
                     None => {
-                        let is_known = has_records && self.get(&name).is_some();
+                        let is_known = self.get(&name).is_some();
                         !is_known && node.description.volume(&name).is_some_and(|found| found.copy.is_none())
                     }
                 };
@@ -274,9 +251,6 @@ impl<'a> Catalog<'a> {
 
     /// Adds the changed records to a transaction.
     pub(crate) fn write(self, transaction: &mut Transaction) {
-        if self.tables.require_version(SINCE, "").is_err() {
-            return;
-        }
         for volume in self.volumes.into_values() {
             let is_empty = volume.copies.is_empty() && volume.backups.is_empty();
             match self.tables.managed_volumes.get(volume.id) {
@@ -288,9 +262,6 @@ impl<'a> Catalog<'a> {
                 Some(before) if Arc::ptr_eq(before, &volume) || *before == volume => {}
                 Some(_) => transaction.update(Object::ManagedVolume(volume)),
             }
-        }
-        for node in self.tables.nodes.find(Key::Volumes).filter(|node| !node.volume_uses.is_empty()) {
-            transaction.update(Node { volume_uses: BTreeSet::new(), ..Node::clone(node) });
         }
     }
 }

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::backup::{Backup, Location};
-use skep_model::managed_volume::{CopyState, SINCE, VolumeCopy};
+use skep_model::managed_volume::{CopyState, VolumeCopy};
 use skep_model::operation::{Phase, Request, RestoredVolume};
 use skep_model::units::ByteSize;
 use skep_model::{
     CopyId, Extensible, ManagedVolume, NodeId, NodeState, Operation, OperationId, SecretBytes, TaskState, Timestamp,
 };
-use skep_tables::{Tables, Transaction, TransactionError};
+use skep_tables::{Tables, Transaction};
 
 use super::catalog::{Catalog, new_copy, older_copies, stored, target};
 use super::evacuation::{self, DrainMode};
@@ -106,7 +106,6 @@ pub(crate) fn execute(
     command: VolumeCommand,
     now: Timestamp,
 ) -> Result<(Transaction, Outcome), ControlError> {
-    tables.require_version(SINCE, "this command").map_err(TransactionError::UpgradeNeeded)?;
     let mut draft = Draft::new(tables, now);
     let requests = match command {
         VolumeCommand::Remove { volumes, copies } => {

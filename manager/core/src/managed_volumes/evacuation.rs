@@ -2,12 +2,12 @@
 //!
 //! The node stays active until then. If a move fails, its service can therefore start there again.
 
-use skep_model::managed_volume::{SINCE, VolumeCopy};
+use skep_model::managed_volume::VolumeCopy;
 use skep_model::node::{Evacuation, NodeRemoval, RemovalRequest};
 use skep_model::operation::{Phase, Request};
 use skep_model::units::ByteSize;
 use skep_model::{Availability, Extensible, Node, NodeId, NodeState, Operation, OperationId, Timestamp};
-use skep_tables::{Key, Tables, Transaction, TransactionError};
+use skep_tables::{Key, Tables, Transaction};
 
 use super::catalog::{Catalog, derive_id, stored};
 use super::choice::is_replica;
@@ -54,7 +54,6 @@ pub(crate) fn begin(
     batch: u128,
     removal: Option<RemovalRequest>,
 ) -> Result<Node, ControlError> {
-    tables.require_version(SINCE, "moving a volume").map_err(TransactionError::UpgradeNeeded)?;
     in_the_way(tables, node).into_iter().try_for_each(|(name, copy)| move_away(tables, &name, copy).map(drop))?;
     let batch = match &node.evacuation {
         Some(Evacuation::InProgress { batch, .. }) => *batch,

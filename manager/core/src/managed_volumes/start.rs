@@ -138,7 +138,7 @@ fn prepare_promotion(tables: &Tables, name: &str, id: CopyId) -> Result<Start, C
     let refuse = |reason: String| ControlError::invalid(format!("cannot promote a copy of volume {name}: {reason}"));
     let volume = find(tables, name)?;
     let copy = older_copies(volume).find(|copy| copy.id == id).ok_or_else(|| refuse("it no longer exists".into()))?;
-    // Copies with the same time were made together. Those of older versions have no time.
+    // Copies with the same time were made together.
     let is_twin = |other: &&VolumeCopy| {
         let is_same_time = other.data_time == copy.data_time && copy.data_time != skep_model::Timestamp::NEVER;
         (other.node, other.state) == (copy.node, copy.state) && is_same_time

@@ -42,10 +42,6 @@ pub(crate) fn update(
     orchestration.auto_rebalance = orchestration.auto_rebalance.or(cluster.spec.orchestration.auto_rebalance);
     orchestration.manager_down_delay =
         orchestration.manager_down_delay.or(cluster.spec.orchestration.manager_down_delay);
-    if orchestration.auto_rebalance.or(orchestration.manager_down_delay).is_some() {
-        let required = tables.require_version(skep_model::scaling::SINCE, "rebalancing or replacing managers");
-        required.map_err(skep_tables::TransactionError::UpgradeNeeded)?;
-    }
     let encryption = &mut spec.encryption_config.overlay_encryption;
     *encryption = encryption.or(cluster.spec.encryption_config.overlay_encryption);
     let mut cluster = (**cluster).clone();
@@ -135,22 +131,6 @@ mod tests {
         let age = Duration::from_secs((20 * 365 - days) * 24 * 3600);
         let (root, key_pem) = RootAuthority::generate(now - age).unwrap();
         RootCa { certificate_pem: root.certificate_pem().to_owned(), key_pem, cross_signed_pem: String::new() }
-    }
-
-    #[test]
-    fn settings_that_older_nodes_do_not_know_need_an_upgrade() {
-        let since = skep_model::scaling::SINCE.0;
-        for (version, is_accepted) in [(since - 1, false), (since, true)] {
-            let (mut tables, mut tx) = (Tables::default(), Transaction::new(Timestamp::NEVER));
-            tx.create(Cluster { version: skep_model::ClusterVersion(version), ..fixtures::cluster() });
-            tables.apply_for_test(1, tx).unwrap();
-            let mut spec = ClusterSpec::default();
-            spec.orchestration.auto_rebalance = Some(skep_model::cluster::OrchestrationConfig::MANAGER_DOWN_DELAY);
-            let (root_key, now) = (SecretBytes::default(), Timestamp::NEVER);
-            let rotate = KeyRotation { worker: false, manager: false, unlock_key: false, root_key, now };
-            let updated = update(&tables, &mut Transaction::new(now), 1, spec, &rotate);
-            assert_eq!(updated.is_ok(), is_accepted, "{:?}", updated.err());
-        }
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeRemoval;
-use skep_model::scaling::SINCE;
 use skep_model::{Node, NodeId, NodeRole, NodeSpec, NodeState, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
@@ -70,11 +69,7 @@ pub fn replace_lost(
             && node.accepts_tasks()
             && node.spec.allows_auto_promotion()
     });
-    let lost = tables
-        .nodes
-        .find(Key::Manager)
-        .find(is_lost)
-        .filter(|_| !delay.is_zero() && tables.require_version(SINCE, "").is_ok());
+    let lost = tables.nodes.find(Key::Manager).find(is_lost).filter(|_| !delay.is_zero());
     let pair = lost.and_then(|lost| Some((lost, candidates.next()?)));
     let Some((lost, other)) = pair.filter(|(lost, _)| quorum.check_demotion(tables, lost.id).is_ok()) else {
         return (tx, None);
@@ -87,15 +82,15 @@ pub fn replace_lost(
 
 #[cfg(test)]
 mod tests {
+    use skep_model::fixtures;
     use skep_model::node::{AUTO_PROMOTE_LABEL, RaftMember, testing};
-    use skep_model::{Cluster, ClusterVersion, fixtures};
 
     use super::*;
 
     /// Returns the node that replaces the silent manager `n3`. `change` is applied to the only worker.
-    fn replacement(version: ClusterVersion, change: fn(&mut Node)) -> Option<String> {
+    fn replacement(change: fn(&mut Node)) -> Option<String> {
         let (mut tables, mut tx) = (Tables::default(), Transaction::new(Timestamp::NEVER));
-        tx.create(Cluster { version, ..fixtures::cluster() });
+        tx.create(fixtures::cluster());
         for raft_id in 1..=3 {
             let mut node = testing::node(u128::from(raft_id));
             node.spec.role = NodeRole::Manager;
@@ -115,14 +110,9 @@ mod tests {
 
     #[test]
     fn lost_manager_is_replaced_only_by_a_trusted_node_that_stays() {
-        assert_eq!(replacement(SINCE, |_| {}).as_deref(), Some("n4"));
-        assert_eq!(replacement(SINCE, |node| node.spec.labels.clear()), None);
-        assert_eq!(replacement(SINCE, |node| node.removal = Some(NodeRemoval::Failed(String::new()))), None);
-    }
-
-    #[test]
-    fn lost_manager_is_not_replaced_during_an_upgrade() {
-        assert_eq!(replacement(ClusterVersion(SINCE.0 - 1), |_| {}), None);
+        assert_eq!(replacement(|_| {}).as_deref(), Some("n4"));
+        assert_eq!(replacement(|node| node.spec.labels.clear()), None);
+        assert_eq!(replacement(|node| node.removal = Some(NodeRemoval::Failed(String::new()))), None);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{JobStatus, Meta, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
 use skep_tables::{Tables, Transaction};
 
-use super::service_state::{load, require_support};
+use super::service_state::load;
 use crate::outcome::{ControlError, Outcome};
 
 /// The job's name consists of at most this many characters of the service's name and of its own id.
@@ -25,7 +25,6 @@ pub(crate) fn create(
     origin: ServiceId,
     request: OneOffSpec,
 ) -> Result<Outcome, ControlError> {
-    require_support(tables, "a one-off container")?;
     let origin = load(tables, origin)?;
     let slot = choose_slot(tables, &origin, request.replica)?;
     let (name, suffix) = (&origin.spec.name, id.to_string());

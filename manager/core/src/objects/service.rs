@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skep_model::container::{MountKind, Privileges};
-use skep_model::managed_volume::{self, VolumeUser};
+use skep_model::managed_volume::VolumeUser;
 use skep_model::service::{Endpoint, UpdateState};
 use skep_model::spec_error::ServiceSpecError;
 use skep_model::task::Slot;
@@ -50,12 +50,10 @@ pub fn create(
     }
     spec.validate()?;
     spec.keep_scaled_replicas(spec.mode);
-    service_state::check_schedule(tables, &spec)?;
     routes::resolve_secrets(tables, &mut spec)?;
     check_references(tables, &spec)?;
     network::resolve(tables, &mut spec)?;
     check_volumes(tables, None, &spec)?;
-    check_cluster_version(tables, &spec)?;
     if let Some(other) = tables.services.by_name(&spec.name) {
         return Err(ControlError::new(
             ControlErrorKind::Conflict,
@@ -84,29 +82,6 @@ pub fn create(
         removed: false,
     });
     Ok(Outcome::Created(id.to_string()))
-}
-
-/// Fails if the spec has a setting that some nodes are too old to understand.
-fn check_cluster_version(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
-    if matches!(spec.autoscale(), Ok(Some(_))) || matches!(spec.locality(), Ok(Some(_))) {
-        let required =
-            tables.require_version(skep_model::scaling::SINCE, "autoscaling or a preference for nearby tasks");
-        return required.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error));
-    }
-    if spec.protects_data() {
-        let required =
-            tables.require_version(managed_volume::SINCE, "a backup, a standby copy or an exclusive service");
-        return required.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error));
-    }
-    let feature = if spec.task_template.owners().next().is_some() {
-        "sharing the network or the volumes of another service"
-    } else if spec.task_template.images().count() > 1 {
-        "mounting an image or an uploaded directory in a service"
-    } else {
-        return Ok(());
-    };
-    let required = tables.require_version(skep_model::ClusterVersion(2), feature);
-    required.map_err(|error| ControlError::new(ControlErrorKind::Conflict, error))
 }
 
 /// Fails if the placement constraints of a replicated service exclude the nodes that have its local
@@ -205,13 +180,11 @@ pub(crate) fn update(
         }
         ServiceChange::Spec(mut spec) => {
             spec.validate()?;
-            service_state::check_schedule(tables, &spec)?;
             routes::resolve_secrets(tables, &mut spec)?;
             check_references(tables, &spec)?;
             check_unchangeable(&service.spec, &spec)?;
             network::resolve(tables, &mut spec)?;
             check_volumes(tables, Some(before), &spec)?;
-            check_cluster_version(tables, &spec)?;
             service.awaits_dependencies = !spec.depends_on.is_empty();
             keep_default_privileges(&service.spec, &mut spec);
             let is_proven = !before.moving.is_empty() || only_lacks_nodes(tables, before);

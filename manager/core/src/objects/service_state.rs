@@ -2,27 +2,11 @@
 
 use std::sync::Arc;
 
-use skep_model::schedule::{ScheduleStatus, TIMEOUT_SINCE};
-use skep_model::{ClusterVersion, Service, ServiceId, ServiceSpec, TaskState, Timestamp};
-use skep_tables::{Tables, Transaction, TransactionError};
+use skep_model::schedule::ScheduleStatus;
+use skep_model::{Service, ServiceId, TaskState, Timestamp};
+use skep_tables::{Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
-
-/// Fails if some node is too old for stopped services, schedules and one-off containers.
-pub(crate) fn require_support(tables: &Tables, feature: &str) -> Result<(), ControlError> {
-    tables.require_version(ClusterVersion(2), feature).map_err(|error| TransactionError::UpgradeNeeded(error).into())
-}
-
-/// Fails if the spec has a schedule, and some node is too old for that.
-pub(crate) fn check_schedule(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
-    let Some(schedule) = &spec.schedule else { return Ok(()) };
-    if schedule.timeout.is_some() {
-        tables
-            .require_version(TIMEOUT_SINCE, "the timeout of a scheduled job")
-            .map_err(TransactionError::UpgradeNeeded)?;
-    }
-    require_support(tables, "a scheduled job")
-}
 
 /// Returns a copy of a service that has not been removed.
 pub(crate) fn load(tables: &Tables, id: ServiceId) -> Result<Service, ControlError> {
@@ -46,7 +30,6 @@ pub(crate) fn after_update(before: &Service, service: &mut Service, now: Timesta
 }
 
 pub(crate) fn stop(tables: &Tables, tx: &mut Transaction, id: ServiceId) -> Result<Outcome, ControlError> {
-    require_support(tables, "stopping a service")?;
     tx.update(Service { stopped: true, update_status: None, ..load(tables, id)? });
     Ok(Outcome::Done)
 }

@@ -11,9 +11,9 @@ use std::time::Duration;
 use skep_model::container::MountKind;
 use skep_model::service::{UpdateOrder, UpdateState};
 use skep_model::task::RestartCondition;
-use skep_model::{NodeId, Service, ServiceId, ServiceMode, Task, TaskId, TaskState, Timestamp, scaling};
+use skep_model::{NodeId, Service, ServiceId, ServiceMode, Task, TaskId, TaskState, Timestamp};
 use skep_scheduler::{ClusterView, Group, place};
-use skep_tables::{Key, Tables, Transaction, TransactionError};
+use skep_tables::{Key, Tables, Transaction};
 
 use super::placement::{group_of, requirements};
 use super::service_plan::is_dirty;
@@ -42,14 +42,13 @@ pub fn moves(tables: &Tables) -> Vec<Move> {
 
 /// Starts the moves of `skep rebalance`.
 pub(crate) fn start(tables: &Tables, tx: &mut Transaction) -> Result<Outcome, ControlError> {
-    tables.require_version(scaling::SINCE, "rebalancing").map_err(TransactionError::UpgradeNeeded)?;
     write(tables, tx, moves(tables));
     Ok(Outcome::Done)
 }
 
 /// Returns the time for which the nodes must be unchanged before automatic moves, if these are enabled.
 pub fn automatic_delay(tables: &Tables) -> Option<Duration> {
-    let cluster = tables.cluster().filter(|cluster| cluster.version >= scaling::SINCE)?;
+    let cluster = tables.cluster()?;
     cluster.spec.orchestration.auto_rebalance.map(|delay| delay.duration()).filter(|delay| !delay.is_zero())
 }
 

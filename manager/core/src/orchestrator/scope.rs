@@ -85,8 +85,7 @@ impl Scope {
     pub(super) fn add_change(&mut self, tables: &Tables, change: &Change, now: Timestamp) {
         match (&change.before, &change.after) {
             (Some(Object::Node(before)), Some(Object::Node(after))) if !affects_tasks(before, after) => {
-                let has_volumes = |node: &Node| !node.volume_uses.is_empty() || node.evacuation.is_some();
-                let is_relevant = before.description.copies != after.description.copies || has_volumes(after);
+                let is_relevant = before.description.copies != after.description.copies || after.evacuation.is_some();
                 self.events.extend((is_relevant || before.raft != after.raft).then_some(Event::Volumes));
             }
             (Some(Object::Cluster(_)), Some(Object::Cluster(_))) => drop(self.events.insert(Event::Volumes)),

@@ -5,20 +5,18 @@ use std::time::Duration;
 
 use skep_model::port::Protocol;
 use skep_model::problem::Problem;
-use skep_model::{Service, Task, TaskState, Timestamp, user};
-use skep_tables::Tables;
+use skep_model::{Service, Task, TaskState, Timestamp};
 
 /// How long a task may run without listening on any port.
 pub(super) const START_TIME: Duration = Duration::from_secs(120);
 
 /// Explains why connections to a running task are refused.
-pub(super) fn wrong_port(tables: &Tables, service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {
+pub(super) fn wrong_port(service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {
     let spec = &service.spec;
     let published = spec.ingress_ports().chain(spec.host_ports()).filter(|port| port.protocol == Protocol::Tcp);
     let published: BTreeSet<u16> = published.map(|port| port.target_port).collect();
     let routed: BTreeSet<u16> = spec.routes.iter().map(|route| route.port).filter(|&port| port != 0).collect();
-    // Older nodes do not report all ports.
-    if published.is_empty() && routed.is_empty() || tables.require_version(user::SINCE, "").is_err() {
+    if published.is_empty() && routed.is_empty() {
         return None;
     }
     let running = tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running);

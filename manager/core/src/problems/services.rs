@@ -134,7 +134,7 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
     } else if let Some(reason) = runs::timed_out(service) {
         add("runs", format!("job {name} has failed"), reason);
     }
-    if let Some(reason) = ports::wrong_port(tables, service, &tasks, now) {
+    if let Some(reason) = ports::wrong_port(service, &tasks, now) {
         add("ports", format!("service {name} cannot be reached"), reason);
     }
     problems

@@ -8,9 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_manager_core::managed_volumes;
 use skep_model::csi_volume::{PublishState, PublishStatus, VolumeAssignment, VolumeInfo};
 use skep_model::work::VolumeOrders;
-use skep_model::{
-    ConfigId, CsiVolume, CsiVolumeId, NodeId, SecretId, Task, TaskId, TaskState, Timestamp, encoding, managed_volume,
-};
+use skep_model::{ConfigId, CsiVolume, CsiVolumeId, NodeId, SecretId, Task, TaskId, TaskState, Timestamp, encoding};
 use skep_raft_store::{Key, Tables};
 use skep_rpc::grpc::Assignments;
 
@@ -62,9 +60,8 @@ impl SentAssignments {
             parts.push(|part| &mut part.configs, encoding::encode(&**config));
         }
         self.update_volumes(tables, node, &mut parts);
-        let has_orders = tables.cluster().is_some_and(|cluster| cluster.version >= managed_volume::SINCE);
-        let orders = has_orders.then(|| managed_volumes::orders::of_node(tables, node));
-        if let Some(orders) = orders.filter(|orders| self.orders.as_ref() != Some(orders)) {
+        let orders = managed_volumes::orders::of_node(tables, node);
+        if self.orders.as_ref() != Some(&orders) {
             parts.open.volume_orders = encoding::encode(&orders);
             parts.len += parts.open.volume_orders.len();
             self.orders = Some(orders);

@@ -21,7 +21,6 @@ use skep_model::port::PortConfig;
 use skep_model::target::Targets;
 use skep_model::{
     Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Owner, Service, Task, TaskId, TaskState, encoding,
-    scaling,
 };
 use skep_raft_store::{Key, Tables};
 use skep_rpc::grpc;
@@ -300,7 +299,7 @@ fn near_task(tables: &Tables, id: TaskId, node: NodeId) -> Option<NetworkObject>
     let task = tables.tasks.get(id)?;
     let preferred = tables.services.get(task.service_id)?.spec.locality().ok()??;
     let locality = preferred.between(tables.nodes.get(node)?, tables.nodes.get(task.node_id?)?)?;
-    tables.cluster().filter(|cluster| cluster.version >= scaling::SINCE).map(|_| NetworkObject::NearTask(id, locality))
+    Some(NetworkObject::NearTask(id, locality))
 }
 
 /// Returns whether a service publishes a port through the routing mesh. All nodes are then in the ingress

@@ -1,8 +1,6 @@
 //! Tests which copy of a volume services get.
 
-use skep_model::node::VolumeUse;
-use skep_model::task::Slot;
-use skep_model::{Availability, Cluster, ClusterVersion};
+use skep_model::Availability;
 
 use super::super::CopySelection;
 use super::*;
@@ -107,31 +105,4 @@ fn copy_follows_a_host_that_has_joined_again() {
     assert!(lab.messages().contains("has joined again"), "{}", lab.messages());
     lab.remove_node(2, false).unwrap();
     lab.check(&[3], "n2:Current", "");
-}
-
-#[test]
-fn records_of_older_versions_decide_before_and_after_the_upgrade() {
-    for version in [3, 4] {
-        let mut lab = Lab::new();
-        let set_version = |lab: &mut Lab, version| {
-            let cluster =
-                Cluster { version: ClusterVersion(version), ..Cluster::clone(lab.world.tables.cluster().unwrap()) };
-            lab.world.write(vec![Action::Update(cluster.into())]);
-        };
-        set_version(&mut lab, version);
-        for number in [1, 3] {
-            let (volume, service, slot) = ("data".into(), "db".into(), Slot::Replica(1));
-            let used = VolumeUse { volume, service, slot, ended: Some(1), is_outdated: number == 1 };
-            lab.world.node(number, |node| {
-                node.description.volumes = vec![NodeVolume { name: "data".into(), ..NodeVolume::default() }];
-                node.volume_uses.insert(used);
-            });
-        }
-        assert_eq!(lab.up("db", 1, None), Ok(vec![3]));
-        assert_eq!(lab.world.tables.managed_volumes.is_empty(), version == 3);
-        set_version(&mut lab, 4);
-        lab.settle();
-        lab.check(&[3], "n1:Outdated n3:Current", "");
-        assert!(lab.world.tables.nodes.iter().all(|node| node.volume_uses.is_empty()));
-    }
 }

@@ -156,7 +156,7 @@ fn change_at_random(random: &mut StdRng, tables: &Tables, tx: &mut Transaction) 
             match random.random_range(0..4) {
                 0 => node.status.state = if random.random() { NodeState::Down } else { NodeState::Ready },
                 1 => node.raft = random.random_bool(0.3).then(|| RaftMember { raft_id: 1, addr: "10.2.0.2:1".into() }),
-                2 => node.spec.labels.extend([(scaling::ZONE_LABEL.to_owned(), network.to_string())]),
+                2 => node.spec.labels.extend([(skep_model::scaling::ZONE_LABEL.to_owned(), network.to_string())]),
                 _ => node.description.data_path.as_mut().unwrap().keys = vec![random.random()],
             }
             tx.update(node);
@@ -180,7 +180,7 @@ fn change_at_random(random: &mut StdRng, tables: &Tables, tx: &mut Transaction) 
                 Some(EndpointSpec { ports: service.endpoint.ports.clone(), ..EndpointSpec::default() });
             service.spec.labels = random
                 .random::<bool>()
-                .then(|| (scaling::PREFER_LABEL.to_owned(), "zone".to_owned()))
+                .then(|| (skep_model::scaling::PREFER_LABEL.to_owned(), "zone".to_owned()))
                 .into_iter()
                 .collect();
             let joined = NetworkAttachmentConfig {
