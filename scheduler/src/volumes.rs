@@ -112,8 +112,7 @@ impl VolumeView {
             return Some(format!("volume {name} is being removed"));
         }
         if self.volume.info.is_none() {
-            let problem = &self.volume.problem;
-            let reason = if problem.is_empty() { String::new() } else { format!(": {problem}") };
+            let reason = self.volume.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
             return Some(format!("volume {name} is not created yet{reason}"));
         }
         match spec.availability {
@@ -135,7 +134,7 @@ impl VolumeView {
     /// `None` if there is no error.
     fn driver_error(&self) -> Option<String> {
         let CsiVolume { spec, problem, .. } = &*self.volume;
-        (!problem.is_empty()).then(|| format!("volume {}: {problem}", spec.name))
+        problem.as_ref().map(|problem| format!("volume {}: {problem}", spec.name))
     }
 
     /// Returns whether the volume can be made available on `node`. The node must have access to the

@@ -24,7 +24,7 @@ fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> CsiVolume
         info: Some(VolumeInfo { volume_id: name.into(), ..VolumeInfo::default() }),
         publish_status: Vec::new(),
         pending_delete: false,
-        problem: String::new(),
+        problem: None,
     }
 }
 

@@ -440,7 +440,7 @@ struct NodeUpdates {
     copy_sizes: watch::Receiver<BTreeMap<CopyId, u64>>,
     unreachable: watch::Receiver<BTreeSet<NodeId>>,
     firewall_problems: watch::Receiver<Vec<String>>,
-    proxy_problem: watch::Receiver<String>,
+    proxy_problem: watch::Receiver<Option<String>>,
     is_shutting_down: watch::Receiver<bool>,
     held: watch::Receiver<u64>,
     compare: tokio::time::Interval,

@@ -51,7 +51,7 @@ pub struct ProxyStatus {
     /// The latest revision that both the overlay networks and the proxy have applied.
     pub(crate) applied_revision: watch::Receiver<u64>,
     /// The reason why the proxy does not run although it should. Otherwise empty.
-    pub(crate) problem: watch::Receiver<String>,
+    pub(crate) problem: watch::Receiver<Option<String>>,
 }
 
 /// Starts, configures and stops the proxy of this node.
@@ -65,7 +65,7 @@ pub struct ProxySupervisor {
     /// The earliest time for the next attempt to start the proxy.
     retry_at: Instant,
     applied_revision: watch::Sender<u64>,
-    problem: watch::Sender<String>,
+    problem: watch::Sender<Option<String>>,
 }
 
 impl ProxySupervisor {
@@ -149,13 +149,13 @@ impl ProxySupervisor {
             Some(state) => self.serve(state).await,
             None => self.shut_down().await,
         };
-        let problem = result.err().map(|error| with_causes(&error)).unwrap_or_default();
-        if !problem.is_empty() && self.client.take().is_none() {
+        let problem = result.err().map(|error| with_causes(&error));
+        if problem.is_some() && self.client.take().is_none() {
             self.retry_at = Instant::now() + RETRY_DELAY;
         }
         if *self.problem.borrow() != problem {
-            if !problem.is_empty() {
-                tracing::error!(error = problem, "cannot serve routes");
+            if let Some(error) = &problem {
+                tracing::error!(error, "cannot serve routes");
             }
             self.problem.send_replace(problem);
         }

@@ -292,7 +292,7 @@ impl TaskRunner {
         self.engine.containers().create(config).map(drop).map_err(|error| with_causes(&error))
     }
 
-    /// Waits until the current copies of the task's named volumes are in place. They stay there until
+    /// Waits until the current copies of the task's managed volumes are in place. They stay there until
     /// the result is dropped.
     async fn await_copies(&self) -> Result<Option<OwnedMutexGuard<()>>, String> {
         let (spec, node) = (&self.task.spec.container, self.template_node());
@@ -331,7 +331,7 @@ impl TaskRunner {
             }
         }
         if let Err(error) = self.start_container(owner).await {
-            self.report_error(TaskState::Failed, "starting", error + &self.foreign_platform());
+            self.report_failure(TaskState::Failed, "starting", FailureKind::Start, error + &self.foreign_platform());
             return;
         }
         let started = Instant::now();
@@ -357,7 +357,7 @@ impl TaskRunner {
                 self.report(TaskState::Running, "started");
             }
             ContainerWaitOutcome::State(state) => self.report_end(&state).await,
-            ContainerWaitOutcome::Removed => self.report_gone("starting"),
+            ContainerWaitOutcome::Removed => self.report_gone("starting", FailureKind::Start),
             ContainerWaitOutcome::NetworkLost => self.stop(NETWORK_LOST).await,
             ContainerWaitOutcome::Restarted | ContainerWaitOutcome::ShouldStop => {}
         }
@@ -475,7 +475,7 @@ impl TaskRunner {
         match outcome {
             ContainerWaitOutcome::State(state) => self.report_end(&state).await,
             ContainerWaitOutcome::Restarted => self.report(TaskState::Running, "restarted"),
-            ContainerWaitOutcome::Removed => self.report_gone("started"),
+            ContainerWaitOutcome::Removed => self.report_gone("started", FailureKind::Other),
             ContainerWaitOutcome::NetworkLost => self.stop(NETWORK_LOST).await,
             ContainerWaitOutcome::ShouldStop => {}
         }
@@ -505,9 +505,9 @@ impl TaskRunner {
         }
     }
 
-    fn report_gone(&mut self, message: &str) {
+    fn report_gone(&mut self, message: &str, kind: FailureKind) {
         let error = format!("No such container: {}: it was removed outside of the cluster", self.name());
-        self.report_error(TaskState::Failed, message, error);
+        self.report_failure(TaskState::Failed, message, kind, error);
         self.task.status.interruption = Some(Interruption::ContainerRemoved);
         self.reporter.report(self.task.id, self.task.status.clone());
     }

@@ -20,7 +20,6 @@ use crate::{faults, services};
 
 /// A service that no node can run.
 pub(crate) const SERVICE: &str = "misplaced";
-const KEY: &str = "service/misplaced/tasks";
 const FAULTS: u64 = 2;
 /// Time in which a message must arrive after the faults have ended.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -43,11 +42,16 @@ impl AlertSender for Inbox {
                 return Err("the receiver is down".to_owned());
             }
             let mut counts = self.0.lock().expect("no thread panics while holding the lock");
-            counts[0] += u64::from(message.begun.iter().any(|problem| problem.key == KEY));
-            counts[1] += u64::from(message.ended.contains_key(KEY));
+            counts[0] += u64::from(message.begun.iter().any(|problem| is_the_problem(&problem.cause)));
+            counts[1] += u64::from(message.ended.values().any(|alert| is_the_problem(&alert.cause)));
             Ok(())
         })
     }
+}
+
+/// Returns whether a cause says that [`SERVICE`] lacks tasks. A receiver does not know the IDs of services.
+fn is_the_problem(cause: &str) -> bool {
+    cause.starts_with(&format!("service {SERVICE} runs "))
 }
 
 /// Returns the number of faults.
@@ -102,7 +106,13 @@ async fn execute(cluster: &Cluster, command: Command) -> Result<(), String> {
 async fn await_message(cluster: &Cluster, inbox: &Inbox, is_open: bool) -> Result<(), String> {
     cause_faults(cluster).await?;
     let deadline = Instant::now() + TIMEOUT;
-    while cluster.checks.tables().alert_receivers.iter().any(|it| it.open.contains_key(KEY) != is_open) {
+    while cluster
+        .checks
+        .tables()
+        .alert_receivers
+        .iter()
+        .any(|it| it.open.values().any(|alert| is_the_problem(&alert.cause)) != is_open)
+    {
         if Instant::now() > deadline {
             return Err(format!("no alert was stored after {TIMEOUT:?}: {:?}", inbox.counts()));
         }

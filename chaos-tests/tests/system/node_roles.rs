@@ -65,7 +65,7 @@ fn only_nodes_that_were_added_as_possible_managers_are_promoted() {
     manager.ok(&["node", "demote", "n6"]);
     manager.ok(&["node", "remove", "n5"]);
     for (node, label) in [("n4", true), ("n6", false)] {
-        assert_eq!(manager.ok(&["node", "inspect", node]).contains("skep.auto-promote"), label, "{node}");
+        assert_eq!(manager.ok(&["node", "inspect", node]).contains("AutoPromote"), label, "{node}");
         assert_eq!(manager.ok(&["node", "inspect", "--format", "{{.Spec.Role}}", node]), "worker\n");
     }
 }

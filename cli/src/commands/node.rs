@@ -9,7 +9,6 @@ mod roles;
 use serde::Serialize;
 use skep_api_types::node::Node;
 use skep_api_types::system::Info;
-use skep_model::node::AUTO_PROMOTE_LABEL;
 use skep_model::{NodeRole, NodeSpec};
 
 use super::service::{TaskListArgs, print_tasks};
@@ -236,7 +235,7 @@ async fn set_role(client: &Client, nodes: Vec<String>, role: NodeRole) -> anyhow
 fn assign_role(spec: &mut NodeSpec, role: NodeRole) {
     spec.role = role;
     if role == NodeRole::Worker {
-        spec.labels.remove(AUTO_PROMOTE_LABEL);
+        spec.auto_promote = false;
     }
 }
 
@@ -244,7 +243,9 @@ async fn update_spec(client: &Client, node: &str, change: impl FnOnce(&mut NodeS
     let id = resolve(client, node).await?;
     let mut found: Node = client.get(&format!("/nodes/{id}")).await?;
     change(&mut found.spec);
-    client.update(&format!("/nodes/{}/update?version={}", found.id, found.version.index), &found.spec).await
+    client
+        .update(&format!("/nodes/{}/update?version={}&remove=AutoPromote", found.id, found.version.index), &found.spec)
+        .await
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skep_api_types::node::RebalancingPlan;
 use skep_api_types::service::Service;
+use skep_model::service::UpdateObstacle;
 
 use crate::client::{Client, escape};
 use crate::output::{escape_controls, print_aligned, print_line};
@@ -56,7 +57,9 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> anyhow::Result<
             client.find::<Service>(&format!("/services/{}", escape(name))).await?.and_then(|it| it.update_status)
         {
             if !update.state.is_some_and(|state| state.is_in_progress()) {
-                failed.extend(update.message.starts_with("rebalancing stopped").then_some(name));
+                if update.obstacle == Some(UpdateObstacle::FailedMoves) {
+                    failed.push(name);
+                }
                 break;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -14,6 +14,7 @@ use skep_api_types::system::Info;
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use skep_compose::service::PullPolicy;
+use skep_model::problem::ProblemKind;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
@@ -193,7 +194,7 @@ async fn run(
         addresses::print(client, &name, interrupts).await?;
         // The release has succeeded, even if the cluster cannot answer now.
         let mut problems = super::why::fetch(client, &name).await.unwrap_or_default();
-        problems.retain(|problem| problem.key.starts_with("service/") && problem.key.ends_with("/ports"));
+        problems.retain(|problem| problem.key.kind == ProblemKind::Ports);
         super::why::print_list(&problems)?;
     }
     Ok(outcome)

@@ -126,10 +126,9 @@ async fn explain(
     (application, failure): (&Application, &ReleaseFailure),
     logged: &BTreeSet<String>,
 ) {
-    let is_logged = logged.iter().any(|name| failure.cause.contains(&format!(" {name} ")));
+    let is_logged = failure.service.as_ref().is_some_and(|name| logged.contains(name));
     let mut title = Some("The log of the failed task ends with:");
-    for name in application.services.iter().map(|service| &service.name) {
-        let Some(error) = failure.cause.strip_prefix(&format!("service {name} failed: ")) else { continue };
+    if let (Some(name), Some(error)) = (&failure.service, &failure.service_error) {
         let short = short_name(&application.name, name);
         // The release can fail between two requests, before the failed task was seen.
         if !is_logged {
@@ -161,8 +160,8 @@ async fn fetch(client: &Client, name: &str) -> anyhow::Result<Application> {
 fn describe_failure(application: &Application, number: u64, failure: &ReleaseFailure) -> String {
     let Application { name, current, releases, .. } = application;
     let has_good_release = releases.iter().any(|release| release.state == ReleaseState::Succeeded);
-    let state = if !failure.rollback_error.is_empty() {
-        format!("The rollback has failed, too: {}", failure.rollback_error)
+    let state = if let Some(error) = &failure.rollback_error {
+        format!("The rollback has failed, too: {error}")
     } else if *current < number {
         format!("{name} runs release {current} again. Volumes keep their current data.")
     } else if has_good_release {

@@ -41,8 +41,15 @@ pub(crate) fn execute(
                     "the cluster already has {RECEIVERS_MAX} receivers of alerts"
                 )));
             }
-            let (id, open, error) = (AlertReceiverId::from_u128(id), BTreeMap::new(), String::new());
-            tx.create(AlertReceiver { id, meta: Meta::default(), spec, open, error, events: Vec::new() });
+            let id = AlertReceiverId::from_u128(id);
+            tx.create(AlertReceiver {
+                id,
+                meta: Meta::default(),
+                spec,
+                open: BTreeMap::new(),
+                error: None,
+                events: Vec::new(),
+            });
         }
         AlertCommand::Remove { id } => {
             let receiver = tables.alert_receivers.get(id).ok_or_else(|| ControlError::not_found("receiver", id))?;

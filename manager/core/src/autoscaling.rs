@@ -37,8 +37,7 @@ pub struct ServiceLoad {
 pub(crate) fn scale(tables: &Tables, tx: &mut Transaction, loads: &[ServiceLoad]) -> Outcome {
     for load in loads {
         let Some(service) = tables.services.get(load.service).filter(|it| !it.removed && !it.stopped) else { continue };
-        let (Ok(Some(limits)), ServiceMode::Replicated { replicas }) = (service.spec.autoscale(), service.spec.mode)
-        else {
+        let (Some(limits), ServiceMode::Replicated { replicas }) = (service.spec.autoscale, service.spec.mode) else {
             continue;
         };
         let Some(can_grow) = is_measurable(tables, service, replicas, tx.at) else { continue };
@@ -103,16 +102,16 @@ fn decide(
     let is_near = (need.replicas / replicas as f64 - 1.0).abs() <= TOLERANCE;
     let needed = if is_near { replicas } else { need.replicas.ceil() as u64 };
     let wanted = needed.min(replicas + replicas.max(STEP_MIN)).clamp(limits.min, limits.max);
-    let mut status = ScalingStatus { surplus: None, obstacle: String::new(), ..before.clone() };
+    let mut status = ScalingStatus { surplus: None, obstacle: None, ..before.clone() };
     let mut count = replicas;
     if !(limits.min..=limits.max).contains(&replicas) || (wanted > replicas && can_grow) {
         count = wanted;
     } else if wanted > replicas {
-        "it needs more replicas, but some of the present ones do not run".clone_into(&mut status.obstacle);
+        status.obstacle = Some("it needs more replicas, but some of the present ones do not run".to_owned());
     } else if needed > limits.max {
-        "it needs more replicas than its maximum".clone_into(&mut status.obstacle);
+        status.obstacle = Some("it needs more replicas than its maximum".to_owned());
     } else if !need.is_complete {
-        "it does not shrink, because a node has not reported its load".clone_into(&mut status.obstacle);
+        status.obstacle = Some("it does not shrink, because a node has not reported its load".to_owned());
     } else if wanted < replicas {
         let (since, peak) = before.surplus.map_or((now, wanted), |(since, peak)| (since, peak.max(wanted)));
         match now.end_of_wait(since, SHRINK_DELAY) {
@@ -121,7 +120,7 @@ fn decide(
         }
     }
     if count != replicas {
-        status.last_change = format!("scaled from {replicas} to {count} replicas, because {}", need.reason);
+        status.last_change = Some(format!("scaled from {replicas} to {count} replicas, because {}", need.reason));
         status.changed_at = now;
     }
     (count, status)
@@ -130,7 +129,7 @@ fn decide(
 /// Explains the number of replicas of an autoscaled service. The list is empty for other services.
 #[must_use]
 pub fn explain(service: &Service, now: Timestamp) -> Vec<String> {
-    let Ok(Some(Autoscale { min, max, cpu_percent, requests })) = service.spec.autoscale() else { return Vec::new() };
+    let Some(Autoscale { min, max, cpu_percent, requests }) = service.spec.autoscale else { return Vec::new() };
     let targets = [cpu_percent.map(|it| format!("{it} % CPU")), requests.map(|it| format!("{it} requests per second"))];
     let targets = Vec::from_iter(targets.into_iter().flatten()).join(" and ");
     let (name, status) = (&service.spec.name, &service.scaling);
@@ -138,14 +137,14 @@ pub fn explain(service: &Service, now: Timestamp) -> Vec<String> {
     if service.spec.mode == (ServiceMode::Replicated { replicas: 0 }) {
         lines.push("autoscaling is paused while the service has 0 replicas".to_owned());
     }
-    if !status.last_change.is_empty() {
-        lines.push(format!("{} min ago, it was {}", now.since(status.changed_at).as_secs() / 60, status.last_change));
+    if let Some(change) = &status.last_change {
+        lines.push(format!("{} min ago, it was {change}", now.since(status.changed_at).as_secs() / 60));
     }
     lines.extend(status.surplus.map(|(since, peak)| {
         let minutes = since.plus(SHRINK_DELAY).since(now).as_secs().div_ceil(60);
         format!("it shrinks to {peak} in {minutes} min, if the load stays low")
     }));
-    lines.extend((!status.obstacle.is_empty()).then(|| status.obstacle.clone()));
+    lines.extend(status.obstacle.clone());
     lines
 }
 

@@ -72,7 +72,7 @@ mod tests {
     use std::time::Duration;
 
     use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
-    use skep_model::node::{AUTO_PROMOTE_LABEL, NodeVolume, RaftMember, testing};
+    use skep_model::node::{NodeVolume, RaftMember, testing};
     use skep_model::task::Slot;
     use skep_model::units::Nanos;
     use skep_model::{Availability, CopyId, ManagedVolume, NodeId, fixtures};
@@ -100,7 +100,7 @@ mod tests {
                     node.spec.role = NodeRole::Manager;
                     node.raft = Some(RaftMember { raft_id: number, addr: String::new() });
                 }
-                node.spec.labels.extend(letter.is_uppercase().then(|| (AUTO_PROMOTE_LABEL.into(), "true".into())));
+                node.spec.auto_promote = letter.is_uppercase();
                 transaction.create(node);
             }
             world.write(transaction);
@@ -175,7 +175,7 @@ mod tests {
         }
 
         fn letters(&self) -> String {
-            let letter = |node: &Node| match (node.spec.role, node.spec.allows_auto_promotion()) {
+            let letter = |node: &Node| match (node.spec.role, node.spec.auto_promote) {
                 (NodeRole::Manager, true) => 'M',
                 (NodeRole::Manager, false) => 'm',
                 (NodeRole::Worker, true) => 'W',

@@ -22,7 +22,7 @@ pub use nodes::{network_problems, single_point_of_failure};
 pub use services::{TaskCounts, of_service, task_counts, waiting_reason};
 use skep_model::Timestamp;
 use skep_model::list::shortened;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_tables::Tables;
 pub use sockets::socket_warning;
 pub use undecided::Undecided;
@@ -47,17 +47,14 @@ pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Ve
     problems.extend(all.into_iter().flat_map(|service| services::find(tables, service, &refusals, now)));
     problems.extend(managed_volumes::problems(tables, now));
     problems.extend(of_certificates(tables, now));
-    for receiver in tables.alert_receivers.iter().filter(|receiver| !receiver.error.is_empty()) {
+    for receiver in tables.alert_receivers.iter() {
+        let Some(error) = &receiver.error else { continue };
         let name = &receiver.spec.name;
-        let problem = Problem::new(receiver_key(name), format!("cannot send alerts to {name}: {}", receiver.error));
+        let problem = Problem::new(format!("cannot send alerts to {name}: {error}"))
+            .about(ProblemSubject::AlertReceiver(receiver.id), ProblemKind::Delivery);
         problems.push(problem.with_remedy(format!("Check the receiver with 'skep alert test {name}'.")));
     }
     problems
-}
-
-/// Returns the key of the problem that a receiver of alerts cannot be reached.
-pub(crate) fn receiver_key(name: &str) -> String {
-    format!("alerts/{name}")
 }
 
 fn of_certificates(tables: &Tables, now: Timestamp) -> impl Iterator<Item = Problem> {
@@ -65,7 +62,10 @@ fn of_certificates(tables: &Tables, now: Timestamp) -> impl Iterator<Item = Prob
     for (service, route) in routes::all(tables) {
         let (host, reason) = (route.host.as_str(), certificates::status(tables, route, now).problem);
         if !reason.is_empty() {
-            let new = || Problem::new(format!("certificate/{host}"), format!("certificate of {host}: {reason}"));
+            let new = || {
+                Problem::new(format!("certificate of {host}: {reason}"))
+                    .about(ProblemSubject::Host(host.to_owned()), ProblemKind::Certificate)
+            };
             by_host.entry(host).or_insert_with(new).services.push(service.spec.name.clone());
         }
     }

@@ -57,9 +57,9 @@ pub fn proxy_problems(tables: &Tables) -> BTreeMap<NodeId, String> {
     let full = "the ingress network has no free address for the proxy: select fewer nodes with 'skep route settings'";
     let mut problems: BTreeMap<_, _> = nodes.map(|node| (node.id, full.to_owned())).collect();
     for node in proxies(tables).filter_map(|attachment| tables.nodes.get(attachment.node)) {
-        match node.description.proxy_problem.as_str() {
-            "" => problems.remove(&node.id),
-            problem => problems.insert(node.id, problem.to_owned()),
+        match &node.description.proxy_problem {
+            None => problems.remove(&node.id),
+            Some(problem) => problems.insert(node.id, problem.clone()),
         };
     }
     problems

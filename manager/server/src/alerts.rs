@@ -13,7 +13,7 @@ use skep_manager_core::alerts::{Message, Observations};
 use skep_manager_core::outcome::ControlError;
 use skep_manager_core::problems;
 use skep_model::alert::{AlertFormat, OpenAlert, ReceiverSpec};
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
 use skep_model::{AlertReceiver, AlertReceiverId, Timestamp, with_causes};
 use skep_raft_store::{Tables, Transaction};
 use tokio::time::Instant;
@@ -65,7 +65,7 @@ struct Watcher<'a> {
     of_cluster: Option<Observations>,
     of_quorum: Observations,
     /// The open alerts of each receiver about this manager's quorum. The store cannot have them.
-    told_about_quorum: BTreeMap<AlertReceiverId, BTreeMap<String, OpenAlert>>,
+    told_about_quorum: BTreeMap<AlertReceiverId, BTreeMap<ProblemKey, OpenAlert>>,
     /// The time before which a receiver gets nothing, after a heartbeat or a failure.
     paused_until: BTreeMap<AlertReceiverId, Instant>,
 }
@@ -86,8 +86,11 @@ impl Watcher<'_> {
         let id = self.manager.node();
         let node = tables.nodes.get(id).map_or_else(|| id.to_string(), |node| node.display_name());
         let cause = format!("manager {node} has no quorum, so it cannot change or repair anything");
-        let problem =
-            error.map(|error| Problem { evidence: vec![error], node, ..Problem::new(format!("quorum/{id}"), cause) });
+        let problem = error.map(|error| Problem {
+            evidence: vec![error],
+            node,
+            ..Problem::new(cause).about(ProblemSubject::Node(id), ProblemKind::Quorum)
+        });
         self.of_quorum.update(Vec::from_iter(problem), Instant::now().into_std());
         for receiver in tables.alert_receivers.iter().filter(|it| it.spec.format != AlertFormat::Heartbeat) {
             let open = self.told_about_quorum.entry(receiver.id).or_default();
@@ -126,8 +129,7 @@ impl Watcher<'_> {
         let record = |tables: &Tables| {
             let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
             if let Some(before) = tables.alert_receivers.get(receiver.id) {
-                let mut after =
-                    AlertReceiver { error: sent.clone().err().unwrap_or_default(), ..AlertReceiver::clone(before) };
+                let mut after = AlertReceiver { error: sent.clone().err(), ..AlertReceiver::clone(before) };
                 if sent.is_ok() {
                     message.apply(&mut after.open);
                     after.events.retain(|event| !message.events.contains(event));

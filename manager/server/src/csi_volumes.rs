@@ -222,11 +222,11 @@ pub(crate) fn secrets(tables: &Tables, volume: &CsiVolume) -> Secrets {
 /// Stores the result of a call in the volume. Does nothing if the volume was removed.
 async fn write(store: &Store, (id, step): VolumeCall, outcome: &Result<CallOutcome, CsiError>) -> Result<(), ()> {
     let problem = match outcome {
-        Ok(CallOutcome::Blocked(reason)) => reason.clone(),
-        Ok(_) => String::new(),
-        Err(error) => error.to_string().chars().take(PROBLEM_CHARS_MAX).collect(),
+        Ok(CallOutcome::Blocked(reason)) => Some(reason.clone()),
+        Ok(_) => None,
+        Err(error) => Some(error.to_string().chars().take(PROBLEM_CHARS_MAX).collect()),
     };
-    if !problem.is_empty() {
+    if let Some(problem) = &problem {
         tracing::debug!(volume = %id, ?step, problem, "a call to a storage driver has failed or is not possible yet");
     }
     let written = store.update(|tables| {
@@ -236,7 +236,7 @@ async fn write(store: &Store, (id, step): VolumeCall, outcome: &Result<CallOutco
             tx.delete(ObjectKey::CsiVolume(id), before.meta.version);
             return Ok((tx, ()));
         }
-        let volume = updated_volume(before, step, outcome, &problem);
+        let volume = updated_volume(before, step, outcome, problem.clone());
         if volume != **before {
             tx.update(volume);
         }
@@ -249,9 +249,9 @@ fn updated_volume(
     before: &CsiVolume,
     step: ControllerCall,
     outcome: &Result<CallOutcome, CsiError>,
-    problem: &str,
+    problem: Option<String>,
 ) -> CsiVolume {
-    let mut volume = CsiVolume { problem: problem.to_owned(), ..before.clone() };
+    let mut volume = CsiVolume { problem, ..before.clone() };
     match (step, outcome) {
         (ControllerCall::Create, Ok(CallOutcome::Created(info))) => volume.info = Some(info.clone()),
         (ControllerCall::Publish(node), Ok(CallOutcome::Published(context))) => {
@@ -310,7 +310,7 @@ mod tests {
                 status(attacker, PublishState::PendingControllerUnpublish),
             ],
             pending_delete: false,
-            problem: String::new(),
+            problem: None,
         };
         // No driver exists, so every attempt to call one returns an error.
         let (drivers, tables) = (Drivers::new("/nonexistent".as_ref()), Tables::default());

@@ -149,7 +149,7 @@ impl Recovery {
         reset_services(&mut services, self.now, &mut report);
         let operations = self.operations(&volumes, &mut report);
         // A backup or a check right now would only compete with the restore.
-        let attempt = Attempt { at: self.now, error: String::new() };
+        let attempt = Attempt { at: self.now, error: None };
         let target = BackupTarget {
             cluster_backups: self.listing.into_iter().filter(|backup| backup.volume.is_empty()).collect(),
             cluster_attempt: attempt.clone(),

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skep_model::port::PortConfig;
-use skep_model::service::{EndpointSpec, UpdateState};
+use skep_model::service::{EndpointSpec, UpdateObstacle, UpdateState};
 use skep_model::{ServiceSpec, Timestamp};
 
 use crate::{Version, null_if_empty};
@@ -67,6 +67,9 @@ pub struct UpdateStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub completed_at: Option<Timestamp>,
     pub message: String,
+    /// Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<UpdateObstacle>,
 }
 
 /// The current run of a job.
@@ -139,6 +142,7 @@ impl From<&skep_model::Service> for Service {
                 started_at: status.started_at,
                 completed_at: status.completed_at,
                 message: status.message.clone(),
+                obstacle: status.obstacle,
             }),
             job_status: service.job_status.map(|status| JobStatus {
                 job_iteration: Version { index: status.iteration },

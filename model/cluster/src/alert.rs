@@ -8,7 +8,7 @@ use skep_encoding::Extensible;
 use crate::SecretBytes;
 use crate::id::ids;
 use crate::meta::Meta;
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemKey};
 use crate::units::Nanos;
 
 ids! {
@@ -23,9 +23,9 @@ pub struct AlertReceiver {
     pub meta: Meta,
     pub spec: ReceiverSpec,
     /// The problems whose beginning the receiver has got, but not their end, by their keys.
-    pub open: BTreeMap<String, OpenAlert>,
-    /// The reason why the last message could not be sent. Empty if it was sent.
-    pub error: String,
+    pub open: BTreeMap<ProblemKey, OpenAlert>,
+    /// The reason why the last message could not be sent. `None` if it was sent.
+    pub error: Option<String>,
     /// The events that the receiver has not got yet, oldest first. An event, such as a rollback, is sent
     /// once and has no end.
     pub events: Vec<Problem>,

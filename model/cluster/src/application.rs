@@ -156,11 +156,15 @@ pub enum ReleaseState {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ReleaseFailure {
     pub cause: String,
+    /// The name of the service that has failed, or has not become ready.
+    pub service: Option<String>,
+    /// The error with which that service has failed. `None` after a timeout.
+    pub service_error: Option<String>,
     /// The task whose log may explain the failure.
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub task: Option<TaskId>,
-    /// The reason why the return to the last good release failed, too. Empty if it did not.
-    pub rollback_error: String,
+    /// The reason why the return to the last good release failed, too.
+    pub rollback_error: Option<String>,
     /// The problem that the failed service had. A rollback usually ends it.
     pub problem: Option<Box<crate::problem::Problem>>,
     /// The number of the release to which the cluster has returned after the release had already

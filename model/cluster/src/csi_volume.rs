@@ -180,8 +180,8 @@ pub struct CsiVolume {
     /// Whether the volume is being deleted. This requires that no node uses it and that the CSI
     /// driver has deleted it.
     pub pending_delete: bool,
-    /// The error of the last call to the CSI driver. Empty if it succeeded.
-    pub problem: String,
+    /// The error of the last call to the CSI driver. `None` if it succeeded.
+    pub problem: Option<String>,
 }
 
 /// The data that a node needs to mount a volume for its tasks.
@@ -321,7 +321,7 @@ mod tests {
             info: Some(VolumeInfo { accessible_topology: vec![zone("a"), zone("b")], ..VolumeInfo::default() }),
             publish_status: Vec::new(),
             pending_delete: false,
-            problem: String::new(),
+            problem: None,
         };
         assert!(!volume.is_accessible_from(&node), "the node has no such driver");
         node.description.csi.push(NodeCsiInfo { plugin_name: "disks".into(), ..NodeCsiInfo::default() });

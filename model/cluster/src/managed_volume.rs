@@ -54,8 +54,8 @@ pub struct ManagedVolume {
 pub struct Attempt {
     /// The time at which it was requested. [`Timestamp::NEVER`] if there was none.
     pub at: Timestamp,
-    /// The error of the last attempt that has ended. Empty if it succeeded.
-    pub error: String,
+    /// The error of the last attempt that has ended. `None` if it succeeded.
+    pub error: Option<String>,
 }
 
 /// The files of a volume on one node.

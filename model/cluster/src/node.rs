@@ -16,10 +16,6 @@ use crate::subnet::Subnet;
 use crate::units::{ByteSize, Nanos, is_zero};
 use crate::version::ClusterVersion;
 
-/// The node label that allows `skep node add` and `skep node remove` to promote a worker, if it is
-/// `true`. Only managers can set node labels, and a demotion removes this one.
-pub const AUTO_PROMOTE_LABEL: &str = "skep.auto-promote";
-
 /// The settings of a node, chosen by the user.
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -29,14 +25,9 @@ pub struct NodeSpec {
     pub labels: BTreeMap<String, String>,
     pub role: NodeRole,
     pub availability: Availability,
-}
-
-impl NodeSpec {
-    /// Returns whether the node has [`AUTO_PROMOTE_LABEL`].
-    #[must_use]
-    pub fn allows_auto_promotion(&self) -> bool {
-        self.labels.get(AUTO_PROMOTE_LABEL).is_some_and(|value| value == "true")
-    }
+    /// Whether the cluster may make the node a manager, which then knows all secrets. Not part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub auto_promote: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Extensible, Serialize, Deserialize)]
@@ -144,10 +135,10 @@ pub struct NodeDescription {
     /// The highest cluster version that the node supports.
     #[serde(skip)]
     pub cluster_version: ClusterVersion,
-    /// The reason why the node's proxy does not run although it should. Otherwise empty.
+    /// The reason why the node's proxy does not run although it should.
     #[serde(skip)]
-    pub proxy_problem: String,
-    /// The node's copies of named volumes, in any state.
+    pub proxy_problem: Option<String>,
+    /// The node's copies of managed volumes, in any state.
     #[serde(skip)]
     pub copies: Vec<CopyReport>,
     /// The usage of the file system with the node's data root. Nodes only report noticeable changes.

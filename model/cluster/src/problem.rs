@@ -3,14 +3,16 @@
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
+use crate::alert::AlertReceiverId;
+use crate::port::Protocol;
+use crate::{ApplicationId, CopyId, ManagedVolumeId, NetworkId, NodeId, ServiceId};
+
 /// Something that needs the user's attention. All texts may contain text from nodes and containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Problem {
-    /// A name such as `service/shop_web/tasks`. It stays the same while the problem lasts, even if
-    /// the texts change.
-    pub key: String,
+    pub key: ProblemKey,
     /// The cause, in one sentence without a full stop.
     pub cause: String,
     /// The facts from which the cause follows.
@@ -27,10 +29,99 @@ pub struct Problem {
     pub log: Vec<String>,
 }
 
-impl Problem {
+/// The identity of a problem. It stays the same while the problem lasts, even if the texts change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ProblemKey {
+    pub subject: ProblemSubject,
+    pub kind: ProblemKind,
+}
+
+/// The object that has a problem.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub enum ProblemSubject {
+    #[default]
+    Cluster,
+    Node(#[cfg_attr(feature = "schema", schemars(with = "String"))] NodeId),
+    Application(#[cfg_attr(feature = "schema", schemars(with = "String"))] ApplicationId),
+    Service(#[cfg_attr(feature = "schema", schemars(with = "String"))] ServiceId),
+    Network(#[cfg_attr(feature = "schema", schemars(with = "String"))] NetworkId),
+    Volume(#[cfg_attr(feature = "schema", schemars(with = "String"))] ManagedVolumeId),
+    BackupTarget,
+    /// The host name of one or more routes.
+    Host(String),
+    AlertReceiver(#[cfg_attr(feature = "schema", schemars(with = "String"))] AlertReceiverId),
+}
+
+/// The part of a [`ProblemSubject`] that does not work.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub enum ProblemKind {
+    /// A cause that only serves to explain another problem.
+    #[default]
+    Other,
+    CaRotation,
+
+    // Nodes.
+    Down,
+    Removal,
+    Drain,
+    Proxy,
+    /// The other managers cannot reach the node's manager.
+    Manager,
+    Quorum,
+    Network,
+    Disk,
+    /// A program of the host listens on this published port.
+    PortConflict(#[cfg_attr(feature = "schema", schemars(with = "String"))] Protocol, u16),
+
+    // Services and applications.
+    Tasks,
+    Update,
+    Runs,
+    Ports,
+    /// The release with this number, or this version of a service, was rolled back.
+    Rollback(u64),
+
+    // Volumes and the backup target.
+    Copy(#[cfg_attr(feature = "schema", schemars(with = "String"))] CopyId),
+    Backup,
+    Standby,
+    /// The volume was lost with the removed node of this name.
+    Lost(String),
+    Prune,
+    Verify,
+
+    // Networks, hosts and receivers.
+    Subnet,
+    Certificate,
+    Delivery,
+}
+
+impl ProblemKey {
     #[must_use]
-    pub fn new(key: impl Into<String>, cause: impl Into<String>) -> Self {
-        Self { key: key.into(), cause: cause.into(), ..Self::default() }
+    pub const fn new(subject: ProblemSubject, kind: ProblemKind) -> Self {
+        Self { subject, kind }
+    }
+}
+
+impl Problem {
+    /// Creates a problem. Unless it only explains another one, [`about`](Self::about) must give it a key.
+    #[must_use]
+    pub fn new(cause: impl Into<String>) -> Self {
+        Self { cause: cause.into(), ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn about(self, subject: ProblemSubject, kind: ProblemKind) -> Self {
+        Self { key: ProblemKey { subject, kind }, ..self }
+    }
+
+    #[must_use]
+    pub const fn is_of_service(&self) -> bool {
+        matches!(self.key.subject, ProblemSubject::Service(_))
     }
 
     #[must_use]

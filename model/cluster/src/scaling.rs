@@ -1,35 +1,52 @@
 //! The settings of a service that runs on many nodes: autoscaling, and the preference for nearby tasks.
-//!
-//! Both are labels of the service, so Docker's clients can set them, and keep them in an update.
 
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
 use crate::{Node, ServiceMode, ServiceSpec, Timestamp};
 
-/// The service label with an [`Autoscale`], such as `min=2,max=10,cpu=70%`.
-pub const AUTOSCALE_LABEL: &str = "skep.autoscale";
-/// The service label with a [`Locality`]: `node` or `zone`.
-pub const PREFER_LABEL: &str = "skep.prefer";
 /// The node label that names the node's zone, such as a data center.
 pub const ZONE_LABEL: &str = "zone";
 
 /// The limits and targets for the number of replicas. At least one target is set.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
 pub struct Autoscale {
     pub min: u64,
     pub max: u64,
     /// The average CPU usage of a task, in percent of its reservation, or else of its limit, or else of
     /// one CPU.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_percent: Option<f64>,
     /// The average number of requests per second that a task gets through the service's routes.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub requests: Option<f64>,
+}
+
+impl Autoscale {
+    fn validate(&self) -> Result<(), String> {
+        let Self { min, max, cpu_percent, requests } = *self;
+        let targets = || cpu_percent.into_iter().chain(requests);
+        if max == 0 {
+            Err("max is missing".to_owned())
+        } else if min > max {
+            Err(format!("min ({min}) is more than max ({max})"))
+        } else if targets().next().is_none() {
+            Err("a target is missing, such as cpu=70% or requests=100".to_owned())
+        } else if min == 0 || !targets().all(|target| target.is_finite() && target > 0.0) {
+            Err("min and the targets must be positive numbers".to_owned())
+        } else {
+            Ok(())
+        }
+    }
 }
 
 impl FromStr for Autoscale {
     type Err = String;
 
+    /// Parses settings such as `min=2,max=10,cpu=70%`.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut found = Self { min: 1, max: 0, cpu_percent: None, requests: None };
         for part in text.split(',') {
@@ -51,14 +68,8 @@ impl FromStr for Autoscale {
                 _ => return Err(format!("unknown setting {key:?}: use min, max, cpu and requests")),
             }
         }
-        match found {
-            Self { max: 0, .. } => Err("max is missing".to_owned()),
-            Self { min, max, .. } if min > max => Err(format!("min ({min}) is more than max ({max})")),
-            Self { cpu_percent: None, requests: None, .. } => {
-                Err("a target is missing, such as cpu=70% or requests=100".to_owned())
-            }
-            _ => Ok(found),
-        }
+        found.validate()?;
+        Ok(found)
     }
 }
 
@@ -68,15 +79,16 @@ pub struct ScalingStatus {
     /// The time since which the service has needed fewer replicas than it has, and the highest number
     /// that it has needed since then.
     pub surplus: Option<(Timestamp, u64)>,
-    /// The last change, such as "scaled from 2 to 4 replicas, because …". Empty if there was none.
-    pub last_change: String,
+    /// The last change, such as "scaled from 2 to 4 replicas, because …".
+    pub last_change: Option<String>,
     pub changed_at: Timestamp,
-    /// The reason why the service does not have the number of replicas that it needs. May be empty.
-    pub obstacle: String,
+    /// The reason why the service does not have the number of replicas that it needs.
+    pub obstacle: Option<String>,
 }
 
 /// How near a task is to a client. Nearer values are lower.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Locality {
     Node,
     Zone,
@@ -94,35 +106,24 @@ impl Locality {
 }
 
 impl ServiceSpec {
-    /// Returns the settings in [`AUTOSCALE_LABEL`], or why they are invalid.
-    pub fn autoscale(&self) -> Result<Option<Autoscale>, String> {
-        let Some(text) = self.labels.get(AUTOSCALE_LABEL) else { return Ok(None) };
-        let invalid = |reason: &str| format!("invalid autoscaling {text:?}: {reason}");
-        let found: Autoscale = text.parse().map_err(|reason: String| invalid(&reason))?;
-        ServiceMode::Replicated { replicas: found.max }.validate().map_err(|error| invalid(&error.to_string()))?;
+    pub(crate) fn validate_autoscale(&self) -> Result<(), String> {
+        let Some(autoscale) = self.autoscale else { return Ok(()) };
+        autoscale.validate()?;
+        ServiceMode::Replicated { replicas: autoscale.max }.validate().map_err(|error| error.to_string())?;
         if !matches!(self.mode, ServiceMode::Replicated { .. }) {
-            return Err(invalid("only a replicated service can be scaled"));
-        } else if found.requests.is_some() && self.routes.is_empty() {
-            return Err(invalid("requests are counted by routes, and the service has none"));
+            Err("only a replicated service can be scaled".to_owned())
+        } else if autoscale.requests.is_some() && self.routes.is_empty() {
+            Err("requests are counted by routes, and the service has none".to_owned())
         } else if self.task_template.container.mounts.iter().any(|it| !it.read_only && it.local_volume().is_some()) {
-            return Err(invalid("the service writes to a volume, and a new replica would start with an empty one"));
-        }
-        Ok(Some(found))
-    }
-
-    /// Returns the setting in [`PREFER_LABEL`], or why it is invalid.
-    pub fn locality(&self) -> Result<Option<Locality>, String> {
-        match self.labels.get(PREFER_LABEL).map(String::as_str) {
-            None => Ok(None),
-            Some("node") => Ok(Some(Locality::Node)),
-            Some("zone") => Ok(Some(Locality::Zone)),
-            Some(other) => Err(format!("invalid label {PREFER_LABEL}={other}: use node or zone")),
+            Err("the service writes to a volume, and a new replica would start with an empty one".to_owned())
+        } else {
+            Ok(())
         }
     }
 
     /// If the service is autoscaled, gives it the number of replicas of `current`, within its limits.
     pub fn keep_scaled_replicas(&mut self, current: ServiceMode) {
-        if let (Ok(Some(limits)), ServiceMode::Replicated { replicas }) = (self.autoscale(), current) {
+        if let (Some(limits), ServiceMode::Replicated { replicas }) = (self.autoscale, current) {
             self.mode = ServiceMode::Replicated { replicas: replicas.clamp(limits.min, limits.max) };
         }
     }

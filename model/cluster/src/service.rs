@@ -15,6 +15,7 @@ use crate::one_off::OneOff;
 use crate::port::{PortConfig, Protocol, PublishMode};
 use crate::resources::Resources;
 use crate::route::Route;
+use crate::scaling::{Autoscale, Locality};
 use crate::schedule::{Schedule, ScheduleStatus};
 use crate::spec_error::ServiceSpecError;
 use crate::spec_limits::check_size;
@@ -55,6 +56,16 @@ pub struct ServiceSpec {
     /// The backups and standby copies of the service's volumes. Not part of Docker's API.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volume_policies: Vec<VolumePolicy>,
+    /// Whether a task may start with an empty volume if the node with its volume is not available. Not
+    /// part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub fresh_volumes: bool,
+    /// The limits within which the number of replicas follows the load. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub autoscale: Option<Autoscale>,
+    /// The tasks to which a node prefers to send connections. Default: all. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefer: Option<Locality>,
 }
 
 /// A service that another one waits for when it is created or updated.
@@ -178,6 +189,18 @@ pub struct UpdateStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub completed_at: Option<Timestamp>,
     pub message: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<UpdateObstacle>,
+}
+
+/// A reason why an update has not replaced all tasks that its [`UpdateState`] does not show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UpdateObstacle {
+    /// The update of a global service waits for a paused node.
+    PausedNode,
+    /// A rebalancing has ended early, because too many of the moved tasks failed.
+    FailedMoves,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible, Serialize, Deserialize)]
@@ -349,7 +372,8 @@ impl ServiceSpec {
         self.validate_addresses()?;
         self.validate_owners()?;
         self.validate_routes()?;
-        self.autoscale().and_then(|_| self.locality()).map_err(ServiceSpecError::Invalid)?;
+        self.validate_autoscale()
+            .map_err(|reason| ServiceSpecError::Invalid(format!("invalid autoscaling: {reason}")))?;
         self.validate_ports()
     }
 

@@ -141,6 +141,8 @@ pub enum FailureKind {
     Image,
     OutOfMemory,
     Unhealthy,
+    /// The container could not be started, so its program has not run.
+    Start,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]

@@ -1,7 +1,6 @@
-//! Converts `x-autoscale` to the label that the cluster reads.
+//! Reads `x-autoscale`.
 
 use skep_model::ServiceSpec;
-use skep_model::scaling::{AUTOSCALE_LABEL, Autoscale};
 
 use crate::document::YamlMapReader;
 
@@ -14,7 +13,6 @@ pub(crate) fn apply(spec: &mut ServiceSpec, keys: &mut YamlMapReader<'_>) -> any
     }
     keys.finish()?;
     let text = if settings.is_empty() { "min=1".to_owned() } else { settings.join(",") };
-    text.parse::<Autoscale>().map_err(|reason| field.error_here(reason))?;
-    spec.labels.insert(AUTOSCALE_LABEL.to_owned(), text);
+    spec.autoscale = Some(text.parse().map_err(|reason: String| field.error_here(reason))?);
     Ok(())
 }

@@ -546,9 +546,9 @@ fn invalid_volume_policies_are_refused() {
 }
 
 #[test]
-fn autoscaling_becomes_a_label() {
+fn autoscaling_is_read_and_checked() {
     let project = read("services: {web: {image: a, x-autoscale: {min: 2, max: 10, cpu: 70%}}}", &[]).unwrap();
-    assert_eq!(spec(&project, "web")["Labels"]["skep.autoscale"], "min=2,max=10,cpu=70%");
+    assert_eq!(spec(&project, "web")["Autoscale"], json!({"Min": 2, "Max": 10, "CpuPercent": 70.0}));
     for (settings, reason) in [("{cpu: 70}", "max is missing"), ("{max: 2, requests: 9}", "the service has none")] {
         let refused = read(&format!("services: {{web: {{image: a, x-autoscale: {settings}}}}}"), &[]).unwrap_err();
         assert!(refused.contains(reason), "{refused}");

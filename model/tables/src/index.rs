@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 use skep_model::container::MountKind;
 use skep_model::node::{Evacuation, NodeRemoval};
 use skep_model::object::Record;
-use skep_model::scaling::AUTOSCALE_LABEL;
 use skep_model::{
     Application, ApplicationId, CsiVolume, ManagedVolume, Network, NetworkAttachment, NetworkId, Node, NodeId,
     NodeRole, Release, Service, ServiceId, Task, TaskState,
@@ -97,7 +96,7 @@ impl Indexed for Service {
             keys.extend(those_that_apply([
                 (spec.ingress_ports().next().is_some(), Key::Ingress),
                 (!self.endpoint.ports.is_empty(), Key::Ports),
-                (spec.labels.contains_key(AUTOSCALE_LABEL), Key::Autoscaled),
+                (spec.autoscale.is_some(), Key::Autoscaled),
             ]));
         }
         keys

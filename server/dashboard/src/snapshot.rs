@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use axum::http::StatusCode;
 use skep_http::{DaemonState, NodeLoads};
 use skep_manager::Manager;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKey};
 use skep_model::{NodeId, Timestamp};
 use skep_raft_store::Tables;
 
@@ -47,7 +47,7 @@ struct Answers {
     reachable: Option<BTreeSet<u64>>,
     is_stale: bool,
     /// The ends of the logs of failed tasks, by the keys of their problems.
-    logs: BTreeMap<String, Vec<String>>,
+    logs: BTreeMap<ProblemKey, Vec<String>>,
     received: Option<Instant>,
     is_asking: bool,
 }

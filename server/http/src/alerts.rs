@@ -50,7 +50,11 @@ pub(super) async fn list(state: State) -> Result<Json<Vec<api::Receiver>>, ApiEr
     let receivers = tables.alert_receivers.iter();
     Ok(Json(
         receivers
-            .map(|it| api::Receiver { open: it.open.len(), error: it.error.clone(), ..describe(&it.spec) })
+            .map(|it| api::Receiver {
+                open: it.open.len(),
+                error: it.error.clone().unwrap_or_default(),
+                ..describe(&it.spec)
+            })
             .collect(),
     ))
 }

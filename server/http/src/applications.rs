@@ -75,9 +75,7 @@ pub fn describe_application(tables: &Tables, application: &Application) -> api::
         let failed = failed.map(|task| api::FailedTask { id: task.id.to_string(), error: task.status.error.clone() });
         let (name, failed_tasks) = (service.spec.name.clone(), failed.collect());
         let waiting = (state == api::ServiceState::Starting).then(|| waiting_reason(tables, &service)).flatten();
-        let detail = waiting.map_or(progress.detail, |it| {
-            it.cause.strip_prefix("it waits").map_or_else(|| it.cause.clone(), |rest| format!("waits{rest}"))
-        });
+        let detail = waiting.map_or(progress.detail, |it| it.cause);
         services.push(api::ServiceStatus { name, state, detail, failed_tasks });
     }
     services.sort_by(|a, b| a.name.cmp(&b.name));
@@ -123,6 +121,7 @@ async fn read_deployment(
     for api::ServiceRequest { spec: mut service, build_digest, registry_auth } in request.services {
         Credentials::from_header(registry_auth.expose()).map_err(ApiError::bad_request)?;
         normalize_service(&mut service)?;
+        crate::setting_labels::apply_to_service(&mut service)?;
         service.name_anonymous_volumes(&[]).map_err(ApiError::bad_request)?;
         services::check_ports(state, &service, &running)?;
         services::platforms::restrict(state, tables, &mut service).await;

@@ -43,7 +43,7 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
 
 async fn measure(state: &DaemonState, tables: &Tables, service: &Service) -> ServiceLoad {
     let mut load = ServiceLoad { service: service.id, cpus: 0.0, requests: 0.0, is_complete: true };
-    let Ok(Some(targets)) = service.spec.autoscale() else { return load };
+    let Some(targets) = service.spec.autoscale else { return load };
     let routes: BTreeSet<String> =
         service.spec.routes.iter().filter(|_| targets.requests.is_some()).map(Route::address).collect();
     let cpu = targets.cpu_percent.map(|_| (MetricKind::Service, service.spec.name.clone()));

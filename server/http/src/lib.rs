@@ -33,6 +33,7 @@ mod problems;
 pub(crate) mod query;
 mod routes;
 mod services;
+mod setting_labels;
 mod skep_routes;
 mod state;
 mod stream;

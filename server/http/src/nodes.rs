@@ -18,7 +18,7 @@ use super::query::Query;
 use super::system::node_plugins;
 use super::{ApiError, ForceQuery, State};
 use crate::filters::Filters;
-use crate::{Caller, operations};
+use crate::{Caller, operations, setting_labels};
 
 /// Converts a node for a client. `reachable` has the Raft ids of the managers that answer the
 /// leader.
@@ -170,17 +170,31 @@ pub(super) struct VersionQuery {
     pub(super) version: u64,
 }
 
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+pub(super) struct UpdateQuery {
+    /// `AutoPromote` if a spec without this field turns it off. By default it is kept, because Docker's clients
+    /// leave it out. Not part of Docker's API.
+    remove: String,
+}
+
 pub(super) async fn update(
     state: State,
     caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<VersionQuery>,
+    Query(UpdateQuery { remove }): Query<UpdateQuery>,
     body: JsonBody,
 ) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
-    let spec: NodeSpec = parse(&body)?;
-    let id = find(&*manager.read().await?, &id)?.id;
-    manager.execute(caller.principal(), Command::UpdateNode { id, version: query.version, spec }).await?;
+    let mut spec: NodeSpec = parse(&body)?;
+    let tables = manager.read().await?;
+    let before = find(&tables, &id)?;
+    if before.spec.auto_promote && remove != "AutoPromote" {
+        spec.auto_promote = true;
+    }
+    setting_labels::apply_to_node(&mut spec)?;
+    manager.execute(caller.principal(), Command::UpdateNode { id: before.id, version: query.version, spec }).await?;
     Ok(())
 }
 

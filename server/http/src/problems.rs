@@ -11,7 +11,7 @@ use skep_manager_core::orchestrator::rebalance;
 use skep_manager_core::problems::{TaskCounts, task_counts};
 use skep_manager_core::{applications, autoscaling, problems};
 use skep_model::application::ReleaseState;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKind};
 use skep_model::suggestion::suggest;
 use skep_model::{Node, Service};
 use skep_raft_store::{Key, Tables, compute};
@@ -101,7 +101,7 @@ pub async fn last_lines(state: &DaemonState, tables: &Tables, task: &str) -> Vec
 pub fn of_services(all: &[Problem], is_selected: impl Fn(&str) -> bool) -> Vec<Problem> {
     let is_own = |problem: &Problem| problem.services.iter().any(|name| is_selected(name));
     let is_cause = |cause: &Problem| {
-        cause.key.ends_with("/down") && all.iter().any(|problem| problem.node == cause.node && is_own(problem))
+        cause.key.kind == ProblemKind::Down && all.iter().any(|problem| problem.node == cause.node && is_own(problem))
     };
     all.iter().filter(|problem| is_own(problem) || is_cause(problem)).cloned().collect()
 }
@@ -181,7 +181,7 @@ fn of_application(tables: &Tables, all: &[Problem], name: &str) -> Explanation {
             // `all` has late rollbacks.
             && failure.late_rollback_to.is_none()
         {
-            let then = failure.problem.as_deref().cloned().unwrap_or_else(|| Problem::new("", &failure.cause));
+            let then = failure.problem.as_deref().cloned().unwrap_or_else(|| Problem::new(&failure.cause));
             problems.push(Problem { cause: format!("release {number} was rolled back: {}", then.cause), ..then });
         }
     }

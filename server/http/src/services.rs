@@ -32,9 +32,9 @@ use super::json::{JsonBody, parse_service};
 use super::nodes::VersionQuery;
 use super::query::{Query, parse_flag};
 use super::{ApiError, State};
-use crate::Caller;
 use crate::filters::Filters;
 use crate::logs::LogParams;
+use crate::{Caller, setting_labels};
 
 #[derive(Deserialize)]
 pub(super) struct ListQuery {
@@ -224,6 +224,7 @@ pub(super) async fn create(
     body: JsonBody,
 ) -> Result<(axum::http::StatusCode, Json<api::CreateResponse>), ApiError> {
     let mut spec = read_spec(&body)?;
+    setting_labels::apply_to_service(&mut spec)?;
     set_registry_auth(&mut spec, registry_auth(&headers)?);
     check_ports(&state, &spec, &[])?;
     let mut warnings = Vec::from_iter(pin_image(&state, &mut spec).await?);
@@ -319,7 +320,7 @@ pub(super) struct UpdateQuery {
     /// Which spec to take the credentials from if the request has none: `spec` or `previous-spec`.
     registry_auth_from: String,
     /// The fields that are removed if the spec does not have them, separated by commas: `Routes`,
-    /// `Schedule`, `VolumePolicies` and `Exclusive`. Not part of Docker's API.
+    /// `Schedule`, `VolumePolicies`, `Exclusive`, `FreshVolumes`, `Autoscale` and `Prefer`. Not part of Docker's API.
     remove: String,
     /// Whether a forced update only restarts the tasks, without looking for new local images. Not
     /// part of Docker's API.
@@ -340,6 +341,15 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
         let mounts = &spec.task_template.container.mounts;
         let kept = before.volume_policies.iter().filter(|it| mounts.iter().any(|mount| mount.source == it.volume));
         spec.volume_policies = kept.cloned().collect();
+    }
+    if before.fresh_volumes && is_kept("FreshVolumes") {
+        spec.fresh_volumes = true;
+    }
+    if spec.autoscale.is_none() && is_kept("Autoscale") {
+        spec.autoscale = before.autoscale;
+    }
+    if spec.prefer.is_none() && is_kept("Prefer") {
+        spec.prefer = before.prefer;
     }
     if before.task_template.exclusive && is_kept("Exclusive") {
         Arc::make_mut(&mut spec.task_template).exclusive = true;
@@ -363,6 +373,7 @@ pub(super) async fn update(
         "" => {
             let mut spec = read_spec(&body)?;
             keep_own_fields(&mut spec, &before.spec, &query.remove);
+            setting_labels::apply_to_service(&mut spec)?;
             let provided = registry_auth(&headers)?;
             let auth_source = match (query.registry_auth_from.as_str(), &before.previous_spec) {
                 ("" | "spec", _) => &before.spec,

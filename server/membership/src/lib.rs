@@ -549,7 +549,7 @@ impl Swarm {
             volumes: Vec::new(),
             unreachable: BTreeSet::new(),
             firewall_problems: Vec::new(),
-            proxy_problem: String::new(),
+            proxy_problem: None,
             copies: Vec::new(),
             disk: skep_model::node::DiskUsage::default(),
             port_conflicts: Vec::new(),

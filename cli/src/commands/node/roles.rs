@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use skep_api_types::node::Node;
-use skep_model::node::AUTO_PROMOTE_LABEL;
 use skep_model::{Availability, NodeRole};
 
 use crate::client::Client;
@@ -15,11 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Allows or forbids that the cluster promotes a node.
 pub(super) async fn set_auto_promotion(client: &Client, id: &str, is_allowed: bool) -> anyhow::Result<()> {
-    super::update_spec(client, id, |spec| {
-        spec.labels.remove(AUTO_PROMOTE_LABEL);
-        spec.labels.extend(is_allowed.then(|| (AUTO_PROMOTE_LABEL.to_owned(), "true".to_owned())));
-    })
-    .await
+    super::update_spec(client, id, |spec| spec.auto_promote = is_allowed).await
 }
 
 /// Asks the cluster to adjust its number of managers, and shows the result.
@@ -43,7 +38,7 @@ pub(super) async fn show_changes(client: &Client, before: &[Node]) -> anyhow::Re
         |node: &&Node| !node.is_manager() && node.is_ready() && node.spec.availability == Availability::Active;
     let workers: Vec<&Node> = nodes.iter().filter(is_available).collect();
     if total < 3 && total + workers.len() >= 3 {
-        let unmarked = workers.iter().filter(|node| !node.spec.allows_auto_promotion());
+        let unmarked = workers.iter().filter(|node| !node.spec.auto_promote);
         print_note(format!(
             "hint: these workers are not promoted automatically: {}. 'skep node promote NODE' gives a node the \
              cluster's keys and all secrets.",

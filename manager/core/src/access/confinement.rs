@@ -43,6 +43,9 @@ impl Confinement<'_> {
             rollback_config: _,
             depends_on: _,
             schedule: _,
+            fresh_volumes: _,
+            autoscale: _,
+            prefer: _,
         } = spec;
         self.check_task(task_template)?;
         // A published port takes the connections of any program of the host, such as the SSH server.

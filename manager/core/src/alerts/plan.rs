@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use skep_model::AlertReceiver;
 use skep_model::alert::{AlertFormat, OpenAlert};
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
 
-use crate::problems::{Undecided, receiver_key};
+use crate::problems::Undecided;
 
 /// A problem that comes back within this time counts as having lasted.
 const GAP_MAX: Duration = Duration::from_secs(10);
@@ -21,7 +21,7 @@ const CAUSE_LEN_MAX: usize = 300;
 pub struct Message {
     pub begun: Vec<Problem>,
     /// The problems that have ended, by their keys.
-    pub ended: BTreeMap<String, OpenAlert>,
+    pub ended: BTreeMap<ProblemKey, OpenAlert>,
     /// See [`AlertReceiver::events`].
     pub events: Vec<Problem>,
 }
@@ -32,7 +32,7 @@ impl Message {
     }
 
     /// Updates the open alerts of a receiver that has got this message.
-    pub fn apply(&self, open: &mut BTreeMap<String, OpenAlert>) {
+    pub fn apply(&self, open: &mut BTreeMap<ProblemKey, OpenAlert>) {
         open.retain(|key, _| !self.ended.contains_key(key));
         for Problem { key, cause, node, .. } in &self.begun {
             open.insert(key.clone(), OpenAlert { cause: format!("{cause:.CAUSE_LEN_MAX$}"), node: node.clone() });
@@ -47,7 +47,7 @@ pub struct Observations {
     now: Instant,
     current: Vec<Problem>,
     /// The times at which each problem was first and last seen.
-    seen: BTreeMap<String, (Instant, Instant)>,
+    seen: BTreeMap<ProblemKey, (Instant, Instant)>,
     /// The problems that do not end at the moment, even if they are not seen.
     pub undecided: Undecided,
 }
@@ -74,12 +74,12 @@ impl Observations {
         if receiver.spec.format == AlertFormat::Heartbeat {
             return Some(Message::default());
         }
-        let (mut message, own_key) =
-            (self.message(&receiver.open, receiver.spec.delay.duration()), receiver_key(&receiver.spec.name));
+        let mut message = self.message(&receiver.open, receiver.spec.delay.duration());
+        let own_key = ProblemKey::new(ProblemSubject::AlertReceiver(receiver.id), ProblemKind::Delivery);
         message.begun.retain(|problem| problem.key != own_key);
         message.events.clone_from(&receiver.events);
-        if !receiver.error.is_empty() {
-            let cause = format!("alerts did not reach this receiver: {}", receiver.error);
+        if let Some(error) = &receiver.error {
+            let cause = format!("alerts did not reach this receiver: {error}");
             message.ended.insert(own_key, OpenAlert { cause, node: String::new() });
         }
         Some(message).filter(|message| !message.is_empty())
@@ -87,12 +87,12 @@ impl Observations {
 
     /// Returns the changes that have lasted for `delay`. Each takes along the more recent changes with
     /// the same node, so that a node and its services cause one message.
-    pub fn message(&self, open: &BTreeMap<String, OpenAlert>, delay: Duration) -> Message {
+    pub fn message(&self, open: &BTreeMap<ProblemKey, OpenAlert>, delay: Duration) -> Message {
         let new = self.current.iter().filter(|problem| !open.contains_key(&problem.key));
         let new = new.map(|problem| (problem, problem.node.as_str(), self.now - self.seen[&problem.key].0));
         let begun = due(new.collect(), delay).take(OPEN_MAX.saturating_sub(open.len())).cloned().collect();
-        let current: BTreeSet<&str> = self.current.iter().map(|problem| problem.key.as_str()).collect();
-        let gone = open.iter().filter(|(key, _)| !current.contains(key.as_str()) && !self.undecided.contains(key));
+        let current: BTreeSet<&ProblemKey> = self.current.iter().map(|problem| &problem.key).collect();
+        let gone = open.iter().filter(|(key, _)| !current.contains(key) && !self.undecided.contains(key));
         let gone = gone.map(|(key, alert)| {
             let last_seen = self.seen.get(key).map_or(self.start, |&(_, last)| last);
             ((key, alert), alert.node.as_str(), self.now - last_seen)
@@ -131,16 +131,21 @@ mod tests {
             }
             let words = problems.trim_start_matches('!').split_whitespace();
             let (undecided, problems): (Vec<_>, Vec<_>) = words.partition(|word| word.starts_with('?'));
-            observations.undecided = Undecided(undecided.iter().map(|word| word[1..].to_owned()).collect());
+            observations.undecided =
+                Undecided(undecided.iter().map(|word| (ProblemSubject::Host(word[1..].to_owned()), None)).collect());
             let problems = problems.into_iter().map(|text| {
                 let (key, node) = text.split_once('@').unwrap_or((text, ""));
-                Problem { node: node.into(), ..Problem::new(key, "") }
+                Problem {
+                    node: node.into(),
+                    ..Problem::new(key).about(ProblemSubject::Host(key.into()), ProblemKind::Other)
+                }
             });
             observations.update(problems.collect(), now);
             let message = observations.message(&open, Duration::from_secs(60));
             message.apply(&mut open);
-            let begun = message.begun.iter().map(|problem| format!("+{}", problem.key));
-            let words: Vec<String> = begun.chain(message.ended.keys().map(|key| format!("-{key}"))).collect();
+            let begun = message.begun.iter().map(|problem| format!("+{}", problem.cause));
+            let words: Vec<String> =
+                begun.chain(message.ended.values().map(|alert| format!("-{}", alert.cause))).collect();
             assert_eq!(words.join(" "), expected, "at {seconds} s");
         }
     }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use skep_model::application::{
     Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
-use skep_model::problem::Problem;
 use skep_model::service::UpdateState;
 use skep_model::units::Nanos;
 use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
@@ -100,7 +99,11 @@ fn result(
             wakeup.request(at);
             return None;
         }
-        return Some(RolloutResult::Failed(failure(cause, task, problems::of_service(tables, service, now))));
+        let service_error = (progress.readiness == Readiness::Failed).then(|| progress.detail.clone());
+        return Some(RolloutResult::Failed(ReleaseFailure {
+            service_error,
+            ..failure(tables, service, cause, task, now)
+        }));
     }
     all.iter().filter_map(|(_, progress)| progress.stable_at).for_each(|at| wakeup.request(at));
     let Some((service, waiting)) = all.iter().find(|(_, progress)| !progress.readiness.is_up()) else {
@@ -120,11 +123,7 @@ fn result(
     }
     let cause = format!("service {} is not ready after {timeout:?}: {}", service.spec.name, waiting.detail);
     let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.created_at);
-    Some(RolloutResult::Failed(failure(
-        cause,
-        waiting.failed.last().or(newest),
-        problems::of_service(tables, service, now),
-    )))
+    Some(RolloutResult::Failed(failure(tables, service, cause, waiting.failed.last().or(newest), now)))
 }
 
 /// Returns whether all nodes know the service's tasks and routes, or had enough time to learn them.
@@ -139,9 +138,20 @@ const fn is_rollback(state: UpdateState) -> bool {
     matches!(state, UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted)
 }
 
-fn failure(cause: String, task: Option<&Arc<Task>>, problems: Vec<Problem>) -> ReleaseFailure {
-    let problem = problems.into_iter().next().map(Box::new);
-    ReleaseFailure { cause, task: task.map(|task| task.id), problem, ..ReleaseFailure::default() }
+fn failure(
+    tables: &Tables,
+    service: &Service,
+    cause: String,
+    task: Option<&Arc<Task>>,
+    now: Timestamp,
+) -> ReleaseFailure {
+    ReleaseFailure {
+        cause,
+        service: Some(service.spec.name.clone()),
+        task: task.map(|task| task.id),
+        problem: problems::of_service(tables, service, now).into_iter().next().map(Box::new),
+        ..ReleaseFailure::default()
+    }
 }
 
 /// Returns the time without progress that the settings of a service ask for.
@@ -174,7 +184,9 @@ fn end(
             }
             Some(failure)
         }
-        RolloutResult::Cancelled(name) => Some(failure(format!("service {name} was removed"), None, Vec::new())),
+        RolloutResult::Cancelled(name) => {
+            Some(ReleaseFailure { cause: format!("service {name} was removed"), ..ReleaseFailure::default() })
+        }
     };
     record_result(draft, application, number, failure)?;
     draft.put(ended)
@@ -190,7 +202,7 @@ fn record_result(
     let Some(found) = release(draft.tables(), application, number) else { return Ok(()) };
     let state = match (&found.state, failure) {
         (ReleaseState::Failed(first), second) => {
-            let rollback_error = second.map(|second| second.cause).unwrap_or_default();
+            let rollback_error = second.map(|second| second.cause);
             ReleaseState::Failed(ReleaseFailure { rollback_error, ..first.clone() })
         }
         (_, Some(failure)) => ReleaseState::Failed(failure),
@@ -221,7 +233,7 @@ fn start_rollback(
                 undoes: Some(number),
             });
         }
-        Err(error) => failure.rollback_error = error.message,
+        Err(error) => failure.rollback_error = Some(error.message),
     }
 }
 
@@ -269,8 +281,7 @@ fn check_probations(
         let (tables, number) = (draft.tables(), on_probation.release);
         if let Some(crash) = probation::find_crash(tables, application, on_probation, now) {
             checked.probations.remove(index);
-            let mut failure =
-                failure(crash.cause.clone(), Some(&crash.task), problems::of_service(tables, &crash.service, now));
+            let mut failure = failure(tables, &crash.service, crash.cause.clone(), Some(&crash.task), now);
             let restored = probation::state_to_restore(tables, application, on_probation, &crash);
             if let Some((restored, fallback)) = restored.zip(on_probation.fallback.as_ref()) {
                 start_rollback(draft, &mut checked, (number, &mut failure), &restored, TIMEOUT_DEFAULT);

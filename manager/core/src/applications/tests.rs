@@ -116,7 +116,9 @@ fn roll_back(world: &mut World, to: Option<u64>) {
 fn state(world: &World) -> String {
     let application = world.tables.applications.by_name("shop").unwrap();
     let states = releases(&world.tables, application).into_iter().map(|release| match &release.state {
-        ReleaseState::Failed(failure) => format!("({}{})", failure.cause, failure.rollback_error),
+        ReleaseState::Failed(failure) => {
+            format!("({}{})", failure.cause, failure.rollback_error.as_deref().unwrap_or_default())
+        }
         other => format!("{other:?}"),
     });
     let tasks = world.tables.tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running);
@@ -394,7 +396,7 @@ fn only_selected_nodes_have_a_proxy_and_only_while_a_route_exists() {
 #[test]
 fn deployment_keeps_the_number_of_an_autoscaled_service() {
     let (mut world, mut api) = (cluster(), service("api", "one"));
-    api.labels.insert(skep_model::scaling::AUTOSCALE_LABEL.into(), "min=2,max=9,cpu=50%".into());
+    api.autoscale = Some("min=2,max=9,cpu=50%".parse().unwrap());
     up(&mut world, vec![api.clone()]);
     world.pass(Duration::from_secs(30));
     let stored = |world: &World| world.tables.services.by_name("api").unwrap().clone();

@@ -1,6 +1,5 @@
 //! Finds out whether a command was executed although its reply was lost.
 
-use skep_model::node::AUTO_PROMOTE_LABEL;
 use skep_model::{NodeRole, ObjectKey, ServiceId};
 use skep_tables::Tables;
 
@@ -81,9 +80,9 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
             done(runs.iter().any(|run| run.number == *number && run.due.is_none()))
         }
         Command::UpdateNode { id, spec, .. } => {
-            // A demotion removes this label.
+            // A demotion turns off automatic promotion.
             let mut demoted = spec.clone();
-            demoted.labels.retain(|key, _| spec.role == NodeRole::Manager || key != AUTO_PROMOTE_LABEL);
+            demoted.auto_promote &= spec.role == NodeRole::Manager;
             done([spec, &demoted].contains(&&tables.nodes.get(*id)?.spec))
         }
         Command::UpdateSecret { id, spec, .. } => done(tables.secrets.get(*id)?.spec.labels == spec.labels),

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a task never starts on an empty or outdated copy of a volume that has data, unless
 //! the user has said so. A user says so by adding replicas, by removing the volume, by forcing the
-//! removal of the only node with the data, or with [`FRESH_VOLUMES_LABEL`].
+//! removal of the only node with the data, or with `ServiceSpec::fresh_volumes`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -15,8 +15,6 @@ use skep_model::{ManagedVolume, Node, NodeId, NodeState, ServiceMode, ServiceSpe
 use skep_tables::Tables;
 
 use super::catalog::{Catalog, is_recoverable, older_copies, rejoined_host};
-#[cfg(doc)]
-use super::mounts::FRESH_VOLUMES_LABEL;
 
 /// Number of characters of a backup's ID in messages.
 const BACKUP_ID_LEN: usize = 12;

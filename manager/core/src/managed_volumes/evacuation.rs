@@ -12,7 +12,6 @@ use skep_tables::{Key, Tables, Transaction};
 use super::catalog::{Catalog, derive_id, stored};
 use super::choice::is_replica;
 use super::group::Group;
-use super::mounts::allows_fresh_volumes;
 use super::start;
 use crate::outcome::{ControlError, Outcome};
 use crate::wakeup::NextWakeup;
@@ -30,8 +29,7 @@ pub enum DrainMode {
 /// Returns the copies that services could not do without if a node were drained.
 fn in_the_way<'a>(tables: &'a Tables, node: &Node) -> Vec<(String, &'a VolumeCopy)> {
     let is_needed = |copy: &&VolumeCopy| {
-        let can_start_empty =
-            |name: &str| tables.services.by_name(name).is_some_and(|it| allows_fresh_volumes(&it.spec));
+        let can_start_empty = |name: &str| tables.services.by_name(name).is_some_and(|it| it.spec.fresh_volumes);
         copy.users.is_empty() || copy.users.iter().any(|user| is_replica(&user.slot) && !can_start_empty(&user.service))
     };
     let copy = |name: &str| stored(tables, name)?.current_on(node.id).filter(is_needed);

@@ -6,14 +6,6 @@ use skep_model::container::Mount;
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::{NodeId, ServiceSpec, Task};
 
-/// A service with this label set to `true` may start with an empty volume if the node with its
-/// volume is not available.
-pub(crate) const FRESH_VOLUMES_LABEL: &str = "skep.fresh-volumes";
-
-pub(crate) fn allows_fresh_volumes(spec: &ServiceSpec) -> bool {
-    spec.labels.get(FRESH_VOLUMES_LABEL).is_some_and(|value| value == "true")
-}
-
 pub(crate) fn uses_local_volumes(task: &Task) -> bool {
     task.spec.container.mounts.iter().any(|mount| mount.local_volume().is_some())
 }

@@ -57,16 +57,18 @@ pub(super) fn edit_attempts(
     }
 }
 
-/// Ends an operation. It has failed unless `error` is empty.
-pub(super) fn end(draft: &mut Draft<'_>, operation: Operation, error: String) -> Result<(), ControlError> {
+/// Ends an operation. The error is the message for the user.
+pub(super) fn end(draft: &mut Draft<'_>, operation: Operation, result: Result<(), String>) -> Result<(), ControlError> {
     // The backup of one replica must not hide the failure of another one.
     let is_same = |other: &Operation| other.batch == operation.batch && other.volumes() == operation.volumes();
-    if !error.is_empty() || !draft.tables().operations.iter().any(|it| it.phase == Phase::Failed && is_same(it)) {
-        edit_attempts(draft, &operation.request, |attempt| attempt.error.clone_from(&error))?;
+    if result.is_err() || !draft.tables().operations.iter().any(|it| it.phase == Phase::Failed && is_same(it)) {
+        edit_attempts(draft, &operation.request, |attempt| attempt.error = result.clone().err())?;
     }
-    let phase = if error.is_empty() { Phase::Succeeded } else { Phase::Failed };
-    let message =
-        if error.is_empty() && operation.phase == Phase::Starting { operation.message.clone() } else { error };
+    let (phase, message) = match result {
+        Ok(()) if operation.phase == Phase::Starting => (Phase::Succeeded, operation.message.clone()),
+        Ok(()) => (Phase::Succeeded, String::new()),
+        Err(error) => (Phase::Failed, error),
+    };
     draft.put(Operation { phase, since: draft.now(), result: None, message, ..operation })
 }
 
@@ -181,7 +183,7 @@ pub(super) fn set_target(draft: &mut Draft<'_>, operation: &Operation, output: W
         is_read_only: false,
         cluster_backups: Vec::new(),
         cluster_attempt: Attempt::default(),
-        prune_attempt: Attempt { at: draft.now(), error: String::new() },
+        prune_attempt: Attempt { at: draft.now(), error: None },
         verify_attempt: Attempt::default(),
     })?;
     for (volume, mut listed) in found {
@@ -191,13 +193,12 @@ pub(super) fn set_target(draft: &mut Draft<'_>, operation: &Operation, output: W
     Ok(())
 }
 
-/// Forgets the backups that the repository no longer has. Returns an error message if the leader
-/// has not asked for the deletion of all of them.
+/// Forgets the backups that were pruned, or that the target no longer lists. Returns the number of the latter.
 pub(super) fn forget_missing(
     draft: &mut Draft<'_>,
     operation: &Operation,
     listed: &[Backup],
-) -> Result<String, ControlError> {
+) -> Result<usize, ControlError> {
     let pruned = if let Request::Prune { snapshots } = &operation.request { &snapshots[..] } else { &[] };
     let is_complete = listed.len() < WorkResult::BACKUPS_MAX;
     let listed: BTreeSet<&str> = listed.iter().map(|backup| backup.snapshot.as_str()).collect();
@@ -207,10 +208,7 @@ pub(super) fn forget_missing(
     for volume in gone.iter().map(|backup| &backup.volume).collect::<BTreeSet<_>>() {
         edit_backups(draft, volume, |backups| backups.retain(|backup| !gone.contains(backup)))?;
     }
-    Ok(match gone.iter().filter(|backup| !pruned.contains(&backup.snapshot)).count() {
-        0 => String::new(),
-        count => format!("{count} backups have disappeared from the target: make new ones with 'skep backup now'"),
-    })
+    Ok(gone.iter().filter(|backup| !pruned.contains(&backup.snapshot)).count())
 }
 
 pub(super) fn all_backups(tables: &skep_tables::Tables) -> impl Iterator<Item = &Backup> {

@@ -6,9 +6,9 @@ use skep_model::cluster::{LostVolume, describe_volume};
 use skep_model::managed_volume::{Attempt, CopyState, VolumeCopy};
 use skep_model::node::Evacuation;
 use skep_model::operation::{Phase, Request};
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::units::describe_duration;
-use skep_model::{CopyId, ManagedVolume, NodeState, Operation, ServiceSpec, Timestamp};
+use skep_model::{CopyId, ManagedVolume, ManagedVolumeId, NodeState, Operation, ServiceSpec, Timestamp};
 use skep_tables::Tables;
 
 use super::catalog::{is_recoverable, stored, target};
@@ -32,30 +32,32 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     volumes.sort_by_key(|volume| &volume.name);
     let mut problems = Vec::new();
     for volume in volumes {
-        let copies = copy_problems(tables, volume).into_iter().map(|(id, cause)| (id.to_string(), cause));
-        let backup = backup_problem(tables, volume, now).map(|cause| ("backup".to_owned(), cause));
-        let standby = standby_problem(tables, volume, now).map(|cause| ("standby".to_owned(), cause));
-        let failovers = failovers(tables, volume).map(|(id, cause)| (id.to_string(), cause));
+        let copies = copy_problems(tables, volume).into_iter().map(|(id, cause)| (ProblemKind::Copy(id), cause));
+        let backup = backup_problem(tables, volume, now).map(|cause| (ProblemKind::Backup, cause));
+        let standby = standby_problem(tables, volume, now).map(|cause| (ProblemKind::Standby, cause));
+        let failovers = failovers(tables, volume).map(|(id, cause)| (ProblemKind::Copy(id), cause));
         problems.extend(copies.chain(backup).chain(standby).chain(failovers).map(|(kind, cause)| Problem {
             services: volume.copies.iter().flat_map(VolumeCopy::services).collect(),
-            ..Problem::new(format!("volume/{}/{kind}", volume.name), cause)
+            ..Problem::new(cause).about(ProblemSubject::Volume(volume.id), kind)
         }));
     }
     if let Some(target) = target(tables) {
         let attempts = [
-            ("cluster", "the last backup of the cluster's state", &target.cluster_attempt),
-            ("prune", "the last pruning of backups", &target.prune_attempt),
-            ("verify", "the last check of the backups", &target.verify_attempt),
+            (ProblemKind::Backup, "the last backup of the cluster's state", &target.cluster_attempt),
+            (ProblemKind::Prune, "the last pruning of backups", &target.prune_attempt),
+            (ProblemKind::Verify, "the last check of the backups", &target.verify_attempt),
         ];
-        for (kind, subject, Attempt { error, .. }) in attempts.into_iter().filter(|(.., it)| !it.error.is_empty()) {
-            problems.push(Problem::new(format!("backups/{kind}"), format!("{subject} has failed: {error}")));
+        for (kind, what, attempt) in attempts {
+            let Some(error) = &attempt.error else { continue };
+            problems
+                .push(Problem::new(format!("{what} has failed: {error}")).about(ProblemSubject::BackupTarget, kind));
         }
     }
     for node in tables.nodes.iter().filter(|node| node.removal.is_none()) {
         if let Some(Evacuation::Failed(reason)) = &node.evacuation {
-            let (key, node) = (format!("node/{}/drain", node.id), node.display_name());
-            let cause = format!("node {node} was not drained: {reason}");
-            problems.push(Problem { node, ..Problem::new(key, cause) });
+            let name = node.display_name();
+            let problem = Problem::new(format!("node {name} was not drained: {reason}"));
+            problems.push(Problem { node: name, ..problem.about(ProblemSubject::Node(node.id), ProblemKind::Drain) });
         }
     }
     let lost = tables.cluster().into_iter().flat_map(|cluster| &cluster.lost_volumes);
@@ -72,7 +74,8 @@ fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume)
     );
     Problem {
         services: services.iter().cloned().collect(),
-        ..Problem::new(format!("volume/{volume}/lost/{node}"), cause)
+        ..Problem::new(cause)
+            .about(ProblemSubject::Volume(ManagedVolumeId::of(volume)), ProblemKind::Lost(node.clone()))
     }
 }
 
@@ -120,7 +123,7 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
     if let Some(backup) = unfinished(tables).find(is_retrying) {
         return Some(format!("the backup of volume {name:?} has failed, and is being retried: {}", backup.message));
     }
-    let failure = (!error.is_empty()).then(|| format!("the last backup of volume {name:?} has failed: {error}"));
+    let failure = error.as_ref().map(|error| format!("the last backup of volume {name:?} has failed: {error}"));
     if backup_policy(tables, volume).is_none() {
         // Nothing repeats such a backup, so the problem would never end.
         return failure.filter(|_| now.since(*at) < DAY);
@@ -162,12 +165,12 @@ fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> O
     tables.nodes.get(only_copy(volume)?.node).filter(|node| node.status.state == NodeState::Ready)?;
     let age = volume.copies_in(CopyState::Standby).next().map(|copy| now.since(copy.data_time));
     let is_too_old = |age: &Duration| *age > policy.every.duration().saturating_mul(3).saturating_add(STANDBY_GRACE);
-    match (volume.standby_attempt.error.as_str(), age) {
-        ("", age) => age
+    match (&volume.standby_attempt.error, age) {
+        (None, age) => age
             .filter(is_too_old)
             .map(|age| format!("the standby copy of volume {name:?} is {} old", describe_duration(age))),
-        (error, None) => Some(format!("volume {name:?} has no standby copy: {error}")),
-        (error, Some(age)) => Some(format!(
+        (Some(error), None) => Some(format!("volume {name:?} has no standby copy: {error}")),
+        (Some(error), Some(age)) => Some(format!(
             "the standby copy of volume {name:?} is {} old, and its update fails: {error}",
             describe_duration(age)
         )),

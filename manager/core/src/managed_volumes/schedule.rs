@@ -166,7 +166,7 @@ fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &
         // The time of the last attempt is in the future if the clock was set back.
         let Attempt { at, error } = &volume.backup_attempt;
         let Some(next) = scheduled_after(tables, volume, now.min(*at)) else { continue };
-        if next <= now || !error.is_empty() && wakeup.has_passed(*at, BACKUP_RETRY_DELAY, now) {
+        if next <= now || error.is_some() && wakeup.has_passed(*at, BACKUP_RETRY_DELAY, now) {
             due.push(&**volume);
         } else {
             wakeup.request(next);
@@ -174,7 +174,7 @@ fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &
     }
     let mut requests = backup_requests(tables, &due);
     let has = |wanted: fn(&Request) -> bool| unfinished(tables).any(|operation| wanted(&operation.request));
-    let interval = |attempt: &Attempt| if attempt.error.is_empty() { DAY } else { BACKUP_RETRY_DELAY };
+    let interval = |attempt: &Attempt| if attempt.error.is_none() { DAY } else { BACKUP_RETRY_DELAY };
     // An empty cluster may have been set up for a restore. Its state must not become the latest one.
     let is_state_due = !tables.services.is_empty()
         && !has(|request| *request == Request::BackUpCluster)

@@ -57,7 +57,7 @@ pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> 
             Ok(()) => step.draft,
             Err(error) => {
                 let mut draft = Draft::new(tables, now);
-                end(&mut draft, step.operation, error.message)?;
+                end(&mut draft, step.operation, Err(error.message))?;
                 draft
             }
         };
@@ -164,7 +164,7 @@ impl Step<'_, '_> {
     }
 
     fn succeed(&mut self) -> Result<(), ControlError> {
-        end(&mut self.draft, self.operation.clone(), String::new())
+        end(&mut self.draft, self.operation.clone(), Ok(()))
     }
 
     /// Stores the reason for a wait.
@@ -236,7 +236,7 @@ impl Step<'_, '_> {
         if preempts(waiting, other) {
             let is_standby = matches!(other.request, Request::UpdateStandby { .. });
             let error = if is_standby { "" } else { "another operation on the volume has replaced this one" };
-            end(&mut self.draft, other.clone(), error.to_owned())?;
+            end(&mut self.draft, other.clone(), Err(error.to_owned()))?;
         }
         Ok(false)
     }
@@ -305,8 +305,13 @@ impl Step<'_, '_> {
             Request::BackUp { .. } | Request::BackUpCluster => outcome::add_backups(draft, operation, &output)?,
             Request::SetTarget { .. } => outcome::set_target(draft, operation, output)?,
             Request::Prune { .. } | Request::Verify => {
-                let error = outcome::forget_missing(draft, operation, &output.backups)?;
-                return end(draft, operation.clone(), error);
+                let missing = outcome::forget_missing(draft, operation, &output.backups)?;
+                if missing > 0 {
+                    let error = format!(
+                        "{missing} backups have disappeared from the target: make new ones with 'skep backup now'"
+                    );
+                    return end(draft, operation.clone(), Err(error));
+                }
             }
         }
         self.succeed()
@@ -438,6 +443,6 @@ impl Step<'_, '_> {
             None => format!("The earlier data is kept: return to it with 'skep volume promote --force {name}'"),
         };
         let error = format!("the service did not become healthy on the new copy: {cause}. {remedy}");
-        end(&mut self.draft, self.operation.clone(), error)
+        end(&mut self.draft, self.operation.clone(), Err(error))
     }
 }

@@ -39,7 +39,7 @@ pub(crate) fn create(
         info: None,
         publish_status: Vec::new(),
         pending_delete: false,
-        problem: String::new(),
+        problem: None,
     });
     Ok(Outcome::Created(id.to_string()))
 }

@@ -1,7 +1,7 @@
 //! Chooses which nodes are managers after a node was added, removed or lost.
 //!
 //! A manager gets the CA's key and all secrets, so only nodes that the user has marked are promoted
-//! (see [`NodeSpec::allows_auto_promotion`]).
+//! (see [`NodeSpec::auto_promote`]).
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn wanted_managers(nodes: usize) -> usize {
 pub(crate) fn balance(tables: &Tables, quorum: &Quorum, tx: &mut Transaction, keep: NodeId, may_demote: bool) {
     let staying = tables.nodes.iter().filter(|node| !matches!(node.removal, Some(NodeRemoval::InProgress(_))));
     let (managers, mut candidates): (Vec<_>, Vec<_>) = staying.partition(|node| node.spec.role == NodeRole::Manager);
-    candidates.retain(|node| node.accepts_tasks() && node.spec.allows_auto_promotion());
+    candidates.retain(|node| node.accepts_tasks() && node.spec.auto_promote);
     let mut set = |node: &Node, role| tx.update(Node { spec: NodeSpec { role, ..node.spec.clone() }, ..node.clone() });
     let missing = wanted_managers(managers.len() + candidates.len()).saturating_sub(managers.len());
     candidates[..missing].iter().for_each(|node| set(node, NodeRole::Manager));
@@ -37,7 +37,7 @@ pub(crate) fn balance(tables: &Tables, quorum: &Quorum, tx: &mut Transaction, ke
     // Prefer a manager that can be promoted again. It keeps that mark, because the user has not
     // withdrawn any trust. Demoting the leader would interrupt the cluster for a moment.
     let others = managers.iter().filter(|node| node.id != keep && node.status.state == NodeState::Ready);
-    let other = others.min_by_key(|node| (!node.spec.allows_auto_promotion(), quorum.is_leader(node)));
+    let other = others.min_by_key(|node| (!node.spec.auto_promote, quorum.is_leader(node)));
     if let Some(node) = other.filter(|node| quorum.check_demotion(tables, node.id).is_ok()) {
         set(node, NodeRole::Worker);
     }
@@ -64,10 +64,7 @@ pub fn replace_lost(
             && node.removal.is_none()
     };
     let mut candidates = tables.nodes.iter().filter(|node| {
-        node.role() == NodeRole::Worker
-            && node.removal.is_none()
-            && node.accepts_tasks()
-            && node.spec.allows_auto_promotion()
+        node.role() == NodeRole::Worker && node.removal.is_none() && node.accepts_tasks() && node.spec.auto_promote
     });
     let lost = tables.nodes.find(Key::Manager).find(is_lost).filter(|_| !delay.is_zero());
     let pair = lost.and_then(|lost| Some((lost, candidates.next()?)));
@@ -83,7 +80,7 @@ pub fn replace_lost(
 #[cfg(test)]
 mod tests {
     use skep_model::fixtures;
-    use skep_model::node::{AUTO_PROMOTE_LABEL, RaftMember, testing};
+    use skep_model::node::{RaftMember, testing};
 
     use super::*;
 
@@ -99,7 +96,7 @@ mod tests {
             tx.create(node);
         }
         let mut worker = testing::node(4);
-        worker.spec.labels.insert(AUTO_PROMOTE_LABEL.into(), "true".into());
+        worker.spec.auto_promote = true;
         change(&mut worker);
         tx.create(worker);
         tables.apply_for_test(1, tx).unwrap();
@@ -111,7 +108,7 @@ mod tests {
     #[test]
     fn lost_manager_is_replaced_only_by_a_trusted_node_that_stays() {
         assert_eq!(replacement(|_| {}).as_deref(), Some("n4"));
-        assert_eq!(replacement(|node| node.spec.labels.clear()), None);
+        assert_eq!(replacement(|node| node.spec.auto_promote = false), None);
         assert_eq!(replacement(|node| node.removal = Some(NodeRemoval::Failed(String::new()))), None);
     }
 

@@ -1,7 +1,7 @@
 //! Adds, updates and removes nodes.
 
 use skep_model::cluster::{LostVolume, describe_volume};
-use skep_model::node::{AUTO_PROMOTE_LABEL, NodeRemoval, RemovalRequest};
+use skep_model::node::{NodeRemoval, RemovalRequest};
 use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
@@ -65,7 +65,7 @@ pub(crate) fn update(
 pub(crate) fn demote(tables: &Tables, quorum: &Quorum, node: &mut Node) -> Result<(), ControlError> {
     quorum.check_demotion(tables, node.id)?;
     node.spec.role = NodeRole::Worker;
-    node.spec.labels.remove(AUTO_PROMOTE_LABEL);
+    node.spec.auto_promote = false;
     Ok(())
 }
 
@@ -210,12 +210,18 @@ mod tests {
         tables.apply_for_test(1, tx).unwrap();
         let id = NodeId::from_u128(1);
         for (role, is_kept) in [(NodeRole::Worker, true), (NodeRole::Manager, true), (NodeRole::Worker, false)] {
-            let labels = [(AUTO_PROMOTE_LABEL.to_owned(), "true".to_owned())].into();
             let mut tx = Transaction::new(Timestamp::NEVER);
-            update(&tables, &quorum, &mut tx, id, tables.index, NodeSpec { role, labels, ..NodeSpec::default() })
-                .unwrap();
+            update(
+                &tables,
+                &quorum,
+                &mut tx,
+                id,
+                tables.index,
+                NodeSpec { role, auto_promote: true, ..NodeSpec::default() },
+            )
+            .unwrap();
             tables.apply_for_test(tables.index + 1, tx).unwrap();
-            assert_eq!(tables.nodes.get(id).unwrap().spec.labels.contains_key(AUTO_PROMOTE_LABEL), is_kept);
+            assert_eq!(tables.nodes.get(id).unwrap().spec.auto_promote, is_kept);
         }
     }
 }

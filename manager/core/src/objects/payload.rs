@@ -209,6 +209,7 @@ mod tests {
                     started_at: now,
                     completed_at: None,
                     message: String::new(),
+                    obstacle: None,
                 }),
                 job_status: None,
                 removed: false,

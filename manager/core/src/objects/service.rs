@@ -93,7 +93,7 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
         before.placement.constraints == placement.constraints
             && before.container.mounts == spec.task_template.container.mounts
     });
-    if is_unchanged || mounts::allows_fresh_volumes(spec) || !matches!(spec.mode, ServiceMode::Replicated { .. }) {
+    if is_unchanged || spec.fresh_volumes || !matches!(spec.mode, ServiceMode::Replicated { .. }) {
         return Ok(());
     }
     let tasks = service.map(|service| tables.tasks_of_service(service.id).filter(|task| task.is_runnable()));
@@ -141,7 +141,7 @@ fn excluded_volume(
     // `skep up` adds such a constraint for bind mounts, so the user's files do not have it.
     let pinned = constraint.strip_prefix("node.id==").and_then(|id| tables.nodes.get(id.parse().ok()?));
     let bind = spec.task_template.container.mounts.iter().find(|mount| mount.kind == MountKind::Bind);
-    let (host, label) = (node.display_name(), mounts::FRESH_VOLUMES_LABEL);
+    let host = node.display_name();
     let conflict = match pinned.zip(bind) {
         Some((pinned, bind)) => {
             let (source, other) = (&bind.source, pinned.display_name());
@@ -152,7 +152,7 @@ fn excluded_volume(
         ),
     };
     ControlError::invalid(format!(
-        "volume {volume:?} is on node {host}, {conflict}, or set the service's label {label}=true to start with an empty volume"
+        "volume {volume:?} is on node {host}, {conflict}, or set the service's label skep.fresh-volumes=true to start with an empty volume"
     ))
 }
 

@@ -17,7 +17,7 @@ use skep_tables::Key;
 use super::ClusterSnapshot;
 use super::service_plan::ServicePlan;
 use crate::managed_volumes::Catalog;
-use crate::managed_volumes::mounts::{allows_fresh_volumes, names_in_spec};
+use crate::managed_volumes::mounts::names_in_spec;
 
 /// The nodes on which a task may run, the best one first. If there is none, the task has to wait.
 pub(super) struct RequiredNodes {
@@ -47,7 +47,7 @@ impl<'a> Colocation<'a> {
     /// Returns the nodes that have the local volumes of all guests of a task's service.
     fn nodes_with_data_of_guests(&self, catalog: &Catalog<'_>, task: &Task) -> Option<RequiredNodes> {
         let guests = self.cluster.tables.services.find(Key::Owner(task.service_name.clone()));
-        let guests = guests.filter(|guest| !allows_fresh_volumes(&guest.spec));
+        let guests = guests.filter(|guest| !guest.spec.fresh_volumes);
         let volumes = guests.flat_map(|guest| names_in_spec(&guest.spec));
         let holders = volumes.map(|volume| {
             let current = catalog.get(&volume).into_iter().flat_map(|found| found.copies_in(CopyState::Current));

@@ -3,7 +3,7 @@
 //! [`choice`] selects the copy of each volume. This module combines the choices for all volumes of a
 //! task, and explains why a task waits.
 //!
-//! Tasks of services with [`FRESH_VOLUMES_LABEL`] never wait. They start on another node, and use
+//! Tasks of services with `ServiceSpec::fresh_volumes` never wait. They start on another node, and use
 //! that node's volume of the same name or a new, empty one.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use skep_model::{Availability, Node, NodeId, NodeState, ServiceMode, ServiceSpec
 use super::{ClusterSnapshot, NextWakeup};
 use crate::managed_volumes::Catalog;
 use crate::managed_volumes::choice::{self, CopyChoice, outage_hint};
-use crate::managed_volumes::mounts::{FRESH_VOLUMES_LABEL, allows_fresh_volumes, named_mounts, names};
+use crate::managed_volumes::mounts::{named_mounts, names};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -35,7 +35,7 @@ impl LostVolume {
     pub(super) fn explain(&self) -> String {
         format!(
             "volume {:?} was on a removed node, and no suitable node is free of other replicas' volumes: add a node, \
-             scale the service down, or set its label {FRESH_VOLUMES_LABEL}=true to let replicas share a volume",
+             scale the service down, or set its label skep.fresh-volumes=true to let replicas share a volume",
             self.name
         )
     }
@@ -67,7 +67,7 @@ impl VolumeAffinity {
         for (name, mount) in named_mounts(task) {
             match choice::choose(catalog, &name, service, &VolumeUser::of(task)) {
                 CopyChoice::OneOf(nodes) => affinity.required_volumes.push((name, nodes)),
-                CopyChoice::Unclear { nodes, .. } if allows_fresh_volumes(service) => unused.extend(nodes),
+                CopyChoice::Unclear { nodes, .. } if service.fresh_volumes => unused.extend(nodes),
                 CopyChoice::Unclear { nodes, reason } => {
                     affinity.required_volumes.push((name, nodes));
                     affinity.unclear = Some(reason);
@@ -93,10 +93,10 @@ impl VolumeAffinity {
         if affinity.unclear.is_some() && affinity.nodes.len() > choice::replicas(service) {
             affinity.nodes.clear();
         }
-        if allows_fresh_volumes(service) {
+        if service.fresh_volumes {
             affinity.required_volumes.clear();
         }
-        if allows_fresh_volumes(service) || !matches!(service.mode, ServiceMode::Replicated { .. }) {
+        if service.fresh_volumes || !matches!(service.mode, ServiceMode::Replicated { .. }) {
             affinity.lost_volume = None;
         }
         if let Some(lost) = &affinity.lost_volume {
@@ -292,7 +292,7 @@ mod tests {
         world.node(home[0], |node| node.spec.availability = Availability::Drain);
         world.settle();
         assert!(world.waiting().ends_with("which is drained"), "{}", world.waiting());
-        world.change(|service| drop(service.spec.labels.insert(FRESH_VOLUMES_LABEL.into(), "true".into())));
+        world.change(|service| service.spec.fresh_volumes = true);
         world.settle();
         assert_ne!(world.report_volumes(), home);
     }
@@ -348,7 +348,7 @@ mod tests {
         assert!(world.waiting().contains("was on a removed node"), "{}", world.waiting());
         world.add_node(4);
         assert_eq!(world.running(), "n1:1 n4:1");
-        world.change(|service| drop(service.spec.labels.insert(FRESH_VOLUMES_LABEL.into(), "true".into())));
+        world.change(|service| service.spec.fresh_volumes = true);
         world.settle();
         assert_eq!(world.report_volumes().len(), 3);
     }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
 use skep_model::{Object, ObjectKey, Service, TaskId, TaskState, Timestamp};
 use skep_tables::{Action, Key, Tables, Transaction};
 
@@ -226,7 +226,7 @@ fn announce_rollback(tables: &Tables, tx: &mut Transaction, before: &Service, af
     let tasks = tables.tasks_of_service(after.id).filter(|task| task.spec == before.spec.task_template);
     let failed = tasks.filter(|task| !task.status.error.is_empty()).max_by_key(|task| task.meta.updated_at);
     let event = Problem {
-        key: format!("rollback/{name}/{}", before.meta.version),
+        key: ProblemKey::new(ProblemSubject::Service(after.id), ProblemKind::Rollback(before.meta.version)),
         cause: format!("the update of service {name} has failed, and was rolled back"),
         evidence: Vec::from_iter(failed.map(|task| format!("{}: {}", task.slot_name(), task.status.error))),
         remedy: format!("Read the log with 'skep logs {name}'."),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::port::Protocol;
-use skep_model::service::{UpdateConfig, UpdateState};
+use skep_model::service::{UpdateConfig, UpdateObstacle, UpdateState};
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
 use skep_tables::Tables;
@@ -166,7 +166,7 @@ fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (R
         return (Readiness::Scheduled, String::new());
     }
     // The update of a global service waits for paused nodes, which do not count here.
-    let waits_for_paused = update.is_some_and(|update| update.message.ends_with("is paused"));
+    let waits_for_paused = update.is_some_and(|update| update.obstacle == Some(UpdateObstacle::PausedNode));
     if running + finished == *wanted && *outdated == 0 && (!is_updating || waits_for_paused) && !is_paused(service) {
         let is_finished = *running == 0 && (*finished > 0 || service.spec.mode.is_job());
         return (if is_finished { Readiness::Finished } else { Readiness::Running }, String::new());

@@ -115,7 +115,7 @@ impl ServicePlan {
     /// rolling update. A task on a lost node is kept if it has local volumes there or belongs to a
     /// global service: no other node can run it, and it may still be running when the node returns.
     pub(super) fn stop_misplaced_tasks(&mut self, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
-        let allows_fresh_volumes = mounts::allows_fresh_volumes(&self.service.spec);
+        let allows_fresh_volumes = self.service.spec.fresh_volumes;
         let constraints = self.constraints();
         let newly_excluded = std::mem::take(&mut self.newly_excluded);
         let service = self.service.clone();
@@ -275,7 +275,7 @@ impl ServicePlan {
         let tasks =
             self.changes.iter().map(|change| &change.task).filter(|task| task.desired_state < TaskState::Remove);
         let slots: BTreeSet<Slot> = tasks.map(|task| task.slot).collect();
-        if slots.len() <= replicas || mounts::allows_fresh_volumes(spec) {
+        if slots.len() <= replicas || spec.fresh_volumes {
             return None;
         }
         mounts::names_in_spec(spec).first()?;

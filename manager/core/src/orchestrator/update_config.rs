@@ -5,7 +5,6 @@ use skep_model::container::Mount;
 use skep_model::service::{UpdateConfig, UpdateOrder};
 
 use super::{ClusterSnapshot, colocation};
-use crate::managed_volumes::mounts::allows_fresh_volumes;
 
 /// Returns the service's update configuration, or its rollback configuration if `rolling_back`.
 ///
@@ -19,8 +18,7 @@ pub(super) fn effective(cluster: &ClusterSnapshot<'_>, service: &Service, rollin
     let config = if rolling_back { &service.spec.rollback_config } else { &service.spec.update_config };
     let mut config = config.clone().unwrap_or(UpdateConfig::ABSENT);
     let writes_to_volume = |mount: &Mount| !mount.read_only && mount.local_volume().is_some();
-    if service.spec.task_template.container.mounts.iter().any(writes_to_volume) && !allows_fresh_volumes(&service.spec)
-    {
+    if service.spec.task_template.container.mounts.iter().any(writes_to_volume) && !service.spec.fresh_volumes {
         config.order = UpdateOrder::StopFirst;
     }
     if service.spec.task_template.exclusive || colocation::shares_network(cluster, service) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use skep_model::container::MountKind;
 use skep_model::resources::Resources;
-use skep_model::service::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
+use skep_model::service::{FailureAction, UpdateConfig, UpdateObstacle, UpdateOrder, UpdateState, UpdateStatus};
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Service, Task, TaskState, Timestamp};
 
@@ -125,7 +125,7 @@ pub(crate) fn start_rollback(service: &mut Service, now: Timestamp, message: &st
 pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &str) {
     service.moving.clear();
     service.update_status =
-        Some(UpdateStatus { state, started_at: now, completed_at: None, message: message.to_owned() });
+        Some(UpdateStatus { state, started_at: now, completed_at: None, message: message.to_owned(), obstacle: None });
 }
 
 fn monitor(config: &UpdateConfig) -> Duration {
@@ -294,7 +294,8 @@ fn handle_failure(
     let reason = "too many tasks failed";
     // The spec has not changed, so there is nothing to roll back or to resume.
     if !plan.service.moving.is_empty() {
-        set_status(plan, cluster, UpdateState::Completed, &format!("rebalancing stopped: {reason}"));
+        let message = format!("rebalancing stopped: {reason}");
+        set_status_with(plan, cluster, UpdateState::Completed, &message, Some(UpdateObstacle::FailedMoves));
         return true;
     }
     let previous = plan.service.previous_spec.as_ref();
@@ -332,9 +333,19 @@ pub(crate) fn roll_back(service: &mut Service, now: Timestamp, message: &str) {
 }
 
 fn set_status(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, state: UpdateState, message: &str) {
+    set_status_with(plan, cluster, state, message, None);
+}
+
+fn set_status_with(
+    plan: &mut ServicePlan,
+    cluster: &ClusterSnapshot<'_>,
+    state: UpdateState,
+    message: &str,
+    obstacle: Option<UpdateObstacle>,
+) {
     let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
     let completed_at = (!state.is_in_progress()).then_some(cluster.now);
-    let status = Some(UpdateStatus { state, started_at, completed_at, message: message.to_owned() });
+    let status = Some(UpdateStatus { state, started_at, completed_at, message: message.to_owned(), obstacle });
     if plan.service.update_status != status {
         let service = Arc::make_mut(&mut plan.service);
         service.update_status = status;
@@ -355,10 +366,10 @@ fn finish(
         return;
     }
     let still_on_old_task = progress.still_on_old_task.len();
-    if let Some(reason) = waiting_reason(plan, cluster).filter(|_| still_on_old_task == 0) {
+    if let Some((reason, obstacle)) = waiting_reason(plan, cluster).filter(|_| still_on_old_task == 0) {
         let (state, name) =
             if rolling_back { (UpdateState::RollbackStarted, "rollback") } else { (UpdateState::Updating, "update") };
-        return set_status(plan, cluster, state, &format!("{name} waits: {reason}"));
+        return set_status_with(plan, cluster, state, &format!("{name} waits: {reason}"), obstacle);
     }
     let (state, message) = match (rolling_back, still_on_old_task) {
         _ if !plan.service.moving.is_empty() => (UpdateState::Completed, "rebalancing completed".to_owned()),
@@ -380,13 +391,14 @@ fn finish(
 }
 
 /// Returns why a slot does not run the current spec, although the update has done all that it can.
-fn waiting_reason(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<String> {
+fn waiting_reason(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>) -> Option<(String, Option<UpdateObstacle>)> {
     plan.changes.iter().filter(|change| change.is_live()).find_map(|change| match &*change.task {
         task if task.status.state < TaskState::Assigned && !task.status.error.is_empty() => {
-            Some(task.status.error.clone())
+            Some((task.status.error.clone(), None))
         }
         task if cluster.is_paused(task.slot) && plan.is_dirty(task) => {
-            Some(format!("node {} is paused", cluster.tables.nodes.get(task.node_id?)?.description.hostname))
+            let host = &cluster.tables.nodes.get(task.node_id?)?.description.hostname;
+            Some((format!("node {host} is paused"), Some(UpdateObstacle::PausedNode)))
         }
         _ => None,
     })

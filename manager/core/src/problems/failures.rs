@@ -93,7 +93,7 @@ fn interrupted(service: &Service, task: &Task, interruption: Interruption, node:
         format!("Start it again with 'skep restart {name}'.")
     };
     let cause = format!("its task on node {node} was interrupted: {}", interruption.describe());
-    Problem { node, ..Problem::new("", cause).with_remedy(check + &next) }
+    Problem { node, ..Problem::new(cause).with_remedy(check + &next) }
 }
 
 /// Describes the latest recent interruption of a service's tasks. The service may run again by now.
@@ -164,10 +164,12 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
             format!("its program was ended by signal {} (exit code {code})", code - 128),
             format!("'skep audit-log' shows whether somebody has stopped its container on node {node}. {read_log}"),
         ),
-        _ if code != 0 && status.message != "starting" => (format!("its program exits with code {code}"), read_log),
+        _ if code != 0 && status.failure != FailureKind::Start => {
+            (format!("its program exits with code {code}"), read_log)
+        }
         _ => (status.error.clone(), "Correct the settings of the service, and deploy it again.".to_owned()),
     };
-    Problem::new("", cause).with_remedy(remedy)
+    Problem::new(cause).with_remedy(remedy)
 }
 
 /// Returns the name of a secret that no longer exists, or of a file in `/run/secrets` that a variable or

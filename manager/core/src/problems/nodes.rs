@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::units::ByteSize;
 use skep_model::{Network, Node, NodeState};
 use skep_pki::IssuerInfo;
@@ -34,25 +34,29 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
             NodeState::Down | NodeState::Unknown => vec![outage(tables, &catalog, node, is_alone)],
         };
         if let Some(NodeRemoval::Failed(reason)) = &node.removal {
-            found.push(Problem::new("removal", format!("the removal of node {name} has failed: {reason}")));
+            found.push(of_node(node, ProblemKind::Removal, format!("the removal of node {name} has failed: {reason}")));
         }
         let proxy = proxies.get(&node.id).filter(|_| node.status.state == NodeState::Ready);
-        found.extend(
-            proxy.map(|reason| Problem::new("proxy", format!("node {name} cannot serve routes: {reason:.500}"))),
-        );
-        let complete = |it: Problem| Problem { key: format!("node/{}/{}", node.id, it.key), node: name.clone(), ..it };
-        problems.extend(found.into_iter().map(complete));
+        found.extend(proxy.map(|reason| {
+            of_node(node, ProblemKind::Proxy, format!("node {name} cannot serve routes: {reason:.500}"))
+        }));
+        problems.append(&mut found);
     }
     problems.extend(overlapping_networks(tables));
     problems.extend(blocked_rotation(tables));
     problems
 }
 
+fn of_node(node: &Node, kind: ProblemKind, cause: String) -> Problem {
+    Problem { node: node.display_name(), ..Problem::new(cause).about(ProblemSubject::Node(node.id), kind) }
+}
+
 /// Returns the problem for a node that is down. `is_alone` is true if only one node of the cluster is ready.
 fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -> Problem {
     let (name, message) = (node.display_name(), &node.status.message);
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
-    let mut problem = Problem::new("down", format!("node {name} is {}{message}", node.status.state.as_str()));
+    let mut problem =
+        of_node(node, ProblemKind::Down, format!("node {name} is {}{message}", node.status.state.as_str()));
     problem.evidence.extend(node.has_connected().then(|| format!("its last address was {}", node.status.addr)));
     let moved = if is_alone {
         " If this manager has a new address, run 'skep swarm reconnect' with the nodes' addresses."
@@ -73,15 +77,15 @@ fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec
     let (name, description) = (node.display_name(), &node.description);
     let mut problems = Vec::from_iter(full_disk(node));
     if node.raft.as_ref().is_some_and(|member| !reachable.contains(&member.raft_id)) {
-        let problem = Problem::new("manager", format!("the managers cannot reach {name}"));
+        let problem = of_node(node, ProblemKind::Manager, format!("the managers cannot reach {name}"));
         problems.push(problem.with_remedy("Run 'skep status' on that node for the reason."));
     }
     let network = network_problems(tables, node);
     let messages = if network.is_empty() { node.status.message.clone() } else { network.join("; ") };
     if !messages.is_empty() {
-        problems.push(Problem::new("network", format!("node {name} is ready: {messages}")));
+        problems.push(of_node(node, ProblemKind::Network, format!("node {name} is ready: {messages}")));
     }
-    problems.extend(description.port_conflicts.iter().filter_map(|conflict| port_conflict(tables, &name, conflict)));
+    problems.extend(description.port_conflicts.iter().filter_map(|conflict| port_conflict(tables, node, conflict)));
     problems
 }
 
@@ -110,7 +114,7 @@ pub(super) fn full_disk(node: &Node) -> Option<Problem> {
         return None;
     }
     let state = if is_full(disk) { "full" } else { "almost full" };
-    let mut problem = Problem::new("disk", format!("the disk of node {name} is {state}"));
+    let mut problem = of_node(node, ProblemKind::Disk, format!("the disk of node {name} is {state}"));
     let total = ByteSize(disk.used.0.saturating_add(disk.free.0));
     problem.evidence.push(format!("{} % of {total} are in use", disk.percent()));
     Some(problem.with_remedy(format!(
@@ -121,19 +125,23 @@ pub(super) fn full_disk(node: &Node) -> Option<Problem> {
 
 fn port_conflict(
     tables: &Tables,
-    node: &str,
+    node: &Node,
     PortConflict { protocol, port, program }: &PortConflict,
 ) -> Option<Problem> {
     let publishes = |ports: &[skep_model::port::PortConfig]| {
         ports.iter().any(|it| (it.protocol, it.published_port) == (*protocol, *port))
     };
     let service = tables.services.find(Key::Ports).find(|service| publishes(&service.endpoint.ports))?;
-    let (name, port) = (&service.spec.name, format!("{port}/{}", protocol.as_str()));
-    let cause = format!("the program {program} on node {node} listens on port {port}, which service {name} publishes");
+    let (name, host) = (&service.spec.name, node.display_name());
+    let cause = format!(
+        "the program {program} on node {host} listens on port {port}/{}, which service {name} publishes",
+        protocol.as_str()
+    );
     Some(Problem {
-        evidence: vec![format!("clients of {node} reach the service on this port, and not the program")],
+        evidence: vec![format!("clients of {host} reach the service on this port, and not the program")],
         services: vec![name.clone()],
-        ..Problem::new(format!("port/{port}"), cause).with_remedy("Stop that program, or publish another port.")
+        remedy: "Stop that program, or publish another port.".to_owned(),
+        ..of_node(node, ProblemKind::PortConflict(*protocol, *port), cause)
     })
 }
 
@@ -156,7 +164,7 @@ fn overlapping_networks(tables: &Tables) -> Vec<Problem> {
         };
         Some(Problem {
             evidence: vec!["containers and hosts with addresses in both subnets cannot reach each other".to_owned()],
-            ..Problem::new(format!("network/{}/subnet", network.id), cause).with_remedy(remedy)
+            ..Problem::new(cause).about(ProblemSubject::Network(network.id), ProblemKind::Subnet).with_remedy(remedy)
         })
     };
     tables.networks.iter().filter_map(|network| problem(network)).collect()
@@ -168,7 +176,8 @@ fn blocked_rotation(tables: &Tables) -> Option<Problem> {
     let down = shortened(pending.filter(|node| node.status.state != NodeState::Ready).map(|node| node.display_name()));
     let cause = format!("the rotation of the root CA is waiting for nodes that are down: {}", down.join(", "));
     let remedy = "Start them, or remove them as the problem of each node says.";
-    (!down.is_empty()).then(|| Problem::new("ca-rotation", cause).with_remedy(remedy))
+    (!down.is_empty())
+        .then(|| Problem::new(cause).about(ProblemSubject::Cluster, ProblemKind::CaRotation).with_remedy(remedy))
 }
 
 /// Explains that the cluster would lose its quorum with one more host, and what helps. Returns `None` if it

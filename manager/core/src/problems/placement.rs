@@ -72,7 +72,7 @@ fn unsatisfied(nodes: &[&Node], rules: &[(&str, Constraint)]) -> Problem {
         None => "Change the constraint, or add a node that satisfies it.".to_owned(),
     };
     let cause = format!("no node satisfies {}", texts.join(" and "));
-    Problem { evidence: shortened(nodes.iter().map(describe)), ..Problem::new("", cause).with_remedy(remedy) }
+    Problem { evidence: shortened(nodes.iter().map(describe)), ..Problem::new(cause).with_remedy(remedy) }
 }
 
 fn other_platform(nodes: &[&Node], wanted: &[Platform]) -> Problem {
@@ -80,7 +80,7 @@ fn other_platform(nodes: &[&Node], wanted: &[Platform]) -> Problem {
     let of_node = |node: &&Node| format!("{}/{}", node.description.platform.os, node.description.architecture_alias());
     let image = list(wanted.iter().map(|it| format!("{}/{}", it.os, it.architecture)).collect());
     let actual = list(nodes.iter().map(of_node).collect());
-    Problem::new("", format!("its image is for {image}, but the nodes are {actual}"))
+    Problem::new(format!("its image is for {image}, but the nodes are {actual}"))
         .with_remedy(format!("Use an image for {actual}, or add a node with the processor of the image."))
 }
 
@@ -97,7 +97,7 @@ fn unavailable(nodes: &[&Node]) -> Problem {
     };
     Problem {
         node: down.map(|node| node.display_name()).unwrap_or_default(),
-        ..Problem::new("", cause).with_remedy(remedy)
+        ..Problem::new(cause).with_remedy(remedy)
     }
 }
 
@@ -127,7 +127,7 @@ fn no_room(tables: &Tables, nodes: &[&Node], wanted: &Resources) -> Option<Probl
                 format!("it reserves {}, but no node has more than {} free", format(amount(wanted)), format(most));
             let remedy = "Lower deploy.resources.reservations of this or other services, or add a node.";
             let evidence = shortened(nodes.iter().map(describe));
-            return Some(Problem { evidence, ..Problem::new("", cause).with_remedy(remedy) });
+            return Some(Problem { evidence, ..Problem::new(cause).with_remedy(remedy) });
         }
         nodes.retain(|node| free(node, amount) >= amount(wanted));
     }

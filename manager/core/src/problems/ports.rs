@@ -53,6 +53,6 @@ pub(super) fn wrong_port(service: &Service, tasks: &[&Task], now: Timestamp) -> 
             ),
             (None, _) => return None,
         };
-        Some(Problem::new("", cause).with_remedy(remedy))
+        Some(Problem::new(cause).with_remedy(remedy))
     })
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use skep_model::application::{ReleaseFailure, ReleaseState};
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
 use skep_model::{Application, Timestamp};
 use skep_tables::{Key, Tables};
 
@@ -14,12 +14,12 @@ const VISIBLE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure: &ReleaseFailure) -> Problem {
     let name = &application.name;
     let reason = failure.problem.as_deref().cloned().unwrap_or_default();
-    let outcome = match failure.rollback_error.as_str() {
-        "" => format!("was rolled back to release {to}"),
-        error => format!("has failed, and so has its rollback ({error})"),
+    let outcome = match &failure.rollback_error {
+        None => format!("was rolled back to release {to}"),
+        Some(error) => format!("has failed, and so has its rollback ({error})"),
     };
     Problem {
-        key: format!("release/{name}/{number}"),
+        key: ProblemKey::new(ProblemSubject::Application(application.id), ProblemKind::Rollback(number)),
         cause: format!("release {number} of {name} {outcome}: {}", failure.cause),
         evidence: Some(reason.cause).into_iter().filter(|cause| !cause.is_empty()).chain(reason.evidence).collect(),
         remedy: "Fix the cause, and run 'skep up' again.".to_owned(),

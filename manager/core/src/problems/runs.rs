@@ -21,10 +21,7 @@ pub(super) fn overdue(service: &Service, now: Timestamp) -> Option<Problem> {
          then 'skep start {name}'. A timeout in x-schedule ends such runs automatically."
     );
     let evidence = vec![format!("the next run was due {} ago", describe_duration(delay))];
-    Some(Problem {
-        evidence,
-        ..Problem::new("", format!("run {number} has not ended after {age}")).with_remedy(remedy)
-    })
+    Some(Problem { evidence, ..Problem::new(format!("run {number} has not ended after {age}")).with_remedy(remedy) })
 }
 
 /// Explains the failure of the last run that has ended, if it has reached its time-out.
@@ -34,5 +31,5 @@ pub(super) fn timed_out(service: &Service) -> Option<Problem> {
     let remedy = format!(
         "Read its output with 'skep service history {name} --logs {number}', or raise the timeout in x-schedule."
     );
-    Some(Problem::new("", format!("run {number} was stopped at its timeout")).with_remedy(remedy))
+    Some(Problem::new(format!("run {number} was stopped at its timeout")).with_remedy(remedy))
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::constraint::Constraint;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::service::UpdateState;
 use skep_model::task::Slot;
 use skep_model::{Node, NodeId, NodeState, Service, ServiceMode, Task, TaskState, Timestamp};
@@ -95,47 +95,46 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
     if service.stopped {
         return problems;
     }
-    let mut add = |kind: &str, start: String, reason: Problem| {
-        let (key, cause) = (format!("service/{name}/{kind}"), format!("{start}: {}", reason.cause));
-        problems.push(Problem { key, cause, services: vec![name.clone()], ..reason });
+    let mut add = |kind: ProblemKind, start: String, reason: Problem| {
+        let problem = Problem { cause: format!("{start}: {}", reason.cause), services: vec![name.clone()], ..reason };
+        problems.push(problem.about(ProblemSubject::Service(service.id), kind));
     };
     let (tasks, TaskCounts { running, desired, completed }) =
         (current_run(tables, service), task_counts(tables, service));
     let update = service.update_status.as_ref();
     if service.spec.mode.is_job() {
         if let Some(reason) = failures::of_latest(tables, service, &tasks).filter(|_| completed == 0) {
-            add("tasks", format!("job {name} has failed"), reason);
+            add(ProblemKind::Tasks, format!("job {name} has failed"), reason);
         } else if let Some(reason) = find_waiting_reason(tables, service, refusals) {
-            add("tasks", format!("job {name} cannot start"), reason);
+            add(ProblemKind::Tasks, format!("job {name} cannot start"), reason);
         }
     } else if let Some(reason) = (running < desired).then(|| missing_reason(tables, refusals, service, 0)).flatten() {
-        add("tasks", format!("service {name} runs {running} of {desired} tasks"), reason);
+        add(ProblemKind::Tasks, format!("service {name} runs {running} of {desired} tasks"), reason);
     } else if let Some(reason) = failures::crash_loop(tables, service, &tasks, now) {
-        add("tasks", format!("service {name} keeps restarting"), reason);
+        add(ProblemKind::Tasks, format!("service {name} keeps restarting"), reason);
     } else if update.is_some_and(|update| update.state.is_in_progress()) {
         let mut pending = tasks.iter().filter(|task| is_pending(task) && !task.status.error.is_empty());
-        let plain = || pending.next().map(|task| Problem::new("", &task.status.error));
+        let plain = || pending.next().map(|task| Problem::new(&task.status.error));
         if let Some(reason) = find_waiting_reason(tables, service, refusals).or_else(plain) {
-            add("update", format!("the update of service {name} waits"), reason);
+            add(ProblemKind::Update, format!("the update of service {name} waits"), reason);
         }
     }
     if let Some(update) = update.filter(|update| update.state.is_paused()) {
-        let mut reason =
-            failures::of_latest(tables, service, &tasks).unwrap_or_else(|| Problem::new("", &update.message));
+        let mut reason = failures::of_latest(tables, service, &tasks).unwrap_or_else(|| Problem::new(&update.message));
         // After a rollback, whether of the service or of its release, the earlier version is the broken one.
         if update.state == UpdateState::Paused && failures::fallback(tables, service).is_none() {
             reason.remedy += &format!(" 'skep service rollback {name}' returns to the earlier version.");
             reason.remedy = reason.remedy.trim_start().to_owned();
         }
-        add("update", format!("service {name} has an unfinished update"), reason);
+        add(ProblemKind::Update, format!("service {name} has an unfinished update"), reason);
     }
     if let Some(reason) = runs::overdue(service, now) {
-        add("runs", format!("job {name} is overdue"), reason);
+        add(ProblemKind::Runs, format!("job {name} is overdue"), reason);
     } else if let Some(reason) = runs::timed_out(service) {
-        add("runs", format!("job {name} has failed"), reason);
+        add(ProblemKind::Runs, format!("job {name} has failed"), reason);
     }
     if let Some(reason) = ports::wrong_port(service, &tasks, now) {
-        add("ports", format!("service {name} cannot be reached"), reason);
+        add(ProblemKind::Ports, format!("service {name} cannot be reached"), reason);
     }
     problems
 }
@@ -173,7 +172,7 @@ fn dependency_reason(tables: &Tables, refusals: &Refusals, service: &Service, de
     let reason = other.and_then(|other| missing_reason(tables, refusals, other, depth + 1));
     Some(match reason.filter(|reason| !reason.remedy.is_empty()) {
         Some(reason) => Problem { cause: format!("it {waits}, but {name} does not run: {}", reason.cause), ..reason },
-        None => Problem::new("", format!("it {waits}")),
+        None => Problem::new(format!("it {waits}")),
     })
 }
 
@@ -210,8 +209,7 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
         let is_held = starting.is_some_and(|task| readiness::waits_for_old_task(task, &slots[&task.slot]));
         let message = if is_held { Some(readiness::WAITING_FOR_OLD_TASK) } else { message.map(String::as_str) };
         let detail = message.filter(|text| *text != "starting").map(|text| format!(" ({text})")).unwrap_or_default();
-        return (starting.is_some() || finished == 0)
-            .then(|| Problem::new("", format!("its tasks are starting{detail}")));
+        return (starting.is_some() || finished == 0).then(|| Problem::new(format!("its tasks are starting{detail}")));
     };
     let reason = match lost {
         _ if failures::has_failed(task) || task.status.interruption.is_some() => {
@@ -219,10 +217,10 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
         }
         _ if is_pending(task) => pending_reason(tables, refusals, service, task, depth),
         Some(node) if task.status.error.is_empty() => {
-            Some(Problem::new("", format!("node {} is {}", node.display_name(), node.status.state.as_str())))
+            Some(Problem::new(format!("node {} is {}", node.display_name(), node.status.state.as_str())))
         }
         Some(_) | None => None,
     };
-    let reason = reason.unwrap_or_else(|| Problem::new("", &task.status.error));
+    let reason = reason.unwrap_or_else(|| Problem::new(&task.status.error));
     Some(Problem { node: lost.map_or_else(|| reason.node.clone(), |node| node.display_name()), ..reason })
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use skep_model::container::{Mount, MountKind};
 use skep_model::node::{DiskUsage, PortConflict};
 use skep_model::port::{PortConfig, Protocol};
+use skep_model::problem::{ProblemKey, ProblemKind, ProblemSubject};
 use skep_model::resources::{Platform, Resources};
 use skep_model::service::{Dependency, DependencyCondition, EndpointSpec, UpdateState};
 use skep_model::task::{
@@ -289,9 +290,13 @@ fn tool_with_the_socket_gets_a_warning_until_it_follows_a_remedy() {
 }
 
 /// Returns whether an alert with this key would stay open.
-fn goes_on(lab: &World, key: &str) -> bool {
-    let is_seen = find(&lab.tables, &BTreeSet::new(), lab.now).iter().any(|problem| problem.key == key);
+fn goes_on(lab: &World, key: &ProblemKey) -> bool {
+    let is_seen = find(&lab.tables, &BTreeSet::new(), lab.now).iter().any(|problem| problem.key == *key);
     is_seen || Undecided::find(&lab.tables, lab.now).contains(key)
+}
+
+fn of_web(lab: &World, kind: ProblemKind) -> ProblemKey {
+    ProblemKey::new(ProblemSubject::Service(lab.tables.services.by_name("web").unwrap().id), kind)
 }
 
 fn set_state(lab: &mut World, number: u128, state: NodeState) {
@@ -304,7 +309,11 @@ fn set_state(lab: &mut World, number: u128, state: NodeState) {
 fn problems_of_a_node_do_not_end_while_it_restarts() {
     let mut lab = world(spec(|task| task.placement.constraints = vec!["node.hostname==n1".into()]));
     let (first, second) = (NodeId::from_u128(1), NodeId::from_u128(2));
-    let keys = [format!("node/{first}/disk"), format!("node/{second}/network"), "service/web/ports".to_owned()];
+    let keys = [
+        ProblemKey::new(ProblemSubject::Node(first), ProblemKind::Disk),
+        ProblemKey::new(ProblemSubject::Node(second), ProblemKind::Network),
+        of_web(&lab, ProblemKind::Ports),
+    ];
     let open = |lab: &World| keys.iter().filter(|key| goes_on(lab, key)).count();
     pass(&mut lab, 200);
     assert_eq!(open(&lab), 0);
@@ -332,19 +341,19 @@ fn crash_loop_does_not_end_until_a_task_has_outlived_those_before_the_outage() {
     pass(&mut lab, 1000);
     set_state(&mut lab, 1, NodeState::Ready);
     pass(&mut lab, 80);
-    assert!(goes_on(&lab, "service/web/tasks"));
+    assert!(goes_on(&lab, &of_web(&lab, ProblemKind::Tasks)));
     pass(&mut lab, 200);
-    assert!(!goes_on(&lab, "service/web/tasks"));
+    assert!(!goes_on(&lab, &of_web(&lab, ProblemKind::Tasks)));
 }
 
 #[test]
 fn failure_of_a_job_does_not_end_while_it_is_tried_again() {
     let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
     let mut lab = world(ServiceSpec { mode, ..spec(|_| {}) });
-    assert!(goes_on(&lab, "service/web/tasks"));
+    assert!(goes_on(&lab, &of_web(&lab, ProblemKind::Tasks)));
     lab.outcome = |_| TaskState::Complete;
     lab.settle();
-    assert!(!goes_on(&lab, "service/web/tasks"));
+    assert!(!goes_on(&lab, &of_web(&lab, ProblemKind::Tasks)));
 }
 
 #[test]

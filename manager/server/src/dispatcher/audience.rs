@@ -118,7 +118,7 @@ impl Audience {
                 return;
             }
             (Some(Object::Service(before)), Some(Object::Service(after)))
-                if before.spec.locality() != after.spec.locality() || before.spec.targets() != after.spec.targets() =>
+                if before.spec.prefer != after.spec.prefer || before.spec.targets() != after.spec.targets() =>
             {
                 tables.tasks_of_service(after.id).for_each(|task| self.add_task(task));
             }

@@ -297,7 +297,7 @@ fn object(
 /// Returns the mark for a task that `node` should prefer to the other tasks of its service.
 fn near_task(tables: &Tables, id: TaskId, node: NodeId) -> Option<NetworkObject> {
     let task = tables.tasks.get(id)?;
-    let preferred = tables.services.get(task.service_id)?.spec.locality().ok()??;
+    let preferred = tables.services.get(task.service_id)?.spec.prefer?;
     let locality = preferred.between(tables.nodes.get(node)?, tables.nodes.get(task.node_id?)?)?;
     Some(NetworkObject::NearTask(id, locality))
 }

@@ -5,6 +5,7 @@ use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
 use skep_api_types::route::{RouteCertificateState, RouteStatus};
 use skep_model::Service;
 use skep_model::managed_volume::CopyState;
+use skep_model::problem::{ProblemKind, ProblemSubject};
 use skep_model::schedule::{RunState, Schedule};
 use skep_model::units::ByteSize;
 use skep_raft_store::Tables;
@@ -23,7 +24,12 @@ impl VolumeList {
     pub(super) fn new(snapshot: &Snapshot) -> Self {
         let mut volumes = skep_http::describe_volumes(&snapshot.tables).volumes;
         volumes.sort_by_key(|volume| volume.services.is_empty());
-        Self { problems: Problems::with_keys(snapshot, &["volume", "backup"]), volumes }
+        Self {
+            problems: Problems::with_keys(snapshot, |key| {
+                matches!(key.subject, ProblemSubject::Volume(_) | ProblemSubject::BackupTarget)
+            }),
+            volumes,
+        }
     }
 
     fn state(copy: &VolumeCopy) -> Badge {
@@ -52,8 +58,8 @@ pub(super) struct RouteList {
 
 impl RouteList {
     pub(super) fn new(snapshot: &Snapshot) -> Self {
-        let is_shown = |key: &str| key.starts_with("certificate/") || key.ends_with("/proxy");
-        let problems = Problems::new(snapshot.problems.iter().filter(|problem| is_shown(&problem.key)).cloned());
+        let problems =
+            Problems::with_keys(snapshot, |key| matches!(key.kind, ProblemKind::Certificate | ProblemKind::Proxy));
         Self { problems, routes: skep_http::describe_routes(&snapshot.tables).routes }
     }
 

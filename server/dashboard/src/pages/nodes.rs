@@ -2,6 +2,7 @@
 
 use askama::Template;
 use askama::filters::HtmlSafe;
+use skep_model::problem::ProblemSubject;
 use skep_model::units::ByteSize;
 use skep_model::{Availability, Node, NodeState};
 
@@ -96,7 +97,10 @@ pub(super) struct NodeList {
 
 impl NodeList {
     pub(super) fn new(snapshot: &Snapshot) -> Self {
-        Self { problems: Problems::with_keys(snapshot, &["node/", "quorum/"]), nodes: NodeTable::new(snapshot) }
+        Self {
+            problems: Problems::with_keys(snapshot, |key| matches!(key.subject, ProblemSubject::Node(_))),
+            nodes: NodeTable::new(snapshot),
+        }
     }
 }
 

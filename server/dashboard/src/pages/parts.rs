@@ -1,13 +1,14 @@
 //! The parts that several pages have in common.
 
 use std::cmp::Reverse;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use askama::Template;
 use askama::filters::HtmlSafe;
 use skep_manager_core::problems::{TaskCounts, task_counts};
 use skep_model::port::Protocol;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, ProblemKey};
 use skep_model::task::Slot;
 use skep_model::{NodeState, Service, Task, TaskState, Timestamp};
 use skep_raft_store::Tables;
@@ -78,11 +79,16 @@ impl Problems {
         Self { shown: all.by_ref().take(PROBLEMS_MAX).collect(), hidden: all.count() }
     }
 
-    /// Returns the problems whose keys start with one of `prefixes`.
-    pub(super) fn with_keys(snapshot: &Snapshot, prefixes: &[&str]) -> Self {
-        Self::new(
-            snapshot.problems.iter().filter(|it| prefixes.iter().any(|prefix| it.key.starts_with(prefix))).cloned(),
-        )
+    /// Returns the problems whose keys are selected.
+    pub(super) fn with_keys(snapshot: &Snapshot, is_shown: fn(&ProblemKey) -> bool) -> Self {
+        Self::new(snapshot.problems.iter().filter(|problem| is_shown(&problem.key)).cloned())
+    }
+
+    /// Returns a number for the ID of a problem's HTML element, which keeps its state when the page changes.
+    fn element_id(problem: &Problem) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        problem.key.hash(&mut hasher);
+        hasher.finish()
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -136,8 +142,7 @@ impl ServiceRow {
         let (tables, spec) = (&snapshot.tables, &service.spec);
         let TaskCounts { running, desired, .. } = task_counts(tables, service);
         let is_updating = service.update_status.as_ref().is_some_and(|update| update.state.is_in_progress());
-        let has_problem =
-            snapshot.problems.iter().any(|it| it.key.starts_with("service/") && it.services.contains(&spec.name));
+        let has_problem = snapshot.problems.iter().any(|it| it.is_of_service() && it.services.contains(&spec.name));
         let has_completed = |task: &Arc<Task>| task.status.state == TaskState::Complete;
         let state = match (spec.mode.is_job(), running) {
             _ if service.stopped => Badge(IDLE, "stopped"),

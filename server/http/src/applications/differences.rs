@@ -46,7 +46,7 @@ const DURATION_ENDINGS: [&str; 6] = ["timeout", "interval", "period", "delay", "
 /// Number of characters that are shown of a digest or an id.
 const SHORT_LEN: usize = 12;
 /// Names of the Engine API, each with its name in Compose files. Other names are converted to snake case.
-const COMPOSE_NAMES: [(&str, &str); 10] = [
+const COMPOSE_NAMES: [(&str, &str); 11] = [
     ("task_template.container_spec.args", "command"),
     ("task_template.container_spec.command", "entrypoint"),
     ("task_template.container_spec.dir", "working_dir"),
@@ -56,6 +56,7 @@ const COMPOSE_NAMES: [(&str, &str); 10] = [
     ("task_template.exclusive", "x-exclusive"),
     ("task_template.", "deploy."),
     ("labels", "deploy.labels"),
+    ("autoscale", "x-autoscale"),
     ("endpoint_spec.mode", "deploy.endpoint_mode"),
 ];
 

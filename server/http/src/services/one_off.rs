@@ -11,6 +11,7 @@ use skep_api_types::commands::OneOffStatus;
 use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_model::one_off::OneOff;
+use skep_model::task::FailureKind;
 use skep_model::user::Principal;
 use skep_model::{ServiceId, TaskState, TaskStatus, with_causes};
 use skep_raft_store::Tables;
@@ -97,5 +98,6 @@ fn describe(tables: &Tables, id: ServiceId) -> Option<OneOffStatus> {
 /// Returns whether a task has started its program. A short program may fail before the task is
 /// reported as running, so this checks in which step the task failed.
 fn has_run(status: &TaskStatus) -> bool {
-    matches!(status.state, TaskState::Running | TaskState::Complete | TaskState::Failed) && status.message != "starting"
+    matches!(status.state, TaskState::Running | TaskState::Complete | TaskState::Failed)
+        && status.failure != FailureKind::Start
 }

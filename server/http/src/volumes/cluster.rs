@@ -28,7 +28,7 @@ fn describe(volume: &CsiVolume) -> api::Volume {
         labels: spec.labels.clone(),
         scope: "global".into(),
         options: spec.driver.options.clone(),
-        status: (!problem.is_empty()).then(|| api::VolumeStatus { problem: problem.clone() }),
+        status: problem.clone().map(|problem| api::VolumeStatus { problem }),
         cluster_volume: Some(api::ClusterVolume {
             id: id.to_string(),
             version: Version { index: meta.version },

@@ -53,8 +53,7 @@ impl Text {
         // The problem of a node comes first, and its services are only named.
         let nodes = message.begun.iter().filter(|it| it.services.is_empty() && !it.node.is_empty());
         let nodes: BTreeSet<&str> = nodes.map(|problem| problem.node.as_str()).collect();
-        let is_effect =
-            |problem: &&Problem| problem.key.starts_with("service/") && nodes.contains(problem.node.as_str());
+        let is_effect = |problem: &&Problem| problem.is_of_service() && nodes.contains(problem.node.as_str());
         let mut paragraphs = Vec::new();
         for problem in message.events.iter().chain(message.begun.iter().filter(|problem| !is_effect(problem))) {
             let effects = message
@@ -82,8 +81,11 @@ impl Text {
     }
 
     pub(super) fn json<'a>(&'a self, cluster: &'a str, message: &'a Message) -> JsonAlert<'a> {
-        let ended =
-            message.ended.iter().map(|(key, it)| Problem { node: it.node.clone(), ..Problem::new(key, &it.cause) });
+        let ended = message.ended.iter().map(|(key, it)| Problem {
+            key: key.clone(),
+            node: it.node.clone(),
+            ..Problem::new(&it.cause)
+        });
         JsonAlert {
             cluster,
             title: &self.title,
@@ -116,19 +118,22 @@ impl Text {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::problem::{ProblemKind, ProblemSubject};
+    use skep_model::{NodeId, ServiceId};
+
     use super::*;
 
     #[test]
     fn services_of_a_lost_node_are_only_named() {
-        let on_node = |key: &str, cause: &str, services: &[&str]| Problem {
+        let on_node = |subject, cause: &str, services: &[&str]| Problem {
             node: "n2".into(),
             services: services.iter().map(|name| (*name).to_owned()).collect(),
-            ..Problem::new(key, cause)
+            ..Problem::new(cause).about(subject, ProblemKind::Other)
         };
         let begun = vec![
-            on_node("node/2/down", "node n2 is down <!channel>", &[]),
-            on_node("service/db/tasks", "db", &["db"]),
-            on_node("service/web/tasks", "web", &["web"]),
+            on_node(ProblemSubject::Node(NodeId::from_u128(2)), "node n2 is down <!channel>", &[]),
+            on_node(ProblemSubject::Service(ServiceId::from_u128(1)), "db", &["db"]),
+            on_node(ProblemSubject::Service(ServiceId::from_u128(2)), "web", &["web"]),
         ];
         let text = Text::new("shop", &Message { begun, ..Message::default() });
         assert_eq!(text.title, "[Skep shop] Problem: node n2 is down <!channel>");

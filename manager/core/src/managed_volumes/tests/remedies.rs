@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_model::problem::ProblemSubject;
 use skep_model::units::Nanos;
 use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
 
@@ -10,11 +11,12 @@ use super::backups::with_backups;
 use super::*;
 
 impl Lab {
-    /// Returns the text of the problem whose key starts with `key`.
+    /// Returns the text of the first problem of `subject`.
     #[track_caller]
-    fn problem(&self, key: &str) -> String {
+    fn problem(&self, subject: &ProblemSubject) -> String {
         let all = crate::problems::find(&self.world.tables, &BTreeSet::from([1]), self.world.now);
-        let problem = all.iter().find(|it| it.key.starts_with(key)).unwrap_or_else(|| panic!("no {key} in {all:?}"));
+        let problem =
+            all.iter().find(|it| it.key.subject == *subject).unwrap_or_else(|| panic!("no {subject:?} in {all:?}"));
         format!("{}. {}", problem.cause, problem.remedy)
     }
 
@@ -89,7 +91,7 @@ const SITUATIONS: [fn() -> Lab; 3] = [unprotected, with_backups, with_standby];
 fn remedies_for_a_dead_node_work() {
     type Advice = fn(&mut Lab) -> String;
     let advice: [Advice; 2] = [
-        |lab| lab.problem(&format!("node/{}/down", node(2))),
+        |lab| lab.problem(&ProblemSubject::Node(node(2))),
         |lab| lab.execute(removal("n2", false, false)).unwrap_err(),
     ];
     for (situation, advice) in SITUATIONS.into_iter().flat_map(|it| advice.map(|advice| (it, advice))) {
@@ -119,7 +121,7 @@ fn each_remedy_for_a_volume_of_a_removed_node_works() {
         let mut lab = situation();
         lab.remove_node(2, true).unwrap();
         lab.pass(30);
-        let text = lab.problem("volume/data/");
+        let text = lab.problem(&ProblemSubject::Volume(skep_model::ManagedVolumeId::of("data")));
         lab.follow(text.split(", or ").nth(choice).unwrap());
         lab.check_recovered(1);
     }
@@ -130,7 +132,7 @@ fn each_remedy_for_a_volume_that_is_missing_on_its_node_works() {
     for (situation, choice) in [(0, 1), (1, 1), (1, 2), (2, 1), (2, 2)] {
         let mut lab = SITUATIONS[situation]();
         lab.world.node(2, |node| (node.description.copies, node.description.volumes) = Default::default());
-        let text = lab.problem("volume/data/");
+        let text = lab.problem(&ProblemSubject::Volume(skep_model::ManagedVolumeId::of("data")));
         lab.follow(text.split(", or ").nth(choice).unwrap());
         lab.check_recovered(1);
     }
@@ -147,7 +149,7 @@ fn remedy_for_one_replica_leaves_the_data_of_the_others_alone() {
     };
     let healthy = copies(&lab);
     lab.set_state(2, NodeState::Down);
-    let text = lab.problem(&format!("node/{}/down", node(2)));
+    let text = lab.problem(&ProblemSubject::Node(node(2)));
     lab.follow(&text);
     lab.check_recovered(2);
     assert!(healthy.len() == 1 && healthy.is_subset(&copies(&lab)));

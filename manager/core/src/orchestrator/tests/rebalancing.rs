@@ -78,7 +78,10 @@ fn failed_move_does_not_roll_the_service_back() {
     execute(&mut world, Command::Rebalance);
     let service = world.service();
     assert_eq!(service.spec.task_template.force_update, 7);
-    assert_eq!(service.update_status.as_ref().unwrap().message, "rebalancing stopped: too many tasks failed");
+    assert_eq!(
+        service.update_status.as_ref().unwrap().obstacle,
+        Some(skep_model::service::UpdateObstacle::FailedMoves)
+    );
 }
 
 #[test]

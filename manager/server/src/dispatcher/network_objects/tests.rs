@@ -178,11 +178,7 @@ fn change_at_random(random: &mut StdRng, tables: &Tables, tx: &mut Transaction) 
             service.endpoint.ports = Vec::from_iter(random.random::<bool>().then_some(port));
             service.spec.endpoint_spec =
                 Some(EndpointSpec { ports: service.endpoint.ports.clone(), ..EndpointSpec::default() });
-            service.spec.labels = random
-                .random::<bool>()
-                .then(|| (skep_model::scaling::PREFER_LABEL.to_owned(), "zone".to_owned()))
-                .into_iter()
-                .collect();
+            service.spec.prefer = random.random::<bool>().then_some(skep_model::scaling::Locality::Zone);
             let joined = NetworkAttachmentConfig {
                 target: NetworkId::from_u128(network.max(2)).to_string(),
                 ..NetworkAttachmentConfig::default()
