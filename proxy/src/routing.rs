@@ -89,6 +89,8 @@ pub(crate) struct AuthService {
 pub(crate) struct RoutingBuilder {
     /// The tasks by the name of their service.
     services: BTreeMap<String, Arc<TaskSet>>,
+    /// The one address at which the daemon accepts connections for the dashboard.
+    dashboard: Arc<TaskSet>,
     certificates: CertificateCache,
 }
 
@@ -101,10 +103,18 @@ impl RoutingBuilder {
         let mut challenges = HashMap::from([(CHECK_TOKEN.to_owned(), config.settings.cluster.to_string())]);
         let mut certificates = HashMap::new();
         let mut routes = Vec::new();
-        for mut service in config.services {
+        let mut targets: Vec<_> =
+            config.services.into_iter().map(|service| (self.tasks_of(&service.name), service)).collect();
+        if let Some(dashboard) = config.settings.dashboard {
+            self.dashboard.replace(&[Ipv4Addr::LOCALHOST].into());
+            // The ID and the name only appear in sticky cookies, logs and metrics.
+            let (id, name) = (ServiceId::from_u128(0), "dashboard".to_owned());
+            targets.push((Arc::clone(&self.dashboard), ServiceRoutes { id, name, routes: vec![dashboard.route] }));
+        }
+        for (tasks, mut service) in targets {
             let drain_timeout = drain_timeout(service.routes.iter().map(|served| &served.route)).map(Nanos::duration);
             for served in std::mem::take(&mut service.routes) {
-                let mut route = self.activate(&service, served, &config.own_targets, previous);
+                let mut route = self.activate(&service, &tasks, served, &config.own_targets, previous);
                 route.timeouts.drain = drain_timeout.unwrap_or_default();
                 if route.served.route.certificate.is_some() {
                     match self.certificates.parse(route.served.certificate_pem.expose()) {
@@ -137,6 +147,7 @@ impl RoutingBuilder {
     fn activate(
         &mut self,
         service: &ServiceRoutes,
+        tasks: &Arc<TaskSet>,
         served: ServedRoute,
         own_targets: &BTreeMap<Ipv4Addr, Targets>,
         previous: &Routing,
@@ -151,7 +162,7 @@ impl RoutingBuilder {
             targets,
             service: service.name.clone(),
             service_id: service.id,
-            tasks: self.tasks_of(&service.name),
+            tasks: Arc::clone(tasks),
             timeouts: RouteTimeouts::new(&served.route),
             counters: old.map(|old| Arc::clone(&old.counters)).unwrap_or_default(),
             options: match old.filter(|old| old.served == served) {
@@ -205,6 +216,6 @@ impl RoutingBuilder {
     }
 
     pub(crate) fn close_idle_connections(&self) {
-        self.services.values().for_each(|tasks| tasks.close_idle_connections());
+        self.services.values().chain([&self.dashboard]).for_each(|tasks| tasks.close_idle_connections());
     }
 }

@@ -35,7 +35,9 @@ pub use exits::TaskExits;
 pub use host_state::disk_usage;
 pub use images::ImagePeerFinder;
 pub use networks::SwarmNetworks;
-pub use proxy::{ProxyStatus, ProxySupervisor, ProxySupervisorConfig, remove_proxy};
+pub use proxy::{
+    DASHBOARD_CONNECTIONS_MAX, DashboardConnector, ProxyStatus, ProxySupervisor, ProxySupervisorConfig, remove_proxy,
+};
 pub use reporter::TaskStatusReporter;
 pub use shutdown::ShutdownNotice;
 pub use volumes::ClusterVolumeMounter;

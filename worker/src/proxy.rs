@@ -4,6 +4,7 @@
 //! revision only counts as applied once the proxy has it, too. No task is therefore stopped while
 //! the proxy still sends new requests to it.
 
+mod dashboard;
 mod state;
 
 use std::path::{Path, PathBuf};
@@ -22,6 +23,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::dashboard::DashboardRelay;
+pub use self::dashboard::{DASHBOARD_CONNECTIONS_MAX, DashboardConnector};
+
 /// Interval for saving the state, and for checking that the proxy runs.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a proxy that could not start is started again.
@@ -35,6 +39,7 @@ const ATTACHMENT_FILE: &str = "attachment";
 pub struct ProxySupervisorConfig {
     pub node: NodeId,
     pub overlay: Arc<Overlay>,
+    pub dashboard: Arc<dyn DashboardConnector>,
     /// Path of the Skep binary, which also contains the proxy.
     pub program: PathBuf,
     /// The directory for the proxy's socket and log, which need not survive a reboot.
@@ -50,7 +55,7 @@ pub struct ProxySupervisorConfig {
 pub struct ProxyStatus {
     /// The latest revision that both the overlay networks and the proxy have applied.
     pub(crate) applied_revision: watch::Receiver<u64>,
-    /// The reason why the proxy does not run although it should. Otherwise empty.
+    /// The reason why the proxy does not run although it should.
     pub(crate) problem: watch::Receiver<Option<String>>,
 }
 
@@ -60,6 +65,8 @@ pub struct ProxySupervisor {
     config: ProxySupervisorConfig,
     client: Option<ProxyClient>,
     attached: Option<OverlayAttachment>,
+    /// Present while the dashboard has a route.
+    dashboard: Option<DashboardRelay>,
     /// The content of the state file.
     saved: Option<ProxyState>,
     /// The earliest time for the next attempt to start the proxy.
@@ -91,7 +98,16 @@ impl ProxySupervisor {
             (None, _) => {}
         }
         let (applied_revision, problem) = Default::default();
-        Self { config, client: None, attached, saved, retry_at: Instant::now(), applied_revision, problem }
+        Self {
+            config,
+            client: None,
+            attached,
+            dashboard: None,
+            saved,
+            retry_at: Instant::now(),
+            applied_revision,
+            problem,
+        }
     }
 
     #[must_use]
@@ -162,7 +178,7 @@ impl ProxySupervisor {
     }
 
     async fn serve(&mut self, state: &ProxyState) -> io::Result<()> {
-        let ProxySupervisorConfig { overlay, program, run_dir, .. } = &self.config;
+        let ProxySupervisorConfig { overlay, dashboard: connector, program, run_dir, .. } = &self.config;
         let netns = run_dir.join(NETNS_FILE);
         let place = |attachment: &OverlayAttachment| (attachment.network, attachment.address);
         if self.attached.as_ref().map(place) != Some(place(&state.attachment)) {
@@ -172,6 +188,15 @@ impl ProxySupervisor {
             overlay.attach(ATTACHMENT_NAME, &network(run_dir, &state.attachment)).await?;
             fs::write(run_dir.join(ATTACHMENT_FILE), encoding::encode(&state.attachment))?;
             self.attached = Some(state.attachment.clone());
+        }
+        if let Some(dashboard) = &state.config.settings.dashboard {
+            let relay = match &mut self.dashboard {
+                Some(relay) => relay,
+                None => self.dashboard.insert(DashboardRelay::listen(&Netns::open(&netns)?, connector.clone()).await?),
+            };
+            relay.set_managers(&dashboard.managers);
+        } else {
+            self.dashboard = None;
         }
         let client = match &mut self.client {
             Some(client) => client,
@@ -183,6 +208,7 @@ impl ProxySupervisor {
     /// Stops the proxy and frees its ports, because this node no longer serves routes.
     async fn shut_down(&mut self) -> io::Result<()> {
         self.client = None;
+        self.dashboard = None;
         if self.attached.take().is_some() || self.config.run_dir.exists() {
             remove_proxy(&self.config.run_dir).await?;
             self.config.overlay.detach(ATTACHMENT_NAME).await?;

@@ -254,7 +254,7 @@ fn unfinished_logins_only_use_up_the_budget_of_their_address() {
     let cluster = TestCluster::swarm(1, 1);
     let host = cluster.host(1);
     let user = User::add(host, "ann --role viewer");
-    host.ok(&["service", "create", "-d", "--name", "skep-dashboard", "--route", "skep.test:8000", "skep/whoami"]);
+    host.ok(&["dashboard", "--no-open", "--route", "skep.test"]);
     // Plays the proxy, which opens a connection for each request of an HTTP/2 client.
     let start_login = |address: &str| {
         let mut stream = UnixStream::connect(host.dir().join("run/users.sock")).unwrap();
@@ -278,6 +278,42 @@ fn unfinished_logins_only_use_up_the_budget_of_their_address() {
     let count = |status: &str| responses.iter().filter(|response| response.starts_with(status)).count();
     assert_eq!((count("HTTP/1.1 429 "), count("HTTP/1.1 408 ")), (600 - 64, 64));
     assert_eq!(response(silent), "");
+}
+
+#[test]
+fn route_of_the_dashboard_works_on_a_worker_while_any_manager_is_down() {
+    require_root!();
+    let cluster = TestCluster::swarm(4, 3);
+    let (first, worker) = (cluster.host(1), cluster.host(4));
+    let user = User::add(first, "ann --role viewer");
+    first.ok(&["dashboard", "--no-open", "--route", "skep.test"]);
+    assert!(first.ok(&["route", "ls"]).contains("(dashboard)"));
+    let squatter = ["service", "create", "-d", "--route", "skep.test/login:8000", "skep/whoami"];
+    assert!(first.fails(&squatter).contains("its own domain"));
+
+    let await_status = |token: &str, path: &str, expected: &str| {
+        let request = format!(
+            "curl -sk -m 10 --noproxy '*' --connect-to ::127.0.0.1: -o /dev/null -w '%{{http_code}}' \
+             -H 'Authorization: Bearer {token}' https://skep.test{path}"
+        );
+        wait_until("the route answers as expected", LIMIT, || {
+            let ran = worker.exec("sh", &["-c", &request]);
+            (ran.stdout == expected, format!("{path}: {ran:?}"))
+        });
+    };
+    await_status(&user.token, "/v1.47/services", "200");
+    await_status("none", "/v1.47/services", "401");
+    for number in 1..=3 {
+        cluster.host(number).stop_daemon();
+        await_status("none", "/login", "200");
+        cluster.host(number).start_daemon();
+    }
+
+    wait_until("the route is removed", LIMIT, || {
+        let ran = first.run(&["dashboard", "--route-rm"]);
+        (ran.success, format!("{ran:?}"))
+    });
+    await_status("none", "/login", "000");
 }
 
 #[test]

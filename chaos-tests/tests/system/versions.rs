@@ -76,6 +76,7 @@ fn store_cluster(archive: &Path) {
          --label skep.autoscale=min=1,max=5,cpu=70% --label skep.prefer=zone skep/whoami",
     );
     await_route(host);
+    skep("dashboard --no-open --route skep.test");
     skep("user add ci --role deployer --app shop");
     skep("alert add --name hook http://127.0.0.1:9/hook");
 
@@ -138,6 +139,7 @@ fn cluster_of_the_first_release_starts_with_all_its_objects() {
 
     // The route, the settings for scaling, and the team.
     await_route(host);
+    assert!(host.ok(&["route", "ls"]).contains("skep.test"));
     assert!(host.ok(&["why", "web"]).contains("scales between 1 and 5 replicas"));
     let settings = host.api().get("/swarm").unwrap().body["Spec"]["Orchestration"].clone();
     assert_eq!([&settings["AutoRebalance"], &settings["ManagerDownDelay"]], [600_000_000_000_u64, 3_600_000_000_000]);

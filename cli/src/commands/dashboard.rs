@@ -2,26 +2,20 @@
 
 use std::net::Ipv4Addr;
 use std::process::Stdio;
-use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
-use skep_api_types::service::Service;
+use skep_api_types::route::DashboardRouteBody;
 use skep_api_types::team::{Credential, LinkRequest};
-use skep_model::container::{Mount, MountKind};
-use skep_model::route::{DASHBOARD_SERVICE, Route};
-use skep_model::{ServiceSpec, TaskSpec};
+use skep_model::route::DASHBOARD_PORT;
 use tokio::net::{TcpListener, TcpStream};
 
-use super::service::{RegistryAuthUpdate, post_update};
-use crate::client::{CONNECTION_PATH, Client, USERS_SOCKET, escape, from_environment};
-use crate::converge::{self, WaitArgs};
+use crate::client::{CONNECTION_PATH, Client, escape, from_environment};
 use crate::output::{print_line, print_warning};
 
-/// The port on which the built-in image passes connections on to a socket.
-const RELAY_PORT: u16 = 8000;
+const ROUTE_PATH: &str = "/skep/v1/routes/dashboard";
 
 #[derive(clap::Args)]
 pub(crate) struct DashboardArgs {
@@ -32,17 +26,25 @@ pub(crate) struct DashboardArgs {
     #[arg(long)]
     no_open: bool,
     /// Serve the dashboard, and the API for users with a token, under this domain from now on. Also takes
-    /// options, as in host=HOST,allow=CIDR. 'skep service rm skep-dashboard' ends this
+    /// options, as in host=HOST,allow=CIDR
     #[arg(long, value_name = "HOST", conflicts_with = "port")]
     route: Option<String>,
+    /// Remove the route of the dashboard
+    #[arg(long, conflicts_with_all = ["port", "route"])]
+    route_rm: bool,
 }
 
 pub(crate) async fn run(client: &Client, args: DashboardArgs) -> anyhow::Result<()> {
     ensure!(!client.has_node(), "this command cannot be used with --node: the dashboard shows all nodes");
+    if args.route_rm {
+        client.delete(ROUTE_PATH).await?;
+        return print_line("The dashboard has no route now.");
+    }
     if let Some(text) = args.route {
         let options = if text.contains('=') { text } else { format!("host={text}") };
-        let route = super::service::routes::parse(&format!("{options},port={RELAY_PORT}"))?;
-        publish(client, route.clone()).await?;
+        let route = super::service::routes::parse(&format!("{options},port={DASHBOARD_PORT}"))?;
+        client.put(ROUTE_PATH, &DashboardRouteBody { route: route.clone() }).await?;
+        super::up::await_certificates(client, |found| found.host == route.host).await?;
         let scheme = if route.http_only { "http" } else { "https" };
         offer_link(client, scheme, &route.host, args.no_open).await?;
         return print_line("Others log in with the token from 'skep user add'.");
@@ -101,31 +103,4 @@ fn browser() -> Option<String> {
         screen => screen.map(|_| "xdg-open".to_owned()),
     };
     from_environment(&["BROWSER"]).or_else(default).filter(|_| from_environment(&["SUDO_USER"]).is_none())
-}
-
-/// Creates or updates the service that passes the route's requests on to the daemon of a manager.
-async fn publish(client: &Client, route: Route) -> anyhow::Result<()> {
-    ensure!(
-        route.path.is_empty() && !route.host.contains('*'),
-        "the dashboard needs a whole domain, such as skep.example.com"
-    );
-    let mut task = TaskSpec::default();
-    task.container.image = "skep/whoami".into();
-    task.container.args = vec!["relay".into(), "/users.sock".into()];
-    task.container.mounts = vec![Mount {
-        kind: MountKind::Bind,
-        source: USERS_SOCKET.into(),
-        target: "/users.sock".into(),
-        ..Mount::default()
-    }];
-    task.placement.constraints = vec!["node.role==manager".into()];
-    let routes = vec![route];
-    let spec =
-        ServiceSpec { name: DASHBOARD_SERVICE.into(), task_template: Arc::new(task), routes, ..ServiceSpec::default() };
-    match client.find::<Service>(&format!("/services/{DASHBOARD_SERVICE}")).await? {
-        Some(found) => post_update(client, &found, &spec, RegistryAuthUpdate::Keep).await?,
-        None => client.update("/services/create", &spec).await?,
-    }
-    converge::wait(client, DASHBOARD_SERVICE, &WaitArgs { is_brief: true, ..WaitArgs::default() }).await?;
-    super::up::await_certificates(client, &[DASHBOARD_SERVICE]).await
 }

@@ -71,7 +71,7 @@ impl From<RouteStatus> for RouteRow {
     fn from(route: RouteStatus) -> Self {
         Self {
             route: format!("{}{}", route.host, route.path),
-            service: route.service,
+            service: route.service.unwrap_or_else(|| "(dashboard)".to_owned()),
             tasks: format!("{}/{}", route.healthy_tasks, route.desired_tasks),
             certificate: route.certificate,
             expires: route.expires.map(format_time).unwrap_or_default(),

@@ -48,7 +48,7 @@ pub use execs::{Exec, ExecSpec, ExecState, Execs};
 pub use files::{ArchiveProcess, CommitOptions, ExtractOptions, FileChange, Files, PathStat};
 pub use freezer::{FreezeError, Freezer, WriteHold};
 pub use images::{BuildCache, ImageHistoryEntry, Images};
-pub use launch::{USERS_SOCKET, is_docker_socket};
+pub use launch::is_docker_socket;
 pub use layers::{ImageFiles, MountedLayers};
 pub use links::parse_link;
 pub use network_spec::LocalNetworkSpec;

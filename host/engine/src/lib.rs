@@ -45,7 +45,7 @@ pub use engine::{
     Containers, CopyInventory, Engine, EngineConfig, EngineError, EngineEvent, Events, Exec, ExecSpec, ExecState,
     Execs, ExtractOptions, FileChange, Files, FreezeError, Freezer, HealthCheckResult, ImageFiles, ImageHistoryEntry,
     Images, InputWriter, LocalNetworkSpec, MountedLayers, NetworkRef, Networks, OutputReader, PathStat, RemoveOptions,
-    USERS_SOCKET, VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
+    VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
 };
 pub use skep_local_net::{
     AddressPool, BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING,

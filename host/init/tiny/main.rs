@@ -5,14 +5,12 @@
 //!   request. After SIGTERM or SIGINT, it finishes current requests and closes idle connections, so
 //!   that no client gets an error.
 //! - `check [PORT]` sends a request to `whoami`. It is the image's health check.
-//! - `relay SOCKET` passes TCP connections on to a Unix socket. It gives the dashboard its route.
 //! - `init -- COMMAND…` runs a command as a container's first process: it forwards signals and
 //!   reaps orphaned processes.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd as _;
-use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
@@ -31,10 +29,9 @@ fn main() -> ExitCode {
     match args.first().map(String::as_str) {
         None | Some("whoami") => serve(port()),
         Some("check") => check(port()),
-        Some("relay") => relay(args.get(1).cloned().unwrap_or_default()),
         Some("init") => init(args.iter().skip(1).skip_while(|arg| *arg == "--").cloned().collect()),
         Some(other) => {
-            eprintln!("unknown command {other:?}: use whoami [PORT], check [PORT], relay SOCKET or init -- COMMAND");
+            eprintln!("unknown command {other:?}: use whoami [PORT], check [PORT] or init -- COMMAND");
             ExitCode::from(2)
         }
     }
@@ -42,7 +39,6 @@ fn main() -> ExitCode {
 
 unsafe extern "C" {
     fn signal(number: i32, handler: usize) -> usize;
-    fn _exit(code: i32) -> !;
     fn kill(pid: i32, number: i32) -> i32;
     fn waitpid(pid: i32, status: *mut i32, options: i32) -> i32;
     fn poll(poll_fd: *mut PollFd, count: usize, timeout_millis: i32) -> i32;
@@ -155,36 +151,6 @@ fn serve(port: u16) -> ExitCode {
         });
     }
     ExitCode::SUCCESS
-}
-
-extern "C" fn exit_at_once(_number: i32) {
-    // SAFETY: `_exit` is safe in a signal handler.
-    unsafe { _exit(0) }
-}
-
-/// Only listens while the socket accepts connections, so that the proxies avoid a stopped daemon.
-fn relay(socket: String) -> ExitCode {
-    // SAFETY: the handler only ends the process.
-    unsafe { signal(SIGTERM, exit_at_once as *const () as usize) };
-    loop {
-        while UnixStream::connect(&socket).is_err() {
-            std::thread::sleep(IDLE_TIMEOUT);
-        }
-        let Ok(listener) = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)) else { return ExitCode::FAILURE };
-        for client in listener.incoming().flatten() {
-            let Ok(daemon) = UnixStream::connect(&socket) else { break };
-            drop(client.set_nodelay(true));
-            // Ignore errors: either side may reset its connection, and there may be too many threads.
-            drop(std::thread::Builder::new().spawn(move || {
-                std::thread::scope(|scope| {
-                    let upload = || (std::io::copy(&mut &client, &mut &daemon), daemon.shutdown(Shutdown::Write));
-                    if std::thread::Builder::new().spawn_scoped(scope, upload).is_ok() {
-                        drop((std::io::copy(&mut &daemon, &mut &client), client.shutdown(Shutdown::Both)));
-                    }
-                });
-            }));
-        }
-    }
 }
 
 fn handle_connection(stream: TcpStream) -> std::io::Result<()> {

@@ -9,6 +9,7 @@ use skep_model::application::Origin;
 use skep_model::certificate::RouteSettingsSpec;
 use skep_model::node::RemovalRequest;
 use skep_model::one_off::OneOffSpec;
+use skep_model::route::Route;
 use skep_model::units::Nanos;
 use skep_model::user::TokenDigest;
 use skep_model::{
@@ -179,6 +180,10 @@ pub enum Command {
         version: u64,
         spec: Box<RouteSettingsSpec>,
     },
+    /// Replaces the route of the dashboard, or removes it.
+    SetDashboardRoute {
+        route: Option<Box<Route>>,
+    },
     /// Ends the back-off after a failure to obtain a certificate, as far as the CA's rate limits allow.
     RetryCertificate {
         host: String,
@@ -218,6 +223,7 @@ impl Command {
             // These commands add little data, or delete data.
             Self::UpdateCluster { .. }
             | Self::UpdateRouteSettings { .. }
+            | Self::SetDashboardRoute { .. }
             | Self::RetryCertificate { .. }
             | Self::Volumes { .. }
             | Self::Access { .. }
@@ -324,6 +330,7 @@ pub fn change(
             secrets::rotate(tables, (id, SecretId::from_u128(new)), data, &origin, now).map(|all| created(tx, all))
         }
         Command::UpdateRouteSettings { version, spec } => routes::update_settings(tables, tx, version, *spec),
+        Command::SetDashboardRoute { route } => routes::set_dashboard(tables, tx, route.map(|route| *route)),
         Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
         Command::Access { command } => access::execute(tables, tx, new, command),
         Command::Alerts { command } => alerts::execute(tables, tx, new, command),

@@ -59,14 +59,15 @@ pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Ve
 
 fn of_certificates(tables: &Tables, now: Timestamp) -> impl Iterator<Item = Problem> {
     let mut by_host: BTreeMap<&str, Problem> = BTreeMap::new();
-    for (service, route) in routes::all(tables) {
+    let of_services = routes::all(tables).map(|(service, route)| (Some(service), route));
+    for (service, route) in of_services.chain(routes::dashboard(tables).map(|route| (None, route))) {
         let (host, reason) = (route.host.as_str(), certificates::status(tables, route, now).problem);
         if !reason.is_empty() {
             let new = || {
                 Problem::new(format!("certificate of {host}: {reason}"))
                     .about(ProblemSubject::Host(host.to_owned()), ProblemKind::Certificate)
             };
-            by_host.entry(host).or_insert_with(new).services.push(service.spec.name.clone());
+            by_host.entry(host).or_insert_with(new).services.extend(service.map(|service| service.spec.name.clone()));
         }
     }
     by_host.into_values()

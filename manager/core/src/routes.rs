@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_model::certificate::{RouteSettings, RouteSettingsSpec};
+use skep_model::certificate::{DashboardRoute, RouteSettings, RouteSettingsSpec};
 use skep_model::constraint::Constraint;
 use skep_model::port::{Protocol, PublishMode};
 use skep_model::route::{self, PROXY_PORTS, Route, parse_users};
-use skep_model::{NetworkAttachment, Node, NodeId, Object, Service, ServiceSpec, TaskState, Timestamp};
+use skep_model::{NetworkAttachment, Node, NodeId, Object, ObjectKey, Service, ServiceSpec, TaskState, Timestamp};
 use skep_pki::server_certificate;
 use skep_tables::{Action, Key, Tables, Transaction};
 
@@ -22,16 +22,31 @@ pub fn settings(tables: &Tables) -> RouteSettingsSpec {
     tables.route_settings.iter().next().map(|stored| stored.spec.clone()).unwrap_or_default()
 }
 
-/// Returns all routes, each with its service.
+/// Returns the routes of all services, each with its service.
 pub fn all(tables: &Tables) -> impl Iterator<Item = (&Arc<Service>, &Route)> {
     let services = tables.services.find(Key::Routes).filter(|service| !service.removed);
     services.flat_map(|service| service.spec.routes.iter().map(move |route| (service, route)))
 }
 
+/// Returns the route of the dashboard, if it has one.
+#[must_use]
+pub fn dashboard(tables: &Tables) -> Option<&Route> {
+    stored_dashboard(tables).map(|stored| &stored.route)
+}
+
+pub(crate) fn stored_dashboard(tables: &Tables) -> Option<&DashboardRoute> {
+    tables.route_settings.iter().next()?.dashboard.as_ref()
+}
+
+/// Returns everything that the proxies serve: the routes of the services, and that of the dashboard.
+pub fn served(tables: &Tables) -> impl Iterator<Item = &Route> {
+    all(tables).map(|(_, route)| route).chain(dashboard(tables))
+}
+
 /// Returns the nodes that should serve routes. There are none while no route exists.
 #[must_use]
 pub fn selected_nodes(tables: &Tables) -> Vec<&Arc<Node>> {
-    if all(tables).next().is_none() {
+    if served(tables).next().is_none() {
         return Vec::new();
     }
     let constraints: Vec<Constraint> = settings(tables).constraints.iter().filter_map(|it| it.parse().ok()).collect();
@@ -112,9 +127,59 @@ pub(crate) fn update_settings(
     Ok(Outcome::Done)
 }
 
+/// Replaces the route of the dashboard, or removes it.
+pub(crate) fn set_dashboard(
+    tables: &Tables,
+    tx: &mut Transaction,
+    route: Option<Route>,
+) -> Result<Outcome, ControlError> {
+    let route = route.map(|route| prepare_dashboard(tables, route, tx.at)).transpose()?;
+    let dashboard = route.map(|route| DashboardRoute { route, set_at: tx.at });
+    match tables.route_settings.iter().next() {
+        Some(stored) => tx.update(RouteSettings { dashboard, ..RouteSettings::clone(stored) }),
+        None => tx.create(RouteSettings { dashboard, ..RouteSettings::default() }),
+    }
+    Ok(Outcome::Done)
+}
+
+/// Completes and checks a new route for the dashboard.
+fn prepare_dashboard(tables: &Tables, mut route: Route, now: Timestamp) -> Result<Route, ControlError> {
+    route.port = route::DASHBOARD_PORT;
+    route.validate().map_err(ControlError::invalid)?;
+    if !route.path.is_empty() || route.host.contains('*') {
+        return Err(ControlError::invalid("the dashboard needs a whole domain, such as skep.example.com"));
+    }
+    if route.container_https || !route.redirect.is_empty() {
+        return Err(ControlError::invalid("the route of the dashboard cannot have container-https or redirect"));
+    }
+    if !tables.networks.has(Key::Ingress) {
+        return Err(ControlError::invalid(
+            "routes need an ingress network: run 'skep network create --driver overlay --ingress ingress'",
+        ));
+    }
+    if let Some((service, _)) = all(tables).find(|(_, other)| other.host == route.host) {
+        return Err(shared_with_dashboard(service, &route));
+    }
+    resolve_route_secrets(tables, &mut route)?;
+    check_ports(tables, &route)?;
+    check_references(tables, &route, now)?;
+    Ok(route)
+}
+
+/// Returns the error for a service on the dashboard's host. Its pages could read tokens and links.
+fn shared_with_dashboard(service: &Service, route: &Route) -> ControlError {
+    let (name, host) = (&service.spec.name, &route.host);
+    let message = format!("service {name} and the dashboard cannot share {host}: the dashboard needs its own domain");
+    ControlError::new(ControlErrorKind::Conflict, message)
+}
+
 /// Chooses the newest version of each secret that the routes of `spec` only name.
 pub(crate) fn resolve_secrets(tables: &Tables, spec: &mut ServiceSpec) -> Result<(), ControlError> {
-    for secret in spec.routes.iter_mut().flat_map(Route::secrets_mut).filter(|secret| secret.id.is_none()) {
+    spec.routes.iter_mut().try_for_each(|route| resolve_route_secrets(tables, route))
+}
+
+fn resolve_route_secrets(tables: &Tables, route: &mut Route) -> Result<(), ControlError> {
+    for secret in route.secrets_mut().filter(|secret| secret.id.is_none()) {
         let missing = || ControlError::invalid(format!("secret {} does not exist: create it first", secret.name));
         secret.id = Some(tables.secrets.by_name(&secret.name).ok_or_else(missing)?.id);
     }
@@ -124,6 +189,7 @@ pub(crate) fn resolve_secrets(tables: &Tables, spec: &mut ServiceSpec) -> Result
 /// Checks the routes and ports of the services that `transaction` changes, against the state after
 /// it. Two services of a release can therefore swap their routes.
 pub(crate) fn check(before: &Tables, transaction: &Transaction) -> Result<(), ControlError> {
+    check_dashboard_secrets(before, transaction)?;
     let written = transaction.actions.iter().filter_map(|action| match action {
         Action::Create(Object::Service(service)) | Action::Update(Object::Service(service)) => Some(service),
         Action::Create(_) | Action::Update(_) | Action::Delete(..) => None,
@@ -139,12 +205,29 @@ pub(crate) fn check(before: &Tables, transaction: &Transaction) -> Result<(), Co
     }
     let mut after = before.clone();
     after.apply_to_copy(transaction.clone())?;
-    check_ports(&after)?;
+    if let Some(route) = served(&after).next() {
+        check_ports(&after, route)?;
+    }
     for service in changed.into_iter().filter(|service| !service.spec.routes.is_empty()) {
         for route in &service.spec.routes {
             check_unique(&after, service, route)?;
-            check_references(&after, route, transaction.at)
-                .map_err(|reason| ControlError::invalid(format!("invalid route {}: {reason}", route.address())))?;
+            check_references(&after, route, transaction.at)?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if `transaction` deletes a secret that the route of the dashboard uses.
+fn check_dashboard_secrets(tables: &Tables, transaction: &Transaction) -> Result<(), ControlError> {
+    for secret in dashboard(tables).into_iter().flat_map(Route::secrets) {
+        let deletes_it =
+            |action: &Action| matches!(action, Action::Delete(ObjectKey::Secret(id), _) if secret.id == Some(*id));
+        if transaction.actions.iter().any(deletes_it) {
+            let message = format!(
+                "the route of the dashboard uses secret {}: run 'skep dashboard --route' again first",
+                secret.name
+            );
+            return Err(ControlError::new(ControlErrorKind::Conflict, message));
         }
     }
     Ok(())
@@ -159,8 +242,8 @@ fn proxy_port(tables: &Tables, service: &Service) -> Option<u16> {
     found.map(|port| port.published_port)
 }
 
-fn check_ports(tables: &Tables) -> Result<(), ControlError> {
-    let Some((_, route)) = all(tables).next() else { return Ok(()) };
+/// Fails if a service publishes a port that the proxies need. `route` is the example in the message.
+fn check_ports(tables: &Tables, route: &Route) -> Result<(), ControlError> {
     let mut services = tables.services.find(Key::Ports);
     let Some((service, port)) = services.find_map(|service| Some((service, proxy_port(tables, service)?))) else {
         return Ok(());
@@ -174,14 +257,14 @@ fn check_ports(tables: &Tables) -> Result<(), ControlError> {
 }
 
 fn check_unique(tables: &Tables, service: &Service, route: &Route) -> Result<(), ControlError> {
+    if dashboard(tables).is_some_and(|dashboard| dashboard.host == route.host) {
+        return Err(shared_with_dashboard(service, route));
+    }
     for (owner, other) in all(tables).filter(|(_, other)| other.host == route.host) {
         let (name, owner_name) = (&service.spec.name, &owner.spec.name);
         let certificates = route.certificate.as_ref().zip(other.certificate.as_ref());
         let message = if owner.id != service.id && other.path == route.path {
             format!("services {name} and {owner_name} both have the route {}: remove one", route.address())
-        } else if owner.id != service.id && [name.as_str(), owner_name].contains(&route::DASHBOARD_SERVICE) {
-            // Pages of the other service could read the tokens and the links of the dashboard.
-            format!("services {name} and {owner_name} cannot share {}: the dashboard needs its own domain", route.host)
         } else if certificates.is_some_and(|(own, other)| own.name != other.name) {
             format!("the routes {} and {} have different certificates for one host", route.address(), other.address())
         } else {
@@ -193,25 +276,27 @@ fn check_unique(tables: &Tables, service: &Service, route: &Route) -> Result<(),
 }
 
 /// Checks the content of a route's secrets, and the service that authenticates its requests.
-fn check_references(tables: &Tables, route: &Route, now: Timestamp) -> Result<(), String> {
+fn check_references(tables: &Tables, route: &Route, now: Timestamp) -> Result<(), ControlError> {
+    let invalid = |reason: String| ControlError::invalid(format!("invalid route {}: {reason}", route.address()));
     if let Some(secret) = &route.basic_auth
         && let Some(stored) = secret.id.and_then(|id| tables.secrets.get(id))
     {
-        parse_users(stored.spec.data.expose()).map_err(|reason| format!("secret {}: {reason}", secret.name))?;
+        parse_users(stored.spec.data.expose())
+            .map_err(|reason| invalid(format!("secret {}: {reason}", secret.name)))?;
     }
     if let Some(secret) = &route.certificate
         && let Some(stored) = secret.id.and_then(|id| tables.secrets.get(id))
     {
         let checked = server_certificate::check(stored.spec.data.expose(), &route.host);
-        let end = checked.map_err(|reason| format!("secret {}: {reason}", secret.name))?.not_after;
+        let end = checked.map_err(|reason| invalid(format!("secret {}: {reason}", secret.name)))?.not_after;
         if end < now {
-            return Err(format!("secret {}: the certificate expired at {end}", secret.name));
+            return Err(invalid(format!("secret {}: the certificate expired at {end}", secret.name)));
         }
     }
     let Some(name) = route.forward_auth.as_ref().map(|auth| &auth.service) else { return Ok(()) };
     match tables.services.by_name(name) {
         Some(service) if service.spec.mesh_ports().next().is_some() => Ok(()),
-        Some(_) => Err(format!("the proxy cannot reach service {name}: give it a route or a published port")),
-        None => Err(format!("service {name} of forward_auth does not exist")),
+        Some(_) => Err(invalid(format!("the proxy cannot reach service {name}: give it a route or a published port"))),
+        None => Err(invalid(format!("service {name} of forward_auth does not exist"))),
     }
 }

@@ -25,7 +25,8 @@ pub struct RouteStatus {
     pub host: String,
     /// Empty, or a prefix such as `/api`.
     pub path: String,
-    pub service: String,
+    /// `None` for the route of the dashboard. Its tasks are the managers.
+    pub service: Option<String>,
     /// Number of tasks that run and have passed their health check.
     pub healthy_tasks: u64,
     pub desired_tasks: u64,
@@ -116,4 +117,14 @@ pub struct LoggedRequest {
     pub latency: Nanos,
     /// Empty if no route matched.
     pub service: String,
+}
+
+/// The route of the dashboard.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DashboardRouteBody {
+    /// A route as in the `Routes` of a service, for a whole host. Its port is ignored.
+    #[cfg_attr(feature = "schema", schemars(with = "crate::EngineApiObject"))]
+    pub route: skep_model::route::Route,
 }

@@ -7,7 +7,7 @@ use skep_encoding::Extensible;
 
 use crate::id::ids;
 use crate::meta::Meta;
-use crate::route::AddressRange;
+use crate::route::{AddressRange, Route};
 use crate::units::Nanos;
 use crate::{SecretBytes, Timestamp};
 
@@ -119,6 +119,15 @@ pub struct RouteSettings {
     pub private_ca: Option<PrivateCa>,
     /// The current key and the previous one. The API never returns them.
     pub ticket_keys: Vec<TicketKey>,
+    pub dashboard: Option<DashboardRoute>,
+}
+
+/// The route that leads to the managers instead of a service: to the dashboard, and to the API for users with
+/// a token. It has its host for itself (ADR 55).
+#[derive(Clone, Debug, PartialEq, Extensible)]
+pub struct DashboardRoute {
+    pub route: Route,
+    pub set_at: Timestamp,
 }
 
 /// A key with which all proxies encrypt TLS session tickets, so that a client can resume its session on any node.
@@ -136,7 +145,7 @@ impl TicketKey {
 impl Default for RouteSettings {
     fn default() -> Self {
         let (id, meta, spec) = (RouteSettingsId::from_u128(1), Meta::default(), RouteSettingsSpec::default());
-        Self { id, meta, spec, accounts: Vec::new(), private_ca: None, ticket_keys: Vec::new() }
+        Self { id, meta, spec, accounts: Vec::new(), private_ca: None, ticket_keys: Vec::new(), dashboard: None }
     }
 }
 

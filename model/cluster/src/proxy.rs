@@ -7,6 +7,7 @@ use crate::SecretBytes;
 use crate::certificate::{CertificateId, Challenge};
 use crate::id::{ClusterId, ServiceId};
 use crate::route::{AddressRange, Route};
+use crate::work::Peer;
 
 /// The name of the proxy in the attachment that gives it an address in the ingress network. No
 /// container has this ID.
@@ -20,6 +21,15 @@ pub struct ProxySettings {
     pub trusted_proxies: Vec<AddressRange>,
     /// The secrets of the cluster's [`TicketKey`](crate::certificate::TicketKey)s, the newest first.
     pub ticket_keys: Vec<SecretBytes>,
+    pub dashboard: Option<Box<ServedDashboard>>,
+}
+
+/// The dashboard's route, and the managers that can answer its requests.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct ServedDashboard {
+    pub route: ServedRoute,
+    /// All nodes try them in this order, so that the requests of one command reach the same manager.
+    pub managers: Vec<Peer>,
 }
 
 /// The routes of one service.

@@ -16,8 +16,9 @@ use crate::target::Target;
 use crate::units::{ByteSize, Nanos};
 use crate::{SecretId, ServiceSpec};
 
-/// The name of the service that gives the dashboard its routes.
-pub const DASHBOARD_SERVICE: &str = "skep-dashboard";
+/// The port at which a proxy reaches the dashboard. Its daemon listens there, on the loopback interface of
+/// the proxy's network namespace.
+pub const DASHBOARD_PORT: u16 = 8000;
 /// The ports on which the proxy listens: HTTP and HTTPS.
 pub const PROXY_PORTS: [u16; 2] = [80, 443];
 /// The path below which the proxy answers HTTP-01 challenges (RFC 8555, section 8.3).

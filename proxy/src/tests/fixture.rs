@@ -77,6 +77,7 @@ impl TestProxy {
                 cluster: ClusterId::from_u128(7),
                 trusted_proxies: Vec::new(),
                 ticket_keys: Vec::new(),
+                dashboard: None,
             },
             services: vec![ServiceRoutes { id: ServiceId::from_u128(1), name: "web".into(), routes }],
             certificates: Vec::new(),

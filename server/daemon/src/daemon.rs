@@ -51,7 +51,7 @@ fn engine_config(config: &DaemonConfig, api_sockets: Vec<PathBuf>) -> anyhow::Re
     Ok(engine)
 }
 
-fn swarm_config(config: &DaemonConfig, engine: &Engine, calls: CallSender) -> SwarmConfig {
+fn swarm_config(config: &DaemonConfig, engine: &Engine, calls: CallSender, visits: CallSender) -> SwarmConfig {
     SwarmConfig {
         dir: config.data_root.join("swarm"),
         run_dir: config.exec_root.clone(),
@@ -63,6 +63,7 @@ fn swarm_config(config: &DaemonConfig, engine: &Engine, calls: CallSender) -> Sw
         heartbeat: config.raft_heartbeat,
         queues: config.data_path_queues,
         calls,
+        visits,
     }
 }
 
@@ -94,7 +95,8 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     }
     let engine = Engine::open(engine_config(&config, listeners::unix_paths(&sockets))?)?;
     let (calls, accepted_calls) = listeners::ManagerCalls::new();
-    let swarm = Swarm::resume(swarm_config(&config, &engine, calls), engine.clone()).await;
+    let (visits, accepted_visits) = tokio::sync::mpsc::channel(1);
+    let swarm = Swarm::resume(swarm_config(&config, &engine, calls, visits), engine.clone()).await;
     let (id, (browsers, browser_connections)) = (daemon_id(&config.data_root)?, tokio::sync::mpsc::channel(1));
     let daemon = Arc::new(DaemonState::new(id, config, engine.clone(), swarm.clone(), browsers));
     // Handle signals before the first client can conclude that the daemon is ready.
@@ -105,6 +107,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     let servers = TaskTracker::new();
     let dashboard = skep_dashboard::Dashboard::new(daemon.clone());
     listeners::serve(&daemon, &dashboard, sockets, &servers)?;
+    servers.spawn(dashboard.clone().serve_route(accepted_visits));
     servers.spawn(dashboard.serve_tunnels(browser_connections));
     servers.spawn(skep_http::run_background_tasks(daemon.clone()));
     accepted_calls.serve(&daemon, &servers);

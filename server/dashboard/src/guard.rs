@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Redirect, Response};
 use skep_http::{Caller, DaemonState, Identity, Session};
-use skep_model::route::DASHBOARD_SERVICE;
+use skep_manager_core::routes;
 use skep_model::user::Role;
 use skep_raft_store::Tables;
 
@@ -24,7 +24,7 @@ pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; img-src 
 pub(crate) enum Entrance {
     /// `skep dashboard` has passed it on.
     Tunnel { caller: Caller, host: String },
-    /// It has come through the socket for users, usually from a route.
+    /// It has come through the dashboard's route, or from the account `uid` through the socket for users.
     Users { uid: Option<u32> },
 }
 
@@ -51,9 +51,7 @@ impl Site {
             }
             Entrance::Users { uid } => {
                 let host = named.split(':').next()?.to_ascii_lowercase();
-                let service =
-                    tables.services.by_name(DASHBOARD_SERVICE).filter(|it| it.spec.application().is_none())?;
-                let is_https = !service.spec.routes.iter().find(|route| route.host == host)?.http_only;
+                let is_https = !routes::dashboard(tables).filter(|route| route.host == host)?.http_only;
                 Some(Self { host, is_https, client: skep_http::forwarded_origin(headers, uid), tunnel: None })
             }
         }

@@ -93,7 +93,7 @@ impl Dashboard {
     }
 
     /// Serves the socket that anybody may open, until the daemon stops. Requests with a token go to the
-    /// API. The pages are only served under the routes of the dashboard's service.
+    /// API. The pages are only served under the host of the dashboard's route.
     pub async fn serve_users(self, listener: UnixListener) {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let accept = async {
@@ -108,6 +108,17 @@ impl Dashboard {
             }
         };
         self.daemon.stop.run_until_cancelled(accept).await;
+    }
+
+    /// Serves the connections that proxies pass on, like those of [`serve_users`](Self::serve_users), until the
+    /// daemon stops. The sender limits their number.
+    pub async fn serve_route(
+        self,
+        mut connections: mpsc::Receiver<impl AsyncRead + AsyncWrite + Unpin + Send + 'static>,
+    ) {
+        while let Some(Some(stream)) = self.daemon.stop.run_until_cancelled(connections.recv()).await {
+            tokio::spawn(self.clone().serve(stream, Entrance::Users { uid: None }));
+        }
     }
 
     /// Serves the connections that `skep dashboard` passes on, until the daemon stops.

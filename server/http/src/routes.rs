@@ -16,8 +16,8 @@ use skep_model::application::ApplicationSpec;
 use skep_model::certificate::{AcmeSettings, RouteSettingsSpec};
 use skep_model::constraint::Constraint;
 use skep_model::route::{PROXY_PORTS, Route};
-use skep_model::{NodeId, SecretBytes, Timestamp};
-use skep_raft_store::Tables;
+use skep_model::{NodeId, NodeState, SecretBytes, Timestamp};
+use skep_raft_store::{Key, Tables};
 
 use crate::json::{JsonBody, parse};
 use crate::{ApiError, Caller, State, services};
@@ -37,24 +37,22 @@ pub fn describe_routes(tables: &Tables) -> api::RouteList {
     for service in tables.services.iter().filter(|service| !service.removed && !service.spec.routes.is_empty()) {
         let tasks = services::status(service, tables);
         for route in &service.spec.routes {
-            let certificate = certificates::status(tables, route, now);
             list.routes.push(api::RouteStatus {
-                host: route.host.clone(),
-                path: route.path.clone(),
-                service: service.spec.name.clone(),
+                service: Some(service.spec.name.clone()),
                 healthy_tasks: tasks.running_tasks,
                 desired_tasks: tasks.desired_tasks,
-                certificate: match certificate.state {
-                    CertificateState::NotNeeded => api::RouteCertificateState::None,
-                    CertificateState::Pending => api::RouteCertificateState::Pending,
-                    CertificateState::Valid => api::RouteCertificateState::Valid,
-                    CertificateState::Failed => api::RouteCertificateState::Failed,
-                },
-                expires: certificate.not_after,
-                problem: certificate.problem,
                 port_problem: routes::port_problem(tables, service, route).unwrap_or_default(),
+                ..describe_route(tables, route, now)
             });
         }
+    }
+    if let Some(route) = routes::dashboard(tables) {
+        let managers = || tables.nodes.find(Key::Manager);
+        list.routes.push(api::RouteStatus {
+            healthy_tasks: managers().filter(|node| node.status.state == NodeState::Ready).count() as u64,
+            desired_tasks: managers().count() as u64,
+            ..describe_route(tables, route, now)
+        });
     }
     list.routes.sort_by(|a, b| (&a.host, &a.path).cmp(&(&b.host, &b.path)));
     for (id, problem) in routes::proxy_problems(tables) {
@@ -63,6 +61,36 @@ pub fn describe_routes(tables: &Tables) -> api::RouteList {
         list.proxy_problems.push(format!("node {} cannot serve routes: {problem}", node.display_name()));
     }
     list
+}
+
+/// Describes the address and the certificate of a route.
+fn describe_route(tables: &Tables, route: &Route, now: Timestamp) -> api::RouteStatus {
+    let certificate = certificates::status(tables, route, now);
+    api::RouteStatus {
+        host: route.host.clone(),
+        path: route.path.clone(),
+        certificate: match certificate.state {
+            CertificateState::NotNeeded => api::RouteCertificateState::None,
+            CertificateState::Pending => api::RouteCertificateState::Pending,
+            CertificateState::Valid => api::RouteCertificateState::Valid,
+            CertificateState::Failed => api::RouteCertificateState::Failed,
+        },
+        expires: certificate.not_after,
+        problem: certificate.problem,
+        ..api::RouteStatus::default()
+    }
+}
+
+pub(crate) async fn set_dashboard(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
+    let api::DashboardRouteBody { route } = parse(&body)?;
+    let command = Command::SetDashboardRoute { route: Some(Box::new(route)) };
+    state.swarm.manager().await?.execute(caller.principal(), command).await?;
+    Ok(())
+}
+
+pub(crate) async fn remove_dashboard(state: State, caller: Caller) -> Result<(), ApiError> {
+    state.swarm.manager().await?.execute(caller.principal(), Command::SetDashboardRoute { route: None }).await?;
+    Ok(())
 }
 
 pub(crate) async fn ca(state: State) -> Result<Json<api::RouteCa>, ApiError> {
@@ -126,7 +154,7 @@ pub(crate) async fn update_settings(state: State, caller: Caller, body: JsonBody
 /// has the cluster's first routes. Once a route exists, each node reports such a conflict itself.
 pub(crate) fn port_warnings(tables: &Tables, own_id: NodeId, spec: &ApplicationSpec) -> Vec<String> {
     let has_routes = spec.services.iter().any(|service| !service.spec.routes.is_empty());
-    let is_first = has_routes && routes::all(tables).next().is_none();
+    let is_first = has_routes && routes::served(tables).next().is_none();
     let Some(node) = tables.nodes.get(own_id).filter(|_| is_first) else { return Vec::new() };
     let excludes_node = |text: &String| text.parse::<Constraint>().is_ok_and(|rule| !rule.is_satisfied_by(node));
     if routes::settings(tables).constraints.iter().any(excludes_node) {

@@ -143,6 +143,10 @@ routes! {
     get "/routes/ca" => routes::ca [returns: api::route::RouteCa];
     /// Orders the certificate of a host again, without waiting for the next attempt.
     post "/routes/certificates/{host}/retry" => routes::retry [];
+    /// Serves the dashboard, and the API for users with a token, under a domain.
+    put "/routes/dashboard" => routes::set_dashboard [body: api::route::DashboardRouteBody];
+    /// Removes the route of the dashboard.
+    delete "/routes/dashboard" => routes::remove_dashboard [];
     /// Streams the requests that all nodes answer from now on.
     get "/routes/logs" => routes::logs::follow [query: routes::logs::HostQuery, streams: api::route::RouteLogLine];
     /// Streams the requests that this node answers from now on.

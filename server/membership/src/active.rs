@@ -132,7 +132,13 @@ impl ActiveNode {
         description.data_path = Some(DataPath { keys: Vec::new(), addr, port });
         let tls = TlsIdentity::new(identity)?;
         let bulk_addr = SocketAddr::new(state.listen.ip(), BULK_PORT);
-        let bulk = BulkEndpoint::listen(bulk_addr, tls.clone(), swarm.engine().clone(), swarm.config.calls.clone())?;
+        let bulk = BulkEndpoint::listen(
+            bulk_addr,
+            tls.clone(),
+            swarm.engine().clone(),
+            swarm.config.calls.clone(),
+            swarm.config.visits.clone(),
+        )?;
         let (manager, engine, peers) = (watch::Sender::default(), swarm.engine(), Arc::new(bulk.clone()));
         let exporter = Exporter { manager: manager.subscribe(), engine: engine.clone(), bulk: bulk.clone() };
         let work = VolumeWork::new(engine.clone(), peers.clone(), peers, Arc::new(Backups::new(Arc::new(exporter))));
@@ -288,6 +294,7 @@ impl ActiveNode {
         self.bulk.moved_managers().known.send_replace(self.state().manager_ids);
         let proxy = ProxySupervisor::new(ProxySupervisorConfig {
             node: self.id(),
+            dashboard: Arc::new(self.bulk.clone()),
             overlay: self.overlay.clone(),
             program: self.engine.program().to_owned(),
             run_dir: self.proxy_dir.clone(),

@@ -144,6 +144,8 @@ pub struct SwarmConfig {
     pub queues: Option<NonZeroU8>,
     /// Receives the calls of managers to this node's API.
     pub calls: skep_transport::CallSender,
+    /// Receives the connections that come through the route of the dashboard.
+    pub visits: skep_transport::CallSender,
 }
 
 impl std::fmt::Debug for SwarmConfig {

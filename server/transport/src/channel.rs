@@ -39,7 +39,7 @@ pub trait CallStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> CallStream for S {}
 
-/// Passes the calls that this node has accepted to its HTTP server.
+/// Passes the streams that this node has accepted to an HTTP server.
 pub type CallSender = mpsc::Sender<Box<dyn CallStream>>;
 
 /// The reason why a call got no response. Errors of the node's API are responses.

@@ -1,7 +1,8 @@
-//! The QUIC endpoint of a node (7946/udp), with mutual TLS. It has four protocols:
+//! The QUIC endpoint of a node (7946/udp), with mutual TLS. It has five protocols:
 //!
 //! - Calls from a manager to the Engine API of any node: see [`BulkEndpoint::call`].
 //! - Streams between any two nodes, for copies of volumes and for backups.
+//! - Streams from the nodes that serve routes to the dashboard of a manager.
 //! - Raft snapshots from manager to manager, in this file.
 //! - Pieces of images between all nodes.
 //!
@@ -12,6 +13,7 @@
 
 mod channel;
 mod copies;
+mod dashboard;
 mod distribution;
 mod images;
 mod limits;
@@ -96,6 +98,9 @@ pub struct BulkEndpoint {
     anonymous: AnonymousPeers,
     calls: CallSender,
     call_slots: Arc<Semaphore>,
+    /// Receives the connections that come through the route of the dashboard.
+    visits: CallSender,
+    dashboard_slots: Arc<limits::PerNodeLimit>,
 }
 
 impl std::fmt::Debug for BulkEndpoint {
@@ -111,11 +116,13 @@ impl BulkEndpoint {
         tls: Arc<TlsIdentity>,
         engine: Arc<Engine>,
         calls: CallSender,
+        visits: CallSender,
     ) -> anyhow::Result<Self> {
         let config = QuicServerConfig::try_from(tls.members_server_config(&[
             ALPN,
             images::ALPN,
             channel::ALPN,
+            dashboard::ALPN,
             moves::ALPN,
             work::ALPN,
         ])?)?;
@@ -136,6 +143,8 @@ impl BulkEndpoint {
             anonymous: AnonymousPeers::default(),
             calls,
             call_slots: Arc::new(Semaphore::new(channel::CALLS_MAX)),
+            visits,
+            dashboard_slots: limits::PerNodeLimit::new(skep_worker::DASHBOARD_CONNECTIONS_MAX, dashboard::STREAMS_MAX),
         };
         tokio::spawn(bulk.clone().accept());
         Ok(bulk)
@@ -241,6 +250,7 @@ impl BulkEndpoint {
         match protocol(connection).as_deref() {
             Some(images::ALPN) => self.serve_images(peer, connection).await,
             Some(channel::ALPN) => self.serve_call(peer, connection).await,
+            Some(dashboard::ALPN) => self.serve_dashboard(peer, connection).await,
             Some(moves::ALPN) => self.serve_announcement(peer, connection).await,
             Some(work::ALPN) => self.serve_work(peer, connection).await,
             _ => self.serve_snapshots(peer, connection).await,

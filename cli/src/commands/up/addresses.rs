@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use skep_api_types::node::Node;
-use skep_api_types::route::{RouteCertificateState, RouteList};
+use skep_api_types::route::{RouteCertificateState, RouteList, RouteStatus};
 use skep_api_types::system::Info;
 use skep_api_types::task::Task;
 use skep_model::TaskState;
@@ -35,7 +35,7 @@ pub(super) async fn print(client: &Client, stack: &str, interrupts: &mut Signal)
     let routed: Vec<&str> = routed.map(|service| service.spec.name.as_str()).collect();
     if !routed.is_empty() {
         tokio::select! {
-            waited = await_certificates(client, &routed) => waited?,
+            waited = await_certificates(client, |route| route.service.as_deref().is_some_and(|name| routed.contains(&name))) => waited?,
             _ = interrupts.recv() => {}
         }
     }
@@ -54,13 +54,16 @@ pub(super) async fn print(client: &Client, stack: &str, interrupts: &mut Signal)
     print_aligned(&rows)
 }
 
-/// Waits until the routes of `services` have their certificates, or one of them has a problem. Prints
+/// Waits until the selected routes have their certificates, or one of them has a problem. Prints
 /// the problems as warnings.
-pub(crate) async fn await_certificates(client: &Client, services: &[&str]) -> anyhow::Result<()> {
+pub(crate) async fn await_certificates(
+    client: &Client,
+    is_selected: impl Fn(&RouteStatus) -> bool,
+) -> anyhow::Result<()> {
     let (start, mut has_noted) = (Instant::now(), false);
     loop {
         let mut list: RouteList = client.get(ROUTES_PATH).await?;
-        list.routes.retain(|route| services.contains(&route.service.as_str()));
+        list.routes.retain(&is_selected);
         let problems = route::problems(&list);
         let pending = list.routes.iter().filter(|route| route.certificate == RouteCertificateState::Pending);
         let pending: BTreeSet<&str> = pending.map(|route| route.host.as_str()).collect();

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-pub use api_socket::{USERS_SOCKET, is_docker_socket};
+pub use api_socket::is_docker_socket;
 use skep_host_files::disk;
 use skep_local_net::Endpoint;
 use skep_log_drivers::file;

@@ -378,6 +378,22 @@ fn routes_can_be_swapped_but_not_shared_and_return_with_a_rollback() {
 }
 
 #[test]
+fn dashboard_has_its_host_for_itself_and_needs_proxies() {
+    let mut world = cluster();
+    let set = |world: &mut World, address: Option<&str>| {
+        let route = address.map(|address| Box::new(skep_model::route::Route::at(address)));
+        let result = execute(world, Command::SetDashboardRoute { route }).map(drop).map_err(|error| error.message);
+        world.pass(Duration::ZERO);
+        result.map(|()| crate::routes::proxies(&world.tables).count())
+    };
+    assert!(set(&mut world, Some("*.test")).unwrap_err().contains("a whole domain"));
+    assert_eq!(set(&mut world, Some("skep.test")), Ok(2));
+    assert_eq!(set(&mut world, None), Ok(0));
+    up(&mut world, vec![with_route(service("a", "1"), "skep.test/login:80")]);
+    assert!(set(&mut world, Some("skep.test")).unwrap_err().contains("its own domain"));
+}
+
+#[test]
 fn only_selected_nodes_have_a_proxy_and_only_while_a_route_exists() {
     let mut world = cluster();
     let proxies = |world: &World| crate::routes::proxies(&world.tables).count();

@@ -46,7 +46,7 @@ pub struct Plan {
 /// confirmed to this leader.
 pub fn plan(tables: &Tables, applied: &dyn Fn(NodeId) -> u64, now: Timestamp) -> (Transaction, Plan) {
     let (mut tx, hosts) = (Transaction::new(now), wanted_hosts(tables));
-    let serves_https = routes::all(tables).any(|(_, route)| !route.http_only);
+    let serves_https = routes::served(tables).any(|route| !route.http_only);
     let has_work = serves_https || !tables.certificates.is_empty();
     let Some(cluster) = tables.cluster().filter(|_| has_work) else {
         return (tx, Plan::default());
@@ -100,12 +100,13 @@ fn rotate_ticket_keys(keys: &mut Vec<TicketKey>, now: Timestamp) -> Timestamp {
 }
 
 /// Returns the names for which the cluster obtains certificates, each with the time of the last change
-/// of a service that has a route on it.
+/// of a route on it, or of that route's service.
 pub(super) fn wanted_hosts(tables: &Tables) -> BTreeMap<&str, Timestamp> {
-    let secure = routes::all(tables).filter(|(_, route)| !route.http_only);
-    let mut hosts: BTreeMap<_, _> =
-        secure.map(|(service, route)| (route.host.as_str(), service.meta.updated_at)).collect();
-    for (_, route) in routes::all(tables).filter(|(_, route)| route.certificate.is_some()) {
+    let of_services = routes::all(tables).map(|(service, route)| (route, service.meta.updated_at));
+    let of_dashboard = routes::stored_dashboard(tables).map(|stored| (&stored.route, stored.set_at));
+    let secure = of_services.chain(of_dashboard).filter(|(route, _)| !route.http_only);
+    let mut hosts: BTreeMap<_, _> = secure.map(|(route, changed_at)| (route.host.as_str(), changed_at)).collect();
+    for route in routes::served(tables).filter(|route| route.certificate.is_some()) {
         hosts.remove(route.host.as_str());
     }
     hosts

@@ -134,7 +134,13 @@ impl Audience {
                 Object::NetworkAttachment(it) => {
                     self.add_member(it.node, it.network, NetworkObjectKey::Attachment(it.id))
                 }
-                Object::Node(node) => self.add_node(earlier, next, node.id),
+                Object::Node(node) => {
+                    self.add_node(earlier, next, node.id);
+                    // The route of the dashboard lists the managers.
+                    if node.raft.is_some() && routes::dashboard(tables).is_some() {
+                        self.for_proxies.insert(NetworkObjectKey::ProxySettings);
+                    }
+                }
                 Object::Network(network) if network.spec.ingress => self.for_all.everything = true,
                 Object::Network(it) => {
                     self.for_networks.entry(it.id).or_default().extend([NetworkObjectKey::Network(it.id)])

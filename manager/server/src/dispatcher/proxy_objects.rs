@@ -1,11 +1,14 @@
 //! Computes the routes, certificates and settings for the nodes that have a proxy.
 
+use std::net::SocketAddr;
+
 use skep_manager_core::routes;
 use skep_model::certificate::Certificate;
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
-use skep_model::proxy::{ProxySettings, ServedCertificate, ServedRoute, ServiceRoutes};
+use skep_model::proxy::{ProxySettings, ServedCertificate, ServedDashboard, ServedRoute, ServiceRoutes};
 use skep_model::route::{Route, RouteSecret};
-use skep_model::{SecretBytes, Service};
+use skep_model::work::Peer;
+use skep_model::{NodeState, SecretBytes, Service};
 use skep_raft_store::{Key, Tables};
 
 /// Returns the keys of all objects that a proxy needs.
@@ -22,7 +25,12 @@ pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObjec
             let (cluster, trusted_proxies) = (tables.cluster()?.id, routes::settings(tables).trusted_proxies);
             let keys = tables.route_settings.iter().flat_map(|stored| &stored.ticket_keys);
             let ticket_keys = keys.map(|key| key.secret.clone()).collect();
-            Some(NetworkObject::ProxySettings(ProxySettings { cluster, trusted_proxies, ticket_keys }))
+            Some(NetworkObject::ProxySettings(ProxySettings {
+                cluster,
+                trusted_proxies,
+                ticket_keys,
+                dashboard: dashboard(tables).map(Box::new),
+            }))
         }
         NetworkObjectKey::Routes(id) => service_routes(tables, tables.services.get(id)?).map(NetworkObject::Routes),
         NetworkObjectKey::Certificate(id) => Some(NetworkObject::Certificate(served(tables.certificates.get(id)?))),
@@ -39,17 +47,31 @@ fn service_routes(tables: &Tables, service: &Service) -> Option<ServiceRoutes> {
     if service.removed || service.spec.routes.is_empty() {
         return None;
     }
+    let routes = service.spec.routes.iter().map(|route| with_secrets(tables, route)).collect();
+    Some(ServiceRoutes { id: service.id, name: service.spec.name.clone(), routes })
+}
+
+fn dashboard(tables: &Tables) -> Option<ServedDashboard> {
+    let route = with_secrets(tables, routes::dashboard(tables)?);
+    let mut managers: Vec<_> = tables.nodes.find(Key::Manager).filter(|node| node.raft.is_some()).collect();
+    managers.sort_by_key(|node| (node.status.state == NodeState::Down, node.id));
+    let managers = managers.into_iter().filter_map(|node| {
+        let addr = SocketAddr::new(node.status.addr.parse().ok()?, node.bulk_port);
+        Some(Peer { node: node.id, name: node.display_name(), addr })
+    });
+    Some(ServedDashboard { route, managers: managers.collect() })
+}
+
+fn with_secrets(tables: &Tables, route: &Route) -> ServedRoute {
     let content = |secret: &Option<RouteSecret>| {
         let stored = secret.as_ref().and_then(|secret| tables.secrets.get(secret.id?));
         stored.map(|stored| stored.spec.data.clone()).unwrap_or_default()
     };
-    let served = |route: &Route| ServedRoute {
+    ServedRoute {
         route: route.clone(),
         users: content(&route.basic_auth),
         certificate_pem: content(&route.certificate),
-    };
-    let routes = service.spec.routes.iter().map(served).collect();
-    Some(ServiceRoutes { id: service.id, name: service.spec.name.clone(), routes })
+    }
 }
 
 fn served(certificate: &Certificate) -> ServedCertificate {

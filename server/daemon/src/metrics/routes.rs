@@ -23,7 +23,7 @@ const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 pub(super) fn register_certificates(manager: &Manager, registry: &mut Registry) {
     let (tables, now) = (manager.stale_view(), Timestamp::from_system(SystemTime::now()));
     let ends = Family::<[(&str, String); 1], Gauge>::default();
-    for (_, route) in routes::all(&tables) {
+    for route in routes::served(&tables) {
         if let Some(end) = certificates::status(&tables, route, now).not_after {
             ends.get_or_create(&[("host", route.host.clone())]).set(end.as_nanos() / 1_000_000_000);
         }

@@ -74,7 +74,7 @@ impl RouteList {
 }
 
 pub(super) fn route_charts(tables: &Tables) -> Option<Charts> {
-    let mut names: Vec<_> = skep_manager_core::routes::all(tables).map(|(_, route)| route.address()).collect();
+    let mut names: Vec<_> = skep_manager_core::routes::served(tables).map(|route| route.address()).collect();
     names.sort();
     (!names.is_empty()).then(|| Charts::new("route", names))
 }

@@ -64,7 +64,9 @@ fn describe(record: RequestRecord) -> LoggedRequest {
 pub(crate) async fn follow(state: State, Query(query): Query<HostQuery>) -> Result<Response, ApiError> {
     let manager = state.swarm.manager().await?;
     // The state need not be current. This way, the log also works while there is no leader.
-    if routes::all(&manager.stale_view()).next().is_none() && routes::all(&*manager.read().await?).next().is_none() {
+    if routes::served(&manager.stale_view()).next().is_none()
+        && routes::served(&*manager.read().await?).next().is_none()
+    {
         return Err(ApiError::not_found("the cluster has no routes: add one with x-routes or --route"));
     }
     let (lines, received) = mpsc::channel(QUEUED_LINES_MAX);

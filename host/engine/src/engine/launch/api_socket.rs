@@ -18,9 +18,6 @@ use crate::engine::container::Container;
 
 /// The paths at which Docker's clients expect the daemon's socket.
 const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
-/// The default path of the daemon's socket for users with a token. Containers that mount it get that
-/// socket, even if the daemon has another exec root.
-pub const USERS_SOCKET: &str = "/run/skep/users.sock";
 
 /// Returns whether `path` is the usual path of Docker's socket. If no socket exists there,
 /// containers that mount it get the socket of this daemon.
@@ -34,14 +31,7 @@ impl Launcher {
     /// unchanged if Docker's socket really exists.
     pub(super) fn replace_docker_socket(&self, config: &mut ContainerConfig) {
         let Some(own) = self.config.api_sockets.first() else { return };
-        let mut sockets = self.config.api_sockets.iter();
-        let for_users = sockets.rfind(|socket| socket.file_name() == Path::new(USERS_SOCKET).file_name());
         for mount in &mut config.mounts {
-            if let (MountSource::Bind { path, .. }, Some(socket)) = (&mut mount.source, for_users)
-                && path == USERS_SOCKET
-            {
-                *path = socket.display().to_string();
-            }
             if let MountSource::Bind { path, .. } = &mut mount.source
                 && is_docker_socket(path)
                 && !is_socket(Path::new(path))
