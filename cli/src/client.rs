@@ -367,9 +367,9 @@ pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::NOT_FOUND)
 }
 
-/// Returns whether the daemon has refused a request as invalid.
-pub(crate) fn is_bad_request(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::BAD_REQUEST)
+/// Returns whether the daemon has refused a request because the user must confirm it.
+pub(crate) fn needs_confirmation(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::PRECONDITION_REQUIRED)
 }
 
 async fn exchange<I>(io: I, request: Request<Body>) -> anyhow::Result<Response<Incoming>>

@@ -1,6 +1,7 @@
 //! The commands of the client.
 
 pub(crate) mod alert;
+pub(crate) mod app;
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod build;
@@ -8,6 +9,7 @@ mod command_line;
 pub(crate) mod container;
 pub(crate) mod context;
 pub(crate) mod dashboard;
+mod deployment;
 mod exec;
 pub(crate) mod files;
 pub(crate) mod image;

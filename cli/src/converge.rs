@@ -1,7 +1,7 @@
 //! Waits until services have converged to their specs, and reports the progress.
 
+mod display;
 pub(crate) mod release;
-pub(crate) mod stack;
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;

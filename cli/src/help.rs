@@ -11,7 +11,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Application", "up plan releases rollback down route"),
     ("Everyday", "status why dashboard logs exec cp port-forward stats top restart stop start"),
     ("Data", "volume backup restore"),
-    ("Team", "alert user audit-log"),
+    ("Team", "alert app user audit-log"),
     ("Cluster", "init join node rebalance upgrade service secret config network stack swarm"),
     ("Container", "run ps create attach kill pause unpause update rm rename wait port diff export commit container"),
     ("Image", "build images pull push tag rmi save load history import search login logout image builder"),

@@ -51,12 +51,3 @@ pub(crate) fn open_sources(files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::
     };
     ComposeSources::open(host, files, env_files)
 }
-
-/// Distributes the bind-mounted files of a project, and creates missing sources of bind mounts.
-pub(crate) fn distribute_files(project: &mut ComposeProject, to: &BindMountContext) -> anyhow::Result<()> {
-    for dir in project.distribute_files(&LocalFiles, to)? {
-        // Ignore errors: the task will report the missing directory.
-        drop(fs::create_dir_all(dir));
-    }
-    Ok(())
-}

@@ -78,6 +78,9 @@ enum Command {
     /// Manage the receivers of alerts
     #[command(subcommand)]
     Alert(commands::alert::AlertCommand),
+    /// Manage what applications and their deployers may do
+    #[command(subcommand)]
+    App(commands::app::AppCommand),
     /// Manage users and their tokens
     #[command(subcommand)]
     User(commands::user::UserCommand),
@@ -329,6 +332,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Rebalance(args) => commands::rebalance::run(client, args).await,
         Command::Dashboard(args) => commands::dashboard::run(client, args).await,
         Command::Alert(command) => commands::alert::run(client, command).await,
+        Command::App(command) => commands::app::run(client, command).await,
         Command::User(command) => commands::user::run(client, command).await,
         Command::AuditLog(args) => commands::user::print_audit_log(client, args).await,
         Command::Upgrade(args) => commands::upgrade::run(client, args).await,

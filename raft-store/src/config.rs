@@ -6,6 +6,9 @@ use std::time::Duration;
 use crate::raft_types::RaftId;
 use crate::seal::DataKey;
 
+/// A rule for all transactions. Its error is the reason for a refusal.
+pub type TransactionCheck = fn(&skep_tables::Tables, &skep_tables::Transaction) -> Result<(), String>;
+
 /// The settings for opening a store.
 #[derive(Debug, Clone)]
 pub struct StoreConfig {
@@ -22,6 +25,8 @@ pub struct StoreConfig {
     /// Number of log entries to keep although a snapshot already includes them. They let a slow
     /// follower catch up without receiving the whole snapshot.
     pub log_entries_kept: u64,
+    /// Checks each transaction against the current state before it is proposed.
+    pub check: TransactionCheck,
 }
 
 /// The reason why a store cannot be opened.

@@ -31,7 +31,7 @@ mod rpc;
 mod store;
 
 pub use activity::ActivityCounts;
-pub use config::{OpenError, StoreConfig};
+pub use config::{OpenError, StoreConfig, TransactionCheck};
 pub use disk::{Disk, KeyRange, PART_LEN, Syncing, Table as DiskTable};
 pub use leadership::Leadership;
 pub use loading::DataLoss;

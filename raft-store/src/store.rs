@@ -92,6 +92,7 @@ pub struct Store {
     membership_lock: Arc<Mutex<()>>,
     /// Each call of `update` holds a read lock, and `pause_updates` the write lock.
     update_lock: Arc<RwLock<()>>,
+    check: crate::TransactionCheck,
     timers: SharedTimers,
     pacemaker: Arc<Pacemaker>,
 }
@@ -200,6 +201,7 @@ impl Store {
                 transfer_lock: Arc::default(),
                 membership_lock: Arc::default(),
                 update_lock: Arc::default(),
+                check: config.check,
                 timers,
                 pacemaker,
             })
@@ -289,6 +291,8 @@ impl Store {
                 return Err(ProposeError::NotLeader { leader_addr: None });
             }
             self.view().check_kinds(transaction).map_err(|error| ProposeError::Refused(error.into()))?;
+            (self.check)(&self.view(), transaction)
+                .map_err(|it| ProposeError::Refused(TransactionError::Forbidden(it)))?;
             let encoded = encoding::encode(transaction);
             if encoded.len() > PROPOSAL_LEN_MAX {
                 return Err(ProposeError::TooLarge(encoded.len()));
@@ -334,8 +338,7 @@ impl Store {
             tries += 1;
             match self.propose(&transaction).await {
                 Ok(_) => return Ok(value),
-                Err(ProposeError::Refused(TransactionError::Stale { .. } | TransactionError::Missing(_)))
-                    if tries < UPDATE_TRIES => {}
+                Err(ProposeError::Refused(error)) if error.is_conflict() && tries < UPDATE_TRIES => {}
                 Err(error) => return Err(error.into()),
             }
         }

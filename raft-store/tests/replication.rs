@@ -137,6 +137,7 @@ fn config(dir: &Path, raft_id: u64) -> StoreConfig {
         election_timeout: ELECTION_TIMEOUT,
         snapshot_interval: 50,
         log_entries_kept: 10,
+        check: |_, _| Ok(()),
     }
 }
 
@@ -145,6 +146,8 @@ fn create_secret(number: u128) -> Transaction {
     transaction.create(Secret {
         id: SecretId::from_u128(number),
         meta: skep_model::Meta::default(),
+        owner: skep_model::Owner::Cluster,
+        series: String::new(),
         spec: SecretSpec {
             name: format!("s{number}"),
             data: SecretBytes::new(b"top-secret-payload".to_vec()),

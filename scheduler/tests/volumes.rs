@@ -20,6 +20,7 @@ fn volume(number: u128, name: &str, scope: Scope, sharing: Sharing) -> CsiVolume
     CsiVolume {
         id: CsiVolumeId::from_u128(number),
         meta: Meta::default(),
+        owner: skep_model::Owner::Cluster,
         spec: CsiVolumeSpec { name: name.into(), driver: Driver::named("disks"), cluster, ..CsiVolumeSpec::default() },
         info: Some(VolumeInfo { volume_id: name.into(), ..VolumeInfo::default() }),
         publish_status: Vec::new(),

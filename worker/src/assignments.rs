@@ -220,7 +220,7 @@ impl AssignmentsAssembler {
 #[cfg(test)]
 mod tests {
     use skep_model::container::{ConfigReference, SecretReference};
-    use skep_model::{Meta, NodeId, fixtures};
+    use skep_model::{NodeId, fixtures};
 
     use super::*;
 
@@ -228,7 +228,7 @@ mod tests {
         let secret = |&number: &u8| {
             let spec = SecretSpec { data: SecretBytes::new(vec![number]), ..SecretSpec::default() };
             let id = SecretId::from_u128(number.into());
-            encoding::encode(&Secret { id, meta: Meta::default(), spec })
+            encoding::encode(&Secret::new(id, skep_model::Owner::Cluster, spec))
         };
         Assignments { complete, last, secrets: secrets.iter().map(secret).collect(), ..Assignments::default() }
     }

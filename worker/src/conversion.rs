@@ -1,5 +1,6 @@
 //! Converts a task's spec to the configuration of its container.
 
+use skep_model::Owner;
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::PathBuf;
@@ -19,6 +20,8 @@ use skep_model::{NodeId, Task};
 
 /// The container label with the id of the task.
 pub const TASK_ID_LABEL: &str = "com.docker.swarm.task.id";
+/// The label with which the worker records the owner of a task. A spec cannot set it.
+pub(crate) const APPLICATION_ID_LABEL: &str = "skep.application.id";
 pub(crate) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 /// The label of a task's container with the name of its service.
 pub const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
@@ -152,8 +155,20 @@ fn port(port: &skep_model::port::PortConfig) -> PublishedPort {
     }
 }
 
+/// Returns the value of [`APPLICATION_ID_LABEL`] for a task.
+pub(crate) fn application_id(task: &Task) -> Option<String> {
+    match task.owner {
+        Owner::Application(id) => Some(id.to_string()),
+        Owner::Cluster => None,
+    }
+}
+
 fn labels(task: &Task, node: NodeId) -> BTreeMap<String, String> {
     let mut labels = task.spec.container.labels.clone();
+    match application_id(task) {
+        Some(id) => labels.insert(APPLICATION_ID_LABEL.to_owned(), id),
+        None => labels.remove(APPLICATION_ID_LABEL),
+    };
     for (key, value) in [
         ("com.docker.swarm.task", String::new()),
         (TASK_ID_LABEL, task.id.to_string()),

@@ -16,7 +16,7 @@ mod host_state;
 mod images;
 mod leases;
 mod listening;
-mod network_owner;
+mod network_provider;
 mod networks;
 mod proxy;
 mod reporter;

@@ -27,7 +27,7 @@ use crate::shutdown::{self, ShutdownNotice};
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
-use crate::{draining, listening, network_owner};
+use crate::{draining, listening, network_provider};
 
 /// Maximum length of a task's error message in bytes. The limit is needed because the message may
 /// include text of any length from an image or a container.
@@ -244,7 +244,7 @@ impl TaskRunner {
         let mut desired = self.desired.clone();
         let preparing = async {
             let image = self.get_images().await.map_err(|error| (FailureKind::Image, error))?;
-            match self.task.spec.network_owner() {
+            match self.task.spec.network_provider() {
                 // The owner may be replaced before this task starts, so create the container later.
                 Some(_) => Ok(()),
                 None => self.create_container(&image, None).await.map_err(|error| (FailureKind::Other, error)),
@@ -272,9 +272,9 @@ impl TaskRunner {
         Ok(image)
     }
 
-    /// Creates the task's container. `network_owner` is the id of the container whose network
+    /// Creates the task's container. `network_provider` is the id of the container whose network
     /// namespace it joins.
-    async fn create_container(&self, image: &ImageConfig, network_owner: Option<String>) -> Result<(), String> {
+    async fn create_container(&self, image: &ImageConfig, network_provider: Option<String>) -> Result<(), String> {
         let volumes = self.volumes.ready(&self.task.volumes).await?;
         let payloads = self.payloads.for_task(&self.task, &self.template_node())?;
         let none = BTreeMap::new();
@@ -283,7 +283,7 @@ impl TaskRunner {
         let log = self.engine.containers().log_config(driver, options).map_err(|error| error.to_string())?;
         let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, image, log)?;
         config.runtime = self.engine.containers().default_runtime();
-        if let Some(id) = network_owner {
+        if let Some(id) = network_provider {
             config.network = NetworkMode::Container(id);
         }
         // The engine would create an empty volume if the copy were set aside meanwhile.
@@ -322,11 +322,11 @@ impl TaskRunner {
     async fn start(&mut self) {
         self.report(TaskState::Starting, "starting");
         let mut owner = None;
-        if let Some(service) = self.task.spec.network_owner().map(str::to_owned) {
+        if let Some(service) = self.task.spec.network_provider().map(str::to_owned) {
             self.report(TaskState::Starting, &format!("waiting until service {service} runs on this node"));
             let mut desired = self.desired.clone();
             tokio::select! {
-                id = network_owner::wait_until_running(&self.engine, &service, self.task.slot) => owner = Some(id),
+                id = network_provider::wait_until_running(&self.engine, &service, &self.task) => owner = Some(id),
                 _ = desired.wait_for(|&desired| !desired.is_wanted()) => return,
             }
         }
@@ -416,11 +416,11 @@ impl TaskRunner {
         }
     }
 
-    async fn start_container(&self, network_owner: Option<String>) -> Result<(), String> {
+    async fn start_container(&self, network_provider: Option<String>) -> Result<(), String> {
         let (name, mut desired) = (self.name(), self.desired.clone());
         let is_ready = async {
             if self.engine.containers().inspect(&name).is_err() {
-                self.create_container(&*self.get_images().await?, network_owner).await?;
+                self.create_container(&*self.get_images().await?, network_provider).await?;
             }
             self.stopping.wait_for_room(&self.engine, &name).await;
             if self.task.spec.exclusive {
@@ -500,7 +500,7 @@ impl TaskRunner {
         let name = self.name();
         tokio::select! {
             outcome = outcome => outcome,
-            () = network_owner::wait_until_gone(&self.engine, &name) => ContainerWaitOutcome::NetworkLost,
+            () = network_provider::wait_until_gone(&self.engine, &name) => ContainerWaitOutcome::NetworkLost,
             _ = desired.wait_for(|&desired| !desired.is_wanted()) => ContainerWaitOutcome::ShouldStop,
         }
     }

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
+use crate::conversion::APPLICATION_ID_LABEL;
 use skep_engine::{ContainerConfig, ContainerState, Engine, MountSource, NetworkMode, PublishedPort};
-use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 
 use crate::conversion::SERVICE_ID_LABEL;
 
@@ -48,7 +48,7 @@ const fn is_running(state: &ContainerState) -> bool {
 fn is_in_the_way(old: &ContainerConfig, new: &ContainerConfig) -> bool {
     let is_same_service = old.labels.get(SERVICE_ID_LABEL) == new.labels.get(SERVICE_ID_LABEL);
     // A renamed service has the same files. Unrelated services may share a socket.
-    let [old_stack, new_stack] = [old, new].map(|config| config.labels.get(NAMESPACE_LABEL));
+    let [old_stack, new_stack] = [old, new].map(|config| config.labels.get(APPLICATION_ID_LABEL));
     let is_same_application = is_same_service || (old_stack.is_some() && old_stack == new_stack);
     // The ports of a container in the host's network are unknown.
     let uses_host_network = [old, new].iter().any(|config| config.network == NetworkMode::Host);

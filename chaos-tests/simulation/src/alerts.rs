@@ -82,7 +82,7 @@ async fn begin_and_end(cluster: &Cluster, inbox: &Inbox) -> Result<(), String> {
     execute(cluster, Command::Alerts { command: AlertCommand::Add { spec } }).await?;
     let mut spec = services::service(SERVICE, 1);
     Arc::make_mut(&mut spec.task_template).placement.constraints = vec!["node.labels.disk==ssd".into()];
-    execute(cluster, Command::CreateService { spec }).await?;
+    execute(cluster, Command::CreateService { application: None, spec }).await?;
     await_message(cluster, inbox, true).await?;
     let tables = cluster.checks.tables();
     let service = tables.services.by_name(SERVICE).ok_or("the service is missing")?;

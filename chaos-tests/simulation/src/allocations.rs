@@ -75,7 +75,7 @@ pub(crate) async fn check_freed(manager: &Manager) -> Result<(), String> {
         execute(manager, "remove an unused network", Command::RemoveNetwork { id: network.id }).await?;
     }
     let spec = services::network("last", Some(TEMPORARY_SUBNET));
-    execute(manager, "allocate a subnet again", Command::CreateNetwork { spec }).await?;
+    execute(manager, "allocate a subnet again", Command::CreateNetwork { application: None, spec }).await?;
 
     let replicas = web_network.subnet.len() - OTHER_ADDRESSES;
     let mut spec = services::service("last", replicas);
@@ -83,7 +83,7 @@ pub(crate) async fn check_freed(manager: &Manager) -> Result<(), String> {
     services::publish(&mut spec, &PORTS);
     // The tasks only need addresses. Running them would make the simulation slower.
     Arc::make_mut(&mut spec.task_template).placement.constraints.push("node.hostname==none".into());
-    execute(manager, "allocate the ports and a VIP again", Command::CreateService { spec }).await?;
+    execute(manager, "allocate the ports and a VIP again", Command::CreateService { application: None, spec }).await?;
     let have_addresses = |tables: &Tables| {
         tables.tasks.iter().filter(|task| task.status.state > TaskState::New).count() as u64 == replicas
     };

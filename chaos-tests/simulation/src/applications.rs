@@ -1,6 +1,7 @@
 //! Deploys and rolls back an application while faults occur. Clients only send requests: the cluster
 //! has to complete each release, or undo it.
 
+use skep_manager_core::applications::ServiceRequest;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use skep_manager_core::applications;
 use skep_manager_core::applications::{Deployment, RolloutOptions};
 use skep_manager_core::control::Command;
 use skep_model::Task;
-use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::application::{ApplicationService, ApplicationSpec, ReleaseState};
+use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::service::{UpdateConfig, UpdateOrder};
 use skep_model::task::Interruption;
 use skep_model::units::Nanos;
@@ -106,18 +107,17 @@ pub(crate) fn interruption(task: &Task) -> Option<Interruption> {
 fn deployment(based_on: u64, [api, worker]: [&str; 2]) -> Box<Deployment> {
     let service = |name: &str, image: &str, order| {
         let mut spec = services::service(&format!("{NAME}_{name}"), 1);
-        spec.labels.insert(NAMESPACE_LABEL.into(), NAME.into());
         spec.update_config = Some(UpdateConfig { order, monitor: Some(Nanos::from_secs(1)), ..UpdateConfig::ABSENT });
         Arc::make_mut(&mut spec.task_template).container.image = image.into();
-        ApplicationService { spec, build_digest: String::new() }
+        ServiceRequest { spec, ..ServiceRequest::default() }
     };
     let mut services =
         vec![service("api", api, UpdateOrder::StartFirst), service("worker", worker, UpdateOrder::StopFirst)];
     services.extend(rand::random::<bool>().then(|| service("cache", "cache:1", UpdateOrder::StopFirst)));
     Box::new(Deployment {
         application: NAME.into(),
-        spec: ApplicationSpec { services, ..ApplicationSpec::default() },
-        removed: vec![format!("{NAME}_cache")],
+        services,
+        remove_orphans: true,
         based_on,
         force: rand::random_ratio(1, 4),
         ..Deployment::default()

@@ -25,7 +25,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     let routes = HOSTS.map(|host| Route { port: 80, ..Route::at(host) }).into();
     let spec = ServiceSpec { routes, ..services::service(SERVICE, 0) };
-    let created = cluster.first_manager().await?.execute(Principal::Root, Command::CreateService { spec }).await;
+    let created = cluster
+        .first_manager()
+        .await?
+        .execute(Principal::Root, Command::CreateService { application: None, spec })
+        .await;
     created.map_err(|error| format!("cannot create the routes: {error}"))?;
     let first_term = newest_term(cluster);
     for _ in 0..FAULTS {

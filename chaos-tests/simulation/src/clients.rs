@@ -98,7 +98,7 @@ async fn create_registers(manager: &Manager) -> Result<(), ControlError> {
     for register in 0..REGISTERS {
         let data = SecretBytes::new(b"content".to_vec());
         let spec = ConfigSpec { name: format!("register-{register}"), data, ..ConfigSpec::default() };
-        manager.execute(Principal::Root, Command::CreateConfig { spec }).await?;
+        manager.execute(Principal::Root, Command::CreateConfig { application: None, spec }).await?;
     }
     Ok(())
 }

@@ -36,7 +36,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     let is_exclusive = rand::random_ratio(3, 4);
     activate_nodes(cluster).await?;
     for spec in [database(is_exclusive), queue()] {
-        execute(cluster, Command::CreateService { spec }).await?;
+        execute(cluster, Command::CreateService { application: None, spec }).await?;
     }
     let target =
         VolumeCommand::SetTarget { location: Location::S3(S3Location::default()), key: SecretBytes::default() };

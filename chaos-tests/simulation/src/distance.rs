@@ -35,7 +35,7 @@ fn managers(cluster: &Cluster) -> Vec<Manager> {
 
 async fn write(manager: &Manager) -> Result<(), String> {
     let (name, data) = (format!("distance-{:x}", rand::random::<u64>()), SecretBytes::new(b"content".to_vec()));
-    let command = Command::CreateConfig { spec: ConfigSpec { name, data, ..ConfigSpec::default() } };
+    let command = Command::CreateConfig { application: None, spec: ConfigSpec { name, data, ..ConfigSpec::default() } };
     manager.execute(Principal::Root, command).await.map(drop).map_err(|error| format!("a write failed: {error}"))
 }
 

@@ -27,7 +27,7 @@ pub(crate) async fn create(manager: &Manager) -> Result<(), ControlError> {
         schedule: Some(Schedule { cron: format!("*/{} * * * * *", PERIOD.as_secs()), ..Schedule::default() }),
         ..services::service(NAME, 0)
     };
-    manager.execute(Principal::Root, Command::CreateService { spec }).await.map(drop)
+    manager.execute(Principal::Root, Command::CreateService { application: None, spec }).await.map(drop)
 }
 
 /// Remembers the runs that any manager has stored.

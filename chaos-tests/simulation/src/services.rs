@@ -31,7 +31,12 @@ pub(crate) const PORTS: [u16; 4] = [8080, 30_000, 30_001, 0];
 
 /// Creates the permanent services, each with its own secret and config.
 pub(crate) async fn create(manager: &Manager) -> Result<(), ControlError> {
-    manager.execute(Principal::Root, Command::CreateNetwork { spec: network(WEB_NETWORK, Some(WEB_SUBNET)) }).await?;
+    manager
+        .execute(
+            Principal::Root,
+            Command::CreateNetwork { application: None, spec: network(WEB_NETWORK, Some(WEB_SUBNET)) },
+        )
+        .await?;
     for (name, order) in PERMANENT_SERVICES {
         let mut spec = service(name, 2);
         if name == "web" {
@@ -41,7 +46,7 @@ pub(crate) async fn create(manager: &Manager) -> Result<(), ControlError> {
         spec.update_config = Some(UpdateConfig { order, ..UpdateConfig::ABSENT });
         spec.rollback_config.clone_from(&spec.update_config);
         add_secret_and_config(manager, &mut spec).await?;
-        manager.execute(Principal::Root, Command::CreateService { spec }).await?;
+        manager.execute(Principal::Root, Command::CreateService { application: None, spec }).await?;
     }
     Ok(())
 }
@@ -51,12 +56,16 @@ async fn add_secret_and_config(manager: &Manager, spec: &mut ServiceSpec) -> Res
     let file = |name: &str| FileTarget { name: name.into(), uid: "0".into(), gid: "0".into(), mode: 0o444 };
     let container = &mut Arc::make_mut(&mut spec.task_template).container;
     let secret = SecretSpec { name: name.clone(), data: data.clone(), ..SecretSpec::default() };
-    if let Outcome::Created(id) = manager.execute(Principal::Root, Command::CreateSecret { spec: secret }).await? {
+    if let Outcome::Created(id) =
+        manager.execute(Principal::Root, Command::CreateSecret { application: None, spec: secret }).await?
+    {
         let secret_id = id.parse().expect("a manager returns an id");
         container.secrets.push(SecretReference { file: file("key"), secret_id, secret_name: name.clone() });
     }
     let config = ConfigSpec { name: name.clone(), data, ..ConfigSpec::default() };
-    if let Outcome::Created(id) = manager.execute(Principal::Root, Command::CreateConfig { spec: config }).await? {
+    if let Outcome::Created(id) =
+        manager.execute(Principal::Root, Command::CreateConfig { application: None, spec: config }).await?
+    {
         let config_id = id.parse().expect("a manager returns an id");
         container.configs.push(ConfigReference { file: file("settings"), config_id, config_name: name.clone() });
     }
@@ -134,15 +143,16 @@ pub(crate) async fn change_temporary(manager: &Manager) {
     let [network_name, name] = ["network", "service"].map(|kind| format!("{kind}-{}", rand::random_range(0..2)));
     let port = PORTS[rand::random_range(0..PORTS.len())];
     let command = match (tables.networks.by_name(&network_name), tables.services.by_name(&name)) {
-        (None, _) => {
-            Command::CreateNetwork { spec: network(&network_name, rand::random::<bool>().then_some(TEMPORARY_SUBNET)) }
-        }
+        (None, _) => Command::CreateNetwork {
+            application: None,
+            spec: network(&network_name, rand::random::<bool>().then_some(TEMPORARY_SUBNET)),
+        },
         (Some(network), _) if rand::random_ratio(1, 4) => Command::RemoveNetwork { id: network.id },
         (Some(_), None) => {
             let mut spec = service(&name, 1);
             connect(&mut spec, &network_name);
             publish(&mut spec, &[port]);
-            Command::CreateService { spec }
+            Command::CreateService { application: None, spec }
         }
         (Some(_), Some(service)) if rand::random() => Command::RemoveService { id: service.id },
         (Some(_), Some(service)) => {

@@ -1,5 +1,6 @@
 //! Image commands: `skep pull`, `push`, `tag` and so on.
 
+use skep_image_spec::name::with_default_tag;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -353,12 +354,6 @@ fn history(list: &ListArgs, steps: &[HistoryItem], no_trunc: bool, human: bool) 
         ("Comment", "COMMENT"),
     ];
     list.print(&columns, &rows)
-}
-
-/// Adds the tag `latest` to an image name without tag and digest.
-pub(crate) fn with_default_tag(image: &str) -> String {
-    let name = image.rsplit('/').next().unwrap_or(image);
-    if name.contains([':', '@']) { image.to_owned() } else { format!("{image}:latest") }
 }
 
 /// Pulls an image with the user's credentials for its registry, if there are any.

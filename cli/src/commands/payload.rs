@@ -55,6 +55,9 @@ pub(crate) struct CreateArgs {
     /// Set metadata, as key=value (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
+    /// Application that owns it. Its deployers may then use and change it
+    #[arg(long, value_name = "NAME")]
+    app: Option<String>,
     /// Template driver that expands the content for each task; only golang is supported
     #[arg(long, value_name = "DRIVER")]
     template_driver: Option<String>,
@@ -137,14 +140,14 @@ async fn rotate(client: &Client, RotateArgs { detach, name, file }: RotateArgs) 
     print_line(&format!("Secret {name} has a new value. {updated}"))?;
     if let Some(application) = secret.spec.labels.get(NAMESPACE_LABEL) {
         print_warning(format!(
-            "the Compose file of {application} sets this secret: update its source before you deploy again"
+            "if the Compose file of {application} sets this secret, update its source before you deploy again"
         ));
     }
     let mut watched = BTreeSet::new();
     for user in users.iter().filter(|_| !detach) {
         let service: Service = client.get(&format!("/services/{user}")).await?;
         let stack = service.spec.labels.get(NAMESPACE_LABEL).cloned().unwrap_or_else(|| user.clone());
-        match client.find::<Application>(&application_path(&stack)).await? {
+        match client.find::<Application>(&application_path(&stack)).await?.filter(|it| it.current > 0) {
             Some(_) if !watched.insert(stack.clone()) => {}
             Some(Application { releases, .. }) => {
                 let number = releases.last().map_or(0, |release| release.number);
@@ -169,12 +172,10 @@ async fn rotate(client: &Client, RotateArgs { detach, name, file }: RotateArgs) 
 
 async fn create(client: &Client, kind: &str, args: CreateArgs) -> anyhow::Result<()> {
     let data = read_content(&args.file)?;
-    let request = PayloadSpec {
-        name: args.name,
-        labels: to_map(&args.labels),
-        data,
-        templating: args.template_driver.as_deref().map(Driver::named),
-    };
+    let mut labels = to_map(&args.labels);
+    labels.extend(args.app.map(|name| (NAMESPACE_LABEL.to_owned(), name)));
+    let request =
+        PayloadSpec { name: args.name, labels, data, templating: args.template_driver.as_deref().map(Driver::named) };
     let created: CreatedObject = client.post_json(&format!("/{kind}/create"), &request).await?;
     print_line(&created.id)
 }

@@ -129,6 +129,7 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
         return Ok(());
     }
     let application: Application = client.get(&application_path(&name)).await?;
+    anyhow::ensure!(application.current > 0, "application {name} has no releases: 'skep up' creates the first");
     // After `docker stack rm`, the releases still exist, but none of them runs.
     let current = (!application.services.is_empty()).then_some(application.current);
     let row = |release: &Release| ReleaseRow {

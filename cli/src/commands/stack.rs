@@ -1,41 +1,23 @@
 //! `skep stack …`: manages the services, networks, secrets and configs of a Compose file as a unit.
 
-pub(super) mod deploy;
-pub(super) mod images;
-pub(super) mod payloads;
-
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use serde::de::DeserializeOwned;
-use skep_api_types::network::Network;
-use skep_api_types::node::Node;
-use skep_api_types::payload::Payload;
+use skep_api_types::application::Application;
 use skep_api_types::service::Service;
-use skep_api_types::task::Task;
-use skep_api_types::volume::VolumeList;
 use skep_compose::files::{ComposeSources, MergedComposeFiles};
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
-use skep_compose::small_files::BindMountContext;
+use tokio::signal::unix::{SignalKind, signal};
 
-use self::deploy::DeployOptions;
-use self::images::ResolveImagePolicy;
-use super::releases::{application_path, short_name};
-use super::service as services;
-use super::service::{TaskListArgs, print_tasks};
-use crate::client::{Client, is_not_found};
-use crate::converge::WaitArgs;
-use crate::converge::stack::StackConvergenceWaiter;
-use crate::local_files::{distribute_files, open_sources};
+use super::deployment::{self, Options, ResolveImagePolicy, Style, removal};
+use super::releases::{RolloutArgs, application_path, short_name};
+use super::service::{self as services, TaskListArgs, print_tasks};
+use crate::client::Client;
+use crate::converge::release;
+use crate::local_files::open_sources;
 use crate::output::{Filters, ListArgs, print_aligned, print_line, print_note, print_warning};
-
-/// Interval for checking whether the tasks of a removed stack still exist.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum time to wait for the tasks of a removed stack.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Subcommand)]
 pub(crate) enum StackCommand {
@@ -62,7 +44,7 @@ pub(crate) enum StackCommand {
     /// Remove one or more stacks
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
-        /// Do not wait for stack removal; networks that are still in use are kept
+        /// Do not wait for stack removal
         #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", value_name = "BOOL", hide_default_value = true, hide_possible_values = true)]
         detach: bool,
         /// Names of the stacks
@@ -114,8 +96,12 @@ pub(crate) struct DeployArgs {
     /// Query the registry to resolve image digests; "changed" only resolves changed image names
     #[arg(long, value_name = "WHEN", default_value = "always")]
     resolve_image: ResolveImagePolicy,
+    /// Make the stack trusted: it may then use hosts and other applications, and its deployers can only look
+    /// at it (admins only)
+    #[arg(long)]
+    trust: bool,
     #[command(flatten)]
-    wait: WaitArgs,
+    rollout: RolloutArgs,
     /// Name of the stack
     stack: String,
 }
@@ -134,7 +120,9 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
         }
         StackCommand::Rm { detach, stacks } => {
             for stack in stacks {
-                anyhow::ensure!(remove(client, &stack, detach).await?, "{}", not_found(&stack));
+                let found = client.find::<Application>(&application_path(&stack)).await?.filter(removal::is_deployed);
+                let application = found.ok_or_else(|| anyhow::anyhow!(not_found(&stack)))?;
+                removal::remove(client, &application, &BTreeSet::new(), detach).await?;
             }
             Ok(())
         }
@@ -164,11 +152,6 @@ pub(super) fn load_files(sources: &ComposeSources, interpolates: bool) -> anyhow
     Ok(loaded)
 }
 
-/// Returns the number of nodes in the cluster.
-async fn count_nodes(client: &Client) -> anyhow::Result<usize> {
-    Ok(client.get::<Vec<Node>>("/nodes").await?.len())
-}
-
 async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     let stack = &args.stack;
     check_name(stack)?;
@@ -180,18 +163,18 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     };
     let mut project = ComposeProject::read(stack, &sources, &settings, &load_files(&sources, true)?)?;
     project.use_existing_images()?;
-    let is_only_node = client.socket().is_some() && count_nodes(client).await? == 1;
-    distribute_files(&mut project, &BindMountContext { is_only_node, ..BindMountContext::default() })?;
-    let waiter = StackConvergenceWaiter::open(client, &label(stack), &format!("{stack}_")).await?;
-    let (prune, with_registry_auth) = (args.prune, args.with_registry_auth);
-    let options = DeployOptions { prune, with_registry_auth };
-    images::prepare(client, &mut project, args.resolve_image, &BTreeMap::new()).await?;
-    deploy::deploy(client, &project, options).await?;
-    if !args.wait.detach {
-        waiter.wait(client, &project.service_names(), &args.wait).await?;
-        payloads::remove_unused(client, stack).await?;
-    }
-    if args.wait.quiet { Ok(()) } else { print_routes(&project) }
+    let options = Options {
+        style: Style::Stack(args.resolve_image),
+        with_registry_auth: args.with_registry_auth,
+        remove_orphans: args.prune,
+        force: true,
+        trust: args.trust,
+        rollout: args.rollout.options(Some(&sources.dir))?,
+        query: String::new(),
+    };
+    let number = deployment::deploy(client, &project, &options).await?;
+    release::wait(client, stack, number, &args.rollout, &mut signal(SignalKind::interrupt())?).await?;
+    if args.rollout.quiet { Ok(()) } else { print_routes(&project) }
 }
 
 /// Prints the address of each route. Its certificate may still be pending.
@@ -214,27 +197,16 @@ pub(super) fn check_name(stack: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the label filter that selects all objects of a stack.
-pub(super) fn label(stack: &str) -> String {
-    format!("{NAMESPACE_LABEL}={stack}")
-}
-
 /// Returns the user's `--filter` conditions, restricted to the objects of a stack.
 fn stack_filters(args: &ListArgs, stack: &str) -> anyhow::Result<Filters> {
     let mut filters = args.filters()?;
-    filters.add("label", &label(stack));
+    filters.add("label", &format!("{NAMESPACE_LABEL}={stack}"));
     Ok(filters)
-}
-
-/// Returns the objects of one kind that belong to a stack.
-async fn list_stack_objects<T: DeserializeOwned>(client: &Client, kind: &str, stack: &str) -> anyhow::Result<Vec<T>> {
-    client.get(&format!("/{kind}?{}", Filters::single("label", &label(stack)).query())).await
 }
 
 /// Returns an error if a stack has no services.
 async fn ensure_exists(client: &Client, stack: &str) -> anyhow::Result<()> {
-    let services: Vec<Service> = list_stack_objects(client, "services", stack).await?;
-    anyhow::ensure!(!services.is_empty(), "{}", not_found(stack));
+    anyhow::ensure!(!deployment::services(client, stack).await?.is_empty(), "{}", not_found(stack));
     Ok(())
 }
 
@@ -268,98 +240,6 @@ async fn list(client: &Client, args: &ListArgs) -> anyhow::Result<()> {
     };
     let rows: Vec<StackRow> = stacks.into_iter().map(row).collect();
     args.print_sorted("Name", &[("Name", "NAME"), ("Services", "SERVICES")], &rows)
-}
-
-/// Removes the services, networks, secrets and configs of a stack. Returns whether there were any.
-pub(super) async fn remove(client: &Client, stack: &str, detach: bool) -> anyhow::Result<bool> {
-    let services: Vec<Service> = list_stack_objects(client, "services", stack).await?;
-    // List the tasks first: the API no longer finds them by stack once the services are removed.
-    let tasks: Vec<Task> = list_stack_objects(client, "tasks", stack).await?;
-    let needed_secrets = secrets_of_volumes(client).await?;
-    let objects = other_objects(client, stack).await?;
-    // The leader removes an application by itself. A stack without releases has to be removed here.
-    let is_application = match client.delete(&application_path(stack)).await {
-        Err(error) if is_not_found(&error) => false,
-        removed => removed.map(|()| true)?,
-    };
-    for service in &services {
-        remove_object(client, "service", &service.id, &service.spec.name).await?;
-    }
-    if !detach {
-        let tasks = tasks.iter().map(|task| format!("/tasks/{}", task.id));
-        wait_until_removed(client, stack, tasks.chain(is_application.then(|| application_path(stack)))).await?;
-    } else if is_application {
-        return Ok(true);
-    }
-    // For an application, this only reports the objects that the leader had to keep.
-    for (kind, id, name) in &objects {
-        match needed_secrets.get(id) {
-            Some(volume) => print_line(&format!("Keeping {kind} {name}, which volume {volume} needs"))?,
-            None => match remove_object(client, kind, id, name).await {
-                // A deployer is refused even if the leader has already removed the object.
-                Err(error) if is_application => {
-                    if client.find::<serde::de::IgnoredAny>(&format!("/{kind}s/{id}")).await?.is_some() {
-                        print_warning(format!("{kind} {name} was kept: {error}"));
-                    }
-                }
-                removed => removed?,
-            },
-        }
-    }
-    Ok(is_application || !services.is_empty() || !objects.is_empty())
-}
-
-/// Returns the kind, ID and name of each secret, config and network of a stack.
-async fn other_objects(client: &Client, stack: &str) -> anyhow::Result<Vec<(&'static str, String, String)>> {
-    let mut objects = Vec::new();
-    for kind in ["secret", "config"] {
-        let payloads: Vec<Payload> = list_stack_objects(client, &format!("{kind}s"), stack).await?;
-        objects.extend(payloads.into_iter().map(|payload| (kind, payload.id, payload.spec.name)));
-    }
-    let networks: Vec<Network> = list_stack_objects(client, "networks", stack).await?;
-    objects.extend(networks.into_iter().map(|network| ("network", network.id, network.name)));
-    Ok(objects)
-}
-
-async fn remove_object(client: &Client, kind: &str, id: &str, name: &str) -> anyhow::Result<()> {
-    print_line(&format!("Removing {kind} {name}"))?;
-    match client.delete(&format!("/{kind}s/{id}")).await {
-        Err(error) if is_not_found(&error) => Ok(()),
-        removed => removed,
-    }
-}
-
-/// Returns the IDs of secrets that CSI drivers need to access cluster volumes, each with the name
-/// of such a volume. These secrets are kept, because the volumes and their data are kept, too.
-async fn secrets_of_volumes(client: &Client) -> anyhow::Result<BTreeMap<String, String>> {
-    let VolumeList { volumes, .. } = client.get("/volumes").await?;
-    let mut needed_secrets = BTreeMap::new();
-    for volume in volumes {
-        for secret in volume.cluster_volume.into_iter().flat_map(|cluster| cluster.spec.secrets) {
-            needed_secrets.insert(secret.secret, volume.name.clone());
-        }
-    }
-    Ok(needed_secrets)
-}
-
-/// Waits until the objects with these API paths are removed.
-async fn wait_until_removed(client: &Client, stack: &str, paths: impl Iterator<Item = String>) -> anyhow::Result<()> {
-    let deadline = Instant::now() + REMOVAL_TIMEOUT;
-    for path in paths {
-        while client.exists(&path).await? {
-            anyhow::ensure!(
-                Instant::now() < deadline,
-                "timed out after {REMOVAL_TIMEOUT:?} waiting for the tasks of stack {stack} to stop: check 'skep node ls' and try again"
-            );
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-    Ok(())
-}
-
-/// Returns the services of a stack.
-pub(in crate::commands) async fn services(client: &Client, stack: &str) -> anyhow::Result<Vec<Service>> {
-    list_stack_objects(client, "services", stack).await
 }
 
 #[cfg(test)]

@@ -1,15 +1,14 @@
 //! `skep up`, `skep plan` and `skep down`: an application from a Compose file, as with `docker compose`.
 
 mod addresses;
-mod builds;
-mod directories;
-mod request;
-mod volumes;
 mod watch;
 
+use super::deployment::{self, Options, Style, removal};
+use crate::confirmation::confirm;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use skep_api_types::application::{Changes, DeployRequest};
+use skep_api_types::application::{Application, RolloutOptions};
 use skep_api_types::system::Info;
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
@@ -21,7 +20,7 @@ use watch::WatchedFiles;
 pub(super) use self::addresses::await_certificates;
 use super::init::create_cluster;
 use super::releases::{RolloutArgs, ValuesArg, application_path, print_changes, short_name};
-use super::stack::{ComposeProjectArgs, check_name, load_files, remove};
+use super::stack::{ComposeProjectArgs, check_name, load_files};
 use crate::client::Client;
 use crate::converge::release::{self, Interrupted, WaitOutcome};
 use crate::local_files::{LocalFiles, open_sources};
@@ -53,8 +52,27 @@ pub(crate) struct DeployArgs {
     /// Remove services that are no longer in the Compose files
     #[arg(long)]
     remove_orphans: bool,
+    /// Make the application trusted: it may then use hosts and other applications, and its deployers can
+    /// only look at it (admins only)
+    #[arg(long)]
+    trust: bool,
     #[command(flatten)]
     values: ValuesArg,
+}
+
+impl DeployArgs {
+    fn options(&self, force: bool, rollout: RolloutOptions) -> Options {
+        let Self { with_registry_auth, remove_orphans, trust, .. } = *self;
+        Options {
+            style: Style::Up,
+            with_registry_auth,
+            remove_orphans,
+            force,
+            trust,
+            rollout,
+            query: self.values.query(),
+        }
+    }
 }
 
 #[derive(clap::Args)]
@@ -172,23 +190,12 @@ async fn run(
     interrupts: &mut Signal,
 ) -> anyhow::Result<WaitOutcome> {
     apply_options(&mut project, &args.deploy)?;
-    let (name, options) = (project.name.clone(), args.rollout.options(Some(dir))?);
-    let local_node = ensure_cluster(client).await?;
-    let request = tokio::select! {
-        request = request::prepare(client, &args.deploy, project, local_node, false) => request?,
-        _ = interrupts.recv() => anyhow::bail!("interrupted: nothing was deployed"),
+    let (name, options) = (project.name.clone(), args.deploy.options(args.force, args.rollout.options(Some(dir))?));
+    ensure_cluster(client).await?;
+    let number = tokio::select! {
+        number = deployment::deploy(client, &project, &options) => number?,
+        _ = interrupts.recv() => anyhow::bail!("interrupted: 'skep releases -p {name}' shows whether a release has begun"),
     };
-    let request = DeployRequest { force: args.force, options, ..request };
-    let path = format!("{}/deploy?{}", application_path(&name), args.deploy.values.query());
-    let changes: Changes = client.post_json(&path, &request).await?;
-    changes.warnings.iter().for_each(print_warning);
-    let number = changes.release;
-    if changes.is_new {
-        print_line(&format!("Deploying release {number} of {name}"))?;
-        print_changes(&name, &changes)?;
-    } else {
-        print_line(&format!("No changes since release {number} of {name}"))?;
-    }
     let outcome = release::wait(client, &name, number, &args.rollout, interrupts).await?;
     if outcome == WaitOutcome::Succeeded {
         addresses::print(client, &name, interrupts).await?;
@@ -209,10 +216,7 @@ pub(crate) async fn plan(client: &Client, args: DeployArgs) -> anyhow::Result<()
         let keys: Vec<&str> = project.services.iter().map(|service| service.key.as_str()).collect();
         return print_line(&format!("'skep up' would create a cluster of one, and start {}.", keys.join(", ")));
     }
-    let request = request::prepare(client, &args, project, info.swarm.node_id, true).await?;
-    let path = format!("{}/plan?{}", application_path(&name), args.values.query());
-    let changes: Changes = client.post_json(&path, &request).await?;
-    changes.warnings.iter().for_each(print_warning);
+    let changes = deployment::plan(client, project, &args.options(false, RolloutOptions::default())).await?;
     if !print_changes(&name, &changes)? {
         print_line(&format!("No changes: {name} runs what is in this directory."))?;
     }
@@ -241,15 +245,13 @@ fn apply_pull_policy(project: &mut ComposeProject, args: &DeployArgs) {
     }
 }
 
-/// Returns the ID of the daemon's node. If the node is not in a cluster, creates one.
-async fn ensure_cluster(client: &Client) -> anyhow::Result<String> {
-    let mut info: Info = client.get("/info").await?;
-    if info.swarm.local_node_state == "inactive" {
+/// Creates a cluster if the daemon's node is not in one.
+async fn ensure_cluster(client: &Client) -> anyhow::Result<()> {
+    if client.get::<Info>("/info").await?.swarm.local_node_state == "inactive" {
         create_cluster(client, String::new()).await?;
         print_line("This host is now a cluster of one. Add others with 'skep node add'.")?;
-        info = client.get("/info").await?;
     }
-    Ok(info.swarm.node_id)
+    Ok(())
 }
 
 pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<()> {
@@ -262,15 +264,18 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
             (project.name.clone(), Some(project))
         }
     };
-    let volumes = volumes::mounted_by_stack(client, &name, project.as_ref()).await?;
-    if args.volumes {
-        volumes::confirm_removal(client, &name, &volumes, args.yes).await?;
+    let application: Application = client.find(&application_path(&name)).await?.unwrap_or_default();
+    let mut volumes = application.volumes.clone();
+    volumes.retain(|name| project.as_ref().is_none_or(|project| !project.external_volumes.contains(name)));
+    let deleted = if args.volumes { volumes.clone() } else { BTreeSet::new() };
+    if deleted.is_empty() && !removal::is_deployed(&application) {
+        return print_line(&format!("Application {name} is not deployed: there is nothing to remove."));
     }
-    let has_removed_services = remove(client, &name, false).await?;
-    let has_removed_volumes = args.volumes && volumes::remove(client, &name, &volumes).await?;
-    if !has_removed_services && !has_removed_volumes {
-        print_line(&format!("Application {name} is not deployed: there is nothing to remove."))?;
-    } else if !args.volumes && volumes.has_removable() {
+
+    let list = Vec::from_iter(deleted.iter().cloned()).join(", ");
+    confirm(args.yes || deleted.is_empty(), &format!("This deletes the data of these volumes on all nodes: {list}."))?;
+    removal::remove(client, &application, &deleted, false).await?;
+    if deleted != volumes {
         print_line("The volumes were kept. To delete them, repeat this command with --volumes.")?;
     }
     Ok(())

@@ -73,6 +73,13 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result
                 expires: expires.map(|time| now.plus(time)),
             };
             let Credential { token } = client.post_json(USERS_PATH, &spec).await?;
+            for app in super::app::list(client).await.unwrap_or_default() {
+                if app.is_trusted && app.deployers.contains(&spec.name) {
+                    let reason =
+                        app.reason.unwrap_or_else(|| format!("'skep app update {} --confine' ends that", app.name));
+                    print_warning(format!("{} can only look at {}, which is trusted: {reason}", spec.name, app.name));
+                }
+            }
             print_note(format!(
                 "This is the token of {}. It is not shown again. Set it as SKEP_TOKEN, or enter it on the dashboard.",
                 spec.name

@@ -8,7 +8,7 @@ use skep_api_types::application::{Application, ServiceState};
 use skep_model::application::{ReleaseFailure, ReleaseState};
 use tokio::signal::unix::Signal;
 
-use super::stack::ProgressDisplay;
+use super::display::ProgressDisplay;
 use crate::client::Client;
 use crate::commands::releases::{RolloutArgs, application_path, short_name};
 use crate::commands::why;

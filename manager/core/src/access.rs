@@ -1,118 +1,153 @@
-//! Manages users and join tokens, and checks the commands of users (ADR 55).
+//! Decides what the user of a command may change, and which applications are trusted (ADR 55 and 60).
 //!
-//! The leader does not look at a deployer's command, but at the transaction that results from it. The
-//! same rules therefore hold for a deployment, a rollback, `service update`, and any later command.
+//! The checks look at the transaction that results from a command. The same rules therefore hold for a
+//! deployment, a rollback, `service update`, and any later command.
+//!
+//! - `deployers` keeps deployers to their own, confined applications.
+//! - `grants` gives an application what an admin deploys, and makes it trusted if it needs that.
+//! - `users` manages users and join tokens.
 
-mod confinement;
-mod ownership;
-#[cfg(test)]
-mod tests;
+mod deployers;
+mod grants;
+mod users;
 
-pub use ownership::{application_of, check_exec, owner};
-use skep_model::cluster::TemporaryToken;
-use skep_model::name::check_object_name;
-use skep_model::user::{Principal, Role, TokenDigest, UserSpec};
-use skep_model::{Cluster, Extensible, Meta, ObjectKey, Timestamp, User, UserId};
-use skep_tables::{Tables, Transaction};
+use std::sync::Arc;
 
-use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use skep_model::owner::{Author, Trust};
+use skep_model::user::{Principal, Role};
+use skep_model::{Application, Owner, Task, Timestamp, User};
+use skep_tables::{Action, Tables, Transaction};
 
-/// Maximum number of users, and of join tokens that have not expired.
-const CREDENTIALS_MAX: usize = 1000;
+pub(crate) use self::deployers::claim_image;
+pub use self::deployers::{application_for_tag, may_use_image};
+pub use self::grants::AccessChange;
+pub(crate) use self::grants::{grant_built_images, grant_names, update_access};
+pub use self::users::AccessCommand;
+pub(crate) use self::users::{execute, use_join_token};
+use crate::draft::Draft;
+use crate::outcome::ControlError;
+use crate::{confinement, ownership};
 
-/// A command that creates or revokes a credential.
-#[derive(Clone, Debug, PartialEq, Extensible)]
-pub enum AccessCommand {
-    AddUser { spec: UserSpec, token: TokenDigest },
-    RemoveUser { id: UserId },
-    AddJoinToken { token: TemporaryToken },
+/// The rights with which a command runs.
+#[derive(Clone, Debug)]
+pub enum Rights {
+    Admin,
+    Deployer(Arc<User>),
 }
 
-/// Fills the transaction for a command. `id` becomes the ID of a new user.
-pub(crate) fn execute(
-    tables: &Tables,
-    tx: &mut Transaction,
-    id: u128,
-    command: AccessCommand,
-) -> Result<Outcome, ControlError> {
-    let too_many = |kind| ControlError::invalid(format!("the cluster already has {CREDENTIALS_MAX} {kind}"));
-    match command {
-        AccessCommand::AddUser { .. } if tables.users.len() >= CREDENTIALS_MAX => return Err(too_many("users")),
-        AccessCommand::AddUser { spec, token } => {
-            check_spec(&spec, tx.at).map_err(ControlError::invalid)?;
-            tx.create(User { id: UserId::from_u128(id), meta: Meta::default(), spec, token });
-        }
-        AccessCommand::RemoveUser { id } => {
-            let user = tables.users.get(id).ok_or_else(|| ControlError::not_found("user", id))?;
-            tx.delete(ObjectKey::User(id), user.meta.version);
-        }
-        AccessCommand::AddJoinToken { token } => {
-            let mut cluster = Cluster::clone(tables.cluster().ok_or_else(ControlError::no_leader)?);
-            cluster.temporary_tokens.retain(|other| other.expires > tx.at && other.digest != token.digest);
-            if cluster.temporary_tokens.len() >= CREDENTIALS_MAX {
-                return Err(too_many("join tokens"));
+impl Rights {
+    /// Returns the rights of a principal. Fails for a viewer, and for a user who was removed or has expired.
+    pub fn of(tables: &Tables, principal: Principal, now: Timestamp) -> Result<Self, ControlError> {
+        let Principal::User(id) = principal else { return Ok(Self::Admin) };
+        let user = tables.users.get(id).filter(|user| !user.spec.has_expired(now));
+        let user = user.ok_or_else(|| ControlError::forbidden("the token was revoked, or has expired"))?;
+        match user.spec.role {
+            Role::Admin => Ok(Self::Admin),
+            Role::Deployer => Ok(Self::Deployer(user.clone())),
+            Role::Viewer => {
+                Err(ControlError::forbidden(format!("{} is a viewer, and may change nothing", user.spec.name)))
             }
-            cluster.temporary_tokens.push(token);
-            tx.update(cluster);
         }
     }
-    Ok(Outcome::Done)
+
+    #[must_use]
+    pub const fn author(&self) -> Author {
+        match self {
+            Self::Admin => Author::Admin,
+            Self::Deployer(_) => Author::Deployer,
+        }
+    }
+
+    /// Fails unless the user may change the objects of `owner`. `subject` names the object for the message.
+    pub(crate) fn require(&self, tables: &Tables, owner: Owner, subject: &str) -> Result<(), ControlError> {
+        match self {
+            Self::Admin => Ok(()),
+            Self::Deployer(user) => check_change(tables, user, owner, subject).map_err(ControlError::forbidden),
+        }
+    }
+
+    /// Returns the owner of a new object. A deployer need not name an application, because only one may have an
+    /// object of this name.
+    pub(crate) fn owner_for(
+        &self,
+        draft: &mut Draft<'_>,
+        application: Option<&str>,
+        name: &str,
+    ) -> Result<Owner, ControlError> {
+        let found = match (self, application) {
+            (_, Some(application)) => Some(ownership::ensure_application(draft, application)?),
+            (Self::Admin, None) => None,
+            (Self::Deployer(_), None) => ownership::reserving_application(draft.tables(), name, &['_']).cloned(),
+        };
+        let owner = found.map_or(Owner::Cluster, |application| application.owner());
+        self.require(draft.base(), owner, name).map(|()| owner)
+    }
+
+    /// Returns the transaction for the changes of a command, if the user may make them.
+    pub(crate) fn finish(&self, mut draft: Draft<'_>) -> Result<Transaction, ControlError> {
+        let before = draft.base();
+        if matches!(self, Self::Admin) {
+            grants::grant_and_trust(&mut draft)?;
+        }
+
+        // Writing the applications makes this transaction fail if another one changes their trust or their grants
+        // first, or deletes them.
+        let changes = draft.transaction();
+        let mut owners = confinement::affected_owners(before, &changes);
+        for action in &changes.actions {
+            if let Action::Create(object) = action {
+                owners.extend(object.owner());
+            }
+        }
+        for owner in owners {
+            if let Some(application) = draft.tables().application(owner) {
+                draft.put(Application::clone(application))?;
+            }
+        }
+
+        let transaction = draft.transaction();
+        if let Self::Deployer(user) = self {
+            deployers::check(user, before, draft.tables(), &transaction).map_err(ControlError::forbidden)?;
+        }
+        confinement::check(before, &transaction).map_err(ControlError::forbidden)?;
+        Ok(transaction)
+    }
 }
 
-fn check_spec(spec: &UserSpec, now: Timestamp) -> Result<(), String> {
-    check_object_name("user", &spec.name).map_err(|error| error.to_string())?;
-    for name in &spec.applications {
-        check_object_name("application", name.trim_end_matches(['-', '_'])).map_err(|error| error.to_string())?;
+/// Returns whether a user may see the variables, commands, labels and configs of an owner. Those of a trusted
+/// application can lead to a host, so its deployers see as much as a viewer.
+#[must_use]
+pub fn may_see_details(tables: &Tables, user: &User, owner: Owner) -> bool {
+    user.spec.role == Role::Admin || user.is_deployer_of(owner) && tables.is_confined(owner)
+}
+
+/// Returns the reason why a user may not change the objects of an owner, if there is one.
+pub fn check_change(tables: &Tables, user: &User, owner: Owner, subject: &str) -> Result<(), String> {
+    let user_name = &user.spec.name;
+    if user.spec.role == Role::Admin {
+        return Ok(());
     }
-    let problem = match (spec.role, spec.applications.is_empty()) {
-        _ if spec.name.eq_ignore_ascii_case("root") => {
-            "the name root is reserved for the clients of the daemon's socket"
-        }
-        _ if spec.has_expired(now) => "the user would already have expired",
-        (Role::Deployer, true) => "a deployer needs at least one application: add --app NAME",
-        (Role::Viewer | Role::Admin, false) => "only a deployer can be limited to applications: remove --app",
-        _ => return Ok(()),
+    let Some(application) = tables.application(owner).filter(|_| user.is_deployer_of(owner)) else {
+        let own = Vec::from_iter(user.spec.applications.iter().cloned()).join(", ");
+        return Err(match user.spec.role {
+            Role::Deployer => format!("{user_name} may only change {own}, and {subject} is not part of it"),
+            Role::Viewer | Role::Admin => format!("{user_name} is a viewer, and has no access to {subject}"),
+        });
     };
-    Err(problem.to_owned())
-}
-
-/// Uses a temporary join token for one node. Fails if it has expired or was used up meanwhile.
-pub(crate) fn use_join_token(tables: &Tables, tx: &mut Transaction, digest: &TokenDigest) -> Result<(), ControlError> {
-    let mut cluster = Cluster::clone(tables.cluster().ok_or_else(ControlError::no_leader)?);
-    let found = cluster.temporary_tokens.iter().position(|token| token.digest == *digest && token.expires > tx.at);
-    let index = found.ok_or_else(|| forbidden("the join token has expired, or another node has used it"))?;
-    if cluster.temporary_tokens.remove(index).is_single_use {
-        tx.update(cluster);
+    let name = &application.name;
+    if application.trust == Trust::Confined {
+        return Ok(());
     }
-    Ok(())
+    let reason = confinement::reason_for_trust(tables, application);
+    let reason = reason.unwrap_or_else(|| format!("an admin can run 'skep app update {name} --confine'"));
+    Err(format!("only admins may change application {name}, which is trusted: {reason}"))
 }
 
-/// Checks the names in a deployment against the rights of its sender.
-pub(crate) fn check_declared(
-    tables: &Tables,
-    principal: Principal,
-    deployment: &crate::applications::Deployment,
-) -> Result<(), ControlError> {
-    let Principal::User(id) = principal else { return Ok(()) };
-    let user = tables.users.get(id).filter(|user| user.spec.role != Role::Admin);
-    user.map_or(Ok(()), |user| ownership::check_declared(tables, &user.spec, deployment).map_err(forbidden))
-}
-
-fn forbidden(message: impl ToString) -> ControlError {
-    ControlError::new(ControlErrorKind::Forbidden, message)
-}
-
-/// Fails unless a user may make all changes of a transaction.
-pub fn check(tables: &Tables, user: UserId, transaction: &Transaction) -> Result<(), ControlError> {
-    let user = tables.users.get(user).filter(|user| !user.spec.has_expired(transaction.at));
-    let user = &user.ok_or_else(|| forbidden("the token was revoked, or has expired"))?.spec;
-    match user.role {
-        Role::Admin => Ok(()),
-        Role::Viewer => Err(forbidden(format!("{} is a viewer, and may change nothing", user.name))),
-        Role::Deployer => {
-            let mut after = tables.clone();
-            after.apply_to_copy(transaction.clone())?;
-            ownership::check_changes(user, tables, &after, transaction).map_err(forbidden)
-        }
+/// Returns the reason why a user may not run a command in the container of a task, if there is one.
+pub fn check_exec(tables: &Tables, user: &User, task: &Task) -> Result<(), String> {
+    check_change(tables, user, task.owner, &format!("service {}", task.service_name))?;
+    if task.is_confined || user.spec.role == Role::Admin {
+        return Ok(());
     }
+    Err(format!("task {} has started while its application was trusted: restart the service first", task.name()))
 }

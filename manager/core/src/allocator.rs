@@ -337,7 +337,16 @@ mod tests {
         let mut spec = NetworkSpec::default();
         spec.ipam.range = range.map(|range| range.parse().unwrap());
         let gateway = subnet.nth(1).unwrap();
-        Network { id: NetworkId::from_u128(1), meta: Meta::default(), spec, subnet, gateway, v6: None, cursor: 0 }
+        Network {
+            id: NetworkId::from_u128(1),
+            meta: Meta::default(),
+            owner: skep_model::Owner::Cluster,
+            spec,
+            subnet,
+            gateway,
+            v6: None,
+            cursor: 0,
+        }
     }
 
     #[track_caller]

@@ -1,34 +1,32 @@
 //! Deploys applications, watches their rollouts, and rolls them back (ADR 47).
 //!
-//! - [`deployment`] turns the commands of clients into releases.
-//! - [`services`] changes the services of an application to match a spec.
+//! - `request` makes the choices that a deployment leaves open, and `host_files` one of them.
+//! - `deployment` turns the commands of clients into releases, and `rotation` does so for a new secret.
+//! - `versions` keeps the versions of secrets and configs.
+//! - `services` changes the services of an application to match a spec.
 //! - [`rollout`] decides when a release has succeeded or failed.
-//! - [`probation`] finds the services that crash soon after their release has succeeded.
-//! - [`removal`] removes an application with its networks, secrets and configs.
-//! - [`preview`] predicts the effect of a deployment.
-//!
-//! All of them are pure functions of the cluster state.
+//! - `probation` finds the services that crash soon after their release has succeeded.
+//! - `removal` removes an application with its networks, secrets and configs.
+//! - [`preview()`] predicts the effect of a deployment.
 
 pub(crate) mod deployment;
+mod host_files;
 mod preview;
 mod probation;
 pub(crate) mod removal;
+mod request;
 pub mod rollout;
-pub(crate) mod secrets;
+pub(crate) mod rotation;
 mod services;
 #[cfg(test)]
 mod tests;
+mod versions;
 
-pub use deployment::{Deployment, RolloutOptions};
-pub use preview::{Preview, preview};
-pub use rollout::progress;
-use skep_model::Service;
-use skep_model::anonymous_volumes::NAMESPACE_LABEL;
-
+pub use self::host_files::HostFiles;
+pub use self::preview::{Preview, preview};
+pub use self::removal::volumes_of;
+pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, kept_image};
+pub use self::rollout::progress;
 pub use crate::orchestrator::forecast::ServiceForecast;
 pub use crate::orchestrator::readiness::{Readiness, ServiceProgress};
 pub use crate::releases::{release, releases, services_of};
-
-fn application_name(service: &Service) -> Option<&str> {
-    service.spec.labels.get(NAMESPACE_LABEL).map(String::as_str)
-}

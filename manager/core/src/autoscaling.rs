@@ -55,7 +55,7 @@ pub(crate) fn scale(tables: &Tables, tx: &mut Transaction, loads: &[ServiceLoad]
 /// Returns `None` if the load says nothing about the service at the moment, or if a user has scaled it to
 /// zero. Otherwise returns whether all its replicas run.
 fn is_measurable(tables: &Tables, service: &Service, replicas: u64, now: Timestamp) -> Option<bool> {
-    let application = service.spec.application().and_then(|name| tables.applications.by_name(name));
+    let application = tables.application(service.owner);
     let is_changing = service.update_status.as_ref().is_some_and(|update| update.state.is_in_progress())
         || application.is_some_and(|application| application.rollout.is_some());
     let running =

@@ -3,14 +3,21 @@
 #[cfg(test)]
 mod fuzz;
 mod request;
+#[cfg(test)]
+mod tests;
 
+use crate::access::{AccessChange, Rights};
+use crate::applications::{Notes, removal, rotation};
+use crate::draft::Draft;
 pub use request::{RequestId, outcome_after_retry};
 use skep_model::application::Origin;
 use skep_model::certificate::RouteSettingsSpec;
 use skep_model::node::RemovalRequest;
 use skep_model::one_off::OneOffSpec;
 use skep_model::route::Route;
+use skep_model::owner::Author;
 use skep_model::units::Nanos;
+use skep_model::user::Principal;
 use skep_model::user::TokenDigest;
 use skep_model::{
     Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, CsiVolumeId, CsiVolumeSpec, Extensible, NetworkId,
@@ -18,10 +25,11 @@ use skep_model::{
     ServiceSpec, Timestamp,
 };
 use skep_tables::{Tables, Transaction};
+use std::collections::BTreeSet;
 
 use crate::access::{self, AccessCommand};
 use crate::alerts::{self, AlertCommand};
-use crate::applications::{Deployment, RolloutOptions, deployment, secrets};
+use crate::applications::{Deployment, RolloutOptions, deployment};
 use crate::autoscaling::{self, ServiceLoad};
 use crate::managed_volumes::{self, VolumeCommand};
 pub use crate::objects::service::ServiceChange;
@@ -32,6 +40,8 @@ use crate::quorum::Quorum;
 use crate::{certificates, routes};
 
 /// A change that a client requests. Any manager accepts it, and the leader executes it.
+///
+/// The `application` of a new object is the name of its owner, which is created if necessary.
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub enum Command {
     UpdateCluster {
@@ -45,6 +55,7 @@ pub enum Command {
         root_key: SecretBytes,
     },
     CreateService {
+        application: Option<String>,
         spec: ServiceSpec,
     },
     UpdateService {
@@ -65,6 +76,7 @@ pub enum Command {
         force: bool,
     },
     CreateSecret {
+        application: Option<String>,
         spec: SecretSpec,
     },
     UpdateSecret {
@@ -78,6 +90,7 @@ pub enum Command {
         force: bool,
     },
     CreateConfig {
+        application: Option<String>,
         spec: ConfigSpec,
     },
     UpdateConfig {
@@ -90,6 +103,7 @@ pub enum Command {
         force: bool,
     },
     CreateNetwork {
+        application: Option<String>,
         spec: NetworkSpec,
     },
     RemoveNetwork {
@@ -107,6 +121,7 @@ pub enum Command {
         token: Option<TokenDigest>,
     },
     CreateVolume {
+        application: Option<String>,
         spec: CsiVolumeSpec,
     },
     UpdateVolume {
@@ -143,8 +158,19 @@ pub enum Command {
         to: Option<u64>,
         options: RolloutOptions,
     },
+    /// Removes an application, and deletes these volumes of it.
     RemoveApplication {
         name: String,
+        volumes: BTreeSet<String>,
+    },
+    /// Changes whether an application is trusted, and what it was granted.
+    UpdateAccess {
+        application: String,
+        change: AccessChange,
+    },
+    /// Reserves the name of an image that a deployer is about to build or load.
+    ClaimImage {
+        tag: String,
     },
     /// Creates the next version of a secret, and updates the services that use it.
     RotateSecret {
@@ -227,6 +253,8 @@ impl Command {
             | Self::RetryCertificate { .. }
             | Self::Volumes { .. }
             | Self::Access { .. }
+            | Self::UpdateAccess { .. }
+            | Self::ClaimImage { .. }
             | Self::Alerts { .. }
             | Self::Rebalance
             | Self::Autoscale { .. }
@@ -256,17 +284,126 @@ pub fn change(
     tables: &Tables,
     quorum: &Quorum,
     request: RequestId,
+    principal: Principal,
     command: Command,
     now: Timestamp,
 ) -> Result<(Transaction, Outcome), ControlError> {
-    let new = request.object_id();
-    let mut transaction = Transaction::new(now);
-    let (tx, release) = (&mut transaction, ReleaseId::from_u128(new));
-    let created = |tx: &mut Transaction, all: Transaction| {
-        *tx = all;
-        if tx.is_empty() { Outcome::Done } else { Outcome::Created(release.to_string()) }
+    let rights = Rights::of(tables, principal, now)?;
+    authorize(tables, &rights, &command)?;
+    let mut draft = Draft::new(tables, now);
+    let outcome = apply(&mut draft, quorum, &rights, request.object_id(), command)?;
+    let transaction = rights.finish(draft)?;
+    routes::check(tables, &transaction)?;
+    Ok((transaction, outcome))
+}
+
+/// Refuses the commands that are not for deployers, and those for an object of another owner. The check of the
+/// transaction would refuse them too, but the command's own error could reveal something first: that a secret
+/// already has the new value, for example.
+fn authorize(tables: &Tables, rights: &Rights, command: &Command) -> Result<(), ControlError> {
+    let target = match command {
+        _ if matches!(rights, Rights::Admin) => None,
+        Command::UpdateService { id, .. }
+        | Command::RemoveService { id }
+        | Command::StopService { id }
+        | Command::StartService { id, .. }
+        | Command::TriggerJob { id, .. }
+        | Command::CreateOneOff { service: id, .. }
+        | Command::RenewOneOff { id, .. } => tables.services.get(*id).map(|it| (it.owner, "service", &it.spec.name)),
+        Command::RemoveSecret { id, .. } | Command::RotateSecret { id, .. } => {
+            tables.secrets.get(*id).map(|it| (it.owner, "secret", &it.spec.name))
+        }
+        Command::RemoveConfig { id, .. } => tables.configs.get(*id).map(|it| (it.owner, "config", &it.spec.name)),
+        Command::RollBackApplication { name, .. } | Command::RemoveApplication { name, .. } => {
+            tables.applications.by_name(name).map(|it| (it.owner(), "application", &it.name))
+        }
+        // These find their owner first.
+        Command::CreateService { .. }
+        | Command::CreateSecret { .. }
+        | Command::CreateConfig { .. }
+        | Command::Deploy { .. }
+        | Command::ClaimImage { .. } => None,
+        _ => return Err(ControlError::forbidden("only admins may use this command")),
     };
-    let outcome = match command {
+    target.map_or(Ok(()), |(owner, kind, name)| rights.require(tables, owner, &format!("{kind} {name}")))
+}
+
+/// Makes the changes of a command that concerns an owner. `new` is the ID for an object that it creates.
+fn apply(
+    draft: &mut Draft<'_>,
+    quorum: &Quorum,
+    rights: &Rights,
+    new: u128,
+    command: Command,
+) -> Result<Outcome, ControlError> {
+    let release = ReleaseId::from_u128(new);
+    match command {
+        Command::CreateService { application, mut spec } => {
+            let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
+            spec.author = rights.author();
+            draft.change(|tables, tx| service::create(tables, tx, ServiceId::from_u128(new), owner, spec))
+        }
+        Command::UpdateService { id, version, mut change } => {
+            if let (ServiceChange::Spec(spec), Some(before)) = (&mut change, draft.tables().services.get(id)) {
+                // An admin who keeps the image still runs what a deployer may have chosen.
+                let keeps_image = spec.task_template.container.image == before.spec.task_template.container.image;
+                spec.author =
+                    if keeps_image && rights.author() == Author::Admin { before.spec.author } else { rights.author() };
+            }
+            draft.change(|tables, tx| service::update(tables, tx, id, version, change))
+        }
+        Command::CreateOneOff { service, spec } => draft.change(|tables, tx| {
+            one_off::create(tables, tx, ServiceId::from_u128(new), service, rights.author(), spec)
+        }),
+        Command::CreateSecret { application, spec } => {
+            let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
+            draft.change(|tables, tx| payload::create_secret(tables, tx, SecretId::from_u128(new), owner, spec))
+        }
+        Command::CreateConfig { application, spec } => {
+            let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
+            draft.change(|tables, tx| payload::create_config(tables, tx, ConfigId::from_u128(new), owner, spec))
+        }
+        Command::CreateNetwork { application, spec } => {
+            let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
+            draft.change(|tables, tx| network::create(tables, tx, NetworkId::from_u128(new), owner, spec))
+        }
+        Command::CreateVolume { application, spec } => {
+            let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
+            draft.change(|tables, tx| csi_volume::create(tables, tx, CsiVolumeId::from_u128(new), owner, spec))
+        }
+        Command::Deploy { deployment } => {
+            deployment::deploy(draft, rights, release, &deployment, &mut Notes::default())?;
+            let is_new = draft.tables().releases.contains(release);
+            Ok(if is_new { Outcome::Created(release.to_string()) } else { Outcome::Done })
+        }
+        Command::RollBackApplication { name, to, options } => {
+            deployment::roll_back(draft, release, &name, to, &options)?;
+            Ok(Outcome::Created(release.to_string()))
+        }
+        Command::RotateSecret { id, data, origin } => {
+            let version = SecretId::from_u128(new);
+            rotation::rotate(draft, id, version, data, &origin)?;
+            Ok(Outcome::Created(version.to_string()))
+        }
+        Command::UpdateAccess { application, change } => {
+            access::update_access(draft, &application, &change).map(|()| Outcome::Done)
+        }
+        Command::ClaimImage { tag } => access::claim_image(draft, rights, &tag).map(|()| Outcome::Done),
+        Command::Access { command } => access::execute(draft, new, command),
+        other => draft.change(|tables, tx| fill(tables, tx, quorum, new, other)),
+    }
+}
+
+/// Fills the transaction for any other command.
+fn fill(
+    tables: &Tables,
+    tx: &mut Transaction,
+    quorum: &Quorum,
+    new: u128,
+    command: Command,
+) -> Result<Outcome, ControlError> {
+    let now = tx.at;
+    match command {
         Command::UpdateCluster {
             version,
             spec,
@@ -284,15 +421,10 @@ pub fn change(
             };
             cluster::update(tables, tx, version, spec, &rotation)
         }
-        Command::CreateService { spec } => service::create(tables, tx, ServiceId::from_u128(new), spec),
-        Command::UpdateService { id, version, change } => service::update(tables, tx, id, version, change),
         Command::RemoveService { id } => service::remove(tables, tx, id),
         Command::StopService { id } => service_state::stop(tables, tx, id),
         Command::StartService { id, version } => service_state::start(tables, tx, id, version),
         Command::TriggerJob { id, number } => service_state::trigger(tables, tx, id, number),
-        Command::CreateOneOff { service, spec } => {
-            one_off::create(tables, tx, ServiceId::from_u128(new), service, spec)
-        }
         Command::RenewOneOff { id, is_attached } => one_off::renew(tables, tx, id, is_attached),
         Command::UpdateNode { id, version, spec } => node::update(tables, quorum, tx, id, version, spec),
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
@@ -308,35 +440,37 @@ pub fn change(
             token.map_or(Ok(()), |token| access::use_join_token(tables, tx, &token))?;
             node::admit(tables, tx, Node::new(id, NodeSpec { role, availability, ..NodeSpec::default() }), supported)
         }
-        Command::CreateSecret { spec } => payload::create_secret(tx, SecretId::from_u128(new), spec),
         Command::UpdateSecret { id, version, spec } => payload::update_secret(tables, tx, id, version, spec),
         Command::RemoveSecret { id, force } => payload::remove_secret(tables, tx, id, force),
-        Command::CreateConfig { spec } => payload::create_config(tx, ConfigId::from_u128(new), spec),
         Command::UpdateConfig { id, version, spec } => payload::update_config(tables, tx, id, version, spec),
         Command::RemoveConfig { id, force } => payload::remove_config(tables, tx, id, force),
-        Command::CreateNetwork { spec } => network::create(tables, tx, NetworkId::from_u128(new), spec),
         Command::RemoveNetwork { id } => network::remove(tables, tx, id),
-        Command::CreateVolume { spec } => csi_volume::create(tables, tx, CsiVolumeId::from_u128(new), spec),
         Command::UpdateVolume { id, version, spec } => csi_volume::update(tables, tx, id, version, spec),
         Command::RemoveVolume { id, force } => csi_volume::remove(tables, tx, id, force),
-        Command::Deploy { deployment } => {
-            deployment::deploy(tables, release, *deployment, now).map(|all| created(tx, all))
-        }
-        Command::RollBackApplication { name, to, options } => {
-            deployment::roll_back(tables, release, &name, to, &options, now).map(|all| created(tx, all))
-        }
-        Command::RemoveApplication { name } => crate::applications::removal::start(tables, tx, &name),
-        Command::RotateSecret { id, data, origin } => {
-            secrets::rotate(tables, (id, SecretId::from_u128(new)), data, &origin, now).map(|all| created(tx, all))
-        }
         Command::UpdateRouteSettings { version, spec } => routes::update_settings(tables, tx, version, *spec),
         Command::SetDashboardRoute { route } => routes::set_dashboard(tables, tx, route.map(|route| *route)),
         Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
-        Command::Access { command } => access::execute(tables, tx, new, command),
         Command::Alerts { command } => alerts::execute(tables, tx, new, command),
         Command::Rebalance => rebalance::start(tables, tx),
         Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
-        Command::Volumes { command } => return managed_volumes::commands::execute(tables, new, command, now),
-    }?;
-    routes::check(tables, &transaction).map(|()| (transaction, outcome))
+        Command::RemoveApplication { name, volumes } => removal::start(tables, tx, &name, volumes),
+        Command::Volumes { command } => {
+            let outcome;
+            (*tx, outcome) = managed_volumes::commands::execute(tables, new, command, now)?;
+            Ok(outcome)
+        }
+        Command::CreateService { .. }
+        | Command::UpdateService { .. }
+        | Command::CreateOneOff { .. }
+        | Command::CreateSecret { .. }
+        | Command::CreateConfig { .. }
+        | Command::CreateNetwork { .. }
+        | Command::CreateVolume { .. }
+        | Command::Deploy { .. }
+        | Command::RollBackApplication { .. }
+        | Command::RotateSecret { .. }
+        | Command::Access { .. }
+        | Command::UpdateAccess { .. }
+        | Command::ClaimImage { .. } => unreachable!("`apply` handles the commands that concern an owner"),
+    }
 }

@@ -28,6 +28,11 @@ impl<'a> Draft<'a> {
         &self.tables
     }
 
+    /// Returns the state without the changes.
+    pub(crate) const fn base(&self) -> &'a Tables {
+        self.base
+    }
+
     pub(crate) const fn now(&self) -> Timestamp {
         self.now
     }
@@ -39,14 +44,18 @@ impl<'a> Draft<'a> {
     ) -> Result<T, ControlError> {
         let mut transaction = Transaction::new(self.now);
         let value = make(&self.tables, &mut transaction)?;
-        let keys = transaction.actions.iter().map(|action| match action {
-            Action::Create(object) | Action::Update(object) => object.key(),
-            Action::Delete(key, _) => *key,
-        });
-        let keys: Vec<_> = keys.collect();
+        let keys: Vec<_> = transaction.actions.iter().map(Action::key).collect();
         self.tables.apply_to_copy(transaction)?;
         self.changed.extend(keys);
         Ok(value)
+    }
+
+    /// Creates an object. Fails if one has its ID.
+    pub(crate) fn create(&mut self, object: impl Into<Object>) -> Result<(), ControlError> {
+        self.change(|_, transaction| {
+            transaction.create(object);
+            Ok(())
+        })
     }
 
     /// Creates an object, or replaces the one with its id.
@@ -72,9 +81,9 @@ impl<'a> Draft<'a> {
     }
 
     /// Returns the transaction that makes all changes, with one action for each object.
-    pub(crate) fn finish(self) -> Transaction {
+    pub(crate) fn transaction(&self) -> Transaction {
         let (mut transaction, mut seen) = (Transaction::new(self.now), BTreeSet::new());
-        for key in self.changed.into_iter().filter(|&key| seen.insert(key)) {
+        for key in self.changed.iter().copied().filter(|&key| seen.insert(key)) {
             match (self.base.get(key), self.tables.get(key)) {
                 (None, None) => {}
                 (None, Some(after)) => transaction.create(after),

@@ -142,7 +142,14 @@ mod tests {
         }
 
         fn execute(&mut self, command: Command) -> Result<(), ControlError> {
-            let (transaction, _) = change(&self.tables, &self.quorum(), RequestId::random(), command, self.now)?;
+            let (transaction, _) = change(
+                &self.tables,
+                &self.quorum(),
+                RequestId::random(),
+                skep_model::user::Principal::Root,
+                command,
+                self.now,
+            )?;
             self.write(transaction);
             self.settle();
             Ok(())

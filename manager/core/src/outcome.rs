@@ -33,6 +33,8 @@ pub enum ControlErrorKind {
     Unknown,
     /// The user's role does not allow the change.
     Forbidden,
+    /// The change would make an application with deployers trusted, and the admin has not confirmed that.
+    NeedsTrust,
 }
 
 /// The reason why a command failed, with a message for its user.
@@ -54,6 +56,10 @@ impl ControlError {
 
     pub fn invalid(message: impl ToString) -> Self {
         Self::new(ControlErrorKind::Invalid, message)
+    }
+
+    pub fn forbidden(message: impl ToString) -> Self {
+        Self::new(ControlErrorKind::Forbidden, message)
     }
 
     pub fn no_leader() -> Self {
@@ -91,7 +97,7 @@ impl From<TransactionError> for ControlError {
             TransactionError::Missing(_) => ControlErrorKind::NotFound,
             TransactionError::Exists(_) | TransactionError::UpgradeNeeded(_) => ControlErrorKind::Conflict,
             TransactionError::NameTaken { ref name, key } => {
-                let kind = key.kind().to_lowercase();
+                let kind = key.kind();
                 return Self::new(
                     ControlErrorKind::Conflict,
                     format!(
@@ -99,6 +105,7 @@ impl From<TransactionError> for ControlError {
                     ),
                 );
             }
+            TransactionError::Forbidden(_) => ControlErrorKind::Forbidden,
             TransactionError::TooLarge(_) | TransactionError::Unreadable(_) => ControlErrorKind::Invalid,
         };
         Self::new(reason, rejection)

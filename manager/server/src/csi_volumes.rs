@@ -303,6 +303,7 @@ mod tests {
         let mut volume = CsiVolume {
             id: CsiVolumeId::from_u128(1),
             meta: Meta::default(),
+            owner: skep_model::Owner::Cluster,
             spec: CsiVolumeSpec::default(),
             info: Some(VolumeInfo::default()),
             publish_status: vec![

@@ -1,5 +1,6 @@
 //! The work that only the leader does, from its election until it loses leadership.
 
+use skep_manager_core::ownership;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -145,7 +146,7 @@ async fn orchestrate(store: Store, verifies_plans: bool) {
     }
 }
 
-/// Replaces managers that stay down, and rebalances the tasks if the cluster's settings ask for it.
+/// Replaces managers that stay down, forgets empty applications, and rebalances the tasks if the cluster's settings ask for it.
 async fn look_after_cluster(store: &Store) {
     let (elected, mut last_rebalance) = (Instant::now(), Instant::now());
     loop {
@@ -159,6 +160,12 @@ async fn look_after_cluster(store: &Store) {
         if let Ok(Some((lost, promoted))) = replaced {
             tracing::warn!(lost, promoted, "replaced a manager that has stayed down");
         }
+        // If this fails, the next round tries again.
+        drop(
+            store
+                .update(|tables| Ok::<_, ControlError>((ownership::delete_unused_applications(tables, now), ())))
+                .await,
+        );
         if rebalance::automatic_delay(&store.view()).is_some_and(|delay| last_rebalance.elapsed() >= delay) {
             last_rebalance = Instant::now();
             let transaction = skep_raft_store::compute(|| rebalance::plan_automatic(&store.view(), now));

@@ -98,6 +98,7 @@ impl ManagerConfig {
             election_timeout: self.heartbeat * MISSED_HEARTBEATS,
             snapshot_interval: self.snapshot_interval,
             log_entries_kept: self.log_entries_kept,
+            check: skep_manager_core::confinement::check,
         }
     }
 }

@@ -121,7 +121,9 @@ impl Recovery {
                 Object::Service(service) => services.push(Arc::unwrap_or_clone(service)),
                 Object::Release(release) => last.push(end_release(Arc::unwrap_or_clone(release)).into()),
                 Object::Application(application) => {
-                    report.applications.extend((!application.removed).then(|| application.name.clone()));
+                    if application.current > 0 {
+                        report.applications.push(application.name.clone());
+                    }
                     last.push(
                         Application { rollout: None, probations: Vec::new(), ..Arc::unwrap_or_clone(application) }
                             .into(),

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use skep_manager_core::access;
 use skep_manager_core::control::{Command, RequestId, change};
 use skep_manager_core::outcome::{ControlError, ControlErrorKind, Outcome};
 use skep_manager_core::quorum::Quorum;
@@ -25,13 +24,7 @@ pub(crate) async fn execute(
     now: Timestamp,
 ) -> Result<Outcome, ControlError> {
     let checked_change = |tables: &Tables, quorum: &Quorum| {
-        let (transaction, outcome) =
-            skep_raft_store::compute(|| change(tables, quorum, request, command.clone(), now))?;
-        match principal {
-            Principal::Root => {}
-            Principal::User(user) => access::check(tables, user, &transaction)?,
-        }
-        Ok((transaction, outcome))
+        skep_raft_store::compute(|| change(tables, quorum, request, principal, command.clone(), now))
     };
     let outcome = update_with_quorum(store, checked_change).await?;
     if let Command::RemoveNode { id, force } = command {

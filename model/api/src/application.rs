@@ -1,6 +1,6 @@
 //! Applications and their releases, below `/skep/v1/applications`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use skep_model::application::{Origin, ReleaseReason, ReleaseState};
@@ -16,10 +16,12 @@ use crate::volume::VolumeCreate;
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct DeployRequest {
-    /// The services to create or update. Other services of the application stay as they are.
+    /// The services to create or update.
     pub services: Vec<ServiceRequest>,
-    /// The names of the services to remove.
-    pub removed: Vec<String>,
+    /// The names of further services that stay as they are, even with `RemoveOrphans`.
+    pub unselected: BTreeSet<String>,
+    /// Whether to remove the other services of the application. Otherwise they stay as they are.
+    pub remove_orphans: bool,
     /// The objects that belong to the application, each as in Docker's request to create it. Any
     /// other object must already exist.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::EngineApiObject>"))]
@@ -30,6 +32,15 @@ pub struct DeployRequest {
     pub secrets: Vec<PayloadSpec>,
     #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::EngineApiObject>"))]
     pub configs: Vec<PayloadSpec>,
+    /// The local volumes that some node must already have.
+    pub external_volumes: BTreeSet<String>,
+    /// Whether the sources of bind mounts are paths on the daemon's host, because the client runs there.
+    pub has_host_files: bool,
+    /// Whether services without `RegistryAuth` keep the credentials that they have.
+    pub keep_registry_auth: bool,
+    /// Whether to make the application trusted. Without this, a deployment that would take an application from
+    /// its deployers gets status 428.
+    pub trust: bool,
     /// The number of the newest release that the client knows, or 0. If there is a newer one, the
     /// response has status 409.
     pub based_on: u64,
@@ -47,10 +58,57 @@ pub struct ServiceRequest {
     /// and configs are ignored.
     #[cfg_attr(feature = "schema", schemars(with = "crate::EngineApiObject"))]
     pub spec: ServiceSpec,
-    /// The digest of the files and options from which the image was built. Empty if it was not.
-    pub build_digest: String,
+    /// The digest of the files and options from which the image is built, if it is.
+    pub build_digest: Option<String>,
+    /// Whether an image without a digest must not be replaced by the one that a release has for its tag.
+    pub refresh_image: bool,
+    /// Whether updates start new tasks first if that is safe. Default: true if the spec has no `UpdateConfig`.
+    pub automatic_order: Option<bool>,
+    /// Whether the service must run on the daemon's node, because it mounts files there. Needs `HasHostFiles`.
+    pub needs_host_files: bool,
     /// Credentials for the nodes, in the format of the header `X-Registry-Auth`.
     pub registry_auth: SecretBytes,
+}
+
+/// The request for `POST /skep/v1/applications/{name}/images`. The response maps the tags whose images a
+/// deployment would keep to these images, so that the client only builds or pulls the others.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ImageQuery {
+    /// The tags, such as `shop-web:latest`, each with the `BuildDigest` of its service.
+    pub images: BTreeMap<String, Option<String>>,
+    /// See `DeployRequest`.
+    pub trust: bool,
+}
+
+/// What an application may do. `GET /skep/v1/applications` returns a list of these.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Access {
+    pub name: String,
+    pub is_trusted: bool,
+    /// The setting for which the application must be trusted, if any. Only admins and its deployers get it.
+    pub reason: Option<String>,
+    pub deployers: Vec<String>,
+    /// The hosts that its routes may have.
+    pub domains: Vec<String>,
+    /// The ports that it may publish, as `[ADDRESS:]PORT[/PROTOCOL]`. 0 stands for automatic ports.
+    pub ports: Vec<String>,
+}
+
+/// The request for `POST /skep/v1/applications/{name}/access`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AccessRequest {
+    /// Whether the application becomes trusted or confined. Default: no change.
+    pub trust: Option<bool>,
+    pub add_domains: Vec<String>,
+    pub remove_domains: Vec<String>,
+    pub add_ports: Vec<String>,
+    pub remove_ports: Vec<String>,
 }
 
 /// The settings of a new release.
@@ -96,6 +154,8 @@ pub struct Changes {
     /// All services of the application, sorted by name.
     pub services: Vec<ServiceChange>,
     pub warnings: Vec<String>,
+    /// The services that stay on the node with the files of an earlier deployment.
+    pub kept_files: BTreeSet<String>,
 }
 
 /// The change of one service.
@@ -145,13 +205,19 @@ pub struct FieldChange {
 #[serde(rename_all = "PascalCase", default)]
 pub struct Application {
     pub name: String,
-    /// The number of the release that the services run, or are being updated to.
+    /// The number of the release that the services run, or are being updated to. 0 if there is none.
     pub current: u64,
     /// Whether the cluster is still updating the services.
     pub is_rolling_out: bool,
     /// The releases that are kept, oldest first.
     pub releases: Vec<Release>,
     pub services: Vec<ServiceStatus>,
+    /// Whether the cluster waits for the tasks of the removed application to stop.
+    pub is_removing: bool,
+    /// The networks, secrets and configs, such as `secret shop_key`. Only admins and its deployers get them.
+    pub objects: Vec<String>,
+    /// The names of the volumes, without those that a service declares as external.
+    pub volumes: BTreeSet<String>,
 }
 
 /// A release, without its spec.
@@ -164,19 +230,6 @@ pub struct Release {
     pub origin: Origin,
     pub reason: ReleaseReason,
     pub state: ReleaseState,
-    pub images: Vec<ReleaseImage>,
-}
-
-/// The image of a service in a release.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ReleaseImage {
-    /// The name in the Compose file.
-    pub name: String,
-    /// The name with its digest.
-    pub pinned: String,
-    pub build_digest: String,
 }
 
 /// The progress of a service.

@@ -34,7 +34,7 @@ pub struct PayloadSpec {
 }
 
 impl From<&Secret> for Payload {
-    fn from(Secret { id, meta, spec }: &Secret) -> Self {
+    fn from(Secret { id, meta, spec, .. }: &Secret) -> Self {
         Self {
             id: id.to_string(),
             version: Version { index: meta.version },
@@ -51,7 +51,7 @@ impl From<&Secret> for Payload {
 }
 
 impl From<&Config> for Payload {
-    fn from(Config { id, meta, spec }: &Config) -> Self {
+    fn from(Config { id, meta, spec, .. }: &Config) -> Self {
         Self {
             id: id.to_string(),
             version: Version { index: meta.version },

@@ -4,13 +4,14 @@
 //! therefore gets a name: `shop_db_data` for `/data` in the service `shop_db`. Further replicas use
 //! `shop_db_data.2` and so on.
 
+use crate::expansion::TemplateContext;
+use crate::owner::NAMESPACE_LABEL;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::container::{Mount, MountKind};
 use crate::{ServiceMode, ServiceSpec};
 
-/// The label with the name of the stack to which an object belongs.
-pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 /// A template for the end of a volume's name. It is empty for the first replica.
 const REPLICA_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}.{{.Task.Slot}}{{end}}"#;
 
@@ -29,6 +30,13 @@ impl Mount {
         let driver = self.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
         let has_device = driver.is_some_and(|driver| driver.options.contains_key("device"));
         self.kind == MountKind::Volume && self.source.is_empty() && !has_device
+    }
+
+    /// Returns whether a request declares the mount's volume as part of its application, and not as external.
+    /// Docker's clients say so with a label.
+    #[must_use]
+    pub fn is_declared_volume(&self) -> bool {
+        self.volume_options.as_ref().is_some_and(|options| options.labels.contains_key(NAMESPACE_LABEL))
     }
 
     /// Returns the mount of a service's first replica, for another service that shares the volume.
@@ -63,6 +71,26 @@ impl ServiceSpec {
         Ok(())
     }
 
+    /// Returns the names of the volumes of the first replica, each with a mount. Leaves out cluster volumes, and
+    /// names that depend on the node.
+    #[must_use]
+    pub fn named_volumes(&self) -> BTreeMap<String, &Mount> {
+        let mut volumes = BTreeMap::new();
+        for mount in self.task_template.container.mounts.iter().filter(|mount| mount.kind == MountKind::Volume) {
+            let name = match mount.source.trim_end_matches(REPLICA_SUFFIX) {
+                name if !name.contains("{{") => Some(name.to_owned()),
+                template if template.contains(".Node") => None,
+                template => {
+                    TemplateContext::sample(&self.name, &self.labels).expand_payload(template, &|_, _| None).ok()
+                }
+            };
+            if let Some(name) = name.filter(|name| !name.is_empty()) {
+                volumes.entry(name).or_insert(mount);
+            }
+        }
+        volumes
+    }
+
     /// Returns the targets of the mounts that [`Self::name_anonymous_volumes`] has named.
     pub fn named_anonymous_volumes(&self) -> impl Iterator<Item = &str> {
         let is_named =
@@ -85,7 +113,6 @@ impl ServiceSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::expansion::TemplateContext;
 
     fn spec(targets: &[&str]) -> ServiceSpec {
         let labels = [(NAMESPACE_LABEL.to_owned(), "shop".to_owned())].into();

@@ -3,6 +3,7 @@
 //! An application's current release determines its services. The leader changes all of them in one
 //! transaction, and then watches the [`Rollout`] until they run or one of them fails (ADR 47).
 
+use crate::owner::{ApplicationId, Grants, Owner, Trust};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,6 @@ use crate::units::Nanos;
 use crate::{CsiVolumeSpec, NetworkSpec, ServiceSpec, Timestamp};
 
 ids! {
-    /// The ID of an application.
-    ApplicationId,
     /// The ID of a release. Users know a release by its number.
     ReleaseId,
 }
@@ -29,21 +28,56 @@ pub const TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(300);
 /// The length of a [`Probation`].
 pub const PROBATION_PERIOD: Duration = Duration::from_secs(300);
 
-/// A group of services that are deployed and rolled back together.
+/// A group of services that are deployed and rolled back together, and the owner of their objects. It exists
+/// while it has any object, release or deployer.
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub struct Application {
     pub id: ApplicationId,
     pub meta: Meta,
     pub name: String,
-    /// The number of the release that the services run, or are being updated to.
+    pub trust: Trust,
+    pub grants: Grants,
+    /// The number of the release that the services run, or are being updated to. Zero if there is no release,
+    /// as in a stack from `docker stack deploy`.
     pub current: u64,
     /// `None` once the services have reached the current release, or the cluster has given up.
     pub rollout: Option<Rollout>,
-    /// Whether the application is being removed. It has no releases then, and is deleted with its
-    /// networks, secrets and configs once its tasks have stopped.
-    pub removed: bool,
     /// The releases that have succeeded recently, oldest first.
     pub probations: Vec<Probation>,
+    /// Present until the tasks of a removed application have stopped. Its networks, secrets and configs are
+    /// deleted then.
+    pub removal: Option<Removal>,
+}
+
+impl Application {
+    /// Returns a confined application with a new ID, which has nothing yet.
+    #[must_use]
+    pub fn new(name: &str) -> Self {
+        Self {
+            id: ApplicationId::random(),
+            meta: Meta::default(),
+            name: name.to_owned(),
+            trust: Trust::Confined,
+            grants: Grants::default(),
+            current: 0,
+            rollout: None,
+            probations: Vec::new(),
+            removal: None,
+        }
+    }
+
+    /// Returns the owner that the application's objects have.
+    #[must_use]
+    pub const fn owner(&self) -> Owner {
+        Owner::Application(self.id)
+    }
+}
+
+/// The request to remove an application.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct Removal {
+    /// The names of the volumes that the user has agreed to delete.
+    pub volumes: BTreeSet<String>,
 }
 
 /// The time after a successful rollout in which a crashing service still fails the release.
@@ -110,9 +144,9 @@ pub struct ApplicationService {
     /// Refers to secrets and configs by ID, because that selects their version. Refers to networks
     /// by name, so that they can be created again. Has no registry credentials.
     pub spec: ServiceSpec,
-    /// The client's digest of the files and options from which it has built the image. Empty if the
+    /// The client's digest of the files and options from which it has built the image. `None` if the
     /// image was not built.
-    pub build_digest: String,
+    pub build_digest: Option<String>,
 }
 
 /// The author of a release, as reported by the client.

@@ -1,5 +1,6 @@
 //! Configs: files for tasks whose content is not secret.
 
+use crate::owner::Owner;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -31,11 +32,24 @@ pub struct Config {
     pub id: ConfigId,
     #[serde(flatten)]
     pub meta: Meta,
+    #[serde(skip)]
+    pub owner: Owner,
+    /// The name that all versions of the config have had when they were created. Only the newest keeps it.
+    #[serde(skip)]
+    pub series: String,
     pub spec: ConfigSpec,
 }
 
 impl ConfigSpec {
     pub fn validate(&self) -> Result<(), PayloadError> {
         check_payload("config", &self.name, &self.data, CONFIG_LEN_MAX, self.templating.as_ref())
+    }
+}
+
+impl Config {
+    /// Returns a config that begins a series, or continues the one with its name.
+    #[must_use]
+    pub fn new(id: ConfigId, owner: Owner, spec: ConfigSpec) -> Self {
+        Self { id, meta: Meta::default(), owner, series: spec.name.clone(), spec }
     }
 }

@@ -1,5 +1,6 @@
 //! Cluster volumes: provided by CSI drivers, and available to tasks on several nodes.
 
+use crate::owner::Owner;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -172,6 +173,7 @@ pub struct PublishStatus {
 pub struct CsiVolume {
     pub id: CsiVolumeId,
     pub meta: Meta,
+    pub owner: Owner,
     pub spec: CsiVolumeSpec,
     /// `None`: the CSI driver has not created the volume yet.
     pub info: Option<VolumeInfo>,
@@ -317,6 +319,7 @@ mod tests {
         let mut volume = CsiVolume {
             id: CsiVolumeId::from_u128(1),
             meta: Meta::default(),
+            owner: Owner::Cluster,
             spec: spec(),
             info: Some(VolumeInfo { accessible_topology: vec![zone("a"), zone("b")], ..VolumeInfo::default() }),
             publish_status: Vec::new(),

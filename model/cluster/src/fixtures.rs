@@ -20,6 +20,7 @@ pub fn task(id: u8, node: u128, network: u128) -> Task {
         desired_state: TaskState::Running,
         job_iteration: None,
         meta: Meta::default(),
+        owner: crate::Owner::Cluster,
         labels: BTreeMap::new(),
         spec: Arc::default(),
         service_name: "web".into(),

@@ -35,7 +35,7 @@ pub mod object;
 pub mod one_off;
 pub mod operation;
 pub mod overlay;
-mod owner;
+pub mod owner;
 pub mod port;
 pub mod problem;
 pub mod proxy;
@@ -62,7 +62,7 @@ mod fuzz;
 
 // The fields of objects have types of these crates.
 pub use alert::{AlertReceiver, AlertReceiverId};
-pub use application::{Application, ApplicationId, Release, ReleaseId};
+pub use application::{Application, Release, ReleaseId};
 pub use attachment::{AttachmentGrant, AttachmentRequest, NetworkAttachment};
 pub use backup::{BackupTarget, BackupTargetId};
 pub use certificate::{Certificate, CertificateId, RouteSettings, RouteSettingsId};
@@ -77,7 +77,7 @@ pub use network::{Network, NetworkSpec};
 pub use node::{Availability, Node, NodeDescription, NodeRole, NodeSpec, NodeState};
 pub use object::{Object, ObjectKey};
 pub use operation::{Operation, OperationId};
-pub use owner::Owner;
+pub use owner::{ApplicationId, Owner};
 pub use secret::{Secret, SecretSpec};
 pub use service::{Service, ServiceSpec};
 pub use skep_encoding::{self as encoding, Extensible};

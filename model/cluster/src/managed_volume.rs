@@ -3,6 +3,7 @@
 //! The store says which copy of a volume is current. A node only starts a task on that copy. A
 //! move, a restore and a failover all fill another copy, and then change this record.
 
+use crate::owner::Owner;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,8 @@ pub struct ManagedVolume {
     pub id: ManagedVolumeId,
     pub meta: Meta,
     pub name: String,
+    /// `None` until a service mounts the volume, for example if only its backups are known. Never changes then.
+    pub owner: Option<Owner>,
     /// The labels of the mount that created the volume. Each copy gets them.
     pub labels: BTreeMap<String, String>,
     /// The options of the `local` driver, such as `size`.
@@ -133,6 +136,7 @@ impl ManagedVolume {
             id: ManagedVolumeId::of(name),
             meta: Meta::default(),
             name: name.to_owned(),
+            owner: None,
             labels: BTreeMap::new(),
             options: BTreeMap::new(),
             copies: Vec::new(),
@@ -140,12 +144,6 @@ impl ManagedVolume {
             backup_attempt: Attempt::default(),
             standby_attempt: Attempt::default(),
         }
-    }
-
-    /// Returns the name of the application or stack that created the volume.
-    #[must_use]
-    pub fn application(&self) -> Option<&str> {
-        self.labels.get(crate::anonymous_volumes::NAMESPACE_LABEL).map(String::as_str)
     }
 
     pub fn copies_in(&self, state: CopyState) -> impl Iterator<Item = &VolumeCopy> {

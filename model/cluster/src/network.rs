@@ -1,5 +1,6 @@
 //! Overlay networks, which connect tasks on all nodes of the swarm.
 
+use crate::owner::Owner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -61,6 +62,7 @@ pub struct Ipam {
 pub struct Network {
     pub id: NetworkId,
     pub meta: Meta,
+    pub owner: Owner,
     pub spec: NetworkSpec,
     pub subnet: Subnet,
     pub gateway: Ipv4Addr,

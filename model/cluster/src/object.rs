@@ -1,5 +1,6 @@
 //! Stored objects: their common metadata, and the list of all kinds.
 
+use crate::owner::Owner;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -155,8 +156,11 @@ macro_rules! objects {
 
             /// Returns the name of the kind, for messages.
             #[must_use]
-            pub fn kind(&self) -> &'static str {
-                match self { $(Self::$kind(_) => stringify!($kind)),* }
+            pub fn kind(&self) -> String {
+                if matches!(self, Self::CsiVolume(_) | Self::ManagedVolume(_)) {
+                    return "volume".to_owned();
+                }
+                match self { $(Self::$kind(_) => stringify!($kind).to_lowercase()),* }
             }
 
             /// Returns the cluster version that introduced the kind.
@@ -168,7 +172,7 @@ macro_rules! objects {
 
         impl std::fmt::Display for ObjectKey {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                match self { $(Self::$kind(id) => write!(f, "{} {id}", stringify!($kind).to_lowercase())),* }
+                match self { $(Self::$kind(id) => write!(f, "{} {id}", self.kind())),* }
             }
         }
 
@@ -191,3 +195,30 @@ macro_rules! objects {
 }
 
 with_object_kinds!(objects);
+
+impl Object {
+    /// Returns the owner, or `None` for a kind that has none, and for a volume that no service has mounted.
+    #[must_use]
+    pub fn owner(&self) -> Option<Owner> {
+        match self {
+            Self::Service(it) => Some(it.owner),
+            Self::Task(it) => Some(it.owner),
+            Self::Secret(it) => Some(it.owner),
+            Self::Config(it) => Some(it.owner),
+            Self::Network(it) => Some(it.owner),
+            Self::CsiVolume(it) => Some(it.owner),
+            Self::ManagedVolume(it) => it.owner,
+            Self::Application(it) => Some(it.owner()),
+            Self::Release(it) => Some(Owner::Application(it.application)),
+            Self::Cluster(_)
+            | Self::Node(_)
+            | Self::NetworkAttachment(_)
+            | Self::RouteSettings(_)
+            | Self::Certificate(_)
+            | Self::BackupTarget(_)
+            | Self::Operation(_)
+            | Self::User(_)
+            | Self::AlertReceiver(_) => None,
+        }
+    }
+}

@@ -269,6 +269,12 @@ impl FromStr for Route {
 }
 
 impl Route {
+    /// Returns whether the service with this name decides about the route's requests.
+    #[must_use]
+    pub fn is_authenticated_by(&self, service: &str) -> bool {
+        self.forward_auth.as_ref().is_some_and(|auth| auth.service.eq_ignore_ascii_case(service))
+    }
+
     /// Returns a route for `HOST[/PATH]` without any other setting. Does not validate it.
     #[must_use]
     pub fn at(address: &str) -> Self {
@@ -387,7 +393,7 @@ impl Route {
     }
 }
 
-fn check_host(host: &str) -> Result<(), String> {
+pub fn check_host(host: &str) -> Result<(), String> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let is_label = |label: &str| {
         (1..=LABEL_LEN_MAX).contains(&label.len()) && label.trim_matches('-') == label && label.bytes().all(is_allowed)
@@ -489,7 +495,7 @@ impl ServiceSpec {
                 return invalid(format!("route {} is listed twice", route.address()));
             }
         }
-        match self.task_template.network_owner() {
+        match self.task_template.network_provider() {
             _ if self.routes.is_empty() => Ok(()),
             _ if self.mode.is_job() => invalid("a job cannot have routes".into()),
             Some(owner) => invalid(format!("the service uses the network of {owner}: add its routes to {owner}")),

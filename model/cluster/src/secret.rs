@@ -1,5 +1,6 @@
 //! Secrets: files that are only sent to the tasks that use them.
 
+use crate::owner::Owner;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,11 @@ pub struct Secret {
     pub id: SecretId,
     #[serde(flatten)]
     pub meta: Meta,
+    #[serde(skip)]
+    pub owner: Owner,
+    /// The name that all versions of the secret have had when they were created. Only the newest keeps it.
+    #[serde(skip)]
+    pub series: String,
     pub spec: SecretSpec,
 }
 
@@ -85,6 +91,14 @@ impl SecretSpec {
             return Err(PayloadError::Unsupported { kind, name, what: "a secret driver" });
         }
         check_payload("secret", &self.name, &self.data, SECRET_LEN_MAX, self.templating.as_ref())
+    }
+}
+
+impl Secret {
+    /// Returns a secret that begins a series, or continues the one with its name.
+    #[must_use]
+    pub fn new(id: SecretId, owner: Owner, spec: SecretSpec) -> Self {
+        Self { id, meta: Meta::default(), owner, series: spec.name.clone(), spec }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Services: the specs, their validation, and the stored objects.
 
+use crate::owner::Author;
+use crate::owner::Owner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -33,6 +35,9 @@ const MEMORY_BYTES_MIN: i64 = 4 << 20;
 #[serde(rename_all = "PascalCase", default)]
 pub struct ServiceSpec {
     pub name: String,
+    /// Set by the leader. It is part of the spec, so that a rollback restores it.
+    #[serde(skip)]
+    pub author: Author,
     pub labels: BTreeMap<String, String>,
     pub task_template: Arc<TaskSpec>,
     pub mode: ServiceMode,
@@ -252,6 +257,8 @@ pub struct Service {
     pub id: ServiceId,
     #[serde(flatten)]
     pub meta: Meta,
+    #[serde(skip)]
+    pub owner: Owner,
     pub spec: ServiceSpec,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_spec: Option<ServiceSpec>,
@@ -319,11 +326,42 @@ impl Serialize for VirtualIp {
     }
 }
 
-impl ServiceSpec {
-    /// Returns the name of the application or stack to which the service belongs.
+impl Service {
+    /// Returns a service without addresses, which has never been updated.
     #[must_use]
-    pub fn application(&self) -> Option<&str> {
-        self.labels.get(crate::anonymous_volumes::NAMESPACE_LABEL).map(String::as_str)
+    pub fn new(id: ServiceId, owner: Owner, spec: ServiceSpec, now: Timestamp) -> Self {
+        Self {
+            id,
+            meta: Meta::default(),
+            owner,
+            previous_spec: None,
+            endpoint: Endpoint::default(),
+            update_status: None,
+            job_status: spec.mode.is_job().then(|| JobStatus::first(now)),
+            removed: false,
+            awaits_dependencies: !spec.depends_on.is_empty(),
+            stopped: false,
+            schedule_status: ScheduleStatus::default(),
+            one_off: None,
+            moving: BTreeSet::new(),
+            scaling: crate::scaling::ScalingStatus::default(),
+            spec,
+        }
+    }
+}
+
+impl ServiceSpec {
+    /// Takes over the registry credentials of `other`, unless its image is in another registry, which must not
+    /// get them.
+    pub fn keep_registry_auth(&mut self, other: &Self) {
+        let registry = |spec: &Self| {
+            let name = skep_image_spec::name::normalize(spec.task_template.container.image.split('@').next()?)?;
+            Some(name.split('/').next()?.to_owned())
+        };
+        if registry(self) == registry(other) {
+            let auth = other.task_template.container.registry_auth.clone();
+            Arc::make_mut(&mut self.task_template).container.registry_auth = auth;
+        }
     }
 
     /// Returns warnings about valid settings that are probably mistakes.
@@ -370,24 +408,24 @@ impl ServiceSpec {
         check_mounts(container)?;
         check_devices(container)?;
         self.validate_addresses()?;
-        self.validate_owners()?;
+        self.validate_providers()?;
         self.validate_routes()?;
         self.validate_autoscale()
             .map_err(|reason| ServiceSpecError::Invalid(format!("invalid autoscaling: {reason}")))?;
         self.validate_ports()
     }
 
-    fn validate_owners(&self) -> Result<(), ServiceSpecError> {
+    fn validate_providers(&self) -> Result<(), ServiceSpecError> {
         let task = &self.task_template;
-        if task.owners().any(|owner| owner == self.name) {
+        if task.providers().any(|provider| provider == self.name) {
             return Err(ServiceSpecError::Invalid("a service cannot share its own network or volumes".into()));
         }
-        task.owners().try_for_each(check_service_name)?;
-        match task.network_owner() {
-            Some(owner) if task.networks.len() > 1 || self.ports().next().is_some() => {
+        task.providers().try_for_each(check_service_name)?;
+        match task.network_provider() {
+            Some(provider) if task.networks.len() > 1 || self.ports().next().is_some() => {
                 Err(ServiceSpecError::Invalid(format!(
-                    "a service that uses the network of service {owner} cannot have other networks or ports: add them \
-                     to {owner}"
+                    "a service that uses the network of service {provider} cannot have other networks or ports: add them \
+                     to {provider}"
                 )))
             }
             Some(_) | None => Ok(()),

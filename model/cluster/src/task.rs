@@ -1,5 +1,6 @@
 //! Tasks: each runs one container once, on one node.
 
+use crate::owner::Owner;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -204,13 +205,14 @@ impl TaskSpec {
 
     /// Returns the name of the service whose network namespace the task joins, if any.
     #[must_use]
-    pub fn network_owner(&self) -> Option<&str> {
-        self.networks.iter().find_map(NetworkAttachmentConfig::owner)
+    pub fn network_provider(&self) -> Option<&str> {
+        self.networks.iter().find_map(NetworkAttachmentConfig::provider)
     }
 
-    /// Returns the names of the services with which the task must share a node.
-    pub fn owners(&self) -> impl Iterator<Item = &str> {
-        self.colocated_with.iter().map(String::as_str).chain(self.network_owner())
+    /// Returns the names of the services whose network or volumes the task shares, and thus their node. Only
+    /// services of the task's owner count.
+    pub fn providers(&self) -> impl Iterator<Item = &str> {
+        self.colocated_with.iter().map(String::as_str).chain(self.network_provider())
     }
 }
 
@@ -233,19 +235,19 @@ pub struct NetworkAttachmentConfig {
 pub const ADDRESS_OPTION: &str = "ip";
 
 /// The prefix of a network target that names a service.
-const OWNER_PREFIX: &str = "service:";
+const PROVIDER_PREFIX: &str = "service:";
 
 impl NetworkAttachmentConfig {
     /// Returns the setting for joining the network namespace of a task of `service`.
     #[must_use]
     pub fn of_service(service: &str) -> Self {
-        Self { target: format!("{OWNER_PREFIX}{service}"), ..Self::default() }
+        Self { target: format!("{PROVIDER_PREFIX}{service}"), ..Self::default() }
     }
 
     /// Returns the name of the service if the target is `service:NAME`.
     #[must_use]
-    pub fn owner(&self) -> Option<&str> {
-        self.target.strip_prefix(OWNER_PREFIX)
+    pub fn provider(&self) -> Option<&str> {
+        self.target.strip_prefix(PROVIDER_PREFIX)
     }
 
     /// Returns the virtual IP that the user requested for the service in this network.
@@ -362,6 +364,8 @@ pub struct Task {
     pub id: TaskId,
     #[serde(flatten)]
     pub meta: Meta,
+    #[serde(skip)]
+    pub owner: Owner,
     pub labels: BTreeMap<String, String>,
     pub spec: Arc<TaskSpec>,
     #[serde(rename = "ServiceID")]

@@ -1,5 +1,6 @@
 //! Users, who reach the API and the dashboard with a token instead of as root (ADR 55).
 
+use crate::owner::{ApplicationId, Owner};
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,8 @@ pub struct User {
     pub id: UserId,
     pub meta: Meta,
     pub spec: UserSpec,
+    /// The applications that [`UserSpec::applications`] names.
+    pub applications: BTreeSet<ApplicationId>,
     pub token: TokenDigest,
 }
 
@@ -70,16 +73,17 @@ impl Role {
     }
 }
 
+impl User {
+    #[must_use]
+    pub fn is_deployer_of(&self, owner: Owner) -> bool {
+        matches!(owner, Owner::Application(id) if self.applications.contains(&id))
+    }
+}
+
 impl UserSpec {
     #[must_use]
     pub fn has_expired(&self, now: Timestamp) -> bool {
         self.expires.is_some_and(|end| end <= now)
-    }
-
-    /// Returns whether the user may change the application with this name.
-    #[must_use]
-    pub fn may_change(&self, application: &str) -> bool {
-        self.role == Role::Admin || self.role == Role::Deployer && self.applications.contains(application)
     }
 }
 

@@ -118,6 +118,7 @@ fn service() -> Service {
     Service {
         id: ServiceId::from_u128(6),
         meta: meta(7),
+        owner: skep_model::Owner::Cluster,
         endpoint: Endpoint {
             spec: spec.endpoint_spec.clone().expect("the endpoint is described"),
             ports: spec.endpoint_spec.clone().expect("the endpoint is described").ports,
@@ -149,6 +150,7 @@ fn task() -> Task {
     Task {
         id: TaskId::from_u128(8),
         meta: meta(9),
+        owner: skep_model::Owner::Cluster,
         labels: labels(),
         spec: spec.task_template,
         service_id: ServiceId::from_u128(6),
@@ -188,6 +190,7 @@ fn network() -> Network {
     Network {
         id: NetworkId::from_u128(1),
         meta: meta(10),
+        owner: skep_model::Owner::Cluster,
         spec: NetworkSpec {
             name: "front".into(),
             labels: labels(),
@@ -230,8 +233,8 @@ fn objects() -> Vec<Object> {
         node().into(),
         service().into(),
         task().into(),
-        Secret { id: SecretId::from_u128(12), meta: meta(13), spec: secret }.into(),
-        Config { id: ConfigId::from_u128(14), meta: meta(15), spec: config }.into(),
+        Secret { meta: meta(13), ..Secret::new(SecretId::from_u128(12), skep_model::Owner::Cluster, secret) }.into(),
+        Config { meta: meta(15), ..Config::new(ConfigId::from_u128(14), skep_model::Owner::Cluster, config) }.into(),
         network().into(),
         NetworkAttachment {
             id: AttachmentId::from_u128(16),

@@ -41,7 +41,6 @@ pub mod service;
 mod sharing;
 
 // Fitting the project to a cluster.
-pub mod preflight;
 pub mod small_files;
 
 #[cfg(test)]

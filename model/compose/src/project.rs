@@ -21,7 +21,7 @@ use crate::service::{self, ComposeService};
 use crate::{cluster_volume, dependencies, routes, start_order, volume_policies};
 
 /// The definition of a stack.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ComposeProject {
     /// The name of the stack.
     pub name: String,
@@ -43,7 +43,7 @@ pub struct ComposeProject {
 }
 
 /// A network, secret, config or cluster volume.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct StackObject<T> {
     /// The object's name in the cluster, such as `shop_default`.
     pub name: String,
@@ -178,11 +178,6 @@ impl ComposeProject {
         Ok(enabled)
     }
 
-    /// Returns the names of the services in the cluster.
-    pub fn service_names(&self) -> Vec<String> {
-        self.services.iter().map(|service| service.name().to_owned()).collect()
-    }
-
     /// Keeps only the named services and their dependencies. Keeps all services if `names` is
     /// empty.
     pub fn select(&mut self, names: &[String]) -> anyhow::Result<()> {
@@ -243,10 +238,9 @@ impl ComposeProject {
         Ok(())
     }
 
-    /// Returns whether the Compose files define a service. `name` includes the prefix of the stack.
-    pub fn contains(&self, name: &str) -> bool {
-        let mut keys = self.disabled.keys().chain(self.services.iter().map(|service| &service.key));
-        keys.any(|key| scoped_service_name(&self.name, key) == name)
+    /// Returns the names in the cluster of the services that are in the files, but are not enabled or selected.
+    pub fn unselected(&self) -> impl Iterator<Item = String> {
+        self.disabled.keys().map(|key| scoped_service_name(&self.name, key))
     }
 }
 

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use skep_api_types::volume::VolumeCreate;
 use skep_model::SecretBytes;
-pub use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::container::VolumeOptions;
 use skep_model::name::scoped_service_name;
+pub use skep_model::owner::NAMESPACE_LABEL;
 
 use crate::document::YamlField;
 use crate::environment::ComposeEnvironment;

@@ -56,10 +56,10 @@ const UNSUPPORTED_KEYS: [(&str, &str); 30] = [
 const IGNORED_KEYS: [&str; 4] = ["attach", "develop", "expose", "profiles"];
 /// Label with the image name as written in the file. The image in the service spec can also contain
 /// a digest.
-pub const IMAGE_LABEL: &str = "com.docker.stack.image";
+const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// A service defined in a Compose file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ComposeService {
     /// The key of the service in the Compose file, without the prefix of the stack.
     pub key: String,
@@ -69,6 +69,8 @@ pub struct ComposeService {
     pub build: Option<BuildSection>,
     /// Whether the file sets `deploy.update_config.order`.
     pub has_update_order: bool,
+    /// Whether the service must run on this host, because it mounts files that other nodes do not get.
+    pub needs_host_files: bool,
     /// The service spec without secrets, configs and dependencies. Networks have names instead of
     /// IDs.
     pub spec: ServiceSpec,
@@ -188,6 +190,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         pull_policy,
         build,
         has_update_order: has_update_order(field),
+        needs_host_files: false,
         spec,
         secrets,
         configs,

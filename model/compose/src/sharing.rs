@@ -1,7 +1,7 @@
-//! Services that share the volumes or the network of another service, their *owner*: `volumes_from`
+//! Services that share the volumes or the network of another service, their *provider*: `volumes_from`
 //! and `network_mode: service:NAME`.
 //!
-//! The mounts of the owner are copied into the service's spec. Updates, rollbacks and the rules for
+//! The mounts of the provider are copied into the service's spec. Updates, rollbacks and the rules for
 //! local volumes then treat them like the service's own.
 
 use skep_model::TaskSpec;
@@ -17,7 +17,7 @@ use crate::scope::ComposeContext;
 /// An entry of `volumes_from`.
 #[derive(Clone, Debug)]
 pub(crate) struct VolumesFrom {
-    /// The key of the owner in the Compose file.
+    /// The key of the provider in the Compose file.
     service: String,
     is_read_only: bool,
 }
@@ -41,7 +41,7 @@ pub(crate) fn volumes_from(
     Ok(all)
 }
 
-/// Makes a service depend on its owners, and on the services in keys such as `pid: service:NAME`, as
+/// Makes a service depend on its providers, and on the services in keys such as `pid: service:NAME`, as
 /// Compose does.
 pub(crate) fn add_dependencies(
     depends_on: &mut Vec<ServiceDependency>,
@@ -49,14 +49,14 @@ pub(crate) fn add_dependencies(
     mode: Option<&NetworkMode>,
     field: &YamlField<'_>,
 ) {
-    let network_owner = if let Some(NetworkMode::Service(key)) = mode { Some(key) } else { None };
+    let network_provider = if let Some(NetworkMode::Service(key)) = mode { Some(key) } else { None };
     let service_in = |key| Some(field.keys().ok()?.text(key).ok()??.strip_prefix("service:")?.to_owned());
     let others: Vec<String> = ["ipc", "pid", "uts"].into_iter().filter_map(service_in).collect();
-    for owner in volumes_from.iter().map(|from| &from.service).chain(network_owner).chain(&others) {
-        match depends_on.iter_mut().find(|dependency| dependency.service == *owner) {
+    for provider in volumes_from.iter().map(|from| &from.service).chain(network_provider).chain(&others) {
+        match depends_on.iter_mut().find(|dependency| dependency.service == *provider) {
             Some(dependency) => dependency.is_required = true,
             None => depends_on.push(ServiceDependency {
-                service: owner.clone(),
+                service: provider.clone(),
                 condition: DependencyCondition::ServiceStarted,
                 is_required: true,
                 location: field.location(),
@@ -90,32 +90,36 @@ impl ComposeProject {
     fn inherit_mounts(&mut self, index: usize, is_shared: fn(&Mount) -> bool) {
         let (earlier, rest) = self.services.split_at_mut(index);
         let service = &mut rest[0];
-        // If several owners have a mount at the same path, the last one wins.
+        // If several providers have a mount at the same path, the last one wins.
         for from in service.volumes_from.clone().into_iter().rev() {
-            let Some(owner) = earlier.iter().find(|owner| owner.key == from.service) else { continue };
-            for mount in owner.mounts().iter().filter(|mount| is_shared(mount)) {
+            let Some(provider) = earlier.iter().find(|provider| provider.key == from.service) else { continue };
+            for mount in provider.mounts().iter().filter(|mount| is_shared(mount)) {
                 if service.spec.has_mount_at(&mount.target) {
                     continue;
                 }
                 let mut mount = mount.of_first_replica();
                 mount.read_only |= from.is_read_only;
                 if mount.kind == MountKind::Volume {
-                    // Only the owner's image fills a new volume.
+                    // Only the provider's image fills a new volume.
                     mount.volume_options.get_or_insert_default().no_copy = true;
                 }
-                service.local_binds.extend(owner.local_binds.iter().find(|bind| bind.target == mount.target).cloned());
+                service
+                    .local_binds
+                    .extend(provider.local_binds.iter().find(|bind| bind.target == mount.target).cloned());
                 service.task_mut().container.mounts.push(mount);
             }
         }
     }
 
-    /// Adds the placement constraints of each service to its owners. The cluster places an owner
+    /// Adds the placement constraints of each service to its providers. The cluster places a provider
     /// first, and must choose a node on which the other services can run, too.
     pub(crate) fn share_constraints(&mut self) {
         for index in (0..self.services.len()).rev() {
             let task = self.services[index].spec.task_template.clone();
-            for owner in self.services.iter_mut().filter(|other| task.owners().any(|name| name == other.name())) {
-                let constraints = &mut owner.task_mut().placement.constraints;
+            let needs_host_files = self.services[index].needs_host_files;
+            for provider in self.services.iter_mut().filter(|other| task.providers().any(|name| name == other.name())) {
+                provider.needs_host_files |= needs_host_files;
+                let constraints = &mut provider.task_mut().placement.constraints;
                 for constraint in &task.placement.constraints {
                     if !constraints.contains(constraint) {
                         constraints.push(constraint.clone());

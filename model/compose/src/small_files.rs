@@ -35,12 +35,21 @@ const HASH_LEN: usize = 16;
 pub struct BindMountContext {
     /// Whether this host is the only node.
     pub is_only_node: bool,
-    /// The ID of this host's node, to which services are constrained if they need local files.
-    /// `None` adds no constraints.
-    pub local_node: Option<String>,
+    /// Whether this host is a node on which services stay if they need its files.
+    pub is_on_node: bool,
     /// The writable bind mounts of the previous deployment, as service name and target path. Their
     /// files stay on this host, because they may contain data.
     pub previous_writable_binds: BTreeSet<(String, String)>,
+}
+
+/// The result of [`ComposeProject::distribute_files`].
+#[derive(Debug, Default)]
+pub struct Distribution {
+    /// The missing sources of bind mounts, which the caller must create as directories. Each has the name of its
+    /// service.
+    pub missing: Vec<(String, PathBuf)>,
+    /// The names of the services that need files of a host, each with a warning about that.
+    pub warnings: Vec<(String, String)>,
 }
 
 /// A bind-mounted file that is small enough to be distributed as a swarm config.
@@ -91,16 +100,15 @@ impl ComposeProject {
     }
 
     /// Replaces bind mounts of small files with swarm configs, unless this host is the only node.
-    /// Returns the missing sources of bind mounts, which the caller must create as directories.
-    pub fn distribute_files(&mut self, reader: &dyn FileReader, to: &BindMountContext) -> anyhow::Result<Vec<PathBuf>> {
-        let mut missing = Vec::new();
+    pub fn distribute_files(&mut self, reader: &dyn FileReader, to: &BindMountContext) -> anyhow::Result<Distribution> {
+        let mut result = Distribution::default();
         let mut services = std::mem::take(&mut self.services);
         for service in &mut services {
             let has_placement = service.has_placement();
             let mut remaining_bytes = CONFIG_LEN_MAX;
             for file in std::mem::take(&mut service.local_binds) {
                 file.check(reader)?;
-                let is_pinned = to.local_node.is_some() && (to.is_only_node || file.is_in_project || !has_placement);
+                let is_pinned = to.is_on_node && (to.is_only_node || file.is_in_project || !has_placement);
                 if !reader.exists(&file.source) {
                     ensure!(
                         file.creates_source || !(is_pinned || file.is_in_project),
@@ -108,11 +116,16 @@ impl ComposeProject {
                         file.location,
                         file.source.display()
                     );
-                    missing.extend(is_pinned.then(|| file.source.clone()));
+                    if is_pinned {
+                        result.missing.push((service.name().to_owned(), file.source.clone()));
+                    }
                 }
                 match read(reader, service, &file, &mut remaining_bytes, to) {
                     Ok(small) if !to.is_only_node => self.replace_mount(service, &file, small),
-                    Err(reason) if !to.is_only_node => self.keep_mount(service, &file, &reason, has_placement, to),
+                    Err(reason) if !to.is_only_node => {
+                        let warning = Self::keep_mount(service, &file, &reason, has_placement, to);
+                        result.warnings.push((service.name().to_owned(), warning));
+                    }
                     small => {
                         pin_to_local_node(service, &file, has_placement, to);
                         small.into_iter().for_each(|small| add_hash_label(service, &file, &small));
@@ -122,7 +135,7 @@ impl ComposeProject {
         }
         self.services = services;
         self.share_constraints();
-        Ok(missing)
+        Ok(result)
     }
 
     /// Replaces a bind mount with a swarm config that contains the mounted file.
@@ -139,29 +152,28 @@ impl ComposeProject {
         service.configs.push(SecretOrConfigMount { name, target: small.target });
     }
 
-    /// Handles a bind mount that cannot be replaced with swarm configs: warns that the service
+    /// Handles a bind mount that cannot be replaced with swarm configs. Returns a warning that the service
     /// depends on local files.
     fn keep_mount(
-        &mut self,
         service: &mut ComposeService,
         file: &LocalBindMount,
         reason: &anyhow::Error,
         has_placement: bool,
         to: &BindMountContext,
-    ) {
+    ) -> String {
         let (location, source, key) = (&file.location, file.source.display(), &service.key);
-        let warning = match (&to.local_node, file.is_in_project) {
-            (Some(_), true) => format!("{location}: service {key} can only run on this node, as {source} {reason:#}"),
-            (Some(_), false) if !has_placement => format!(
+        let warning = match (to.is_on_node, file.is_in_project) {
+            (true, true) => format!("{location}: service {key} can only run on this node, as {source} {reason:#}"),
+            (true, false) if !has_placement => format!(
                 "{location}: service {key} can only run on this node, as other nodes may not have {source}: if they \
                  have it, choose nodes with deploy.placement"
             ),
             _ => format!("{location}: every node that runs service {key} must have {source}"),
         };
-        self.warnings.push(warning);
         if file.is_in_project || !has_placement {
             pin_to_local_node(service, file, has_placement, to);
         }
+        warning
     }
 }
 
@@ -189,14 +201,9 @@ impl BindMountedFile {
     }
 }
 
-/// Constrains a service to this host, so that it stays here when nodes are added.
+/// Ties a service to this host, so that it stays here when nodes are added.
 fn pin_to_local_node(service: &mut ComposeService, file: &LocalBindMount, has_placement: bool, to: &BindMountContext) {
-    let Some(node) = &to.local_node else { return };
-    let constraint = format!("node.id=={node}");
-    let constraints = &mut service.task_mut().placement.constraints;
-    if (file.is_in_project || !has_placement) && !constraints.contains(&constraint) {
-        constraints.push(constraint);
-    }
+    service.needs_host_files |= to.is_on_node && (file.is_in_project || !has_placement);
 }
 
 /// Adds a label with the hash of a mounted file, so that a deployment restarts the service if the

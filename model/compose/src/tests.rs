@@ -6,7 +6,6 @@ use skep_api_types::service::Service;
 
 use crate::files::ComposeSources;
 use crate::host::{ComposeHost, MemoryFiles};
-use crate::preflight;
 use crate::project::ComposeProject;
 use crate::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
 use crate::small_files::BindMountContext;
@@ -221,7 +220,7 @@ fn container_name_refers_to_its_service() {
   vpn: {image: a, container_name: tunnel, volumes: ['/etc/vpn:/keys']}";
     let project = read(text, &[]).unwrap();
     let app = &project.services[1].spec.task_template;
-    assert_eq!(Vec::from_iter(app.owners()), ["shop_vpn", "shop_vpn"]);
+    assert_eq!(Vec::from_iter(app.providers()), ["shop_vpn", "shop_vpn"]);
     assert!(app.container.mounts[0].read_only);
 }
 
@@ -320,7 +319,7 @@ volumes: {keys: {}}";
     let [vpn, app] = [0, 1].map(|index| &project.services[index].spec.task_template);
     let mounts = app.container.mounts.iter().map(|mount| (mount.source.as_str(), mount.read_only));
     assert_eq!(Vec::from_iter(mounts), [("shop_keys", true), ("shop_vpn_state", true)]);
-    assert_eq!(Vec::from_iter(app.owners()), ["shop_vpn", "shop_vpn"]);
+    assert_eq!(Vec::from_iter(app.providers()), ["shop_vpn", "shop_vpn"]);
     assert_eq!(vpn.placement.constraints, ["node.role==worker"]);
 }
 
@@ -355,14 +354,13 @@ fn small_files_become_configs_if_other_nodes_need_them() {
     ];
     let host = ComposeHost::with_files(&site);
     let mut project = read_in(&host, &[]).unwrap();
-    let local_node = Some("n1".to_owned());
     let sources = Vec::from_iter(project.read_only_sources(&*host.files));
     assert!(sources.len() == 1 && sources[0].ends_with("conf.d"), "{sources:?}");
     project.mount_image(&sources[0], "uploaded", "files");
-    project
+    let distribution = project
         .distribute_files(
             &*host.files,
-            &BindMountContext { is_only_node: false, local_node: local_node.clone(), ..BindMountContext::default() },
+            &BindMountContext { is_only_node: false, is_on_node: true, ..BindMountContext::default() },
         )
         .unwrap();
     let web = &project.services[0];
@@ -373,8 +371,8 @@ fn small_files_become_configs_if_other_nodes_need_them() {
         web.mounts().iter().map(|mount| (mount.target.as_str(), format!("{:?}", mount.kind))).collect();
     let mounts: Vec<_> = mounts.iter().map(|(target, kind)| (*target, kind.as_str())).collect();
     assert_eq!(mounts, [("/etc/conf.d", "Image"), ("/data", "Bind"), ("/e", "Bind"), ("/x", "Bind")]);
-    assert_eq!(spec(&project, "web")["TaskTemplate"]["Placement"]["Constraints"], json!(["node.id==n1"]));
-    let warnings = project.warnings.join("\n");
+    assert!(web.needs_host_files);
+    let warnings = format!("{:?}", distribution.warnings);
     assert!(warnings.contains("volumes[2]: service web can only run on this node, as "), "{warnings}");
     assert!(warnings.contains("as other nodes may not have /srv/x"), "{warnings}");
 
@@ -382,7 +380,7 @@ fn small_files_become_configs_if_other_nodes_need_them() {
     project
         .distribute_files(
             &*host.files,
-            &BindMountContext { is_only_node: true, local_node, ..BindMountContext::default() },
+            &BindMountContext { is_only_node: true, is_on_node: true, ..BindMountContext::default() },
         )
         .unwrap();
     assert_eq!((project.services[0].mounts().len(), project.configs.len()), (5, 0), "one node has all files");
@@ -396,24 +394,23 @@ fn small_files_become_configs_if_other_nodes_need_them() {
 
 #[test]
 fn bind_mounts_pin_only_services_without_placement() {
-    let destination =
-        BindMountContext { is_only_node: false, local_node: Some("n1".to_owned()), ..BindMountContext::default() };
-    let check = |keys: &str, want: &Value, warning: &str| {
+    let destination = BindMountContext { is_only_node: false, is_on_node: true, ..BindMountContext::default() };
+    let check = |keys: &str, is_pinned: bool, warning: &str| {
         let mut project =
             read(&format!("services: {{web: {{image: a, volumes: ['/srv/x:/x'], {keys}}}}}"), &[]).unwrap();
-        project.distribute_files(&MemoryFiles::default(), &destination).unwrap();
-        assert_eq!(&spec(&project, "web")["TaskTemplate"]["Placement"]["Constraints"], want, "{keys}");
-        assert!(project.warnings[0].contains(warning), "{:?}", project.warnings);
+        let distribution = project.distribute_files(&MemoryFiles::default(), &destination).unwrap();
+        assert_eq!(project.services[0].needs_host_files, is_pinned, "{keys}");
+        assert!(distribution.warnings[0].1.contains(warning), "{distribution:?}");
     };
-    check("init: true", &json!(["node.id==n1"]), "can only run on this node");
+    check("init: true", true, "can only run on this node");
     let placed = "deploy: {placement: {constraints: [node.labels.nfs==1]}}";
-    check(placed, &json!(["node.labels.nfs==1"]), "every node that runs service web must have /srv/x");
-    check("deploy: {mode: global}", &Value::Null, "every node that runs service web must have /srv/x");
+    check(placed, false, "every node that runs service web must have /srv/x");
+    check("deploy: {mode: global}", false, "every node that runs service web must have /srv/x");
 }
 
 #[test]
 fn missing_source_of_a_bind_mount_is_only_created_on_request() {
-    let to = BindMountContext { is_only_node: true, local_node: Some("n1".to_owned()), ..BindMountContext::default() };
+    let to = BindMountContext { is_only_node: true, is_on_node: true, ..BindMountContext::default() };
     for (mount, is_created) in [
         ("'/missing:/x'", true),
         ("{type: bind, source: /missing, target: /x}", false),
@@ -421,8 +418,8 @@ fn missing_source_of_a_bind_mount_is_only_created_on_request() {
         ("{type: bind, source: /missing, target: /x, bind: {create_host_path: false}}", false),
     ] {
         let mut project = read(&format!("services: {{web: {{image: a, volumes: [{mount}]}}}}"), &[]).unwrap();
-        let created = project.distribute_files(&MemoryFiles::default(), &to).ok();
-        assert_eq!(created, is_created.then(|| vec!["/missing".into()]), "{mount}");
+        let created = project.distribute_files(&MemoryFiles::default(), &to).ok().map(|it| it.missing);
+        assert_eq!(created, is_created.then(|| vec![("shop_web".into(), "/missing".into())]), "{mount}");
     }
 }
 
@@ -451,60 +448,6 @@ fn merged_ports_with_different_protocols_are_both_published() {
   base: {image: a, profiles: [never], ports: [{published: 53, target: 53}]}
   dns: {extends: {service: base}, profiles: [dns], ports: [{published: 53, target: 53, protocol: udp}]}";
     assert_eq!(spec(&read(text, &["dns"]).unwrap(), "dns")["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2);
-}
-
-#[test]
-fn port_of_another_service_is_rejected_before_deployment() {
-    let project = read("services: {web: {image: a, ports: ['80:80']}}", &[]).unwrap();
-    for (stack, key, prune, is_allowed) in [
-        ("blog", "web", true, false),
-        ("shop", "web", false, true),
-        ("shop", "old", false, false),
-        ("shop", "old", true, true),
-    ] {
-        let mut other = Service::default();
-        other.spec.name = format!("{stack}_{key}");
-        other.spec.labels.insert(NAMESPACE_LABEL.into(), stack.into());
-        other.endpoint.ports = project.services[0].spec.ingress_ports().cloned().collect();
-        assert_eq!(preflight::check_ports(&project, &[other], prune).is_ok(), is_allowed, "{stack}_{key} {prune}");
-    }
-}
-
-#[test]
-fn platform_that_no_node_has_is_rejected_before_deployment() {
-    let project = read("services: {web: {image: a, platform: linux/arm64}}", &[]).unwrap();
-    for (os, architecture, is_allowed) in [("linux", "x86_64", false), ("linux", "aarch64", true), ("", "", true)] {
-        let mut node = Node::default();
-        node.description.platform.os = os.into();
-        node.description.platform.architecture = architecture.into();
-        assert_eq!(preflight::check_platforms(&project, &[node]).is_ok(), is_allowed, "{architecture}");
-    }
-}
-
-#[test]
-fn platform_error_lists_the_available_platforms() {
-    let project = read("services: {web: {image: a, platform: linux/arm64}}", &[]).unwrap();
-    let mut node = Node::default();
-    node.description.platform.os = "linux".into();
-    node.description.platform.architecture = "x86_64".into();
-    let error = preflight::check_platforms(&project, &[node.clone(), node]).unwrap_err().to_string();
-    assert!(error.contains("(available: linux/amd64)"), "{error}");
-}
-
-#[test]
-fn port_conflict_within_an_application_has_a_hint() {
-    let text = "services: {a: {image: a, ports: ['80:80']}, b: {image: a, ports: ['81:80'], depends_on: [a]}}";
-    let project = read(text, &[]).unwrap();
-    let move_port = |from: &str, to: usize| {
-        let mut other = Service::default();
-        other.spec.name = from.into();
-        other.spec.labels.insert(NAMESPACE_LABEL.into(), "shop".into());
-        other.endpoint.ports = project.services[to].spec.ingress_ports().cloned().collect();
-        preflight::check_ports(&project, &[other], false).map_err(|error| error.to_string())
-    };
-    assert_eq!(move_port("shop_a", 1), Ok(()));
-    assert!(move_port("shop_b", 0).unwrap_err().contains("skep service rm shop_b"));
-    assert!(move_port("shop_old", 0).unwrap_err().contains("--remove-orphans"));
 }
 
 #[test]

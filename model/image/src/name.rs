@@ -135,6 +135,13 @@ pub fn is_builtin(name: &str) -> bool {
     normalize(name).is_some_and(|name| Some(name) == normalize(WHOAMI))
 }
 
+/// Adds the tag `latest` to an image name without tag and digest.
+#[must_use]
+pub fn with_default_tag(image: &str) -> String {
+    let name = image.rsplit('/').next().unwrap_or(image);
+    if name.contains([':', '@']) { image.to_owned() } else { format!("{image}:latest") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,8 +6,8 @@ use skep_model::container::MountKind;
 use skep_model::node::{Evacuation, NodeRemoval};
 use skep_model::object::Record;
 use skep_model::{
-    Application, ApplicationId, CsiVolume, ManagedVolume, Network, NetworkAttachment, NetworkId, Node, NodeId,
-    NodeRole, Release, Service, ServiceId, Task, TaskState,
+    Application, CsiVolume, ManagedVolume, Network, NetworkAttachment, NetworkId, Node, NodeId, NodeRole, Owner,
+    Release, Service, ServiceId, Task, TaskState,
 };
 
 /// A key under which [`Table::find`](crate::Table::find) finds objects.
@@ -21,12 +21,13 @@ pub enum Key {
     Network(NetworkId),
     /// The service, attachment or unfinished task that has an address.
     Address(NetworkId, Ipv4Addr),
-    /// The releases of an application.
-    Application(ApplicationId),
-    /// The services of the application or stack with this name.
-    Stack(String),
+    /// The services, networks, secrets, configs, volumes, releases and deployers of an application. Removed
+    /// services and one-off containers count, too.
+    Owner(Owner),
+    /// The services that mount the local volume with this name.
+    Mounts(String),
     /// The services that share the network or the volumes of the service with this name.
-    Owner(String),
+    Provider(String),
     /// The nodes with a tunnel key that begins with these bytes.
     TunnelKey([u8; 16]),
     /// The nodes that have the manager role, or are still members of the Raft group.
@@ -66,6 +67,10 @@ fn those_that_apply<const N: usize>(keys: [(bool, Key); N]) -> impl Iterator<Ite
     keys.into_iter().filter_map(|(applies, key)| applies.then_some(key))
 }
 
+fn owner_key(owner: Owner) -> Option<Key> {
+    (owner != Owner::Cluster).then_some(Key::Owner(owner))
+}
+
 impl Indexed for Task {
     fn keys(&self) -> Vec<Key> {
         let has_ended = self.status.state.is_terminal();
@@ -90,9 +95,10 @@ impl Indexed for Service {
         let mut keys: Vec<_> = vips.map(|vip| Key::Address(vip.network, vip.address)).collect();
         keys.extend(spec.task_template.networks.iter().filter_map(|it| it.target.parse().ok()).map(Key::Network));
         keys.extend(those_that_apply([(self.removed, Key::Leaving), (!spec.routes.is_empty(), Key::Routes)]));
+        keys.extend(owner_key(self.owner));
         if !self.removed {
-            keys.extend(spec.application().map(|name| Key::Stack(name.to_owned())));
-            keys.extend(spec.task_template.owners().map(|name| Key::Owner(name.to_owned())));
+            keys.extend(spec.named_volumes().into_keys().map(Key::Mounts));
+            keys.extend(spec.task_template.providers().map(|name| Key::Provider(name.to_owned())));
             keys.extend(those_that_apply([
                 (spec.ingress_ports().next().is_some(), Key::Ingress),
                 (!self.endpoint.ports.is_empty(), Key::Ports),
@@ -123,7 +129,9 @@ impl Indexed for Node {
 
 impl Indexed for Network {
     fn keys(&self) -> Vec<Key> {
-        those_that_apply([(self.spec.ingress, Key::Ingress), (!self.is_encrypted(), Key::Unencrypted)]).collect()
+        those_that_apply([(self.spec.ingress, Key::Ingress), (!self.is_encrypted(), Key::Unencrypted)])
+            .chain(owner_key(self.owner))
+            .collect()
     }
 }
 
@@ -135,26 +143,44 @@ impl Indexed for NetworkAttachment {
 
 impl Indexed for CsiVolume {
     fn keys(&self) -> Vec<Key> {
-        self.publish_status.iter().map(|status| Key::Node(status.node)).collect()
+        self.publish_status.iter().map(|status| Key::Node(status.node)).chain(owner_key(self.owner)).collect()
     }
 }
 
 impl Indexed for ManagedVolume {
     fn keys(&self) -> Vec<Key> {
-        self.copies.iter().map(|copy| Key::Node(copy.node)).collect()
+        self.copies.iter().map(|copy| Key::Node(copy.node)).chain(self.owner.and_then(owner_key)).collect()
     }
 }
 
 impl Indexed for Application {
     fn keys(&self) -> Vec<Key> {
-        let is_changing = self.removed || self.rollout.is_some() || !self.probations.is_empty();
+        let is_changing = self.removal.is_some() || self.rollout.is_some() || !self.probations.is_empty();
         those_that_apply([(is_changing, Key::Changing)]).collect()
     }
 }
 
 impl Indexed for Release {
     fn keys(&self) -> Vec<Key> {
-        vec![Key::Application(self.application)]
+        vec![Key::Owner(Owner::Application(self.application))]
+    }
+}
+
+impl Indexed for skep_model::Secret {
+    fn keys(&self) -> Vec<Key> {
+        Vec::from_iter(owner_key(self.owner))
+    }
+}
+
+impl Indexed for skep_model::Config {
+    fn keys(&self) -> Vec<Key> {
+        Vec::from_iter(owner_key(self.owner))
+    }
+}
+
+impl Indexed for skep_model::User {
+    fn keys(&self) -> Vec<Key> {
+        self.applications.iter().map(|&id| Key::Owner(Owner::Application(id))).collect()
     }
 }
 
@@ -162,8 +188,5 @@ impl Indexed for skep_model::AlertReceiver {}
 impl Indexed for skep_model::BackupTarget {}
 impl Indexed for skep_model::Certificate {}
 impl Indexed for skep_model::Cluster {}
-impl Indexed for skep_model::Config {}
 impl Indexed for skep_model::Operation {}
 impl Indexed for skep_model::RouteSettings {}
-impl Indexed for skep_model::Secret {}
-impl Indexed for skep_model::User {}

@@ -3,6 +3,8 @@
 //! The state consists of maps whose copies share memory, so copying them costs almost nothing.
 //! Snapshots and slow readers work on such a copy and do not block writes.
 
+use skep_model::owner::Trust;
+use skep_model::{Application, Owner, Service};
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -205,7 +207,34 @@ impl Tables {
             Action::Update(_) | Action::Delete(..) => None,
         });
         let Some(newest) = created.max_by_key(ObjectKey::since) else { return Ok(()) };
-        self.require_version(newest.since(), &format!("a {}", newest.kind().to_lowercase()))
+        self.require_version(newest.since(), &format!("a {}", newest.kind()))
+    }
+
+    /// Returns the application that an owner stands for.
+    #[must_use]
+    pub fn application(&self, owner: Owner) -> Option<&Arc<Application>> {
+        match owner {
+            Owner::Application(id) => self.applications.get(id),
+            Owner::Cluster => None,
+        }
+    }
+
+    /// Returns the name of the application that an owner stands for.
+    #[must_use]
+    pub fn application_name(&self, owner: Owner) -> Option<&str> {
+        self.application(owner).map(|application| application.name.as_str())
+    }
+
+    #[must_use]
+    pub fn is_confined(&self, owner: Owner) -> bool {
+        self.application(owner).is_some_and(|application| application.trust == Trust::Confined)
+    }
+
+    /// Returns the service that a release or another service of `owner` means by this name. A name never leads to
+    /// the service of another owner.
+    #[must_use]
+    pub fn service_of(&self, owner: Owner, name: &str) -> Option<&Arc<Service>> {
+        self.services.by_name(name).filter(|service| service.owner == owner)
     }
 
     /// Returns the tasks of a service, in the order of their IDs.
@@ -333,6 +362,8 @@ mod tests {
         Secret {
             id: SecretId::from_u128(id),
             meta: Meta::default(),
+            owner: Owner::Cluster,
+            series: String::new(),
             spec: SecretSpec { name: name.into(), ..SecretSpec::default() },
         }
     }

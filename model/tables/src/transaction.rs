@@ -27,6 +27,16 @@ pub enum Action {
     Delete(ObjectKey, u64),
 }
 
+impl Action {
+    #[must_use]
+    pub fn key(&self) -> ObjectKey {
+        match self {
+            Self::Create(object) | Self::Update(object) => object.key(),
+            Self::Delete(key, _) => *key,
+        }
+    }
+}
+
 impl Transaction {
     #[must_use]
     pub fn new(at: Timestamp) -> Self {
@@ -68,6 +78,22 @@ pub enum TransactionError {
     Unreadable(String),
     #[error(transparent)]
     UpgradeNeeded(#[from] UpgradeNeeded),
+    /// The leader has not proposed the transaction, because it breaks a rule of the cluster.
+    #[error("{0}")]
+    Forbidden(String),
+}
+
+impl TransactionError {
+    /// Returns whether the cause may be another transaction that came first.
+    #[must_use]
+    pub const fn is_conflict(&self) -> bool {
+        match self {
+            Self::Stale { .. } | Self::Missing(_) | Self::Exists(_) | Self::NameTaken { .. } | Self::Forbidden(_) => {
+                true
+            }
+            Self::TooLarge(_) | Self::Unreadable(_) | Self::UpgradeNeeded(_) => false,
+        }
+    }
 }
 
 /// The state of an object before and after a transaction.

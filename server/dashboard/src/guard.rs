@@ -100,11 +100,11 @@ pub(crate) struct Visitor {
 
 impl Visitor {
     /// Returns whether to offer changes to an application. The API decides whether they are allowed.
-    pub(crate) fn may_change(&self, application: Option<&str>) -> bool {
+    pub(crate) fn may_change(&self, tables: &Tables, owner: Option<skep_model::Owner>) -> bool {
         match &self.caller.identity {
             Identity::Root => true,
             Identity::User(user) => {
-                user.spec.role == Role::Admin || application.is_some_and(|name| user.spec.may_change(name))
+                skep_manager_core::access::check_change(tables, user, owner.unwrap_or_default(), "").is_ok()
             }
         }
     }

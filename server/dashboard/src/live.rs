@@ -37,7 +37,8 @@ impl Follower {
         let start = Instant::now();
         while start.elapsed() < HEARTBEAT_INTERVAL {
             let snapshot = self.shared.snapshot().await?;
-            let html = snapshot.render(&self.page, self.visitor.may_change(self.page.application(&snapshot.tables)))?;
+            let html = snapshot
+                .render(&self.page, self.visitor.may_change(&snapshot.tables, self.page.owner(&snapshot.tables)))?;
             if std::mem::replace(&mut self.sent, html.clone()) != html {
                 return Ok(Event::default().data(html.replace('\r', "")));
             }

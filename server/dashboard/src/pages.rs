@@ -65,11 +65,11 @@ impl Page {
         }
     }
 
-    /// Returns the application that the actions of this page change.
-    pub(crate) fn application<'a>(&'a self, tables: &'a Tables) -> Option<&'a str> {
+    /// Returns the owner whose objects the actions of this page change.
+    pub(crate) fn owner(&self, tables: &Tables) -> Option<skep_model::Owner> {
         match self {
-            Self::Application(name) => Some(name),
-            Self::Service(name) => tables.services.by_name(name)?.spec.application(),
+            Self::Application(name) => Some(tables.applications.by_name(name)?.owner()),
+            Self::Service(name) => Some(tables.services.by_name(name)?.owner),
             _ => None,
         }
     }
@@ -165,7 +165,7 @@ impl<'a> Frame<'a> {
 
 pub(crate) async fn show(state: State, Extension(visitor): Extension<Visitor>, uri: Uri) -> Result<Response, Failure> {
     let (page, snapshot) = (Page::at(uri.path()), state.snapshot().await?);
-    let may_change = visitor.may_change(page.application(&snapshot.tables));
+    let may_change = visitor.may_change(&snapshot.tables, page.owner(&snapshot.tables));
     let (content, (title, section)) = (snapshot.render(&page, may_change)?, page.place());
     let tools = page.tools(&snapshot.tables, may_change).unwrap_or_default();
     let frame = Frame { live: Some(uri.path()), tools, ..Frame::new(&visitor, title, section, &content) };

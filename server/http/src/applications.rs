@@ -1,7 +1,15 @@
 //! Endpoints for applications and their releases.
 
+pub(crate) mod access;
 mod differences;
 
+use skep_image_spec::name::with_default_tag;
+use skep_manager_core::applications::{HostFiles, LocalTag, ServiceRequest};
+use skep_model::container::MountKind;
+use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::user::Role;
+use skep_raft_store::Key;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -17,7 +25,6 @@ use skep_manager_core::applications::{Deployment, Preview, Readiness, RolloutOpt
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{socket_warning, waiting_reason};
-use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::user::Principal;
 use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
 use skep_raft_store::Tables;
@@ -25,9 +32,6 @@ use skep_raft_store::Tables;
 use crate::json::{JsonBody, normalize_service, parse};
 use crate::query::{Query, is_on};
 use crate::{ApiError, Caller, State, networks, routes, services, volumes};
-
-/// The label with the name of a service's image in its Compose file.
-const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// The query of the operations that return differences.
 #[derive(Default, Deserialize)]
@@ -49,13 +53,30 @@ fn now() -> Timestamp {
 }
 
 fn find<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Application>, ApiError> {
-    let not_found = || ApiError::not_found(format!("application {name} has no releases: 'skep up' creates the first"));
+    let not_found = || ApiError::not_found(format!("application {name} does not exist: 'skep up' creates it"));
     tables.applications.by_name(name).ok_or_else(not_found)
 }
 
-pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Json<api::Application>, ApiError> {
+pub(super) async fn inspect(
+    state: State,
+    caller: Caller,
+    Path(name): Path<String>,
+) -> Result<Json<api::Application>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    Ok(Json(describe_application(&tables, find(&tables, &name)?)))
+    let application = find(&tables, &name)?;
+    let mut described = describe_application(&tables, application);
+    if caller.may_see_details(&tables, application.owner()) {
+        let key = || Key::Owner(application.owner());
+        described.objects.extend(tables.secrets.find(key()).map(|it| format!("secret {}", it.spec.name)));
+        described.objects.extend(tables.configs.find(key()).map(|it| format!("config {}", it.spec.name)));
+        described.objects.extend(tables.networks.find(key()).map(|it| format!("network {}", it.spec.name)));
+    }
+    described.volumes = applications::volumes_of(&tables, application);
+    let mounts = applications::services_of(&tables, application).flat_map(|service| service.spec.named_volumes());
+    for (name, _) in mounts.filter(|(_, mount)| !mount.is_declared_volume()) {
+        described.volumes.remove(&name);
+    }
+    Ok(Json(described))
 }
 
 /// Returns an application with its releases and the progress of its services.
@@ -85,22 +106,18 @@ pub fn describe_application(tables: &Tables, application: &Application) -> api::
         is_rolling_out: application.rollout.is_some(),
         releases: applications::releases(tables, application).into_iter().map(|found| describe(found)).collect(),
         services,
+        is_removing: application.removal.is_some(),
+        ..api::Application::default()
     }
 }
 
 fn describe(release: &Release) -> api::Release {
-    let image = |service: &ApplicationService| api::ReleaseImage {
-        name: service.spec.labels.get(IMAGE_LABEL).cloned().unwrap_or_default(),
-        pinned: service.spec.task_template.container.image.clone(),
-        build_digest: service.build_digest.clone(),
-    };
     api::Release {
         number: release.number,
         created_at: release.meta.created_at,
         origin: release.origin.clone(),
         reason: release.reason.clone(),
         state: release.state.clone(),
-        images: release.spec.services.iter().map(image).collect(),
     }
 }
 
@@ -108,48 +125,127 @@ fn options(api::RolloutOptions { origin, timeout, no_rollback }: api::RolloutOpt
     RolloutOptions { origin, timeout, no_rollback }
 }
 
-/// Converts a request, and checks it against this host: its networks, and the ports of its programs.
+fn local_tag(state: &State, tag: &str) -> LocalTag {
+    LocalTag { tagged_at: state.engine.images().get(tag).map_or(Timestamp::NEVER, |image| image.tagged_at) }
+}
+
+/// Returns the image that a deployment would keep for a tag.
+fn kept_image(
+    state: &State,
+    tables: &Tables,
+    name: &str,
+    trust: bool,
+    tag: &str,
+    build_digest: Option<&str>,
+) -> Option<String> {
+    let application = tables.applications.by_name(name)?;
+    let kept = applications::kept_image(tables, application, trust, tag, build_digest, local_tag(state, tag))?;
+    Some(kept.spec.task_template.container.image.clone())
+}
+
+pub(super) async fn kept_images(
+    state: State,
+    Path(name): Path<String>,
+    body: JsonBody,
+) -> Result<Json<BTreeMap<String, String>>, ApiError> {
+    let api::ImageQuery { images, trust } = parse(&body)?;
+    let tables = state.swarm.manager().await?.read().await?;
+    let find = |(tag, digest): (String, Option<String>)| {
+        let image = kept_image(&state, &tables, &name, trust, &tag, digest.as_deref())?;
+        Some((tag, image))
+    };
+    Ok(Json(images.into_iter().filter_map(find).collect()))
+}
+
+/// Converts a request, and adds what only this host knows: its images, volumes and files. Also checks it against
+/// the host's networks, and the ports of its programs.
 async fn read_deployment(
     state: &State,
+    caller: &Caller,
     tables: &Tables,
     name: String,
     body: &JsonBody,
 ) -> Result<Deployment, ApiError> {
     let request: api::DeployRequest = parse(body)?;
-    let running: Vec<&ServiceSpec> = applications::services_of(tables, &name).map(|service| &service.spec).collect();
-    let mut spec = ApplicationSpec::default();
-    for api::ServiceRequest { spec: mut service, build_digest, registry_auth } in request.services {
-        Credentials::from_header(registry_auth.expose()).map_err(ApiError::bad_request)?;
-        normalize_service(&mut service)?;
-        crate::setting_labels::apply_to_service(&mut service)?;
-        service.name_anonymous_volumes(&[]).map_err(ApiError::bad_request)?;
-        services::check_ports(state, &service, &running)?;
-        services::platforms::restrict(state, tables, &mut service).await;
-        Arc::make_mut(&mut service.task_template).container.registry_auth = registry_auth;
-        spec.services.push(ApplicationService { spec: service, build_digest });
+    let running = tables.applications.by_name(&name).into_iter().flat_map(|it| applications::services_of(tables, it));
+    let running: Vec<&ServiceSpec> = running.map(|service| &service.spec).collect();
+    let mut services = Vec::new();
+    for service in request.services {
+        let mut spec = service.spec;
+        let automatic_order = service.automatic_order.unwrap_or(spec.update_config.is_none());
+        Credentials::from_header(service.registry_auth.expose()).map_err(ApiError::bad_request)?;
+        normalize_service(&mut spec)?;
+        crate::setting_labels::apply_to_service(&mut spec)?;
+        spec.labels.insert(NAMESPACE_LABEL.to_owned(), name.clone());
+        spec.name_anonymous_volumes(&[]).map_err(ApiError::bad_request)?;
+        services::check_ports(state, &spec, &running)?;
+
+        // The leader decides again whether the image stays. The platforms must be those of the same image.
+        let tag = with_default_tag(&spec.task_template.container.image);
+        let kept = kept_image(state, tables, &name, request.trust, &tag, service.build_digest.as_deref());
+        let kept = kept.filter(|_| !service.refresh_image);
+        let keeps_image = kept.is_some().then(|| local_tag(state, &tag));
+        match kept {
+            Some(image) => Arc::make_mut(&mut spec.task_template).container.image = image,
+            None => drop(services::pin_image(state, &mut spec).await?),
+        }
+        services::platforms::restrict(state, tables, &mut spec).await;
+        let container = &mut Arc::make_mut(&mut spec.task_template).container;
+        container.registry_auth = service.registry_auth;
+        if keeps_image.is_some() {
+            container.image = tag;
+        }
+        let (build_digest, needs_host_files) = (service.build_digest, service.needs_host_files);
+        services.push(ServiceRequest { spec, build_digest, keeps_image, automatic_order, needs_host_files });
     }
+
+    let mut networks = Vec::new();
     for network in request.networks {
         if state.engine.networks().list().iter().any(|local| local.name == network.name)
             && tables.networks.by_name(&network.name).is_none()
         {
             return Err(ApiError::conflict(format!("network with name {} already exists on this host", network.name)));
         }
-        spec.networks.push(networks::create::overlay_spec(state, network)?);
+        networks.push(networks::create::overlay_spec(state, network)?);
     }
-    spec.volumes = request.volumes.into_iter().map(volumes::cluster::spec).collect();
+
+    // This node may not have reported a new volume yet.
+    let mut external_volumes = request.external_volumes;
+    external_volumes.retain(|name| state.engine.volumes().get(name).is_err());
+    let mut host_files = HostFiles::default();
+    if request.has_host_files && caller.role() == Role::Admin {
+        host_files.node = Some(state.swarm.manager().await?.node());
+        host_files.filled_directories =
+            filled_directories(running.into_iter().chain(services.iter().map(|it| &it.spec)));
+    }
+
     let secret =
         |PayloadSpec { name, labels, data, templating }| SecretSpec { name, labels, data, templating, driver: None };
     let config = |PayloadSpec { name, labels, data, templating }| ConfigSpec { name, labels, data, templating };
     Ok(Deployment {
         application: name,
-        spec,
+        services,
+        unselected: request.unselected,
+        remove_orphans: request.remove_orphans,
+        networks,
+        volumes: request.volumes.into_iter().map(volumes::cluster::spec).collect(),
         secrets: request.secrets.into_iter().map(secret).collect(),
         configs: request.configs.into_iter().map(config).collect(),
-        removed: request.removed,
+        external_volumes,
+        host_files,
+        keep_registry_auth: request.keep_registry_auth,
         based_on: request.based_on,
         force: request.force,
+        trust: request.trust,
         options: options(request.options),
     })
+}
+
+/// Returns the sources of bind mounts that are directories with files on this host.
+fn filled_directories<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> BTreeSet<String> {
+    let binds = specs.flat_map(|spec| &spec.task_template.container.mounts).filter(|it| it.kind == MountKind::Bind);
+    let has_files = |dir: &String| std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    binds.map(|mount| mount.source.clone()).filter(has_files).collect()
 }
 
 /// Returns the version and the name of each secret that a service's tasks or routes use.
@@ -166,9 +262,11 @@ fn preview(
     deployment: &Deployment,
     values: Values,
 ) -> Result<(Preview, api::Changes), ApiError> {
-    let preview = applications::preview(tables, caller.principal(), deployment.clone(), now())?;
-    let mut warnings = routes::port_warnings(tables, node, &deployment.spec);
-    for wanted in &deployment.spec.networks {
+    let preview = applications::preview(tables, caller.principal(), deployment, now())?;
+    let mut warnings = routes::port_warnings(tables, node, &preview.after);
+    warnings.extend(preview.notes.warnings.iter().cloned());
+    warnings.extend(access::trust_warnings(tables, &preview.tables));
+    for wanted in &deployment.networks {
         let differs = |found: &NetworkSpec| NetworkSpec { labels: wanted.labels.clone(), ..found.clone() } != *wanted;
         if tables.networks.by_name(&wanted.name).is_some_and(|found| differs(&found.spec)) {
             let (name, application) = (&wanted.name, &deployment.application);
@@ -188,12 +286,13 @@ fn preview(
         warnings.extend(service.spec.warnings());
         warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(tables, &service.spec));
     }
-    let deployed = applications::services_of(&preview.tables, &deployment.application);
-    warnings.extend(deployed.filter_map(|service| socket_warning(&preview.tables, &service.spec)));
+    let deployed = applications::services_of(&preview.tables, &preview.application);
+    warnings.extend(deployed.filter_map(|service| socket_warning(&preview.tables, service.owner, &service.spec)));
     warnings.sort();
     warnings.dedup();
     let services = differences::compare(&preview.before, &preview.after, values);
-    let changes = api::Changes { release: 0, is_new: preview.is_needed, services, warnings };
+    let kept_files = preview.notes.kept_files.clone();
+    let changes = api::Changes { release: 0, is_new: preview.is_needed, services, warnings, kept_files };
     Ok((preview, changes))
 }
 
@@ -206,7 +305,7 @@ pub(super) async fn plan(
 ) -> Result<Json<api::Changes>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let mut deployment = read_deployment(&state, &tables, name, &body).await?;
+    let mut deployment = read_deployment(&state, &caller, &tables, name, &body).await?;
     // A plan is also useful while another release is being deployed.
     deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
     let (preview, mut changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
@@ -236,7 +335,7 @@ pub(super) async fn deploy(
 ) -> Result<Json<api::Changes>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let mut deployment = Box::new(read_deployment(&state, &tables, name.clone(), &body).await?);
+    let mut deployment = Box::new(read_deployment(&state, &caller, &tables, name.clone(), &body).await?);
     sign(&mut deployment.options.origin, &caller);
     let (_, changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
     let outcome = if changes.is_new {
@@ -270,11 +369,12 @@ pub(super) async fn roll_back(
     sign(&mut options.origin, &caller);
     let command = Command::RollBackApplication { name: name.clone(), to: request.to, options };
     let outcome = manager.execute(caller.principal(), command).await?;
-    let tables = manager.read().await?;
+    let (earlier, tables) = (tables, manager.read().await?);
     let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
     let release = created_release(&tables, outcome).ok_or_else(removed)?;
     let services = differences::compare(&before.unwrap_or_default(), &release.spec, query.values());
-    Ok(Json(api::Changes { release: release.number, is_new: true, services, warnings: Vec::new() }))
+    let warnings = access::trust_warnings(&earlier, &tables);
+    Ok(Json(api::Changes { release: release.number, is_new: true, services, warnings, ..api::Changes::default() }))
 }
 
 #[derive(Deserialize)]
@@ -302,9 +402,21 @@ pub(super) async fn diff(
     Ok(Json(api::Changes { release: to, services, ..api::Changes::default() }))
 }
 
-pub(super) async fn remove(state: State, caller: Caller, Path(name): Path<String>) -> Result<(), ApiError> {
-    let manager = state.swarm.manager().await?;
-    find(&*manager.read().await?, &name)?;
-    manager.execute(caller.principal(), Command::RemoveApplication { name }).await?;
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub(super) struct RemoveQuery {
+    /// The volumes of the application to delete on all nodes, separated by commas. Their backups stay.
+    volumes: String,
+}
+
+pub(super) async fn remove(
+    state: State,
+    caller: Caller,
+    Path(name): Path<String>,
+    Query(query): Query<RemoveQuery>,
+) -> Result<(), ApiError> {
+    let volumes = query.volumes.split_terminator(',').map(str::to_owned).collect();
+    state.swarm.manager().await?.execute(caller.principal(), Command::RemoveApplication { name, volumes }).await?;
     Ok(())
 }

@@ -294,11 +294,7 @@ async fn read_options(
     (options.tags, options.hosts) = lists(uri)?;
     for tag in &options.tags {
         skep_images::normalize_new_tag(tag).map_err(ApiError::bad_request)?;
-        if !images.may_tag(tag) {
-            return Err(ApiError::forbidden(format!(
-                "a deployer's image must be named APPLICATION-NAME, and {tag} is not: remove 'image' from the service"
-            )));
-        }
+        images.claim(state, tag).await?;
     }
     let rights = images.for_build();
     rights.check_options(&options).map_err(ApiError::forbidden)?;

@@ -123,6 +123,7 @@ impl From<ControlError> for ApiError {
     fn from(error: ControlError) -> Self {
         let status = match error.reason {
             ControlErrorKind::Invalid => StatusCode::BAD_REQUEST,
+            ControlErrorKind::NeedsTrust => StatusCode::PRECONDITION_REQUIRED,
             ControlErrorKind::Forbidden => StatusCode::FORBIDDEN,
             ControlErrorKind::NotFound => StatusCode::NOT_FOUND,
             ControlErrorKind::Conflict | ControlErrorKind::TemporarilyInUse => StatusCode::CONFLICT,

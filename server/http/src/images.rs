@@ -227,10 +227,18 @@ pub(super) async fn load(
     request: Request,
 ) -> Result<Response, ApiError> {
     let (engine, platforms) = (state.engine.clone(), platforms(&query)?);
-    let rights = ImageRights::of(&state, &caller).await?;
-    let load =
-        move |archive: &mut dyn std::io::Read| engine.images().load(archive, &platforms, &|tag| rights.may_tag(tag));
+    let rights = std::sync::Arc::new(ImageRights::of(&state, &caller).await?);
+    let (sender, tags) = std::sync::mpsc::channel();
+    let may_tag = {
+        let rights = rights.clone();
+        move |tag: &str| rights.may_tag(tag) && sender.send(tag.to_owned()).is_ok()
+    };
+    let load = move |archive: &mut dyn std::io::Read| engine.images().load(archive, &platforms, &may_tag);
     let loaded = read_body(request.into_body(), load).await;
+    let tags: Vec<String> = tags.try_iter().collect();
+    for tag in tags {
+        rights.claim(&state, &tag).await?;
+    }
     let messages: Vec<_> = match loaded.map_err(ApiError::internal)? {
         Ok(messages) => messages.iter().map(|text| Progress::output(format!("{text}\n"))).collect(),
         Err(error) => vec![Progress::failure(with_causes(&error))],

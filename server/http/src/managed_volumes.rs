@@ -51,7 +51,7 @@ fn describe(tables: &Tables, catalog: &Catalog<'_>, name: &str) -> api::ManagedV
     let policies = policies(tables, volume).into_iter();
     api::ManagedVolume {
         name: name.to_owned(),
-        application: volume.application().unwrap_or_default().to_owned(),
+        application: volume.owner.and_then(|owner| tables.application_name(owner)).unwrap_or_default().to_owned(),
         is_exclusive,
         services: services.clone(),
         labels: volume.labels.clone(),
@@ -72,7 +72,9 @@ pub(super) async fn list(state: State) -> Result<Json<api::ManagedVolumeList>, A
 pub fn describe_volumes(tables: &Tables) -> api::ManagedVolumeList {
     let catalog = Catalog::new(tables);
     let reported = tables.nodes.iter().flat_map(|node| &node.description.volumes).filter(|it| !it.has_device);
-    let names: BTreeSet<&String> = reported.map(|it| &it.name).chain(catalog.iter().map(|it| &it.name)).collect();
+    // Other records only reserve a name for its owner.
+    let recorded = catalog.iter().filter(|it| !it.copies.is_empty() || !it.backups.is_empty());
+    let names: BTreeSet<&String> = reported.map(|it| &it.name).chain(recorded.map(|it| &it.name)).collect();
     api::ManagedVolumeList { volumes: names.into_iter().map(|name| describe(tables, &catalog, name)).collect() }
 }
 

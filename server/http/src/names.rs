@@ -7,7 +7,6 @@ use std::sync::Arc;
 use axum::Json;
 use serde::Deserialize;
 use skep_api_types::commands::{Resolution, ResolvedService, TaskContainer};
-use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::name::scoped_service_name;
 use skep_model::task::Slot;
 use skep_model::{NodeState, Service, Task, TaskState};
@@ -45,7 +44,7 @@ pub(super) async fn resolve(state: State, Query(query): Query<ResolveQuery>) -> 
     let (short, replica) = split_replica(name);
     let service = find(&tables, application, short).map(|service| describe(&tables, service, replica));
     let is_unknown = service.is_none() && container.is_none();
-    let similar = tables.services.iter().filter(|service| is_unknown && short_name(service) == Some(short));
+    let similar = tables.services.iter().filter(|service| is_unknown && short_name(&tables, service) == Some(short));
     let similar = similar.map(|service| format!("{}{}", service.spec.name, &name[short.len()..])).collect();
     Ok(Json(Resolution { service, similar }))
 }
@@ -65,20 +64,18 @@ pub(crate) fn split_replica(name: &str) -> (&str, Option<u64>) {
     split.unwrap_or((name, None))
 }
 
-/// Returns the application of a service, unless the service was removed.
-pub(crate) fn application_of(service: &Service) -> Option<&str> {
-    service.spec.labels.get(NAMESPACE_LABEL).filter(|_| !service.removed).map(String::as_str)
-}
-
 /// Returns the name that a service has in its Compose file.
-pub(crate) fn short_name(service: &Service) -> Option<&str> {
-    service.spec.name.strip_prefix(application_of(service)?)?.strip_prefix('_')
+pub(crate) fn short_name<'a>(tables: &Tables, service: &'a Service) -> Option<&'a str> {
+    let application =
+        tables.application_name(service.owner).filter(|_| !service.removed && service.one_off.is_none())?;
+    service.spec.name.strip_prefix(application)?.strip_prefix('_')
 }
 
 /// Finds a service of `application` by its short name, or else any service by its full name.
 pub(crate) fn find<'a>(tables: &'a Tables, application: &str, name: &str) -> Option<&'a Arc<Service>> {
-    let own = tables.services.by_name(&scoped_service_name(application, name));
-    own.filter(|service| application_of(service) == Some(application)).or_else(|| tables.services.by_name(name))
+    let owner = tables.applications.by_name(application).map(|application| application.owner());
+    let own = owner.and_then(|owner| tables.service_of(owner, &scoped_service_name(application, name)));
+    own.or_else(|| tables.services.by_name(name))
 }
 
 fn describe(tables: &Tables, service: &Service, replica: Option<u64>) -> ResolvedService {

@@ -9,6 +9,7 @@ use skep_api_types::application::RotateRequest;
 use skep_api_types::payload::Payload;
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::{ControlError, ControlErrorKind};
+use skep_model::owner::requested_application;
 use skep_model::{Config, ConfigSpec, Secret, SecretSpec};
 use skep_raft_store::Table;
 
@@ -116,7 +117,12 @@ pub(super) async fn create_secret(
 ) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: SecretSpec = parse(&body)?;
     let name = spec.name.clone();
-    let result = state.swarm.manager().await?.execute(caller.principal(), Command::CreateSecret { spec }).await;
+    let result = state
+        .swarm
+        .manager()
+        .await?
+        .execute(caller.principal(), Command::CreateSecret { application: requested_application(&spec.labels), spec })
+        .await;
     let id = created(result.map_err(|error| docker_error(error, "secret", &name))?);
     Ok((StatusCode::CREATED, Json(CreatedObject { id })))
 }
@@ -186,7 +192,12 @@ pub(super) async fn create_config(
 ) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: ConfigSpec = parse(&body)?;
     let name = spec.name.clone();
-    let result = state.swarm.manager().await?.execute(caller.principal(), Command::CreateConfig { spec }).await;
+    let result = state
+        .swarm
+        .manager()
+        .await?
+        .execute(caller.principal(), Command::CreateConfig { application: requested_application(&spec.labels), spec })
+        .await;
     let id = created(result.map_err(|error| docker_error(error, "config", &name))?);
     Ok((StatusCode::CREATED, Json(CreatedObject { id })))
 }

@@ -61,7 +61,10 @@ pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> 
 /// Returns facts about services that are no problems now, but may explain one.
 fn service_notes<'a>(tables: &Tables, services: impl Iterator<Item = &'a Arc<Service>>) -> Vec<String> {
     let notes = services.filter(|service| !service.removed && service.one_off.is_none()).flat_map(|service| {
-        [problems::interruption_note(tables, service, now()), problems::socket_warning(tables, &service.spec)]
+        [
+            problems::interruption_note(tables, service, now()),
+            problems::socket_warning(tables, service.owner, &service.spec),
+        ]
     });
     skep_model::list::shortened(notes.flatten())
 }
@@ -117,8 +120,9 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
         });
     }
     // A Compose file often has a service with the name of the application.
-    let is_application = services_of(tables, name).next().is_some() || tables.applications.by_name(name).is_some();
-    if let Some(service) = names::find(tables, &query.application, name).filter(|_| !is_application) {
+    let application =
+        tables.applications.by_name(name).filter(|it| it.current > 0 || services_of(tables, it).next().is_some());
+    if let Some(service) = names::find(tables, &query.application, name).filter(|_| application.is_none()) {
         let problems = of_services(&all, |name| name == service.spec.name);
         return Ok(Explanation {
             summary: describe_service(tables, service),
@@ -130,18 +134,19 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
                 .collect(),
             totals: None,
         });
-    } else if is_application {
-        return Ok(of_application(tables, &all, name));
+    } else if let Some(application) = application {
+        return Ok(of_application(tables, &all, application));
     } else if let Ok(node) = nodes::find(tables, &query.subject) {
         let problems = all.into_iter().filter(|problem| problem.node == node.display_name()).collect();
         return Ok(Explanation { summary: describe_node(tables, node), problems, ..Explanation::default() });
     }
     let services = || tables.services.iter().filter(|service| !service.removed);
-    let matching: Vec<_> = services().filter(|service| names::short_name(service) == Some(name)).collect();
+    let matching: Vec<_> = services().filter(|service| names::short_name(tables, service) == Some(name)).collect();
     if let [only] = matching[..] {
         return select(tables, all, &ProblemQuery { subject: only.spec.name.clone(), ..ProblemQuery::default() });
     }
-    let known = services().flat_map(|it| [Some(it.spec.name.as_str()), names::short_name(it), it.spec.application()]);
+    let known = services()
+        .flat_map(|it| [Some(it.spec.name.as_str()), names::short_name(tables, it), tables.application_name(it.owner)]);
     let known = known.flatten().chain(tables.nodes.iter().map(|node| node.description.hostname.as_str()));
     Err(ApiError::not_found(match matching.first() {
         Some(first) => format!("several services have the name {name}: use a full name, such as {}", first.spec.name),
@@ -170,11 +175,13 @@ fn describe_node(tables: &Tables, node: &Node) -> String {
     format!("node {name} is {state}, has the availability {availability}, and has {tasks}")
 }
 
-fn of_application(tables: &Tables, all: &[Problem], name: &str) -> Explanation {
-    let is_own = |service: &str| tables.services.by_name(service).is_some_and(|it| it.spec.application() == Some(name));
+fn of_application(tables: &Tables, all: &[Problem], application: &skep_model::Application) -> Explanation {
+    let name = &application.name;
+    let is_own = |service: &str| tables.service_of(application.owner(), service).is_some();
     let mut problems = of_services(all, is_own);
-    let mut summary = format!("application {name} has {}", counted(services_of(tables, name).count(), "service"));
-    if let Some(application) = tables.applications.by_name(name) {
+    let mut summary =
+        format!("application {name} has {}", counted(services_of(tables, application).count(), "service"));
+    if application.current > 0 {
         summary += &format!(", at release {}", application.current);
         let newest = applications::releases(tables, application).pop().filter(|it| it.number != application.current);
         if let Some((number, ReleaseState::Failed(failure))) = newest.map(|release| (release.number, &release.state))
@@ -185,7 +192,7 @@ fn of_application(tables: &Tables, all: &[Problem], name: &str) -> Explanation {
             problems.push(Problem { cause: format!("release {number} was rolled back: {}", then.cause), ..then });
         }
     }
-    let mut notes = service_notes(tables, services_of(tables, name));
-    notes.extend(services_of(tables, name).flat_map(|service| autoscaling::explain(service, now())));
+    let mut notes = service_notes(tables, services_of(tables, application));
+    notes.extend(services_of(tables, application).flat_map(|service| autoscaling::explain(service, now())));
     Explanation { summary, problems, notes, totals: None }
 }

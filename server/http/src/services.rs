@@ -5,6 +5,8 @@ pub(crate) mod platforms;
 pub(crate) mod state;
 pub(crate) mod warnings;
 
+use crate::applications::access::trust_warnings;
+use skep_model::owner::requested_application;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::Arc;
 
@@ -84,22 +86,9 @@ fn set_registry_auth(spec: &mut ServiceSpec, auth: SecretBytes) {
     Arc::make_mut(&mut spec.task_template).container.registry_auth = auth;
 }
 
-/// Returns the registry credentials of `old`, unless the image of `new` is in another registry,
-/// which must not see them.
-fn inherited_auth(old: &ServiceSpec, new: &ServiceSpec) -> SecretBytes {
-    let registry = |spec: &ServiceSpec| {
-        let name = skep_images::normalize(spec.task_template.container.image.split('@').next()?)?;
-        Some(name.split('/').next()?.to_owned())
-    };
-    match registry(old) == registry(new) {
-        true => old.task_template.container.registry_auth.clone(),
-        false => SecretBytes::default(),
-    }
-}
-
 /// Adds the digest to the names of images that only this host has. All nodes then use exactly these
 /// images, and fetch them from each other. Returns a warning that says so for the container's image.
-async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<Option<String>, ApiError> {
+pub(super) async fn pin_image(state: &State, spec: &mut ServiceSpec) -> Result<Option<String>, ApiError> {
     for index in 0..spec.task_template.container.mounts.len() {
         let mount = &spec.task_template.container.mounts[index];
         if mount.kind == MountKind::Image && state.engine.images().is_unpublished(&mount.source) {
@@ -159,7 +148,7 @@ async fn follow_local_tags(
 fn image_chosen_at(tables: &Tables, service: &Service) -> Timestamp {
     let image = &service.spec.task_template.container.image;
     let replaced = tables.tasks_of_service(service.id).filter(|task| task.spec.container.image != *image);
-    let application = service.spec.application().and_then(|name| tables.applications.by_name(name));
+    let application = tables.application(service.owner);
     let releases =
         application.into_iter().flat_map(|application| skep_manager_core::applications::releases(tables, application));
     let times = replaced.map(|task| task.meta.created_at).chain(releases.map(|release| release.meta.created_at));
@@ -231,9 +220,13 @@ pub(super) async fn create(
     warnings.extend(warnings::for_spec(&state, &spec, None));
     let tables = state.swarm.manager().await?.stale_view();
     warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&tables, &spec));
-    warnings.extend(skep_manager_core::problems::socket_warning(&tables, &spec));
+    let application = requested_application(&spec.labels);
+    let owner = application.as_ref().and_then(|name| tables.applications.by_name(name)).map(|it| it.owner());
+    warnings.extend(skep_manager_core::problems::socket_warning(&tables, owner.unwrap_or_default(), &spec));
     platforms::restrict(&state, &tables, &mut spec).await;
-    let outcome = state.swarm.manager().await?.execute(caller.principal(), Command::CreateService { spec }).await?;
+    let outcome =
+        state.swarm.manager().await?.execute(caller.principal(), Command::CreateService { application, spec }).await?;
+    warnings.extend(trust_warnings(&tables, &*state.swarm.manager().await?.read().await?));
     Ok((axum::http::StatusCode::CREATED, Json(api::CreateResponse { id: created(outcome), warnings })))
 }
 
@@ -387,9 +380,11 @@ pub(super) async fn update(
                     )));
                 }
             };
-            let inherited = inherited_auth(auth_source, &spec);
-            let auth = if provided.is_empty() { inherited } else { provided };
-            set_registry_auth(&mut spec, auth);
+            let has_auth = !provided.is_empty();
+            set_registry_auth(&mut spec, provided);
+            if !has_auth {
+                spec.keep_registry_auth(auth_source);
+            }
             check_ports(&state, &spec, &[&before.spec])?;
             let is_forced = spec.task_template.force_update != before.spec.task_template.force_update;
             if is_forced && !parse_flag("keepImage", &query.keep_image)? {
@@ -408,6 +403,7 @@ pub(super) async fn update(
         other => return Err(ApiError::bad_request(format!("unknown rollback={other}: use previous"))),
     };
     manager.execute(caller.principal(), Command::UpdateService { id, version: version.version, change }).await?;
+    warnings.extend(trust_warnings(&tables, &*manager.read().await?));
     Ok(Json(api::UpdateResponse { warnings }))
 }
 
@@ -466,22 +462,12 @@ mod tests {
         ];
         for request in requests {
             let spec = parse_service(request.as_bytes()).unwrap();
-            let service = Service {
-                id: skep_model::ServiceId::from_u128(1),
-                meta: skep_model::Meta::default(),
-                spec: spec.clone(),
-                previous_spec: None,
-                endpoint: skep_model::service::Endpoint::default(),
-                update_status: None,
-                job_status: None,
-                removed: false,
-                awaits_dependencies: false,
-                stopped: false,
-                schedule_status: skep_model::schedule::ScheduleStatus::default(),
-                one_off: None,
-                moving: std::collections::BTreeSet::new(),
-                scaling: skep_model::scaling::ScalingStatus::default(),
-            };
+            let service = Service::new(
+                skep_model::ServiceId::from_u128(1),
+                skep_model::Owner::Cluster,
+                spec.clone(),
+                Timestamp::NEVER,
+            );
             let mut described = describe(&service);
             let returned = |described: &api::Service| parse_service(&serde_json::to_vec(&described.spec).unwrap());
             assert_eq!(returned(&described).unwrap(), spec);

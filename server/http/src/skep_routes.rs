@@ -44,16 +44,23 @@ routes! {
     delete "/alerts/{name}" => alerts::remove [];
     /// Sends a test message from this manager.
     post "/alerts/{name}/test" => alerts::test [];
+    /// Lists the applications, with what they may do.
+    get "/applications" => applications::access::list [returns: Vec<api::application::Access>];
     /// Returns an application with its releases and the progress of its services.
     get "/applications/{name}" => applications::inspect [returns: api::application::Application];
     /// Removes an application.
-    delete "/applications/{name}" => applications::remove [];
+    delete "/applications/{name}" => applications::remove [query: applications::RemoveQuery];
+    /// Makes an application trusted or confined, and grants it domains and ports.
+    post "/applications/{name}/access" => applications::access::update [body: api::application::AccessRequest];
     /// Creates a release, unless nothing has changed. The cluster then rolls it out.
     post "/applications/{name}/deploy" => applications::deploy
         [query: applications::ValuesQuery, body: api::application::DeployRequest, returns: api::application::Changes];
     /// Compares two releases.
     get "/applications/{name}/diff" => applications::diff
         [query: applications::DiffQuery, returns: api::application::Changes];
+    /// Returns the images of releases that a deployment would keep.
+    post "/applications/{name}/images" => applications::kept_images
+        [body: api::application::ImageQuery, returns: std::collections::BTreeMap<String, String>];
     /// Returns the changes that a deployment would make, and whether its tasks fit.
     post "/applications/{name}/plan" => applications::plan
         [query: applications::ValuesQuery, body: api::application::DeployRequest, returns: api::application::Changes];

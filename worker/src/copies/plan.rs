@@ -1,5 +1,6 @@
 //! Decides how the node's copies of volumes must change to match the leader's orders.
 
+use skep_engine::LocalVolume;
 use std::collections::BTreeMap;
 
 use skep_engine::CopyInventory;
@@ -41,7 +42,9 @@ pub(super) fn next_change(
     let is_new = order.is_unconfirmed && !is_aside && !is_deleted;
     let state_of = |copy| orders.iter().find(|other| other.id == copy).map(|other| other.state);
     let volume = inventory.volumes.iter().find(|volume| volume.name == *name);
-    let may_assign = is_new && volume.is_some_and(|it| !it.has_device() && it.copy.and_then(state_of).is_none());
+    // A volume that mounts a device is no copy, but it is deleted like one.
+    let is_suitable = |it: &LocalVolume| !it.has_device() || order.state == CopyState::Deleted;
+    let may_assign = is_new && volume.is_some_and(|it| is_suitable(it) && it.copy.and_then(state_of).is_none());
     match order.state {
         CopyState::Current | CopyState::Outdated | CopyState::Deleted if may_assign => Ok(Some(Change::Assign)),
         CopyState::Deleted => Ok((is_aside || !is_deleted).then_some(Change::Delete)),
@@ -88,7 +91,6 @@ pub(super) fn reports(
 #[cfg(test)]
 mod tests {
     use CopyState::{Current, Deleted, Incomplete, Outdated};
-    use skep_engine::LocalVolume;
 
     use super::*;
 

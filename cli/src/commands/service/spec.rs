@@ -19,7 +19,6 @@ use super::routes;
 use super::schedule::ScheduleArgs;
 use crate::client::{Client, escape, read_json};
 use crate::commands::command_line::CommandLine;
-use crate::commands::image::with_default_tag;
 use crate::commands::values::{
     HealthArgs, environment, fields, file_lines, mount, name_of, nanos, parse_enum, replace, size, size_or_unlimited,
     to_map, words,
@@ -28,6 +27,7 @@ use crate::converge::WaitArgs;
 use crate::credentials::DockerCliConfig;
 use crate::output::{has_warned_about, print_warning};
 use crate::pipes::full_body;
+use skep_image_spec::name::with_default_tag;
 
 #[derive(clap::Args)]
 pub(crate) struct ServiceCreateArgs {

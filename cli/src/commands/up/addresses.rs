@@ -12,9 +12,9 @@ use skep_model::port::{PortConfig, Protocol, PublishMode};
 use tokio::signal::unix::Signal;
 
 use crate::client::Client;
+use crate::commands::deployment::services;
 use crate::commands::releases::short_name;
 use crate::commands::route::{self, ROUTES_PATH};
-use crate::commands::stack::services;
 use crate::output::{print_aligned, print_note, print_warning, socket};
 
 /// Ports of well-known programs that do not speak HTTP.

@@ -191,10 +191,15 @@ async fn remove_one(
 /// Makes the cluster delete copies, and waits until the nodes that are ready have done so.
 pub(crate) async fn delete_copies(client: &Client, request: &RemoveRequest) -> anyhow::Result<()> {
     client.update("/skep/v1/volume-removals", request).await?;
+    await_deletion(client, &request.volumes).await
+}
+
+/// Waits until the nodes that are ready have deleted the copies of these volumes that they were told to.
+pub(crate) async fn await_deletion(client: &Client, names: &[String]) -> anyhow::Result<()> {
     let start = Instant::now();
     loop {
         let ManagedVolumeList { mut volumes, .. } = client.get(VOLUMES_PATH).await?;
-        volumes.retain(|volume| request.volumes.contains(&volume.name));
+        volumes.retain(|volume| names.contains(&volume.name));
         let left = |is_ready: bool| {
             let deleted = volumes.iter().flat_map(|volume| volume.copies_in(CopyState::Deleted));
             node_names(deleted.filter(|copy| copy.node_state != "removed" && copy.is_on_ready_node() == is_ready))

@@ -1,28 +1,35 @@
 //! Predicts the effect of a deployment, with the code that would carry it out.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use skep_model::application::ApplicationSpec;
 use skep_model::user::Principal;
-use skep_model::{ReleaseId, Timestamp};
+use skep_model::{Application, ReleaseId, Timestamp};
 use skep_tables::Tables;
 
-use super::deployment::{Deployment, deploy};
-use super::{services, services_of};
+use super::deployment::deploy;
+use super::request::{Deployment, Notes};
+use super::services;
+use crate::access::Rights;
+use crate::draft::Draft;
 use crate::orchestrator::forecast::{ServiceForecast, forecast};
 use crate::outcome::ControlError;
+use crate::releases::services_of;
+use crate::routes;
 
 /// The cluster as it would be right after a deployment.
 #[derive(Debug)]
 pub struct Preview {
-    /// Whether the deployment would create a release.
+    /// Whether the deployment would change anything.
     pub is_needed: bool,
     /// The application's services before the deployment.
     pub before: ApplicationSpec,
     pub after: ApplicationSpec,
+    pub notes: Notes,
     /// The cluster state after the deployment.
     pub tables: Tables,
-    application: String,
+    pub application: Arc<Application>,
     now: Timestamp,
 }
 
@@ -30,20 +37,29 @@ pub struct Preview {
 pub fn preview(
     tables: &Tables,
     principal: Principal,
-    deployment: Deployment,
+    deployment: &Deployment,
     now: Timestamp,
 ) -> Result<Preview, ControlError> {
-    let application = deployment.application.clone();
-    crate::access::check_declared(tables, principal, &deployment)?;
-    let transaction = deploy(tables, ReleaseId::random(), deployment, now)?;
-    if let Principal::User(user) = principal {
-        crate::access::check(tables, user, &transaction)?;
-    }
-    crate::routes::check(tables, &transaction)?;
-    let (is_needed, before) = (!transaction.is_empty(), services::snapshot(tables, &application, &[]));
-    let mut tables = tables.clone();
-    tables.apply_to_copy(transaction)?;
-    Ok(Preview { is_needed, before, after: services::snapshot(&tables, &application, &[]), tables, application, now })
+    let rights = Rights::of(tables, principal, now)?;
+    let (mut draft, mut notes) = (Draft::new(tables, now), Notes::default());
+    deploy(&mut draft, &rights, ReleaseId::random(), deployment, &mut notes)?;
+    let transaction = rights.finish(draft)?;
+    routes::check(tables, &transaction)?;
+
+    let is_needed = !transaction.is_empty();
+    let mut after = tables.clone();
+    after.apply_to_copy(transaction)?;
+    let name = &deployment.application;
+    let application = after.applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
+    Ok(Preview {
+        is_needed,
+        before: services::snapshot(tables, application, &[]),
+        after: services::snapshot(&after, application, &[]),
+        notes,
+        application: application.clone(),
+        tables: after,
+        now,
+    })
 }
 
 impl Preview {

@@ -9,8 +9,9 @@ use skep_model::task::Slot;
 use skep_model::{Application, NodeState, Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
-use super::{release, services};
+use super::services;
 use crate::orchestrator::{CRASHES_MAX, readiness};
+use crate::releases::release;
 
 /// Two crashes suffice if both tasks ran for this long, because a third may not fit into the period.
 const LONG_RUN: Duration = Duration::from_secs(60);
@@ -30,7 +31,7 @@ pub(super) fn find_crash(
     probation: &Probation,
     now: Timestamp,
 ) -> Option<Crash> {
-    let changed = probation.services.iter().filter_map(|name| tables.services.by_name(name));
+    let changed = probation.services.iter().filter_map(|name| tables.service_of(application.owner(), name));
     let mut crashes = changed.filter_map(|service| crash_of(tables, service, probation, now));
     crashes.find(|crash| has_released_version(tables, application, probation, &crash.service))
 }
@@ -72,7 +73,7 @@ fn crash_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now:
 fn dependencies_up_since(tables: &Tables, service: &Service) -> Option<Timestamp> {
     let mut since = Timestamp::NEVER;
     let dependencies =
-        service.spec.depends_on.iter().filter_map(|dependency| tables.services.by_name(&dependency.service));
+        service.spec.depends_on.iter().filter_map(|dependency| tables.service_of(service.owner, &dependency.service));
     for other in dependencies.filter(|other| !other.spec.mode.is_job()) {
         let live = || tables.tasks_of_service(other.id).filter(|task| task.is_runnable());
         let up_since = |task: &Arc<Task>| {
@@ -93,7 +94,7 @@ fn dependencies_up_since(tables: &Tables, service: &Service) -> Option<Timestamp
 fn has_released_version(tables: &Tables, application: &Application, probation: &Probation, service: &Service) -> bool {
     let template = |spec: &ApplicationSpec| Some(spec.service(&service.spec.name)?.spec.task_template.clone());
     let released = release(tables, application, probation.release).and_then(|release| template(&release.spec));
-    released == template(&services::snapshot(tables, &application.name, &[]))
+    released == template(&services::snapshot(tables, application, &[]))
 }
 
 /// Returns the state to restore after a crash. If a later release has changed other services, they stay as
@@ -110,7 +111,7 @@ pub(super) fn state_to_restore(
     }
     let earlier = fallback.spec.service(&crash.service.spec.name)?;
     let current = release(tables, application, application.current)?;
-    let mut spec = services::snapshot(tables, &application.name, &[&current.spec]);
+    let mut spec = services::snapshot(tables, application, &[&current.spec]);
     spec.services.iter_mut().find(|service| service.spec.name == earlier.spec.name)?.clone_from(earlier);
     Some(Fallback { release: application.current, spec: Arc::new(spec) })
 }

@@ -1,55 +1,109 @@
 //! Removes an application: first its services and releases, then the objects that its tasks needed.
+//!
+//! The application itself stays while it has volumes or deployers. A later deployment then finds them again.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use skep_model::anonymous_volumes::NAMESPACE_LABEL;
-use skep_model::{Application, ObjectKey};
-use skep_tables::{Tables, Transaction};
+use skep_model::application::Removal;
+use skep_model::owner::Trust;
+use skep_model::{Application, ManagedVolumeId, ObjectKey};
+use skep_tables::{Key, Tables, Transaction};
 
-use super::{application_name, releases, services_of};
 use crate::draft::Draft;
-use crate::objects::{network, payload, service};
-use crate::outcome::{ControlError, Outcome};
+use crate::managed_volumes::commands::delete_volume;
+use crate::objects::{csi_volume, network, payload, service};
+use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::releases::{releases, services_of};
+use crate::{confinement, ownership};
 
-/// Removes the services and releases of an application, and marks it for [`finish`].
-pub(crate) fn start(tables: &Tables, transaction: &mut Transaction, name: &str) -> Result<Outcome, ControlError> {
+/// Removes the services and releases of an application, and marks it for [`finish`]. `volumes` are the names of
+/// the volumes to delete, too.
+pub(crate) fn start(
+    tables: &Tables,
+    tx: &mut Transaction,
+    name: &str,
+    volumes: BTreeSet<String>,
+) -> Result<Outcome, ControlError> {
     let application = tables.applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
-    for found in services_of(tables, &application.name) {
-        service::remove(tables, transaction, found.id)?;
+    let owner = application.owner();
+    for volume in &volumes {
+        if !volumes_of(tables, application).contains(volume) {
+            return Err(ControlError::invalid(format!("volume {volume} is not part of application {name}")));
+        }
+        let mut users = tables.services.find(Key::Mounts(volume.clone()));
+        if let Some(other) = users.find(|other| other.owner != owner) {
+            let message = format!("volume {volume} is in use by service {}: remove that first", other.spec.name);
+            return Err(ControlError::new(ControlErrorKind::Conflict, message));
+        }
+    }
+
+    for found in tables.services.find(Key::Owner(owner)).filter(|found| !found.removed) {
+        service::remove(tables, tx, found.id)?;
     }
     for release in releases(tables, application) {
-        transaction.delete(ObjectKey::Release(release.id), release.meta.version);
+        tx.delete(ObjectKey::Release(release.id), release.meta.version);
     }
-    transaction.update(Application {
+    tx.update(Application {
+        current: 0,
         rollout: None,
-        removed: true,
         probations: Vec::new(),
+        removal: Some(Removal { volumes }),
         ..Application::clone(application)
     });
     Ok(Outcome::Done)
 }
 
-/// Deletes a removed application once its tasks have stopped. Also deletes its networks, secrets
-/// and configs, unless something else uses them.
-pub(super) fn finish(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
+/// Returns the names of an application's volumes that exist on a node or in a storage system.
+#[must_use]
+pub fn volumes_of(tables: &Tables, application: &Application) -> BTreeSet<String> {
+    let key = || Key::Owner(application.owner());
+    let managed = tables.managed_volumes.find(key()).filter(|volume| {
+        // A volume that mounts a device has no copies.
+        let is_reported = || tables.nodes.iter().any(|node| node.description.volume(&volume.name).is_some());
+        !volume.copies.is_empty() || is_reported()
+    });
+    let csi = tables.csi_volumes.find(key()).map(|volume| volume.spec.name.clone());
+    managed.map(|volume| volume.name.clone()).chain(csi).collect()
+}
+
+/// Ends a removal once the tasks have stopped. Deletes the networks, secrets and configs that nothing else uses.
+pub(super) fn finish(draft: &mut Draft<'_>, application: &Application, removal: &Removal) -> Result<(), ControlError> {
+    let mut finished = Application { removal: None, ..application.clone() };
     let tables = draft.tables().clone();
-    let name = &application.name;
-    // If `docker stack deploy` has created services in the meantime, the objects now belong to them.
-    if services_of(&tables, name).next().is_none() {
-        if tables.services.iter().any(|service| application_name(service) == Some(name)) {
-            return Ok(());
+    let key = || Key::Owner(application.owner());
+    // If `docker stack deploy` has created services in the meantime, they need the objects.
+    if services_of(&tables, application).next().is_some() {
+        return draft.put(finished);
+    }
+    if tables.services.has(key()) {
+        return Ok(());
+    }
+
+    // Ignore errors: they mean that an object is in use, or is gone. The client reports what is left.
+    for name in &removal.volumes {
+        if let Some(found) = tables.csi_volumes.by_name(name).filter(|found| found.owner == application.owner()) {
+            drop(draft.change(|tables, tx| csi_volume::remove(tables, tx, found.id, false)));
         }
-        let is_own = |labels: &BTreeMap<String, String>| labels.get(NAMESPACE_LABEL) == Some(name);
-        // Ignore errors: they mean that an object is in use.
-        for found in tables.secrets.iter().filter(|found| is_own(&found.spec.labels)) {
-            drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, found.id, false)));
-        }
-        for found in tables.configs.iter().filter(|found| is_own(&found.spec.labels)) {
-            drop(draft.change(|tables, tx| payload::remove_config(tables, tx, found.id, false)));
-        }
-        for found in tables.networks.iter().filter(|found| is_own(&found.spec.labels)) {
-            drop(draft.change(|tables, tx| network::remove(tables, tx, found.id)));
+        if tables.managed_volumes.get(ManagedVolumeId::of(name)).is_some_and(|it| it.owner == Some(application.owner()))
+        {
+            drop(delete_volume(draft, name));
         }
     }
-    draft.delete(ObjectKey::Application(application.id))
+    for found in tables.secrets.find(key()) {
+        drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, found.id, false)));
+    }
+    for found in tables.configs.find(key()) {
+        drop(draft.change(|tables, tx| payload::remove_config(tables, tx, found.id, false)));
+    }
+    for found in tables.networks.find(key()) {
+        drop(draft.change(|tables, tx| network::remove(tables, tx, found.id)));
+    }
+
+    if !ownership::is_in_use(draft.tables(), application) {
+        return draft.delete(ObjectKey::Application(application.id));
+    }
+    if confinement::reason_for_trust(draft.tables(), application).is_none() {
+        finished.trust = Trust::Confined;
+    }
+    draft.put(finished)
 }

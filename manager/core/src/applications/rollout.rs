@@ -2,6 +2,7 @@
 //! rollout times out, the application returns to its last good release. It also does so if a service
 //! keeps crashing during the probation that follows.
 
+use crate::confinement;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,10 +15,13 @@ use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::deployment::return_to;
-use super::{probation, release, removal, services_of};
+use super::probation;
+use super::removal;
 use crate::draft::Draft;
 use crate::orchestrator::readiness::{self, Readiness, ServiceProgress};
 use crate::outcome::ControlError;
+use crate::releases::release;
+use crate::releases::services_of;
 use crate::wakeup::NextWakeup;
 use crate::{alert_events, problems, routes};
 
@@ -33,7 +37,7 @@ const PROBATIONS_MAX: usize = 4;
 #[must_use]
 pub fn progress(tables: &Tables, application: &Application, now: Timestamp) -> Vec<(Arc<Service>, ServiceProgress)> {
     let assess = |service: &Arc<Service>| readiness::assess(tables, service, now, application.meta.spec_version);
-    services_of(tables, &application.name).map(|service| (service.clone(), assess(service))).collect()
+    services_of(tables, application).map(|service| (service.clone(), assess(service))).collect()
 }
 
 /// Takes the next step of each rollout and removal. All connected nodes have applied the state of the
@@ -41,14 +45,14 @@ pub fn progress(tables: &Tables, application: &Application, now: Timestamp) -> V
 pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextWakeup) {
     let (mut draft, mut wakeup) = (Draft::new(tables, now), NextWakeup::default());
     for application in tables.applications.find(Key::Changing) {
-        if application.removed
-            && let Err(error) = removal::finish(&mut draft, application)
+        if let Some(removal) = &application.removal
+            && let Err(error) = removal::finish(&mut draft, application, removal)
         {
             tracing::error!(application.name, error = with_causes(&error), "cannot remove an application");
         }
         let mut attempt = draft.clone();
         let step = match &application.rollout {
-            Some(rollout) => match result(tables, application, rollout, (routed, now), &mut wakeup) {
+            Some(rollout) => match result(tables, application, rollout, routed, now, &mut wakeup) {
                 Some(result) => end(&mut attempt, application, rollout, result),
                 None => continue,
             },
@@ -59,7 +63,7 @@ pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextW
             Err(error) => tracing::error!(application.name, error = with_causes(&error), "cannot end a rollout"),
         }
     }
-    (draft.finish(), wakeup)
+    (draft.transaction(), wakeup)
 }
 
 /// The result of a rollout.
@@ -75,10 +79,11 @@ fn result(
     tables: &Tables,
     application: &Application,
     rollout: &Rollout,
-    (routed, now): (u64, Timestamp),
+    routed: u64,
+    now: Timestamp,
     wakeup: &mut NextWakeup,
 ) -> Option<RolloutResult> {
-    if let Some(name) = rollout.services.iter().find(|name| tables.services.by_name(name).is_none()) {
+    if let Some(name) = rollout.services.iter().find(|name| tables.service_of(application.owner(), name).is_none()) {
         return Some(RolloutResult::Cancelled(name.clone()));
     }
     let mut all = progress(tables, application, now);
@@ -179,8 +184,8 @@ fn end(
         }
         RolloutResult::Failed(mut failure) => {
             if let Some(fallback) = rollout.fallback.as_ref().filter(|_| rollout.undoes.is_none()) {
-                start_rollback(draft, &mut ended, (number, &mut failure), fallback, rollout.timeout);
-                announce_rollback(draft, &ended, (number, &failure), fallback.release)?;
+                start_rollback(draft, &mut ended, number, &mut failure, fallback, rollout.timeout);
+                announce_rollback(draft, &ended, number, &failure, fallback.release)?;
             }
             Some(failure)
         }
@@ -216,12 +221,17 @@ fn record_result(
 fn start_rollback(
     draft: &mut Draft<'_>,
     application: &mut Application,
-    (number, failure): (u64, &mut ReleaseFailure),
+    number: u64,
+    failure: &mut ReleaseFailure,
     fallback: &Fallback,
     timeout: Nanos,
 ) {
     let mut attempt = draft.clone();
-    match return_to(&mut attempt, application, &fallback.spec) {
+    let returned = return_to(&mut attempt, application, &fallback.spec).and_then(|services| {
+        confinement::check(attempt.base(), &attempt.transaction()).map_err(ControlError::forbidden)?;
+        Ok(services)
+    });
+    match returned {
         Ok(services) => {
             *draft = attempt;
             application.current = fallback.release;
@@ -241,7 +251,8 @@ fn start_rollback(
 fn announce_rollback(
     draft: &mut Draft<'_>,
     application: &Application,
-    (number, failure): (u64, &ReleaseFailure),
+    number: u64,
+    failure: &ReleaseFailure,
     to: u64,
 ) -> Result<(), ControlError> {
     let event = problems::releases::rollback(application, number, to, failure);
@@ -284,9 +295,9 @@ fn check_probations(
             let mut failure = failure(tables, &crash.service, crash.cause.clone(), Some(&crash.task), now);
             let restored = probation::state_to_restore(tables, application, on_probation, &crash);
             if let Some((restored, fallback)) = restored.zip(on_probation.fallback.as_ref()) {
-                start_rollback(draft, &mut checked, (number, &mut failure), &restored, TIMEOUT_DEFAULT);
+                start_rollback(draft, &mut checked, number, &mut failure, &restored, TIMEOUT_DEFAULT);
                 failure.late_rollback_to = Some(fallback.release);
-                announce_rollback(draft, application, (number, &failure), fallback.release)?;
+                announce_rollback(draft, application, number, &failure, fallback.release)?;
             }
             record_result(draft, application, number, Some(failure))?;
             return draft.put(checked);

@@ -9,11 +9,13 @@ use skep_model::port::PortConfig;
 use skep_model::{CsiVolumeId, NetworkId, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState};
 use skep_tables::Tables;
 
-use super::{application_name, services_of};
 use crate::draft::Draft;
 use crate::objects::service::ServiceChange;
 use crate::objects::{csi_volume, network, service};
 use crate::outcome::{ControlError, ControlErrorKind};
+use crate::ownership::check_no_collision;
+use crate::releases::services_of;
+use skep_model::Application;
 
 /// Whether services move to a new version or to an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,19 +30,28 @@ pub(super) enum Direction {
 /// or updates those of `spec`. Returns the names of the created and updated services.
 pub(super) fn apply(
     draft: &mut Draft<'_>,
-    application: &str,
+    application: &Application,
     spec: &ApplicationSpec,
     removed: &[String],
     direction: Direction,
 ) -> Result<BTreeSet<String>, ControlError> {
+    let owner = application.owner();
     for wanted in &spec.networks {
-        if draft.tables().networks.by_name(&wanted.name).is_none() {
-            draft.change(|tables, tx| network::create(tables, tx, NetworkId::random(), wanted.clone()))?;
+        match draft.tables().networks.by_name(&wanted.name) {
+            Some(found) => check_no_collision(draft.tables(), "network", &wanted.name, owner, found.owner)?,
+            None => drop(
+                draft.change(|tables, tx| network::create(tables, tx, NetworkId::random(), owner, wanted.clone()))?,
+            ),
         }
     }
     for wanted in &spec.volumes {
-        if draft.tables().csi_volumes.by_name(&wanted.name).is_none() {
-            draft.change(|tables, tx| csi_volume::create(tables, tx, CsiVolumeId::random(), wanted.clone()))?;
+        match draft.tables().csi_volumes.by_name(&wanted.name) {
+            Some(found) => check_no_collision(draft.tables(), "volume", &wanted.name, owner, found.owner)?,
+            None => {
+                drop(draft.change(|tables, tx| {
+                    csi_volume::create(tables, tx, CsiVolumeId::random(), owner, wanted.clone())
+                })?)
+            }
         }
     }
     for existing in services_of(draft.tables(), application).cloned().collect::<Vec<_>>() {
@@ -62,7 +73,9 @@ pub(super) fn apply(
         let name = &spec.name;
         let is_changed = apply_one(draft, application, spec.clone(), direction)
             .map_err(|error| ControlError::new(error.reason, format!("cannot deploy service {name}: {error}")))?;
-        changed.extend(is_changed.then(|| name.clone()));
+        if is_changed {
+            changed.insert(name.clone());
+        }
     }
     Ok(changed)
 }
@@ -72,7 +85,7 @@ pub(super) fn apply(
 pub(super) fn check_orphans(
     before: &Tables,
     after: &Tables,
-    application: &str,
+    application: &Application,
     spec: &ApplicationSpec,
 ) -> Result<(), ControlError> {
     let written = |spec: &ServiceSpec| -> BTreeSet<String> {
@@ -119,21 +132,25 @@ fn free_moved_ports(draft: &mut Draft<'_>, existing: &Service, spec: &Applicatio
 /// Creates or updates one service. Returns false if it already has this spec.
 fn apply_one(
     draft: &mut Draft<'_>,
-    application: &str,
+    application: &Application,
     mut spec: ServiceSpec,
     direction: Direction,
 ) -> Result<bool, ControlError> {
     let name = spec.name.clone();
+    let owner = application.owner();
+    service::set_labels(draft.tables(), owner, &mut spec);
     let before = draft.tables().services.by_name(&name).cloned();
     match &before {
-        None => drop(draft.change(|tables, tx| service::create(tables, tx, ServiceId::random(), spec))?),
-        Some(before) if application_name(before) != Some(application) => {
-            let message = format!("a service of this name exists outside of application {application}: rename one");
+        None => drop(draft.change(|tables, tx| service::create(tables, tx, ServiceId::random(), owner, spec))?),
+        Some(before) if before.owner != owner => {
+            let message =
+                format!("a service of this name exists outside of application {}: rename one", application.name);
             return Err(ControlError::new(ControlErrorKind::Conflict, message));
         }
         Some(before) => {
             network::resolve(draft.tables(), &mut spec)?;
             keep_from_running_service(&mut spec, &before.spec, direction);
+            service::keep_author(draft.tables(), before, &mut spec);
             if spec == before.spec {
                 return Ok(false);
             }
@@ -168,18 +185,15 @@ pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
 /// Copies the settings that are not part of a release.
 fn keep_from_running_service(spec: &mut ServiceSpec, running: &ServiceSpec, direction: Direction) {
     spec.keep_scaled_replicas(running.mode);
-    let (task, running) = (Arc::make_mut(&mut spec.task_template), &running.task_template);
-    task.force_update = running.force_update;
-    // Credentials must not reach another registry.
-    let registry = |image: &str| image.split_once('/').map(|(first, _)| first.to_owned());
-    if direction == Direction::Back && registry(&task.container.image) == registry(&running.container.image) {
-        task.container.registry_auth = running.container.registry_auth.clone();
+    Arc::make_mut(&mut spec.task_template).force_update = running.task_template.force_update;
+    if direction == Direction::Back {
+        spec.keep_registry_auth(running);
     }
 }
 
 /// Stops the jobs of an application that would start or retry later. A job in its first attempt may
 /// finish, because an interrupted migration can be worse than a complete one.
-pub(super) fn stop_unfinished_jobs(draft: &mut Draft<'_>, application: &str) -> Result<(), ControlError> {
+pub(super) fn stop_unfinished_jobs(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
     let tables = draft.tables();
     let is_unfinished = |job: &&Arc<Service>| {
         let run = job.job_status.map(|status| status.iteration);
@@ -193,14 +207,15 @@ pub(super) fn stop_unfinished_jobs(draft: &mut Draft<'_>, application: &str) -> 
 
 /// Returns the spec of a release for the services that the application has now. `known` provides the
 /// build digests of their images, and their networks and volumes.
-pub(super) fn snapshot(tables: &Tables, application: &str, known: &[&ApplicationSpec]) -> ApplicationSpec {
+pub(super) fn snapshot(tables: &Tables, application: &Application, known: &[&ApplicationSpec]) -> ApplicationSpec {
     let mut snapshot = ApplicationSpec::default();
     for service in services_of(tables, application) {
         let mut spec = service.spec.clone();
         // The number that the autoscaler has chosen is not part of a release.
         spec.keep_scaled_replicas(ServiceMode::Replicated { replicas: 0 });
         let task = Arc::make_mut(&mut spec.task_template);
-        (task.force_update, task.container.registry_auth) = (0, SecretBytes::default());
+        task.force_update = 0;
+        task.container.registry_auth = SecretBytes::default();
         for attachment in &mut task.networks {
             if let Some(network) = attachment.target.parse().ok().and_then(|id| tables.networks.get(id)) {
                 attachment.target.clone_from(&network.spec.name);
@@ -209,7 +224,7 @@ pub(super) fn snapshot(tables: &Tables, application: &str, known: &[&Application
         let mut earlier = known.iter().filter_map(|known| known.service(&spec.name));
         let built =
             earlier.find(|built| built.spec.task_template.container.image == spec.task_template.container.image);
-        let build_digest = built.map(|built| built.build_digest.clone()).unwrap_or_default();
+        let build_digest = built.and_then(|built| built.build_digest.clone());
         snapshot.services.push(ApplicationService { spec, build_digest });
     }
     snapshot.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));

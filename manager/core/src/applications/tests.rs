@@ -1,12 +1,14 @@
 //! Deploys applications in a cluster with simulated workers. The tests control the time.
 
+use skep_model::Timestamp;
+use skep_model::resources::Platform;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::alert::ReceiverSpec;
-use skep_model::anonymous_volumes::NAMESPACE_LABEL;
-use skep_model::application::{ApplicationService, ApplicationSpec, Origin, ReleaseState};
+use skep_model::application::{Origin, ReleaseState};
 use skep_model::container::{FileTarget, SecretReference};
+use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::port::PortConfig;
 use skep_model::resources::Resources;
 use skep_model::schedule::Schedule;
@@ -70,16 +72,22 @@ fn secret(value: &str) -> Vec<SecretSpec> {
 }
 
 fn deployment(world: &World, services: Vec<ServiceSpec>) -> Deployment {
-    let services = services.into_iter().map(|spec| ApplicationService { spec, build_digest: String::new() }).collect();
+    let services = services.into_iter().map(|spec| ServiceRequest { spec, ..ServiceRequest::default() }).collect();
     let mut network = NetworkSpec { name: "shop".into(), labels: service("", "").labels, ..NetworkSpec::default() };
     network.driver.name = "overlay".into();
-    let spec = ApplicationSpec { services, networks: vec![network], volumes: Vec::new() };
     let based_on = world.tables.releases.iter().map(|release| release.number).max().unwrap_or(0);
-    Deployment { application: "shop".into(), spec, based_on, ..Deployment::default() }
+    Deployment { application: "shop".into(), services, networks: vec![network], based_on, ..Deployment::default() }
 }
 
 fn execute(world: &mut World, command: Command) -> Result<Outcome, ControlError> {
-    let (transaction, outcome) = change(&world.tables, &Quorum::default(), RequestId::random(), command, world.now)?;
+    let (transaction, outcome) = change(
+        &world.tables,
+        &Quorum::default(),
+        RequestId::random(),
+        skep_model::user::Principal::Root,
+        command,
+        world.now,
+    )?;
     world.write(transaction.actions);
     Ok(outcome)
 }
@@ -140,7 +148,7 @@ fn renamed_service_does_not_write_to_the_volume_of_its_orphan() {
     up(&mut world, with_volume("db"));
     let renamed = deployment(&world, with_volume("postgres"));
     assert!(submit(&mut world, renamed.clone()).unwrap_err().message.contains("add --remove-orphans"));
-    submit(&mut world, Deployment { removed: vec!["db".into()], ..renamed }).unwrap();
+    submit(&mut world, Deployment { remove_orphans: true, ..renamed }).unwrap();
 }
 
 #[test]
@@ -210,7 +218,7 @@ fn task_without_a_node_is_predicted_and_fails_the_release_after_the_timeout() {
     Arc::make_mut(&mut nowhere.task_template).placement.constraints.push("node.labels.gpu==1".into());
     let services = vec![nowhere, service("db", "pg2")];
     let forecast =
-        preview(&world.tables, skep_model::user::Principal::Root, deployment(&world, services.clone()), world.now)
+        preview(&world.tables, skep_model::user::Principal::Root, &deployment(&world, services.clone()), world.now)
             .unwrap()
             .forecast();
     assert!(forecast["api"].problem.contains("constraint") && forecast["db"].problem.is_empty(), "{forecast:?}");
@@ -221,6 +229,49 @@ fn task_without_a_node_is_predicted_and_fails_the_release_after_the_timeout() {
         state.contains("api is not ready after 300s: no suitable node") && state.ends_with("api:1 db:pg"),
         "{state}"
     );
+}
+
+#[test]
+fn leader_keeps_the_image_of_a_release_until_its_inputs_or_its_tag_change() {
+    let mut world = cluster();
+    let request = |name, image, build_digest: Option<&str>, tagged_at: Option<Timestamp>| ServiceRequest {
+        spec: service(name, image),
+        build_digest: build_digest.map(str::to_owned),
+        keeps_image: tagged_at.map(|tagged_at| LocalTag { tagged_at }),
+        ..ServiceRequest::default()
+    };
+    let mut deploy = |services| {
+        let deployment = Deployment { services, ..deployment(&world, Vec::new()) };
+        submit(&mut world, deployment).unwrap();
+        finish(&mut world);
+        state(&world).rsplit("; ").next().unwrap().to_owned()
+    };
+    deploy(vec![request("db", "pg:17@1", None, None), request("web", "web:1@1", Some("a"), None)]);
+    let (old, new) = (Some(Timestamp::NEVER), Some(Timestamp::from_nanos(i64::MAX)));
+    assert_eq!(
+        deploy(vec![request("db", "pg:17", None, old), request("web", "web:1", Some("a"), new)]),
+        "db:pg:17@1 web:web:1@1"
+    );
+    assert_eq!(
+        deploy(vec![request("db", "pg:17", None, new), request("web", "web:1", Some("b"), old)]),
+        "db:pg:17 web:web:1"
+    );
+}
+
+#[test]
+fn missing_platform_and_missing_external_volume_are_refused() {
+    let mut world = cluster();
+    let external = Deployment { external_volumes: ["pg".to_owned()].into(), ..deployment(&world, Vec::new()) };
+    assert!(submit(&mut world, external).unwrap_err().message.contains("volume pg is declared as external"));
+
+    let platform = |architecture: &str| Platform { os: "linux".into(), architecture: architecture.into() };
+    let mut nodes: Vec<_> = world.tables.nodes.iter().map(|node| skep_model::Node::clone(node)).collect();
+    nodes.iter_mut().for_each(|node| node.description.platform = platform("x86_64"));
+    world.write(nodes.into_iter().map(|node| Action::Update(node.into())).collect());
+    let mut spec = service("web", "1");
+    Arc::make_mut(&mut spec.task_template).placement.platforms.push(platform("s390x"));
+    let foreign = deployment(&world, vec![spec]);
+    assert!(submit(&mut world, foreign).unwrap_err().message.contains("linux/s390x (available: linux/amd64)"));
 }
 
 #[test]
@@ -261,7 +312,7 @@ fn fixed_address_is_not_given_to_an_earlier_service() {
     let network = &mut Arc::make_mut(&mut dns.task_template).networks[0];
     network.driver_opts.insert(skep_model::task::ADDRESS_OPTION.into(), "172.20.0.2".into());
     let mut deployment = deployment(&world, vec![service("api", "a"), dns]);
-    deployment.spec.networks[0].ipam.subnet = Some("172.20.0.0/24".parse().unwrap());
+    deployment.networks[0].ipam.subnet = Some("172.20.0.0/24".parse().unwrap());
     submit(&mut world, deployment).unwrap();
 }
 
@@ -345,7 +396,7 @@ fn leader_removes_the_networks_and_secrets_of_a_removed_application() {
     let deployment = Deployment { secrets: secret("1"), ..deployment(&world, vec![with_secret(service("api", "1"))]) };
     submit(&mut world, deployment).unwrap();
     finish(&mut world);
-    execute(&mut world, Command::RemoveApplication { name: "shop".into() }).unwrap();
+    execute(&mut world, Command::RemoveApplication { name: "shop".into(), volumes: [].into() }).unwrap();
     assert!(rollout::plan(&world.tables, u64::MAX, world.now).0.is_empty(), "the task has not stopped yet");
     finish(&mut world);
     let tables = &world.tables;

@@ -64,7 +64,14 @@ impl World {
     }
 
     fn execute(&mut self, command: Command) -> Result<(), ControlError> {
-        let (tx, _) = change(&self.tables, &Quorum::default(), RequestId::random(), command, self.now)?;
+        let (tx, _) = change(
+            &self.tables,
+            &Quorum::default(),
+            RequestId::random(),
+            skep_model::user::Principal::Root,
+            command,
+            self.now,
+        )?;
         self.write(tx);
         self.write(orchestrator::plan(&self.tables, self.now, &mut TaskId::random).transaction);
         Ok(())
@@ -73,7 +80,7 @@ impl World {
     fn up(&mut self, routes: Vec<Route>) -> Result<(), ControlError> {
         let mut spec = ServiceSpec { name: "web".into(), routes, ..ServiceSpec::default() };
         Arc::make_mut(&mut spec.task_template).container.image = "web:1".into();
-        self.execute(Command::CreateService { spec })
+        self.execute(Command::CreateService { application: None, spec })
     }
 
     fn down(&mut self) {
@@ -334,7 +341,7 @@ fn own_certificate_is_checked_and_its_end_is_reported() {
     let (chain, key) = private_ca::issue(&private_ca::generate(ClusterId::random(), now).unwrap(), HOST, now).unwrap();
     let data = SecretBytes::new([chain.as_bytes(), key.expose()].concat());
     let spec = SecretSpec { name: "tls".into(), data, ..SecretSpec::default() };
-    world.execute(Command::CreateSecret { spec }).unwrap();
+    world.execute(Command::CreateSecret { application: None, spec }).unwrap();
     let own = |host| Route { certificate: Some(RouteSecret { name: "tls".into(), id: None }), ..route(host) };
     assert!(world.up(vec![own("example.com")]).unwrap_err().message.contains("does not cover example.com"));
     world.up(vec![own("shop.example.com/api"), route(HOST)]).unwrap();

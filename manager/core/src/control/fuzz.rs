@@ -40,22 +40,26 @@ static SWARM: LazyLock<Tables> = LazyLock::new(|| {
     let mut service = ServiceSpec { name: "web".into(), ..ServiceSpec::default() };
     Arc::make_mut(&mut service.task_template).container.image = "web:1".into();
     let commands = [
-        Command::CreateNetwork { spec: network("ingress", true) },
-        Command::CreateNetwork { spec: network("front", false) },
+        Command::CreateNetwork { application: None, spec: network("ingress", true) },
+        Command::CreateNetwork { application: None, spec: network("front", false) },
         Command::CreateSecret {
+            application: None,
             spec: SecretSpec { name: "key".into(), data: SecretBytes::new(b"key".to_vec()), ..SecretSpec::default() },
         },
         Command::CreateConfig {
+            application: None,
             spec: ConfigSpec {
                 name: "settings".into(),
                 data: SecretBytes::new(b"x=1".to_vec()),
                 ..ConfigSpec::default()
             },
         },
-        Command::CreateService { spec: service },
+        Command::CreateService { application: None, spec: service },
     ];
     for (number, command) in (3..).zip(commands) {
-        let (transaction, _) = change(&tables, &Quorum::default(), request(number), command, NOW).unwrap();
+        let (transaction, _) =
+            change(&tables, &Quorum::default(), request(number), Principal::Root, command, NOW)
+                .unwrap();
         tables.apply_for_test(tables.index + 1, transaction).unwrap();
     }
     tables
@@ -78,7 +82,9 @@ fn orchestrate(mut tables: Tables) {
 /// Executes a command and orchestrates the result. Returns whether the command was accepted.
 fn check(command: &Command) -> bool {
     let mut tables = SWARM.clone();
-    let Ok((transaction, outcome)) = change(&tables, &Quorum::default(), request(100), command.clone(), NOW) else {
+    let Ok((transaction, outcome)) =
+        change(&tables, &Quorum::default(), request(100), Principal::Root, command.clone(), NOW)
+    else {
         return false;
     };
     match tables.apply_for_test(tables.index + 1, transaction) {
@@ -114,7 +120,7 @@ fn fuzz_commands() {
             if let Ok(spec) = serde_json::from_slice::<ServiceSpec>(bytes) {
                 let change = ServiceChange::Spec(Box::new(ServiceSpec { name: "web".into(), ..spec.clone() }));
                 check(&Command::UpdateService { id, version, change });
-                check(&Command::CreateService { spec });
+                check(&Command::CreateService { application: None, spec });
             } else if let Ok(command) = encoding::decode::<Command>(bytes) {
                 check(&command);
             }
@@ -127,7 +133,12 @@ fn services_in_the_corpus_reach_the_orchestrator() {
     let corpus = concat!(env!("CARGO_MANIFEST_DIR"), "/src/control/__fuzz__/control__fuzz__commands/corpus");
     for name in ["service", "job"] {
         let text = std::fs::read_to_string(format!("{corpus}/{name}")).unwrap();
-        let command = Command::CreateService { spec: serde_json::from_str(&text).unwrap() };
-        assert!(check(&command), "{:?}", change(&SWARM, &Quorum::default(), request(100), command.clone(), NOW).err());
+        let command = Command::CreateService { application: None, spec: serde_json::from_str(&text).unwrap() };
+        assert!(
+            check(&command),
+            "{:?}",
+            change(&SWARM, &Quorum::default(), request(100), Principal::Root, command.clone(), NOW)
+                .err()
+        );
     }
 }

@@ -1,5 +1,6 @@
 //! Finds out whether a command was executed although its reply was lost.
 
+use crate::objects::service;
 use skep_model::{NodeRole, ObjectKey, ServiceId};
 use skep_tables::Tables;
 
@@ -72,7 +73,10 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
         Command::UpdateService { id, change: ServiceChange::Spec(spec), .. } => {
             let mut wanted = (**spec).clone();
             network::resolve(tables, &mut wanted).ok()?;
-            done(tables.services.get(*id)?.spec == wanted)
+            let stored = tables.services.get(*id)?;
+            service::set_labels(tables, stored.owner, &mut wanted);
+            wanted.author = stored.spec.author;
+            done(stored.spec == wanted)
         }
         Command::StartService { id, .. } => done(!tables.services.get(*id)?.stopped),
         Command::TriggerJob { id, number } => {
@@ -96,7 +100,9 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
         Command::RemoveVolume { id, .. } => {
             done(tables.csi_volumes.get(*id).is_none_or(|volume| volume.pending_delete))
         }
-        Command::RemoveApplication { name } => done(tables.applications.by_name(name).is_none()),
+        Command::RemoveApplication { name, .. } => {
+            done(tables.applications.by_name(name).is_none_or(|it| it.current == 0))
+        }
         Command::Access { command: AccessCommand::RemoveUser { id } } => done(tables.users.get(*id).is_none()),
         Command::Alerts { command: AlertCommand::Remove { id } } => done(tables.alert_receivers.get(*id).is_none()),
         _ => None,
@@ -114,7 +120,14 @@ mod tests {
     /// Creates a config and returns the outcome, or `None` if the store rejects it.
     fn create(tables: &mut Tables, request: RequestId, spec: &ConfigSpec) -> Option<Outcome> {
         let mut transaction = Transaction::new(Timestamp::from_nanos(1));
-        let outcome = create_config(&mut transaction, ConfigId::from_u128(request.object_id()), spec.clone()).unwrap();
+        let outcome = create_config(
+            tables,
+            &mut transaction,
+            ConfigId::from_u128(request.object_id()),
+            skep_model::Owner::Cluster,
+            spec.clone(),
+        )
+        .unwrap();
         tables.apply_for_test(tables.index + 1, transaction).ok().map(|()| outcome)
     }
 
@@ -122,7 +135,7 @@ mod tests {
     fn executed_command_is_recognized_by_its_effect() {
         let mut tables = Tables::default();
         let spec = ConfigSpec { name: "a".into(), data: SecretBytes::new(vec![1]), ..ConfigSpec::default() };
-        let command = Command::CreateConfig { spec: spec.clone() };
+        let command = Command::CreateConfig { application: None, spec: spec.clone() };
         let (first, other) = (RequestId::random(), RequestId::random());
         assert_eq!(existing_outcome(&tables, first, &command), None);
 

@@ -1,5 +1,6 @@
 //! The records of all managed volumes, brought up to date with the nodes' reports and the tasks.
 
+use crate::ownership::foreign_volume_owner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -170,7 +171,7 @@ impl<'a> Catalog<'a> {
                     }
                 };
                 if is_needed {
-                    self.record_use(&name, mount, VolumeUser::of(task), node);
+                    self.record_use(&name, mount, task, node);
                 }
                 in_use.extend((!task.status.state.is_terminal()).then_some((name, node.id)));
             }
@@ -183,20 +184,24 @@ impl<'a> Catalog<'a> {
         let Some(node) = self.tables.nodes.get(node) else { return };
         let is_one_off = self.tables.services.get(task.service_id).is_some_and(|service| service.one_off.is_some());
         for (name, mount) in named_mounts(task) {
-            let user = VolumeUser::of(task);
             // A one-off container only visits the data of its service.
             if !is_one_off || self.get(&name).and_then(|volume| volume.current_on(node.id)).is_none() {
-                self.record_use(&name, mount, user, node);
+                self.record_use(&name, mount, task, node);
             }
         }
     }
 
-    fn record_use(&mut self, name: &str, mount: &Mount, user: VolumeUser, node: &Node) {
+    fn record_use(&mut self, name: &str, mount: &Mount, task: &Task, node: &Node) {
         if node.description.volume(name).is_some_and(|found| found.has_device) {
             return;
         }
         let tables = self.tables;
+        let user = VolumeUser::of(task);
         let volume = self.edit(name);
+        // The service has claimed the volume of its first replica. That of another one has the same owner.
+        if volume.owner.is_none() {
+            volume.owner = Some(foreign_volume_owner(tables, name, task.owner).unwrap_or(task.owner));
+        }
         if let Some(options) = &mount.volume_options {
             // A service that only refers to the volume must not take it from its application.
             if volume.labels.is_empty() {
@@ -252,7 +257,7 @@ impl<'a> Catalog<'a> {
     /// Adds the changed records to a transaction.
     pub(crate) fn write(self, transaction: &mut Transaction) {
         for volume in self.volumes.into_values() {
-            let is_empty = volume.copies.is_empty() && volume.backups.is_empty();
+            let is_empty = volume.copies.is_empty() && volume.backups.is_empty() && !keeps_owner(self.tables, &volume);
             match self.tables.managed_volumes.get(volume.id) {
                 None if is_empty => {}
                 None => transaction.create(Object::ManagedVolume(volume)),
@@ -264,6 +269,13 @@ impl<'a> Catalog<'a> {
             }
         }
     }
+}
+
+/// Returns whether a record without data is still needed for its owner: a service has yet to create the volume,
+/// or the volume mounts a device.
+fn keeps_owner(tables: &Tables, volume: &ManagedVolume) -> bool {
+    let mut on_nodes = tables.nodes.find(Key::Volumes).filter_map(|node| node.description.volume(&volume.name));
+    tables.services.has(Key::Mounts(volume.name.clone())) || on_nodes.any(|found| found.has_device)
 }
 
 /// Returns whether to keep the record of a copy whose node was removed. If the host has joined

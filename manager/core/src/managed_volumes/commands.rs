@@ -111,14 +111,14 @@ pub(crate) fn execute(
         VolumeCommand::Remove { volumes, copies } => {
             let catalog = Catalog::new(tables);
             volumes.iter().try_for_each(|name| remove(&mut draft, &catalog, name, &copies))?;
-            return Ok((draft.finish(), Outcome::Done));
+            return Ok((draft.transaction(), Outcome::Done));
         }
         VolumeCommand::Cancel { batch } => return cancel(draft, batch).map(|transaction| (transaction, Outcome::Done)),
         VolumeCommand::Drain { node, mode } => {
             let node = evacuation::drain(tables, node, mode, id)?;
             let outcome = evacuation::outcome(&node, id);
             draft.put(node)?;
-            return Ok((draft.finish(), outcome));
+            return Ok((draft.transaction(), outcome));
         }
         VolumeCommand::Move { volume, from, to, rate } => {
             let from = from.map_or_else(|| home(find(tables, &volume)?), Ok)?;
@@ -142,7 +142,7 @@ pub(crate) fn execute(
         start::prepare(tables, request).map_err(|error| ControlError::invalid(error.message))?;
     }
     schedule::create(&mut draft, id, requests, false)?;
-    Ok((draft.finish(), Outcome::Created(OperationId::from_u128(id).to_string())))
+    Ok((draft.transaction(), Outcome::Created(OperationId::from_u128(id).to_string())))
 }
 
 /// Returns 256 random bits in hexadecimal.
@@ -187,10 +187,19 @@ fn cancel(mut draft: Draft<'_>, batch: OperationId) -> Result<Transaction, Contr
     if operations.is_empty() {
         return Err(ControlError::new(ControlErrorKind::Conflict, "it is too late to cancel the operation"));
     }
-    operations
-        .into_iter()
-        .try_for_each(|operation| end(&mut draft, operation, Err("a user has cancelled it".into())))?;
-    Ok(draft.finish())
+    operations.into_iter().try_for_each(|operation| end(&mut draft, operation, Err("a user has cancelled it".into())))?;
+    Ok(draft.transaction())
+}
+
+/// Deletes all copies of a volume of a removed application. Unlike [`VolumeCommand::Remove`], this includes the
+/// volumes that mount a device. The files on the device stay.
+pub(crate) fn delete_volume(draft: &mut Draft<'_>, name: &str) -> Result<(), ControlError> {
+    let tables = draft.tables().clone();
+    let nodes = tables.nodes.iter().filter(|node| node.description.volume(name).is_some_and(|found| found.has_device));
+    let mounts =
+        nodes.map(|node| VolumeCopy { is_unconfirmed: true, ..new_copy(&tables, name, node, CopyState::Deleted) });
+    let removed = remove(draft, &Catalog::new(&tables), name, &CopySelection::All);
+    edit(draft, name, |volume| volume.copies.extend(mounts)).and(removed)
 }
 
 fn remove(
@@ -282,7 +291,10 @@ fn restores(tables: &Tables, scope: &RestoreScope, node: Option<NodeId>) -> Resu
         RestoreScope::Volume { name, backup, new_name } => {
             (one_volume(tables, name, backup, new_name)?, format!("volume {name}"))
         }
-        RestoreScope::Application(name) => (of(&|it| it.application() == Some(name)), format!("application {name}")),
+        RestoreScope::Application(name) => {
+            let owner = tables.applications.by_name(name).map(|application| application.owner());
+            (of(&|it| owner.is_some() && it.owner == owner), format!("application {name}"))
+        }
         RestoreScope::All => (of(&is_needed), "the cluster".to_owned()),
     };
     if wanted.is_empty() {

@@ -78,11 +78,11 @@ impl Group {
 
     /// Adds the replicas on `node` whose services must run next to a service of the group.
     fn add_colocated(&mut self, tables: &Tables, node: NodeId) {
-        let owners: BTreeSet<&str> = self.services(tables).flat_map(|it| it.spec.task_template.owners()).collect();
+        let owners: BTreeSet<&str> = self.services(tables).flat_map(|it| it.spec.task_template.providers()).collect();
         let is_member = |name: &str| self.users.iter().any(|user| user.service == name && is_replica(&user.slot));
         let tasks = tables.tasks_of_node(node).filter(|task| task.is_runnable() && is_replica(&task.slot));
         let tied =
-            tasks.filter(|task| owners.contains(task.service_name.as_str()) || task.spec.owners().any(is_member));
+            tasks.filter(|task| owners.contains(task.service_name.as_str()) || task.spec.providers().any(is_member));
         let tied: Vec<_> = tied.map(|task| VolumeUser::of(task)).collect();
         self.users.extend(tied);
     }

@@ -39,7 +39,7 @@ pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> 
         create(&mut draft, batch, requests, true)?;
     }
     delete_ended_operations(&mut draft, wakeup)?;
-    Ok(draft.finish())
+    Ok(draft.transaction())
 }
 
 /// Creates a batch of operations. The first one gets the ID `batch`.

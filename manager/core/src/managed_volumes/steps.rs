@@ -61,7 +61,7 @@ pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> 
                 draft
             }
         };
-        let transaction = draft.finish();
+        let transaction = draft.transaction();
         if !transaction.is_empty() {
             return Ok(transaction);
         }

@@ -60,7 +60,8 @@ impl Lab {
 
     fn execute(&mut self, command: Command) -> Result<(), String> {
         let (tables, quorum) = (&self.world.tables, crate::quorum::Quorum::default());
-        let changed = change(tables, &quorum, RequestId::random(), command, self.world.now);
+        let changed =
+            change(tables, &quorum, RequestId::random(), skep_model::user::Principal::Root, command, self.world.now);
         self.world.write(changed.map_err(|error| error.message)?.0.actions);
         self.settle();
         Ok(())
@@ -180,7 +181,7 @@ impl Lab {
     }
 
     fn create(&mut self, spec: ServiceSpec) -> Result<Vec<u128>, String> {
-        self.execute(Command::CreateService { spec }).map(|()| self.slots())
+        self.execute(Command::CreateService { application: None, spec }).map(|()| self.slots())
     }
 
     fn up(&mut self, name: &str, replicas: u64, node: Option<u128>) -> Result<Vec<u128>, String> {

@@ -1,5 +1,7 @@
 //! Creates, updates and removes cluster volumes. The manager's server calls their storage drivers.
 
+use crate::ownership::set_label;
+use skep_model::Owner;
 use std::sync::Arc;
 
 use skep_model::csi_volume::CsiVolumeSpecError;
@@ -19,9 +21,11 @@ pub(crate) fn create(
     tables: &Tables,
     tx: &mut Transaction,
     id: CsiVolumeId,
+    owner: Owner,
     mut spec: CsiVolumeSpec,
 ) -> Result<Outcome, ControlError> {
     spec.validate()?;
+    set_label(tables, owner, &mut spec.labels);
     for wanted in &mut spec.cluster.secrets {
         let by_id = wanted.secret.parse().ok().and_then(|id| tables.secrets.get(id));
         let secret = by_id.or_else(|| tables.secrets.by_name(&wanted.secret)).ok_or_else(|| {
@@ -35,6 +39,7 @@ pub(crate) fn create(
     tx.create(CsiVolume {
         id,
         meta: Meta::default(),
+        owner,
         spec,
         info: None,
         publish_status: Vec::new(),

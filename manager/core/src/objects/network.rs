@@ -1,5 +1,7 @@
 //! Creates and removes networks, and resolves the networks in service specs.
 
+use crate::ownership::set_label;
+use skep_model::Owner;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -28,9 +30,11 @@ pub(crate) fn create(
     tables: &Tables,
     tx: &mut Transaction,
     id: NetworkId,
-    spec: NetworkSpec,
+    owner: Owner,
+    mut spec: NetworkSpec,
 ) -> Result<Outcome, ControlError> {
     spec.validate()?;
+    set_label(tables, owner, &mut spec.labels);
     if PREDEFINED.contains(&spec.name.as_str()) {
         return Err(ControlError::new(
             ControlErrorKind::Conflict,
@@ -48,7 +52,7 @@ pub(crate) fn create(
     let cluster = tables.cluster().ok_or_else(ControlError::no_leader)?;
     let others: Vec<&Network> = tables.networks.iter().map(AsRef::as_ref).collect();
     let routed = tables.nodes.iter().flat_map(|node| &node.description.routed_subnets).copied().collect();
-    tx.create(Network { id, ..build_network(&others, &routed, cluster, spec)? });
+    tx.create(Network { id, owner, ..build_network(&others, &routed, cluster, spec)? });
     // Write an existing object back unchanged, to make concurrent network creations conflict. The
     // store then rejects the second one, so two new networks cannot get the same subnet.
     match tables.networks.iter().next() {
@@ -68,7 +72,16 @@ pub fn build_network(
 ) -> Result<Network, ControlError> {
     let (subnet, gateway) = allocator::subnet(others, routed, cluster, &spec)?;
     let v6 = if spec.ipv6 { Some(allocator::ipv6_config(others, &spec, subnet, gateway)?) } else { None };
-    Ok(Network { id: NetworkId::random(), meta: Meta::default(), spec, subnet, gateway, v6, cursor: 0 })
+    Ok(Network {
+        id: NetworkId::random(),
+        meta: Meta::default(),
+        owner: Owner::Cluster,
+        spec,
+        subnet,
+        gateway,
+        v6,
+        cursor: 0,
+    })
 }
 
 pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NetworkId) -> Result<Outcome, ControlError> {
@@ -155,7 +168,7 @@ pub(crate) fn resolve(tables: &Tables, spec: &mut ServiceSpec) -> Result<(), Con
 }
 
 fn resolve_one(tables: &Tables, wanted: &mut NetworkAttachmentConfig) -> Result<(), ControlError> {
-    if PREDEFINED.contains(&wanted.target.as_str()) || wanted.owner().is_some() {
+    if PREDEFINED.contains(&wanted.target.as_str()) || wanted.provider().is_some() {
         return Ok(());
     }
     let by_id = wanted.target.parse().ok().and_then(|id| tables.networks.get(id));

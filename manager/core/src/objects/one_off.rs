@@ -1,15 +1,15 @@
 //! Creates the temporary jobs of one-off containers, and renews their leases.
 
+use skep_model::owner::Author;
 use std::sync::Arc;
 
-use skep_model::anonymous_volumes::NAMESPACE_LABEL;
 use skep_model::container::HealthConfig;
 use skep_model::one_off::{OneOff, OneOffSpec};
-use skep_model::schedule::ScheduleStatus;
+use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::service::{Endpoint, EndpointMode, EndpointSpec};
 use skep_model::task::{ADDRESS_OPTION, RestartCondition, RestartPolicy, Slot};
 use skep_model::units::{ByteSize, NanoCpus};
-use skep_model::{JobStatus, Meta, Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
+use skep_model::{Service, ServiceId, ServiceMode, ServiceSpec, TaskSpec};
 use skep_tables::{Tables, Transaction};
 
 use super::service_state::load;
@@ -23,37 +23,28 @@ pub(crate) fn create(
     tx: &mut Transaction,
     id: ServiceId,
     origin: ServiceId,
+    author: Author,
     request: OneOffSpec,
 ) -> Result<Outcome, ControlError> {
     let origin = load(tables, origin)?;
     let slot = choose_slot(tables, &origin, request.replica)?;
     let (name, suffix) = (&origin.spec.name, id.to_string());
     // Without the labels, ports and virtual IPs of the service, nothing sends requests to the job,
-    // and it is not part of the application.
+    // and it is not part of a release.
     let endpoint_spec = EndpointSpec { mode: EndpointMode::Dnsrr, ports: Vec::new() };
     let spec = ServiceSpec {
         name: format!("{name:.0$}-run-{suffix:.1$}", NAME_PART_LENS.0, NAME_PART_LENS.1),
         task_template: Arc::new(TaskSpec { exclusive: false, ..task_spec(&origin.spec.task_template, request) }),
+        author: if author == Author::Admin { origin.spec.author } else { author },
         mode: ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 },
         endpoint_spec: Some(endpoint_spec.clone()),
         ..ServiceSpec::default()
     };
     spec.validate()?;
     tx.create(Service {
-        id,
-        meta: Meta::default(),
-        spec,
-        previous_spec: None,
         endpoint: Endpoint { spec: endpoint_spec, ..Endpoint::default() },
-        update_status: None,
-        job_status: Some(JobStatus::first(tx.at)),
-        awaits_dependencies: false,
-        stopped: false,
-        moving: std::collections::BTreeSet::new(),
-        scaling: skep_model::scaling::ScalingStatus::default(),
-        schedule_status: ScheduleStatus::default(),
         one_off: Some(OneOff { origin: origin.id, slot, is_attached: false, renewed_at: tx.at, is_overdue: false }),
-        removed: false,
+        ..Service::new(id, origin.owner, spec, tx.at)
     });
     Ok(Outcome::Created(id.to_string()))
 }

@@ -1,5 +1,7 @@
 //! Creates, updates and removes secrets and configs.
 
+use crate::ownership::set_label;
+use skep_model::Owner;
 use skep_model::secret::PayloadError;
 use skep_model::service::UpdateState;
 use skep_model::{
@@ -27,9 +29,16 @@ impl From<PayloadError> for ControlError {
 /// Docker's exact error message for an attempt to change the name or data of a secret or config.
 const LABELS_ONLY: &str = "only updates to Labels are allowed";
 
-pub(crate) fn create_secret(tx: &mut Transaction, id: SecretId, spec: SecretSpec) -> Result<Outcome, ControlError> {
+pub(crate) fn create_secret(
+    tables: &Tables,
+    tx: &mut Transaction,
+    id: SecretId,
+    owner: Owner,
+    mut spec: SecretSpec,
+) -> Result<Outcome, ControlError> {
     spec.validate()?;
-    tx.create(Secret { id, meta: Meta::default(), spec });
+    set_label(tables, owner, &mut spec.labels);
+    tx.create(Secret::new(id, owner, spec));
     Ok(Outcome::Created(id.to_string()))
 }
 
@@ -47,6 +56,7 @@ pub(crate) fn update_secret(
         return Err(ControlError::invalid(LABELS_ONLY));
     }
     secret.spec.labels = spec.labels;
+    set_label(tables, secret.owner, &mut secret.spec.labels);
     tx.update(secret);
     Ok(Outcome::Done)
 }
@@ -79,9 +89,16 @@ pub(crate) fn remove_secret(
     Ok(Outcome::Done)
 }
 
-pub(crate) fn create_config(tx: &mut Transaction, id: ConfigId, spec: ConfigSpec) -> Result<Outcome, ControlError> {
+pub(crate) fn create_config(
+    tables: &Tables,
+    tx: &mut Transaction,
+    id: ConfigId,
+    owner: Owner,
+    mut spec: ConfigSpec,
+) -> Result<Outcome, ControlError> {
     spec.validate()?;
-    tx.create(Config { id, meta: Meta::default(), spec });
+    set_label(tables, owner, &mut spec.labels);
+    tx.create(Config::new(id, owner, spec));
     Ok(Outcome::Created(id.to_string()))
 }
 
@@ -99,6 +116,7 @@ pub(crate) fn update_config(
         return Err(ControlError::invalid(LABELS_ONLY));
     }
     config.spec.labels = spec.labels;
+    set_label(tables, config.owner, &mut config.spec.labels);
     tx.update(config);
     Ok(Outcome::Done)
 }
@@ -201,6 +219,7 @@ mod tests {
             tx.create(Service {
                 id: task.service_id,
                 meta: Meta::default(),
+                owner: Owner::Cluster,
                 spec: ServiceSpec::default(),
                 previous_spec: Some(ServiceSpec { task_template: old.clone(), ..ServiceSpec::default() }),
                 endpoint: Endpoint::default(),

@@ -1,5 +1,8 @@
 //! Creates, updates and removes services.
 
+use crate::{confinement, ownership};
+use skep_model::Owner;
+use skep_model::owner::{Author, NAMESPACE_LABEL, requested_application};
 use std::sync::Arc;
 
 use skep_model::container::{MountKind, Privileges};
@@ -8,7 +11,7 @@ use skep_model::service::{Endpoint, UpdateState};
 use skep_model::spec_error::ServiceSpecError;
 use skep_model::task::Slot;
 use skep_model::{
-    Extensible, JobStatus, Meta, Node, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, Timestamp,
+    Extensible, Node, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, Timestamp,
 };
 use skep_tables::{Tables, Transaction};
 
@@ -43,11 +46,13 @@ pub fn create(
     tables: &Tables,
     tx: &mut Transaction,
     id: ServiceId,
+    owner: Owner,
     mut spec: ServiceSpec,
 ) -> Result<Outcome, ControlError> {
     if spec.name.is_empty() {
         spec.name = id.to_string().chars().take(GENERATED_NAME_LEN).collect();
     }
+    set_labels(tables, owner, &mut spec);
     spec.validate()?;
     spec.keep_scaled_replicas(spec.mode);
     routes::resolve_secrets(tables, &mut spec)?;
@@ -64,23 +69,8 @@ pub fn create(
         ));
     }
     let endpoint = endpoint(tables, tx, id, &Endpoint::default(), &spec)?;
-    let job_status = spec.mode.is_job().then(|| JobStatus::first(tx.at));
-    tx.create(Service {
-        id,
-        meta: Meta::default(),
-        awaits_dependencies: !spec.depends_on.is_empty(),
-        stopped: false,
-        schedule_status: skep_model::schedule::ScheduleStatus::default(),
-        one_off: None,
-        moving: std::collections::BTreeSet::new(),
-        scaling: skep_model::scaling::ScalingStatus::default(),
-        endpoint,
-        spec,
-        previous_spec: None,
-        update_status: None,
-        job_status,
-        removed: false,
-    });
+    ownership::claim_volumes(tables, tx, owner, &spec)?;
+    tx.create(Service { endpoint, ..Service::new(id, owner, spec, tx.at) });
     Ok(Outcome::Created(id.to_string()))
 }
 
@@ -179,6 +169,8 @@ pub(crate) fn update(
             roll_back(&mut service, tx.at, "manually requested rollback");
         }
         ServiceChange::Spec(mut spec) => {
+            check_same_application(tables, before, &spec)?;
+            set_labels(tables, service.owner, &mut spec);
             spec.validate()?;
             routes::resolve_secrets(tables, &mut spec)?;
             check_references(tables, &spec)?;
@@ -187,15 +179,53 @@ pub(crate) fn update(
             check_volumes(tables, Some(before), &spec)?;
             service.awaits_dependencies = !spec.depends_on.is_empty();
             keep_default_privileges(&service.spec, &mut spec);
+            keep_author(tables, before, &mut spec);
             let is_proven = !before.moving.is_empty() || only_lacks_nodes(tables, before);
             replace_spec(&mut service, *spec, is_proven, tx.at);
             forget_removed_credentials(&mut service);
         }
     }
+    if service.spec.task_template.container.mounts != before.spec.task_template.container.mounts {
+        ownership::claim_volumes(tables, tx, service.owner, &service.spec)?;
+    }
     service_state::after_update(before, &mut service, tx.at);
     service.endpoint = endpoint(tables, tx, id, &before.endpoint, &service.spec)?;
     tx.update(service);
     Ok(Outcome::Done)
+}
+
+/// Sets the labels with the name of the stack: always for the service, and for its containers and volumes if the
+/// request has them.
+pub(crate) fn set_labels(tables: &Tables, owner: Owner, spec: &mut ServiceSpec) {
+    ownership::set_label(tables, owner, &mut spec.labels);
+    let Some(name) = tables.application_name(owner) else { return };
+    let container = &mut Arc::make_mut(&mut spec.task_template).container;
+    let of_volumes = container.mounts.iter_mut().flat_map(|mount| &mut mount.volume_options).map(|it| &mut it.labels);
+    for label in of_volumes.chain([&mut container.labels]).filter_map(|labels| labels.get_mut(NAMESPACE_LABEL)) {
+        name.clone_into(label);
+    }
+}
+
+/// Fails if an update asks for another owner.
+fn check_same_application(tables: &Tables, service: &Service, spec: &ServiceSpec) -> Result<(), ControlError> {
+    let Some(wanted) = requested_application(&spec.labels) else { return Ok(()) };
+    if tables.application_name(service.owner).is_some_and(|name| name.eq_ignore_ascii_case(&wanted)) {
+        return Ok(());
+    }
+    let name = &service.spec.name;
+    Err(ControlError::invalid(format!(
+        "service {name} cannot move to application {wanted}: remove it, and create it again"
+    )))
+}
+
+/// Keeps the author of a service if `spec` has the same settings, so that a new author alone is no change. Only a
+/// trusted application needs to know that an admin has repeated what a deployer has chosen.
+pub(crate) fn keep_author(tables: &Tables, before: &Service, spec: &mut ServiceSpec) {
+    let is_confirmed = spec.author == Author::Admin && !tables.is_confined(before.owner);
+    let author = before.spec.author;
+    if !is_confirmed && confinement::has_same_settings(&before.spec, &ServiceSpec { author, ..spec.clone() }) {
+        spec.author = author;
+    }
 }
 
 /// Copies the container privileges from `before` into `spec` if both mean "use the defaults".
@@ -336,9 +366,15 @@ mod tests {
 
     /// Executes a command, and returns the only service.
     fn execute(tables: &mut Tables, command: Command) -> Service {
-        let (transaction, _) =
-            change(tables, &crate::quorum::Quorum::default(), RequestId::random(), command, Timestamp::from_nanos(1))
-                .unwrap();
+        let (transaction, _) = change(
+            tables,
+            &crate::quorum::Quorum::default(),
+            RequestId::random(),
+            skep_model::user::Principal::Root,
+            command,
+            Timestamp::from_nanos(1),
+        )
+        .unwrap();
         tables.apply_for_test(tables.index + 1, transaction).unwrap();
         tables.services.iter().next().unwrap().as_ref().clone()
     }
@@ -353,7 +389,7 @@ mod tests {
             Arc::make_mut(&mut spec.task_template).container.image = format!("web:{version}");
             spec
         };
-        let mut service = execute(&mut tables, Command::CreateService { spec: spec(1, 1) });
+        let mut service = execute(&mut tables, Command::CreateService { application: None, spec: spec(1, 1) });
         // Columns: the update's state before the command, the new spec, the expected state, the
         // expected previous spec.
         for (state, change, expected, previous) in [
@@ -394,7 +430,7 @@ mod tests {
             let change = ServiceChange::Spec(Box::new(spec(version)));
             execute(tables, Command::UpdateService { id: service.id, version: service.meta.version, change })
         };
-        let created = execute(&mut tables, Command::CreateService { spec: spec(1) });
+        let created = execute(&mut tables, Command::CreateService { application: None, spec: spec(1) });
         let service = update(&mut tables, created, 2);
         let mut tasks = Transaction::new(Timestamp::from_nanos(1));
         for (id, state) in [(1, TaskState::Running), (2, TaskState::Pending)] {
@@ -413,7 +449,7 @@ mod tests {
         let mut spec =
             ServiceSpec { name: "web".into(), mode: ServiceMode::Replicated { replicas: 1 }, ..ServiceSpec::default() };
         Arc::make_mut(&mut spec.task_template).container.image = "web:1".into();
-        let service = execute(&mut tables, Command::CreateService { spec: spec.clone() });
+        let service = execute(&mut tables, Command::CreateService { application: None, spec: spec.clone() });
         let secret = SecretReference {
             file: FileTarget::default(),
             secret_id: skep_model::SecretId::from_u128(1),
@@ -446,7 +482,8 @@ mod tests {
                     &tables,
                     &crate::quorum::Quorum::default(),
                     RequestId::random(),
-                    Command::CreateService { spec },
+                    skep_model::user::Principal::Root,
+                    Command::CreateService { application: None, spec },
                     Timestamp::from_nanos(1),
                 )
                 .unwrap()
@@ -466,7 +503,10 @@ mod tests {
         };
         for (image, is_kept) in [("corp.example/web:2", false), ("other.example/web:2", true)] {
             let mut tables = Tables::default();
-            let old = execute(&mut tables, Command::CreateService { spec: spec("corp.example/web:1", b"password") });
+            let old = execute(
+                &mut tables,
+                Command::CreateService { application: None, spec: spec("corp.example/web:1", b"password") },
+            );
             let change = ServiceChange::Spec(Box::new(spec(image, b"")));
             let new = execute(&mut tables, Command::UpdateService { id: old.id, version: old.meta.version, change });
             assert_eq!(!new.previous_spec.unwrap().task_template.container.registry_auth.is_empty(), is_kept);

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use skep_model::anonymous_volumes::NAMESPACE_LABEL;
-use skep_model::network::NetworkSpec;
 use skep_model::proxy::ATTACHMENT_NAME;
 use skep_model::task::{TaskAddress, TaskStatus};
 use skep_model::{AttachmentId, Meta, NetworkAttachment, NodeId, ObjectKey, Task, TaskState};
+use skep_model::{Network, Owner};
+use skep_tables::Tables;
 use skep_tables::Transaction;
 
 use super::{ClusterSnapshot, TaskChange, TaskIdGenerator};
@@ -98,13 +98,12 @@ fn attachments(
         networks
             .push(network.ok_or_else(|| format!("network {id} was removed: update the service to use another one"))?);
     }
-    let stack = task.spec.container.labels.get(NAMESPACE_LABEL);
-    networks.sort_by_key(|network| NetworkRank::of(&network.spec, stack));
+    networks.sort_by_key(|network| NetworkRank::of(cluster.tables, network, task.owner));
     // Allocate in all networks or in none. Otherwise, each plan would move the cursors of the others.
     if let Some(full) = networks.iter().find(|network| addresses.next_free(network).is_none()) {
         return Err(allocator::no_free_address_message(full));
     }
-    let attach = |network: &std::sync::Arc<skep_model::Network>| {
+    let attach = |network: &std::sync::Arc<Network>| {
         let address = addresses.allocate(network).ok_or_else(|| allocator::no_free_address_message(network))?;
         Ok(TaskAddress { network: network.id, address })
     };
@@ -124,10 +123,10 @@ enum NetworkRank {
 }
 
 impl NetworkRank {
-    fn of(network: &NetworkSpec, stack: Option<&String>) -> Self {
-        match stack.filter(|&stack| network.labels.get(NAMESPACE_LABEL) == Some(stack)) {
-            _ if network.ingress => Self::Ingress,
-            Some(stack) if network.name.starts_with(&format!("{stack}_")) => Self::Private,
+    fn of(tables: &Tables, network: &Network, task_owner: Owner) -> Self {
+        match tables.application(task_owner).filter(|_| network.owner == task_owner) {
+            _ if network.spec.ingress => Self::Ingress,
+            Some(application) if network.spec.name.starts_with(&format!("{}_", application.name)) => Self::Private,
             Some(_) => Self::Named,
             None => Self::External,
         }
@@ -139,15 +138,22 @@ mod tests {
     use skep_model::{AttachmentId, Meta, NetworkAttachment, NetworkId, NodeId};
     use skep_tables::Action;
 
-    use super::{NAMESPACE_LABEL, NetworkRank, NetworkSpec};
+    use skep_model::{Application, Network, NetworkSpec};
+
+    use super::NetworkRank;
     use crate::orchestrator::tests::{World, replicated};
 
     #[test]
     fn networks_of_the_own_application_are_searched_first() {
-        let mut networks = [("blog_default", "blog"), ("proxy", "shop"), ("shop_default", "shop")];
-        networks.sort_by_key(|&(name, stack)| {
-            let labels = [(NAMESPACE_LABEL.to_owned(), stack.to_owned())].into();
-            NetworkRank::of(&NetworkSpec { name: name.into(), labels, ..NetworkSpec::default() }, Some(&"shop".into()))
+        let mut world = World::new(1, replicated(0));
+        let [shop, blog] = ["shop", "blog"].map(Application::new);
+        world.write(vec![Action::Create(shop.clone().into()), Action::Create(blog.clone().into())]);
+        let mut networks = [("blog_default", &blog), ("proxy", &shop), ("shop_default", &shop)];
+        networks.sort_by_key(|&(name, application)| {
+            let spec = NetworkSpec { name: name.into(), ..NetworkSpec::default() };
+            let cluster = skep_model::fixtures::cluster();
+            let network = crate::objects::network::build_network(&[], &[].into(), &cluster, spec).unwrap();
+            NetworkRank::of(&world.tables, &Network { owner: application.owner(), ..network }, shop.owner())
         });
         assert_eq!(networks.map(|(name, _)| name), ["shop_default", "proxy", "blog_default"]);
     }

@@ -1,12 +1,13 @@
 //! Keeps tasks on the node of the service whose network namespace or volumes they share.
 //!
-//! That service is the *owner*, and the services that share something with it are its *guests*. The
-//! owner is placed first, and its guests follow it. A guest with local volumes cannot move, so its
-//! owner is placed on a node that has these volumes.
+//! That service is the *provider*, and the services that share something with it are its *guests*. The
+//! provider is placed first, and its guests follow it. A guest with local volumes cannot move, so its
+//! provider is placed on a node that has these volumes.
 //!
-//! The worker stops a guest whose network namespace has lost its owner. The slot then gets a new
+//! The worker stops a guest whose network namespace has lost its provider. The slot then gets a new
 //! task, as after any other stop.
 
+use skep_model::Owner;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::managed_volume::CopyState;
@@ -26,7 +27,7 @@ pub(super) struct RequiredNodes {
     pub(super) reason: String,
 }
 
-/// The owners and guests in a cluster.
+/// The providers and guests in a cluster.
 pub(super) struct Colocation<'a> {
     cluster: &'a ClusterSnapshot<'a>,
 }
@@ -40,14 +41,14 @@ impl<'a> Colocation<'a> {
     /// `has_data` says that the task's own volumes already decide its node.
     pub(super) fn required_nodes(&self, catalog: &Catalog<'_>, task: &Task, has_data: bool) -> Option<RequiredNodes> {
         let is_free = !has_data && task.node_id.is_none();
-        nodes_of_owners(self.cluster, task)
+        nodes_of_providers(self.cluster, task)
             .or_else(|| is_free.then(|| self.nodes_with_data_of_guests(catalog, task))?)
     }
 
     /// Returns the nodes that have the local volumes of all guests of a task's service.
     fn nodes_with_data_of_guests(&self, catalog: &Catalog<'_>, task: &Task) -> Option<RequiredNodes> {
-        let guests = self.cluster.tables.services.find(Key::Owner(task.service_name.clone()));
-        let guests = guests.filter(|guest| !guest.spec.fresh_volumes);
+        let guests = self.cluster.tables.services.find(Key::Provider(task.service_name.clone()));
+        let guests = guests.filter(|guest| guest.owner == task.owner && !guest.spec.fresh_volumes);
         let volumes = guests.flat_map(|guest| names_in_spec(&guest.spec));
         let holders = volumes.map(|volume| {
             let current = catalog.get(&volume).into_iter().flat_map(|found| found.copies_in(CopyState::Current));
@@ -63,13 +64,13 @@ impl<'a> Colocation<'a> {
     }
 }
 
-/// Stops the tasks of a guest whose owner has moved to another node.
+/// Stops the tasks of a guest whose provider has moved to another node.
 pub(super) fn stop_separated_tasks(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
     for change in plan.changes.iter_mut().filter(|change| change.is_live()) {
         let task = &change.task;
         let Some(node) = task.node_id.filter(|_| task.status.state >= TaskState::Assigned) else { continue };
-        if nodes_of_owners(cluster, task)
-            .is_some_and(|owners| !owners.nodes.is_empty() && !owners.nodes.contains(&node))
+        if nodes_of_providers(cluster, task)
+            .is_some_and(|providers| !providers.nodes.is_empty() && !providers.nodes.contains(&node))
         {
             change.advance_desired_state(TaskState::Shutdown);
         }
@@ -78,34 +79,36 @@ pub(super) fn stop_separated_tasks(plan: &mut ServicePlan, cluster: &ClusterSnap
 
 /// Returns whether a service joins the network namespace of another one, or the reverse.
 pub(super) fn shares_network(cluster: &ClusterSnapshot<'_>, service: &Service) -> bool {
-    let mut others = cluster.tables.services.find(Key::Owner(service.spec.name.clone()));
-    service.spec.task_template.network_owner().is_some()
-        || others.any(|other| other.spec.task_template.network_owner() == Some(&service.spec.name))
+    let mut others = cluster.tables.services.find(Key::Provider(service.spec.name.clone()));
+    service.spec.task_template.network_provider().is_some()
+        || others.any(|other| {
+            other.owner == service.owner && other.spec.task_template.network_provider() == Some(&service.spec.name)
+        })
 }
 
-/// Returns the nodes that have all owners of a task, or `None` if the task has no owner.
-fn nodes_of_owners(cluster: &ClusterSnapshot<'_>, task: &Task) -> Option<RequiredNodes> {
-    let for_network = task.spec.network_owner().map(|owner| {
-        // Each replica prefers the replica of the owner with the same number.
-        let mut slots = Vec::from_iter(nodes_by_slot(cluster, owner));
+/// Returns the nodes that have all providers of a task, or `None` if the task has no provider.
+fn nodes_of_providers(cluster: &ClusterSnapshot<'_>, task: &Task) -> Option<RequiredNodes> {
+    let for_network = task.spec.network_provider().map(|provider| {
+        // Each replica prefers the replica of the provider with the same number.
+        let mut slots = Vec::from_iter(nodes_by_slot(cluster, task.owner, provider));
         slots.sort_by_key(|&(slot, _)| slot != task.slot);
         slots.into_iter().filter_map(|(_, node)| node).collect::<Vec<_>>()
     });
-    let for_volumes = task.spec.colocated_with.iter().map(|owner| {
-        let slots = nodes_by_slot(cluster, owner).into_iter().enumerate();
+    let for_volumes = task.spec.colocated_with.iter().map(|provider| {
+        let slots = nodes_by_slot(cluster, task.owner, provider).into_iter().enumerate();
         let first = slots.filter(|&(index, (slot, _))| index == 0 || matches!(slot, Slot::Node(_)));
         first.filter_map(|(_, (_, node))| node).collect::<Vec<_>>()
     });
     let common = |all: Vec<NodeId>, nodes: Vec<NodeId>| all.into_iter().filter(|node| nodes.contains(node)).collect();
     let nodes = for_network.into_iter().chain(for_volumes).reduce(common)?;
-    let owners = Vec::from_iter(task.spec.owners()).join(" and ");
-    Some(RequiredNodes { nodes, reason: format!("must run on the node of service {owners}") })
+    let providers = Vec::from_iter(task.spec.providers()).join(" and ");
+    Some(RequiredNodes { nodes, reason: format!("must run on the node of service {providers}") })
 }
 
 /// Returns the node of each slot of a service, or `None` for a slot that waits for a node. A slot
 /// whose task has ended keeps its node, because a service that only provides volumes need not run.
-fn nodes_by_slot(cluster: &ClusterSnapshot<'_>, service: &str) -> BTreeMap<Slot, Option<NodeId>> {
-    let Some(service) = cluster.tables.services.by_name(service) else { return BTreeMap::new() };
+fn nodes_by_slot(cluster: &ClusterSnapshot<'_>, owner: Owner, service: &str) -> BTreeMap<Slot, Option<NodeId>> {
+    let Some(service) = cluster.tables.service_of(owner, service) else { return BTreeMap::new() };
     let tasks = cluster.tables.tasks_of_service(service.id).filter(|task| task.desired_state < TaskState::Remove);
     let mut tasks: Vec<_> = tasks.collect();
     // The last task of a slot decides: the newest one that should run, or else the newest one.
@@ -135,12 +138,12 @@ mod tests {
         world.settle();
     }
 
-    fn network_guest(owner: &str) -> TaskSpec {
-        TaskSpec { networks: vec![NetworkAttachmentConfig::of_service(owner)], ..TaskSpec::default() }
+    fn network_guest(provider: &str) -> TaskSpec {
+        TaskSpec { networks: vec![NetworkAttachmentConfig::of_service(provider)], ..TaskSpec::default() }
     }
 
     #[test]
-    fn guest_follows_its_owner_to_other_nodes() {
+    fn guest_follows_its_provider_to_other_nodes() {
         for guest in [network_guest("web"), TaskSpec { colocated_with: vec!["web".into()], ..TaskSpec::default() }] {
             let mut world = World::new(3, replicated(1));
             add_service(&mut world, "guest", guest);
@@ -155,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn guest_waits_for_its_owner() {
+    fn guest_waits_for_its_provider() {
         let mut world = World::new(1, replicated(1));
         add_service(&mut world, "guest", network_guest("vpn"));
         let task = world.tables.tasks_of_service(ServiceId::from_u128(2)).next().unwrap();
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_of_a_network_namespace_is_updated_stop_first() {
+    fn provider_of_a_network_namespace_is_updated_stop_first() {
         let config = UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::ABSENT };
         let mut world = World::new(1, with_update(1, config));
         add_service(&mut world, "guest", network_guest("web"));

@@ -31,7 +31,7 @@ fn first_unmet<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a Depende
     }
     // A rollback stops a failed migration. That must not block later changes of the old version.
     let is_skipped = |dependency: &&Dependency| {
-        let other = tables.services.by_name(&dependency.service);
+        let other = tables.service_of(service.owner, &dependency.service);
         other.is_some_and(|job| job.spec.mode.is_job() && job.stopped && job.meta.version <= service.meta.spec_version)
     };
     service.spec.depends_on.iter().filter(|it| !is_skipped(it)).find_map(|it| Some((it, unmet(tables, service, it)?)))
@@ -69,7 +69,7 @@ pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Optio
 /// a suffix with the last failure, or `None` if the service need not wait for this dependency.
 fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<(String, String)> {
     let name = &dependency.service;
-    let Some(service) = tables.services.by_name(name) else {
+    let Some(service) = tables.service_of(waiting.owner, name) else {
         return (!dependency.optional)
             .then(|| (format!("waits for service {name}, which does not exist"), String::new()));
     };
@@ -78,7 +78,7 @@ fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<
     let is_leaving = |task: &Task| (is_updating || service.spec.mode.is_job()) && is_dirty(service, task);
     let tasks: Vec<&Arc<Task>> = tables.tasks_of_service(service.id).filter(|task| !is_leaving(task)).collect();
     // A service that joins the other's network needs no name, and the other may only be ready with its help.
-    let joins_network = waiting.spec.task_template.network_owner() == Some(name);
+    let joins_network = waiting.spec.task_template.network_provider() == Some(name);
     if joins_network
         && dependency.condition == DependencyCondition::ServiceStarted
         && tasks.iter().any(|task| has_process(task))

@@ -113,7 +113,7 @@ fn reason_to_stay(tables: &Tables, service: &Service) -> Option<&'static str> {
         Some("exclusive")
     } else if template.restart_policy.as_ref().is_some_and(|policy| policy.condition == RestartCondition::None) {
         Some("never restarted")
-    } else if template.owners().next().is_some() || tables.services.has(Key::Owner(service.spec.name.clone())) {
+    } else if template.providers().next().is_some() || tables.services.has(Key::Provider(service.spec.name.clone())) {
         Some("tied to the node of another service")
     } else if update.is_some_and(|update| update.state.is_in_progress() || update.state.is_paused()) {
         Some("being updated or moved")

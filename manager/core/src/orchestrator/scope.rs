@@ -109,8 +109,9 @@ impl Scope {
                 let spec = &service.spec;
                 self.services.insert(service.id);
                 self.events.insert(Event::Service(spec.name.to_lowercase()));
-                self.services
-                    .extend(spec.task_template.owners().filter_map(|it| tables.services.by_name(it)).map(|it| it.id));
+                self.services.extend(
+                    spec.task_template.providers().filter_map(|it| tables.services.by_name(it)).map(|it| it.id),
+                );
                 self.events.extend((!is_new && !service.endpoint.virtual_ips.is_empty()).then_some(Event::Addresses));
                 self.events.extend((!spec.routes.is_empty()).then_some(Event::Proxies));
                 // Copies record the names of their users.
@@ -212,13 +213,13 @@ pub(super) fn takes_something(TaskChange { task, operation }: &TaskChange) -> bo
 fn has_volumes(spec: &TaskSpec) -> bool {
     let mut mounts = spec.container.mounts.iter();
     mounts.any(|mount| mount.kind == MountKind::Cluster || mount.local_volume().is_some())
-        || spec.owners().next().is_some()
+        || spec.providers().next().is_some()
 }
 
 fn uses_volumes(tables: &Tables, service: &Service) -> bool {
     let mut specs = std::iter::once(&service.spec).chain(&service.previous_spec);
     specs.any(|spec| has_volumes(&spec.task_template) || spec.protects_data())
-        || tables.services.has(Key::Owner(service.spec.name.clone()))
+        || tables.services.has(Key::Provider(service.spec.name.clone()))
 }
 
 /// Returns the events after which a service that has just been planned may need another plan.
@@ -236,7 +237,8 @@ pub(super) fn awaited_events(tables: &Tables, service: &Service, changes: &[Task
         service.one_off.as_ref().and_then(|job| tables.services.get(job.origin)).map(|it| it.spec.name.as_str());
     let dependencies =
         service.spec.depends_on.iter().filter(|_| service.awaits_dependencies).map(|it| it.service.as_str());
-    let names: BTreeSet<&str> = dependencies.chain(origin).chain(tasks().flat_map(|task| task.spec.owners())).collect();
+    let names: BTreeSet<&str> =
+        dependencies.chain(origin).chain(tasks().flat_map(|task| task.spec.providers())).collect();
     let events = events.into_iter().filter_map(|(is_awaited, event)| is_awaited.then_some(event));
     events.chain(names.into_iter().map(|name| Event::Service(name.to_lowercase()))).collect()
 }

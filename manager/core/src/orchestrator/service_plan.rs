@@ -1,6 +1,7 @@
 //! Plans the tasks of one service: which slots it should have, and which tasks are created, stopped
 //! or deleted.
 
+use skep_model::owner::Author;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -339,6 +340,7 @@ impl ServicePlan {
                 BTreeMap::new()
             },
             spec: self.service.spec.task_template.clone(),
+            owner: self.service.owner,
             service_id: self.service.id,
             service_name: self.service.spec.name.clone(),
             ports: self.service.spec.host_ports().cloned().collect(),
@@ -362,7 +364,7 @@ impl ServicePlan {
             assigned: Vec::new(),
             volumes: Vec::new(),
             own_names: own_names(spec),
-            is_confined: false,
+            is_confined: cluster.tables.is_confined(self.service.owner) || spec.author == Author::Deployer,
             awaited_ports: Vec::new(),
             targets: spec.targets(),
             drain_timeout: None,

@@ -4,6 +4,10 @@
 //! The progress of an update is derived from the tasks themselves. A new leader can therefore
 //! continue it.
 
+use crate::confinement;
+use crate::outcome::ControlError;
+use skep_model::ServiceSpec;
+use skep_tables::Transaction;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -299,7 +303,7 @@ fn handle_failure(
         return true;
     }
     let previous = plan.service.previous_spec.as_ref();
-    let rollback_error = previous.and_then(|previous| check_rollback(cluster.tables, previous).err());
+    let rollback_error = previous.and_then(|previous| check_automatic_rollback(cluster, &plan.service, previous).err());
     match (config.failure_action, rolling_back) {
         (FailureAction::Rollback, false) if rollback_error.is_some() => {
             let rollback_error = rollback_error.map(|error| error.to_string()).unwrap_or_default();
@@ -321,6 +325,18 @@ fn handle_failure(
             true
         }
     }
+}
+
+/// Fails if the store would refuse the plan in which a service returns to its previous spec.
+fn check_automatic_rollback(
+    cluster: &ClusterSnapshot<'_>,
+    service: &Service,
+    previous: &ServiceSpec,
+) -> Result<(), ControlError> {
+    check_rollback(cluster.tables, previous)?;
+    let mut transaction = Transaction::new(cluster.now);
+    transaction.update(Service { spec: previous.clone(), ..service.clone() });
+    confinement::check(cluster.tables, &transaction).map_err(ControlError::forbidden)
 }
 
 /// Restores the previous spec and starts a rollback to it.

@@ -109,7 +109,7 @@ pub fn interruption_note(tables: &Tables, service: &Service, now: Timestamp) -> 
 
 /// Returns the state to which a service's application returns if its release fails now.
 pub(super) fn fallback<'a>(tables: &'a Tables, service: &Service) -> Option<&'a Fallback> {
-    tables.applications.by_name(service.spec.application()?)?.rollout.as_ref()?.fallback.as_ref()
+    tables.application(service.owner)?.rollout.as_ref()?.fallback.as_ref()
 }
 
 fn image_remedy(image: &str) -> String {

@@ -33,7 +33,7 @@ pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure:
 pub(super) fn late_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
     for application in tables.applications.iter() {
-        let releases = || tables.releases.find(Key::Application(application.id));
+        let releases = || tables.releases.find(Key::Owner(application.owner()));
         for release in releases() {
             let ReleaseState::Failed(failure @ ReleaseFailure { late_rollback_to: Some(to), .. }) = &release.state
             else {
@@ -45,7 +45,7 @@ pub(super) fn late_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
                 // The rollback may have removed the service that has crashed.
                 problem.services.retain(|name| tables.services.by_name(name).is_some());
                 if problem.services.is_empty() {
-                    let all = tables.services.find(Key::Stack(application.name.clone()));
+                    let all = crate::releases::services_of(tables, application);
                     problem.services = all.map(|service| service.spec.name.clone()).collect();
                 }
                 problems.push(problem);

@@ -168,7 +168,7 @@ fn pending_reason(
 
 fn dependency_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth: usize) -> Option<Problem> {
     let (name, waits) = dependencies::awaited(tables, service)?;
-    let other = tables.services.by_name(name).filter(|other| !other.stopped && depth < DEPENDENCY_DEPTH_MAX);
+    let other = tables.service_of(service.owner, name).filter(|other| !other.stopped && depth < DEPENDENCY_DEPTH_MAX);
     let reason = other.and_then(|other| missing_reason(tables, refusals, other, depth + 1));
     Some(match reason.filter(|reason| !reason.remedy.is_empty()) {
         Some(reason) => Problem { cause: format!("it {waits}, but {name} does not run: {}", reason.cause), ..reason },

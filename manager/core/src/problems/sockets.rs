@@ -3,6 +3,7 @@
 //! The socket of a node only lists that node's containers. A Compose file with such a tool therefore
 //! works on one host, and loses services as soon as they run on others.
 
+use skep_model::Owner;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -20,11 +21,11 @@ const PROXY_VARIABLE: &str = "VIRTUAL_HOST=";
 
 /// Returns a warning if a service mounts the daemon's socket, and may miss containers on other nodes.
 #[must_use]
-pub fn socket_warning(tables: &Tables, spec: &ServiceSpec) -> Option<String> {
+pub fn socket_warning(tables: &Tables, owner: Owner, spec: &ServiceSpec) -> Option<String> {
     if tables.nodes.len() < 2 || !spec.task_template.container.mounts.iter().any(is_socket) {
         return None;
     }
-    let (own, others) = (allowed_nodes(tables, spec), neighbours(tables, spec));
+    let (own, others) = (allowed_nodes(tables, spec), neighbours(tables, owner, spec));
     if own.len() == 1 && !others.is_empty() && others.iter().all(|other| allowed_nodes(tables, other) == own) {
         return None;
     }
@@ -69,12 +70,12 @@ fn allowed_nodes(tables: &Tables, spec: &ServiceSpec) -> BTreeSet<NodeId> {
 }
 
 /// Returns the other services of the same application, or in one of the same networks.
-fn neighbours<'a>(tables: &'a Tables, spec: &ServiceSpec) -> Vec<&'a ServiceSpec> {
+fn neighbours<'a>(tables: &'a Tables, owner: Owner, spec: &ServiceSpec) -> Vec<&'a ServiceSpec> {
     let networks: BTreeSet<&String> = spec.task_template.networks.iter().map(|network| &network.target).collect();
-    let is_neighbour = |other: &&ServiceSpec| {
-        let is_same_application = spec.application().is_some() && other.application() == spec.application();
-        is_same_application || other.task_template.networks.iter().any(|network| networks.contains(&network.target))
+    let is_neighbour = |other: &&std::sync::Arc<skep_model::Service>| {
+        let shares_network = other.spec.task_template.networks.iter().any(|network| networks.contains(&network.target));
+        shares_network || (owner != Owner::Cluster && other.owner == owner)
     };
     let services = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none() && it.spec.name != spec.name);
-    services.map(|service| &service.spec).filter(is_neighbour).collect()
+    services.filter(is_neighbour).map(|service| &service.spec).collect()
 }

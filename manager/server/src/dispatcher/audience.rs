@@ -122,6 +122,14 @@ impl Audience {
             {
                 tables.tasks_of_service(after.id).for_each(|task| self.add_task(task));
             }
+            (Some(Object::Application(before)), Some(Object::Application(after)))
+                if before.grants.names != after.grants.names =>
+            {
+                for service in tables.services.find(Key::Owner(after.owner())) {
+                    self.add_service(tables, service);
+                    tables.tasks_of_service(service.id).for_each(|task| self.add_task(task));
+                }
+            }
             _ => {}
         }
         for object in change.versions() {

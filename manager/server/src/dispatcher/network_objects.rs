@@ -351,13 +351,8 @@ pub(super) fn peer(tables: &Tables, node: &Node) -> Option<Peer> {
 
 /// Returns whether all members of a network resolve an alias or a host name of a service. Otherwise, only
 /// the tasks of its application do, so that a deployer cannot take over the names that others use.
-fn is_public_name(_tables: &Tables, _service: &Service, _name: &str) -> bool {
-    true
-}
-
-/// Returns the owner whose private names the tasks of a service resolve.
-fn owner_of(_service: &Service) -> Owner {
-    Owner::Cluster
+fn is_public_name(tables: &Tables, service: &Service, name: &str) -> bool {
+    tables.application(service.owner).is_none_or(|application| application.grants.names.contains(&name.to_lowercase()))
 }
 
 fn service_object(tables: &Tables, service: &Service, networks: &BTreeSet<NetworkId>) -> Option<OverlayService> {
@@ -383,7 +378,7 @@ fn service_object(tables: &Tables, service: &Service, networks: &BTreeSet<Networ
     });
     let joined: Vec<_> = named.chain(ingress).collect();
     let object =
-        OverlayService { id: service.id, owner: owner_of(service), name: spec.name.clone(), networks: joined, ports };
+        OverlayService { id: service.id, owner: service.owner, name: spec.name.clone(), networks: joined, ports };
     (!object.networks.is_empty()).then_some(object)
 }
 
@@ -411,7 +406,7 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
     let object = OverlayTask {
         id: task.id,
         service: task.service_id,
-        owner: service.map_or(Owner::Cluster, |service| owner_of(service)),
+        owner: service.map_or(Owner::Cluster, |service| service.owner),
         name: task.name(),
         node,
         addresses,

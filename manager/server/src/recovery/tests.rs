@@ -42,6 +42,7 @@ fn service(name: &str, change: impl FnOnce(&mut ServiceSpec)) -> Object {
     Object::from(Service {
         id: ServiceId::from_u128(1),
         meta: Meta::default(),
+        owner: skep_model::Owner::Cluster,
         spec,
         previous_spec: None,
         endpoint: Endpoint::default(),

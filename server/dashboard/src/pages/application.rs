@@ -52,12 +52,13 @@ pub(super) const fn release_state(state: &ReleaseState) -> Badge {
 impl<'a> ApplicationPage<'a> {
     pub(super) fn new(snapshot: &Snapshot, name: &'a str, may_change: bool) -> Option<Self> {
         let tables = &snapshot.tables;
-        let services = ServiceTable::new(snapshot, services_of(tables, name));
-        let stored = tables.applications.by_name(name).map(|it| skep_http::describe_application(tables, it));
-        if services.rows.is_empty() && stored.is_none() {
+        let application = tables.applications.by_name(name)?;
+        let services = ServiceTable::new(snapshot, services_of(tables, application));
+        let mut stored = skep_http::describe_application(tables, application);
+        if services.rows.is_empty() && stored.releases.is_empty() {
             return None;
         }
-        let (mut stored, mut releases) = (stored.unwrap_or_default(), Vec::<ReleaseRow>::new());
+        let mut releases = Vec::<ReleaseRow>::new();
         for release in stored.releases {
             let is_current = release.number == stored.current;
             releases.push(ReleaseRow {

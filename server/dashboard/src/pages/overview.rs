@@ -32,7 +32,7 @@ impl<'a> Overview<'a> {
         let tables = &snapshot.tables;
         let mut by_application: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for service in tables.services.iter().filter(|service| !service.removed && service.one_off.is_none()) {
-            let application = service.spec.application();
+            let application = tables.application_name(service.owner);
             by_application.entry((application.is_none(), application)).or_default().push(service);
         }
         let services: usize = by_application.values().map(Vec::len).sum();

@@ -158,8 +158,9 @@ impl ServiceRow {
         let is_updated = |task: &&Arc<Task>| {
             task.status.state == TaskState::Running && task.is_runnable() && task.spec == spec.task_template
         };
-        let short_name =
-            spec.application().and_then(|application| spec.name.strip_prefix(application)?.strip_prefix('_'));
+        let short_name = tables
+            .application_name(service.owner)
+            .and_then(|application| spec.name.strip_prefix(application)?.strip_prefix('_'));
         Self {
             name: spec.name.clone(),
             short_name: short_name.unwrap_or(&spec.name).to_owned(),

@@ -19,7 +19,7 @@ impl<'a> ServicePage<'a> {
     pub(super) fn new(snapshot: &'a Snapshot, name: &str, may_change: bool) -> Option<Self> {
         let service = snapshot.tables.services.by_name(name).filter(|service| !service.removed)?;
         Some(Self {
-            application: service.spec.application(),
+            application: snapshot.tables.application_name(service.owner),
             service: ServiceRow::new(snapshot, service),
             problems: Problems::new(skep_http::of_services(&snapshot.problems, |other| other == name)),
             tasks: TaskTable::new(&snapshot.tables, snapshot.tables.tasks_of_service(service.id), may_change),

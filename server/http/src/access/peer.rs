@@ -124,6 +124,14 @@ impl Caller {
         }
     }
 
+    /// Returns whether the caller may see the variables, commands, labels and configs of an owner.
+    pub(crate) fn may_see_details(&self, tables: &Tables, owner: skep_model::Owner) -> bool {
+        match &self.identity {
+            Identity::Root => true,
+            Identity::User(user) => skep_manager_core::access::may_see_details(tables, user, owner),
+        }
+    }
+
     pub(super) fn entry(&self, action: String) -> AuditEntry {
         let origin = self.source.describe().1.clone();
         AuditEntry { time: now(), user: self.name(), origin, action, ..AuditEntry::default() }

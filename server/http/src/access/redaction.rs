@@ -25,9 +25,9 @@ use skep_api_types::service::Service;
 use skep_api_types::system::{Info, SwarmInfo};
 use skep_api_types::task::{AttachedNetwork, NetworkAttachment, Task};
 use skep_api_types::volume::{Volume, VolumeList};
-use skep_manager_core::access::{application_of, owner};
-use skep_model::anonymous_volumes::NAMESPACE_LABEL;
+use skep_manager_core::access::may_see_details;
 use skep_model::container::ContainerSpec;
+use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::route::Route;
 use skep_model::task::NetworkAttachmentConfig;
 use skep_model::{ServiceSpec, TaskSpec, TaskStatus, User};
@@ -155,13 +155,14 @@ impl View<'_> {
     fn owns_service(&self, id: &str) -> bool {
         let Self::User { tables, user } = self else { return false };
         let service = id.parse().ok().and_then(|id| tables.services.get(id));
-        service.and_then(|it| application_of(tables, it)).is_some_and(|name| user.spec.may_change(name))
+        service.is_some_and(|service| may_see_details(tables, user, service.owner))
     }
 
     fn payload(&self, payload: Payload) -> Option<Payload> {
         let Self::User { tables, user } = self else { return None };
-        let application = owner(tables, &payload.spec.name, &payload.spec.labels);
-        application.is_some_and(|name| user.spec.may_change(name)).then_some(payload)
+        let secret = payload.id.parse().ok().and_then(|id| tables.secrets.get(id)).map(|secret| secret.owner);
+        let owner = secret.or_else(|| Some(tables.configs.get(payload.id.parse().ok()?)?.owner))?;
+        may_see_details(tables, user, owner).then_some(payload)
     }
 
     fn labels(&self, labels: BTreeMap<String, String>) -> BTreeMap<String, String> {

@@ -3,6 +3,10 @@
 #[cfg(test)]
 mod tests;
 
+use skep_manager_core::access;
+use skep_manager_core::control::Command;
+use skep_model::Owner;
+use skep_model::user::Principal;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
@@ -86,6 +90,7 @@ const RULES: &[Rule] = &[
     ("GET", "/networks", ALL, Condition::None, Redaction::Networks),
     ("GET", "/networks/{id}", ALL, Condition::None, Redaction::Network),
     ("GET", "/volumes", USERS, Condition::None, Redaction::Volumes),
+    ("GET", "/skep/v1/applications", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/applications/{name}", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/applications/{name}/diff", USERS, Condition::None, Redaction::Differences),
     ("GET", "/skep/v1/backups", USERS, Condition::None, Redaction::None),
@@ -111,6 +116,7 @@ const RULES: &[Rule] = &[
 
     ("DELETE", "/skep/v1/applications/{name}", DEPLOYERS, Condition::OwnApplication, Redaction::None),
     ("POST", "/skep/v1/applications/{name}/deploy", DEPLOYERS, Condition::OwnApplication, Redaction::None),
+    ("POST", "/skep/v1/applications/{name}/images", DEPLOYERS, Condition::OwnApplication, Redaction::None),
     ("POST", "/skep/v1/applications/{name}/plan", DEPLOYERS, Condition::OwnApplication, Redaction::None),
     ("POST", "/skep/v1/applications/{name}/rollback", DEPLOYERS, Condition::OwnApplication, Redaction::None),
     ("POST", "/services/create", DEPLOYERS, Condition::Command, Redaction::None),
@@ -141,7 +147,7 @@ const RULES: &[Rule] = &[
     ("GET", "/exec/{id}/json", DEPLOYERS, Condition::OwnExec, Redaction::None),
     ("POST", "/exec/{id}/resize", DEPLOYERS, Condition::OwnExec, Redaction::None),
     ("POST", "/exec/{id}/start", DEPLOYERS, Condition::OwnExec, Redaction::None),
-    ("GET", "/distribution/{*rest}", DEPLOYERS, Condition::None, Redaction::None),
+    ("GET", "/distribution/{*rest}", DEPLOYERS, Condition::ImageDetails, Redaction::None),
     ("GET", "/images/{*rest}", DEPLOYERS, Condition::ImageDetails, Redaction::None),
     ("POST", "/images/create", DEPLOYERS, Condition::Pull, Redaction::None),
     ("POST", "/images/load", DEPLOYERS, Condition::OwnImages, Redaction::None),
@@ -202,55 +208,57 @@ pub(super) async fn check(state: &State, client: LimitedClient<'_>, call: &Call)
             require(!is_on(&query.size))
                 .map_err(|_| "the read-only socket does not report the sizes of containers".to_owned())
         }
-        (Condition::ImageDetails, _) => require(subject.ends_with("/json")),
+        (Condition::ImageDetails, LimitedClient::User(user)) => {
+            let tables = state.swarm.manager().await?.stale_view();
+            require(subject.strip_suffix("/json").is_some_and(|image| may_use_image(&tables, user, image)))
+        }
         (Condition::Pull, _) => require(query.from_src.is_none()),
-        (Condition::OwnApplication, LimitedClient::User(User { spec, .. })) => {
-            require(spec.may_change(subject)).map_err(|_| format!("{} may not change application {subject}", spec.name))
+        (Condition::OwnApplication, LimitedClient::User(user)) => {
+            let tables = state.swarm.manager().await?.stale_view();
+            access::check_change(&tables, user, owner_named(&tables, subject), &format!("application {subject}"))
         }
         (Condition::OwnTask, LimitedClient::User(user)) => {
-            check_task(&state.swarm.manager().await?.stale_view(), &user.spec, call)
+            check_task(&state.swarm.manager().await?.stale_view(), user, call)
         }
         (Condition::OwnExec, LimitedClient::User(user)) => require(state.exec_owners.has(subject, user.id)),
-        (Condition::OwnApplication | Condition::OwnTask | Condition::OwnExec, LimitedClient::ReadOnlySocket) => {
-            Err(denied())
-        }
+        (
+            Condition::ImageDetails | Condition::OwnApplication | Condition::OwnTask | Condition::OwnExec,
+            LimitedClient::ReadOnlySocket,
+        ) => Err(denied()),
     };
     checked.map_err(ApiError::forbidden)?;
 
-    match (redaction, client) {
-        (Redaction::Differences, LimitedClient::User(user)) if user.spec.may_change(subject) => Ok(Redaction::None),
-        _ => Ok(redaction),
+    if let (Redaction::Differences, LimitedClient::User(user)) = (redaction, client) {
+        let tables = state.swarm.manager().await?.stale_view();
+        if access::may_see_details(&tables, user, owner_named(&tables, subject)) {
+            return Ok(Redaction::None);
+        }
     }
+    Ok(redaction)
 }
 
-fn check_task(tables: &Tables, user: &UserSpec, call: &Call) -> Result<(), String> {
+/// Returns the owner of the objects of an application. Only admins may change one that does not exist.
+fn owner_named(tables: &Tables, application: &str) -> Owner {
+    tables.applications.by_name(application).map_or(Owner::Cluster, |found| found.owner())
+}
+
+fn may_use_image(tables: &Tables, user: &User, reference: &str) -> bool {
+    let own = user.applications.iter().map(|&id| Owner::Application(id)).filter(|&owner| tables.is_confined(owner));
+    access::may_use_image(tables, &Vec::from_iter(own), reference)
+}
+
+fn check_task(tables: &Tables, user: &User, call: &Call) -> Result<(), String> {
     // Only the leader's name of a container counts. Its ID comes from a node, which could lie.
     let name = call.param();
     let task =
         name.rsplit_once('.').and_then(|(_, id)| tables.tasks.get(id.parse().ok()?)).filter(|it| it.name() == name);
     let task = task.ok_or_else(|| format!("{name} is not a task of your applications: use the name of a service"))?;
-    skep_manager_core::access::check_exec(tables, user, task)?;
+    access::check_exec(tables, user, task)?;
     match call.body.as_ref().map(|body| parse::<ExecConfig>(body)) {
         Some(Ok(ExecConfig { privileged: true, .. })) => Err("only admins may use --privileged".to_owned()),
         Some(Err(error)) => Err(error.to_string()),
         Some(Ok(_)) | None => Ok(()),
     }
-}
-
-/// Returns whether a user may give an image this tag. Otherwise, a deployer could replace the image that
-/// an admin deploys next.
-fn may_tag(tables: &Tables, user: &UserSpec, tag: &str) -> bool {
-    let name = crate::images::without_tag(tag).trim_start_matches("docker.io/").trim_start_matches("library/");
-    let is_prefix =
-        |application: &&str| name.strip_prefix(*application).is_some_and(|rest| rest.starts_with(['-', '_']));
-    let known = tables.services.iter().filter_map(|service| service.spec.application());
-    let owner = known.chain(user.applications.iter().map(String::as_str)).filter(is_prefix).max_by_key(|it| it.len());
-    user.role == Role::Admin || !name.contains('/') && owner.is_some_and(|application| user.may_change(application))
-}
-
-/// Returns whether a user's build may read an image. `reference` is as written, and never an image's ID.
-fn may_use_image(_tables: &Tables, _user: &UserSpec, _reference: &str) -> bool {
-    true
 }
 
 /// The images that a caller may create and read.
@@ -273,8 +281,17 @@ impl ImageRights {
     pub(crate) fn may_tag(&self, tag: &str) -> bool {
         match self {
             Self::All => true,
-            Self::OfUser { tables, user } => may_tag(tables, &user.spec, tag),
+            Self::OfUser { tables, user } => access::application_for_tag(tables, user, tag).is_some(),
         }
+    }
+
+    /// Makes an image part of the application for which a deployer creates it.
+    pub(crate) async fn claim(&self, state: &State, tag: &str) -> Result<(), ApiError> {
+        if let Self::OfUser { user, .. } = self {
+            let command = Command::ClaimImage { tag: tag.to_owned() };
+            state.swarm.manager().await?.execute(Principal::User(user.id), command).await?;
+        }
+        Ok(())
     }
 
     pub(crate) fn for_build(self) -> BuildRights {
@@ -282,7 +299,7 @@ impl ImageRights {
             Self::All => BuildRights::Root(RootRights),
             Self::OfUser { tables, user } => BuildRights::Confined(ConfinedClient {
                 id: user.id.to_string(),
-                may_read: Arc::new(move |reference| may_use_image(&tables, &user.spec, reference)),
+                may_read: Arc::new(move |reference| may_use_image(&tables, &user, reference)),
             }),
         }
     }

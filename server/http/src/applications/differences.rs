@@ -16,7 +16,8 @@ use skep_model::units::Nanos;
 use skep_model::volume_policy::VolumePolicy;
 use skep_model::{ServiceMode, ServiceSpec};
 
-use super::IMAGE_LABEL;
+/// The label with the name of a service's image in its Compose file.
+const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// The text in place of a value that may be a password.
 const HIDDEN: &str = "(hidden)";

@@ -1,5 +1,6 @@
 //! Creation of networks.
 
+use skep_model::owner::requested_application;
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
@@ -218,7 +219,12 @@ pub(crate) async fn create(
         return Ok((StatusCode::CREATED, Json(CreateResponse { id, warning: String::new() })));
     }
     let spec = overlay_spec(&state, body)?;
-    let outcome = state.swarm.manager().await?.execute(caller.principal(), Command::CreateNetwork { spec }).await?;
+    let outcome = state
+        .swarm
+        .manager()
+        .await?
+        .execute(caller.principal(), Command::CreateNetwork { application: requested_application(&spec.labels), spec })
+        .await?;
     Ok((StatusCode::CREATED, Json(CreateResponse { id: created(outcome), warning: String::new() })))
 }
 

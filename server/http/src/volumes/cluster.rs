@@ -1,5 +1,6 @@
 //! Cluster volumes: volumes of the swarm, provided by CSI drivers.
 
+use skep_model::owner::requested_application;
 use std::sync::Arc;
 
 use skep_api_types::{Version, volume as api};
@@ -78,7 +79,10 @@ pub(super) async fn create(
 ) -> Result<api::Volume, ApiError> {
     let spec = spec(api::VolumeCreate { cluster_volume_spec: Some(cluster), ..body });
     let manager = state.swarm.manager().await?;
-    let Outcome::Created(id) = manager.execute(caller.principal(), Command::CreateVolume { spec }).await? else {
+    let Outcome::Created(id) = manager
+        .execute(caller.principal(), Command::CreateVolume { application: requested_application(&spec.labels), spec })
+        .await?
+    else {
         return Ok(api::Volume::default());
     };
     Ok(describe(find(&*manager.read().await?, &id).ok_or_else(|| not_found(&id))?))

@@ -29,7 +29,9 @@ const STEPS: u32 = 200;
 /// Executes a command, unless it is invalid in the current state.
 fn try_execute(world: &mut World, command: Command) {
     let request = RequestId::from_bytes(&u128::from(world.tables.index).to_be_bytes()).unwrap();
-    if let Ok((transaction, _)) = change(&world.tables, &Quorum::default(), request, command, world.now) {
+    if let Ok((transaction, _)) =
+        change(&world.tables, &Quorum::default(), request, skep_model::user::Principal::Root, command, world.now)
+    {
         world.write(transaction.actions);
     }
 }
@@ -104,7 +106,7 @@ fn take_step(world: &mut World, random: &mut StdRng) {
         0..3 => {
             let spec = random_spec(random);
             let command = match world.tables.services.by_name(&spec.name) {
-                None => Command::CreateService { spec },
+                None => Command::CreateService { application: None, spec },
                 Some(old) if random.random_bool(0.3) => Command::RemoveService { id: old.id },
                 Some(old) => Command::UpdateService {
                     id: old.id,
@@ -158,7 +160,7 @@ fn waiting_services_are_only_planned_when_something_could_help_them() {
         task.container.image = "app".into();
         task.resources.reservations =
             Some(Resources { memory_bytes: ByteSize(gigabytes << 30), ..Resources::default() });
-        try_execute(world, Command::CreateService { spec });
+        try_execute(world, Command::CreateService { application: None, spec });
     };
     create(&mut world, "large".into(), 6);
     (0..20).for_each(|number| create(&mut world, format!("waiting{number}"), 5));
@@ -190,7 +192,7 @@ fn task_that_waits_for_an_address_causes_no_further_writes() {
         )]);
         task.networks.push(NetworkAttachmentConfig { target: name.into(), ..NetworkAttachmentConfig::default() });
     }
-    try_execute(&mut world, Command::CreateService { spec });
+    try_execute(&mut world, Command::CreateService { application: None, spec });
     world.settle();
     assert_eq!(world.running(), "n1:4");
     assert!(crate::orchestrator::plan(&world.tables, world.now, &mut TaskId::random).transaction.is_empty());

@@ -88,6 +88,7 @@ impl Run {
             &self.world.tables,
             &crate::quorum::Quorum::default(),
             RequestId::random(),
+            skep_model::user::Principal::Root,
             command,
             self.world.now,
         ) {

@@ -18,7 +18,15 @@ use crate::quorum::Quorum;
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn execute(world: &mut World, command: Command) {
-    let (transaction, _) = change(&world.tables, &Quorum::default(), RequestId::random(), command, world.now).unwrap();
+    let (transaction, _) = change(
+        &world.tables,
+        &Quorum::default(),
+        RequestId::random(),
+        skep_model::user::Principal::Root,
+        command,
+        world.now,
+    )
+    .unwrap();
     world.write(transaction.actions);
     world.pass(MINUTE);
 }
@@ -27,7 +35,7 @@ fn create(world: &mut World, name: &str, mounts: Vec<Mount>) {
     let mut spec = ServiceSpec { name: name.into(), ..replicated(1) };
     let container = &mut Arc::make_mut(&mut spec.task_template).container;
     (container.image, container.mounts) = ("app".into(), mounts);
-    execute(world, Command::CreateService { spec });
+    execute(world, Command::CreateService { application: None, spec });
 }
 
 fn add_node(world: &mut World, number: u128) {

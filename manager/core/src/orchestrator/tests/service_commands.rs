@@ -21,7 +21,14 @@ use crate::quorum::Quorum;
 const MINUTE: Duration = Duration::from_secs(60);
 
 fn execute(world: &mut World, command: Command) -> Result<Outcome, ControlError> {
-    let (transaction, outcome) = change(&world.tables, &Quorum::default(), RequestId::random(), command, world.now)?;
+    let (transaction, outcome) = change(
+        &world.tables,
+        &Quorum::default(),
+        RequestId::random(),
+        skep_model::user::Principal::Root,
+        command,
+        world.now,
+    )?;
     world.write(transaction.actions);
     world.settle();
     Ok(outcome)
@@ -49,7 +56,8 @@ fn change_of_published_ports_is_an_update_and_the_last_port_frees_the_ingress_ne
     use skep_model::service::{EndpointSpec, UpdateState};
     let mut world = World::new(1, spec());
     world.write(vec![skep_tables::Action::Create(skep_model::fixtures::cluster().into())]);
-    execute(&mut world, Command::CreateNetwork { spec: skep_model::NetworkSpec::ingress() }).unwrap();
+    execute(&mut world, Command::CreateNetwork { application: None, spec: skep_model::NetworkSpec::ingress() })
+        .unwrap();
     let publish = |world: &mut World, ports: &[u16]| {
         let (id, version, mut spec) = (world.service().id, world.service().meta.version, world.service().spec.clone());
         let port = |&published_port: &u16| PortConfig { target_port: 80, published_port, ..PortConfig::default() };

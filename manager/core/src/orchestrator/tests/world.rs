@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_model::node::testing;
 use skep_model::service::UpdateState;
 use skep_model::{
-    JobStatus, NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskId, TaskSpec, TaskState, Timestamp,
+    NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskId, TaskSpec, TaskState, Timestamp,
 };
 use skep_tables::{Action, Tables};
 
@@ -39,32 +39,16 @@ impl World {
         for number in 1..=nodes {
             world.write(vec![Action::Create(testing::node(number).into())]);
         }
-        let job_status = spec.mode.is_job().then(|| JobStatus::first(world.now));
-        world.write(vec![Action::Create(
-            Service {
-                id: SERVICE,
-                meta: skep_model::Meta::default(),
-                awaits_dependencies: !spec.depends_on.is_empty(),
-                stopped: false,
-                schedule_status: skep_model::schedule::ScheduleStatus::default(),
-                one_off: None,
-                moving: std::collections::BTreeSet::new(),
-                scaling: skep_model::scaling::ScalingStatus::default(),
-                spec,
-                previous_spec: None,
-                endpoint: skep_model::service::Endpoint::default(),
-                update_status: None,
-                job_status,
-                removed: false,
-            }
-            .into(),
-        )]);
+        let service = Service::new(SERVICE, skep_model::Owner::Cluster, spec, world.now);
+        world.write(vec![Action::Create(service.into())]);
         world
     }
 
     pub(crate) fn write(&mut self, actions: Vec<Action>) {
         self.index += 1;
         let transaction = skep_tables::Transaction { at: self.now, actions };
+        // The store would refuse such a transaction.
+        crate::confinement::check(&self.tables, &transaction).unwrap();
         self.tables.apply_for_test(self.index, transaction).unwrap();
     }
 

@@ -19,7 +19,7 @@ fn network(id: u128) -> Network {
     let subnet: Subnet = format!("10.0.{id}.0/24").parse().unwrap();
     let spec = NetworkSpec { name: format!("n{id}"), ..NetworkSpec::default() };
     let (id, gateway) = (NetworkId::from_u128(id), subnet.nth(1).unwrap());
-    Network { id, meta: Meta::default(), spec, subnet, gateway, v6: None, cursor: 0 }
+    Network { id, meta: Meta::default(), owner: Owner::Cluster, spec, subnet, gateway, v6: None, cursor: 0 }
 }
 
 fn node(number: u128) -> Node {
@@ -213,7 +213,7 @@ fn nodes_that_are_not_woken_miss_nothing() {
             tx.create(cluster());
             let mut spec = ServiceSpec::default();
             Arc::make_mut(&mut spec.task_template).container.image = "web".into();
-            skep_manager_core::objects::service::create(tables, tx, ServiceId::from_u128(1), spec).unwrap();
+            skep_manager_core::objects::service::create(tables, tx, ServiceId::from_u128(1), Owner::Cluster, spec).unwrap();
         });
         for _ in 0..150 {
             sessions.apply(|tables, tx| change_at_random(&mut random, tables, tx));

@@ -18,17 +18,3 @@ fn read_only_socket_only_gets_filtered_objects() {
     let unfiltered: Vec<_> = rules().filter(|rule| rule.4 == Redaction::None).map(|rule| rule.1).collect();
     assert_eq!(unfiltered, ["/_ping", "/version", "/events", "/unsupported-api-version/{version}"]);
 }
-
-#[test]
-fn deployer_only_tags_the_images_of_its_applications() {
-    let user = UserSpec { role: Role::Deployer, applications: ["shop".to_owned()].into(), ..UserSpec::default() };
-    for (tag, expected) in [
-        ("shop-web", true),
-        ("docker.io/library/shop_web:2", true),
-        ("postgres:17", false),
-        ("shopping-web", false),
-        ("shop-registry.example.com/postgres", false),
-    ] {
-        assert_eq!(may_tag(&Tables::default(), &user, tag), expected, "{tag}");
-    }
-}

@@ -9,16 +9,16 @@ use anyhow::Context as _;
 use skep_api_types::image::{Image, LocalImageUse};
 use skep_api_types::service::Service as StoredService;
 use skep_compose::project::ComposeProject;
-use skep_compose::service::{ComposeService, IMAGE_LABEL, PullPolicy};
+use skep_compose::service::{ComposeService, PullPolicy};
 use skep_image_spec::name::{familiar, is_builtin, name_with_digest};
 use skep_model::container::Mount;
 use skep_model::service::DependencyCondition;
 
-use super::services;
 use crate::client::Client;
-use crate::commands::image::{pull_for_run, with_default_tag};
+use crate::commands::image::pull_for_run;
 use crate::commands::service::{resolve_digest, with_digest};
 use crate::output::{print_line, print_warning};
+use skep_image_spec::name::with_default_tag;
 
 /// The policy for resolving an image's name to its current digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -34,14 +34,14 @@ pub(in crate::commands) enum ResolveImagePolicy {
 
 /// Sets the image of each service, with a digest if possible, and names its anonymous volumes.
 /// `default` applies to services without a `pull_policy`. `pinned` has the images that are already
-/// chosen, by their names in the Compose files.
-pub(in crate::commands) async fn prepare(
+/// chosen, by their tags.
+pub(super) async fn prepare(
     client: &Client,
     project: &mut ComposeProject,
+    deployed: &[StoredService],
     default: ResolveImagePolicy,
     pinned: &BTreeMap<String, String>,
 ) -> anyhow::Result<()> {
-    let deployed = services(client, &project.name).await?;
     let dependencies = project.services.iter().flat_map(|service| &service.spec.depends_on);
     let must_be_healthy: Vec<String> = dependencies
         .filter(|dependency| dependency.condition == DependencyCondition::ServiceHealthy)
@@ -54,10 +54,10 @@ pub(in crate::commands) async fn prepare(
         let taken: Vec<String> = mounts.map(|mount| mount.source.clone()).collect();
         let service = &mut project.services[index];
         let existing = deployed.iter().find(|existing| existing.spec.name == service.name());
-        let (name, image) = match pinned.get(&service.image) {
+        let (name, image) = match pinned.get(&with_default_tag(&service.image)) {
             Some(name) if name.contains("@sha256:") => (name.clone(), find(client, name).await?),
             Some(name) => (name.clone(), None),
-            None => choose(client, default, service, existing).await?,
+            None => choose(client, default, service).await?,
         };
         service.task_mut().container.image = name;
         if must_be_healthy.contains(&service.spec.name)
@@ -83,27 +83,22 @@ async fn choose(
     client: &Client,
     default: ResolveImagePolicy,
     service: &ComposeService,
-    existing: Option<&StoredService>,
 ) -> anyhow::Result<(String, Option<Image>)> {
     let tag = with_default_tag(&service.image);
     if is_builtin(&tag) {
         return Ok((tag, None));
     }
-    let unchanged = existing.filter(|existing| existing.spec.labels.get(IMAGE_LABEL) == Some(&service.image));
-    let unchanged = unchanged.map(|existing| existing.spec.task_template.container.image.clone());
-    let name = match (service.pull_policy, default, unchanged) {
-        (PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never, _, unchanged)
-        | (_, ResolveImagePolicy::Missing, unchanged) => {
+    let name = match (service.pull_policy, default) {
+        (PullPolicy::Always | PullPolicy::Missing | PullPolicy::Never, _) | (_, ResolveImagePolicy::Missing) => {
             pull_by_policy(client, service, &tag).await?;
-            match (find(client, &tag).await?, unchanged) {
-                (Some(_), _) => pin_local_image(client, service, &tag).await?,
-                (None, Some(unchanged)) => unchanged,
-                (None, None) if service.pull_policy == PullPolicy::Never => tag,
+            match find(client, &tag).await? {
+                Some(_) => pin_local_image(client, service, &tag).await?,
+                None if service.pull_policy == PullPolicy::Never => tag,
                 // The registry may have the image for the platforms of other nodes.
-                (None, None) => with_digest(client, &tag, LocalImageUse::Fallback).await,
+                None => with_digest(client, &tag, LocalImageUse::Fallback).await,
             }
         }
-        (_, ResolveImagePolicy::Always, _) | (_, ResolveImagePolicy::Changed, None) => {
+        (_, ResolveImagePolicy::Always | ResolveImagePolicy::Changed) => {
             let name = with_digest(client, &tag, LocalImageUse::Fallback).await;
             // Pull by digest, which leaves the local tags as they are.
             if name.contains('@') && find(client, &name).await?.is_none() {
@@ -111,7 +106,7 @@ async fn choose(
             }
             name
         }
-        (_, ResolveImagePolicy::Changed | ResolveImagePolicy::Never, unchanged) => unchanged.unwrap_or(tag),
+        (_, ResolveImagePolicy::Never) => tag,
     };
     let image = find(client, &name).await?;
     Ok((name, image))

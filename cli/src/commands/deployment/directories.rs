@@ -31,14 +31,9 @@ const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 /// Replaces the read-only bind mounts of the project's directories and large files with mounts of
 /// images, and loads these images into the daemon. With `is_dry_run`, sends nothing.
 ///
-/// Call it before `distribute_files`, which handles the remaining bind mounts. If this host is the
-/// only node, services keep their bind mounts and see changes at once.
+/// Call it before `distribute_files`, which handles the remaining bind mounts.
 pub(super) async fn upload(client: &Client, project: &mut ComposeProject, is_dry_run: bool) -> anyhow::Result<()> {
-    let sources = project.read_only_sources(&LocalFiles);
-    if sources.is_empty() || is_only_node(client).await? {
-        return Ok(());
-    }
-    for source in sources {
+    for source in project.read_only_sources(&LocalFiles) {
         let image = match FilesImage::read(&source) {
             Ok(Some(image)) => image,
             Ok(None) => continue,
@@ -55,10 +50,6 @@ pub(super) async fn upload(client: &Client, project: &mut ComposeProject, is_dry
         project.mount_image(&source, &name, SUBPATH);
     }
     Ok(())
-}
-
-async fn is_only_node(client: &Client) -> anyhow::Result<bool> {
-    Ok(client.socket().is_some() && client.get::<Info>("/info").await?.swarm.nodes.unwrap_or(1) <= 1)
 }
 
 async fn load(client: &Client, image: FilesImage) -> anyhow::Result<()> {

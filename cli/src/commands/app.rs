@@ -1,0 +1,101 @@
+//! `skep app …`: shows and changes what applications may do.
+
+use serde::Serialize;
+use skep_api_types::application::{Access, AccessRequest};
+
+use super::releases::application_path;
+use crate::client::Client;
+use crate::output::{ListArgs, print_line, print_note};
+
+#[derive(clap::Subcommand)]
+pub(crate) enum AppCommand {
+    /// List applications with their deployers, and the domains and ports that they may use
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Format output: table, json, or a Go template such as '{{.Name}} {{.Trust}}'
+        #[arg(long)]
+        format: Option<String>,
+    },
+    /// Grant domains and ports to an application, or make it trusted or confined
+    Update(UpdateArgs),
+}
+
+#[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+pub(crate) struct UpdateArgs {
+    /// Let it use hosts and other applications. Its deployers can then only look at it
+    #[arg(long, group = "change", conflicts_with = "confine")]
+    trust: bool,
+    /// Give it back to its deployers. It must not use hosts or other applications
+    #[arg(long, group = "change")]
+    confine: bool,
+    /// Let its routes use a domain, such as shop.example.com or *.shop.example.com (repeatable)
+    #[arg(long, value_name = "HOST", group = "change")]
+    domain_add: Vec<String>,
+    /// Take a domain back (repeatable)
+    #[arg(long, value_name = "HOST", group = "change")]
+    domain_rm: Vec<String>,
+    /// Let it publish a port, such as 8080, 53/udp or 127.0.0.1:5433; 0 stands for automatic ports (repeatable)
+    #[arg(long, value_name = "PORT", group = "change")]
+    port_add: Vec<String>,
+    /// Take a port back (repeatable)
+    #[arg(long, value_name = "PORT", group = "change")]
+    port_rm: Vec<String>,
+    /// Name of the application
+    name: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct AppRow {
+    name: String,
+    trust: &'static str,
+    deployers: String,
+    domains: String,
+    ports: String,
+    reason: String,
+}
+
+/// Returns all applications, with what they may do.
+pub(super) async fn list(client: &Client) -> anyhow::Result<Vec<Access>> {
+    client.get("/skep/v1/applications").await
+}
+
+pub(crate) async fn run(client: &Client, command: AppCommand) -> anyhow::Result<()> {
+    match command {
+        AppCommand::Ls { format } => {
+            let row = |app: Access| AppRow {
+                name: app.name,
+                trust: if app.is_trusted { "trusted" } else { "confined" },
+                deployers: app.deployers.join(", "),
+                domains: app.domains.join(", "),
+                ports: app.ports.join(", "),
+                reason: app.reason.unwrap_or_default(),
+            };
+            let rows: Vec<AppRow> = list(client).await?.into_iter().map(row).collect();
+            let columns = [
+                ("Name", "NAME"),
+                ("Trust", "TRUST"),
+                ("Deployers", "DEPLOYERS"),
+                ("Domains", "DOMAINS"),
+                ("Ports", "PORTS"),
+                ("Reason", "TRUSTED BECAUSE"),
+            ];
+            ListArgs::with_format(format).print_sorted("Name", &columns, &rows)
+        }
+        AppCommand::Update(args) => {
+            let request = AccessRequest {
+                trust: (args.trust || args.confine).then_some(args.trust),
+                add_domains: args.domain_add,
+                remove_domains: args.domain_rm,
+                add_ports: args.port_add,
+                remove_ports: args.port_rm,
+            };
+            client.update(&format!("{}/access", application_path(&args.name)), &request).await?;
+            if request.trust.is_some() {
+                print_note("Running containers keep their access until their services restart.");
+            }
+            print_line(&args.name)
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Turns a Compose project into the one request that deploys it, for `skep up` and `skep stack deploy`.
+//!
+//! The client reads files, and builds, pulls and uploads images. The leader decides everything else.
+
+mod builds;
+mod directories;
+mod images;
+pub(super) mod removal;
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
+use std::sync::Arc;
+
+use skep_api_types::application::{Application, Changes, DeployRequest, ImageQuery, RolloutOptions, ServiceRequest};
+use skep_api_types::image::LocalImageUse;
+use skep_api_types::service::Service;
+use skep_api_types::system::Info;
+use skep_compose::project::{ComposeProject, StackObject};
+use skep_compose::service::{ComposeService, PullPolicy};
+use skep_compose::small_files::BindMountContext;
+use skep_image_spec::name::with_default_tag;
+use skep_model::container::{ConfigReference, MountKind, SecretReference};
+use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec};
+
+pub(super) use self::images::ResolveImagePolicy;
+use super::releases::{application_path, print_changes};
+use super::service::{resolve_digest, with_digest};
+use crate::client::{Client, needs_confirmation};
+use crate::confirmation::confirm;
+use crate::credentials::DockerCliConfig;
+use crate::local_files::LocalFiles;
+use crate::output::{Filters, print_line, print_warning};
+
+/// The command whose conventions a deployment follows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Style {
+    /// As `docker compose up`: builds images, and lets services use the files of this host.
+    Up,
+    /// As `docker stack deploy`: replaces an unfinished deployment, stops old tasks first, and keeps credentials.
+    Stack(ResolveImagePolicy),
+}
+
+/// The options of a deployment.
+#[derive(Clone)]
+pub(super) struct Options {
+    pub(super) style: Style,
+    pub(super) with_registry_auth: bool,
+    pub(super) remove_orphans: bool,
+    pub(super) force: bool,
+    pub(super) trust: bool,
+    pub(super) rollout: RolloutOptions,
+    /// The query of the request.
+    pub(super) query: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Deploy,
+    /// Changes nothing on this host or in the cluster.
+    Plan,
+}
+
+/// Deploys a project, and prints the changes. Returns the number of the release that has them.
+pub(super) async fn deploy(client: &Client, project: &ComposeProject, options: &Options) -> anyhow::Result<u64> {
+    let changes = match send(client, project.clone(), options, Action::Deploy).await {
+        Err(error) if needs_confirmation(&error) && std::io::stdin().is_terminal() => {
+            print_warning(&error);
+            confirm(false, &format!("This makes {} trusted.", project.name))?;
+            send(client, project.clone(), &Options { trust: true, ..options.clone() }, Action::Deploy).await?
+        }
+        result => result?,
+    };
+    let (name, number) = (&project.name, changes.release);
+    if changes.is_new {
+        print_line(&format!("Deploying release {number} of {name}"))?;
+        print_changes(name, &changes)?;
+    } else {
+        print_line(&format!("No changes since release {number} of {name}"))?;
+    }
+    Ok(number)
+}
+
+/// Returns the changes that [`deploy`] would make.
+pub(super) async fn plan(client: &Client, project: ComposeProject, options: &Options) -> anyhow::Result<Changes> {
+    send(client, project, options, Action::Plan).await
+}
+
+/// Returns the services of an application.
+pub(super) async fn services(client: &Client, application: &str) -> anyhow::Result<Vec<Service>> {
+    let label = format!("{NAMESPACE_LABEL}={application}");
+    client.get(&format!("/services?{}", Filters::single("label", &label).query())).await
+}
+
+async fn send(
+    client: &Client,
+    mut project: ComposeProject,
+    options: &Options,
+    action: Action,
+) -> anyhow::Result<Changes> {
+    let (path, is_up) = (application_path(&project.name), options.style == Style::Up);
+    let (info, running, application) = tokio::try_join!(
+        client.get::<Info>("/info"),
+        services(client, &project.name),
+        client.find::<Application>(&path)
+    )?;
+
+    // Decide how the services get the files that they mount.
+    let has_host_files = is_up && client.socket().is_some();
+    let has_other_nodes = info.swarm.nodes.unwrap_or(1) > 1;
+    let context = BindMountContext {
+        is_only_node: client.socket().is_some() && !has_other_nodes,
+        is_on_node: has_host_files,
+        previous_writable_binds: running.iter().flat_map(writable_binds).collect(),
+    };
+    if is_up && !context.is_only_node {
+        directories::upload(client, &mut project, action == Action::Plan).await?;
+    }
+    let mut files = project.distribute_files(&LocalFiles, &context)?;
+    for (service, dir) in &files.missing {
+        if has_other_nodes {
+            let warning = "starts empty on this node: any files of an earlier deployment stay on their node";
+            files.warnings.push((service.clone(), format!("{} {warning}", dir.display())));
+        }
+        if action == Action::Deploy {
+            // Ignore errors: the task will report the missing directory.
+            drop(std::fs::create_dir_all(dir));
+        }
+    }
+
+    // Get the images that no release has.
+    let query = image_query(&project, options)?;
+    let kept: BTreeMap<String, String> = client.post_json(&format!("{path}/images"), &query.reusable).await?;
+    let mut pinned = kept.clone();
+    provide_images(client, &project, action, &mut pinned).await?;
+    let policy = if let Style::Stack(policy) = options.style { policy } else { ResolveImagePolicy::Missing };
+    images::prepare(client, &mut project, &running, policy, &pinned).await?;
+    project.warnings.iter().for_each(print_warning);
+
+    let mut request = DeployRequest {
+        services: Vec::new(),
+        unselected: project.unselected().collect(),
+        remove_orphans: options.remove_orphans,
+        networks: requests(&project.networks),
+        volumes: requests(&project.volumes),
+        secrets: requests(&project.secrets),
+        configs: requests(&project.configs),
+        external_volumes: project.external_volumes.iter().filter(|_| is_up).cloned().collect(),
+        has_host_files,
+        keep_registry_auth: !is_up,
+        trust: options.trust,
+        based_on: application.and_then(|found| found.releases.last().map(|newest| newest.number)).unwrap_or(0),
+        force: options.force,
+        options: options.rollout.clone(),
+    };
+    for service in &project.services {
+        let tag = with_default_tag(&service.image);
+        let mut spec = with_payloads(service);
+        if kept.contains_key(&tag) {
+            // The leader must know that the image is not the user's own choice.
+            Arc::make_mut(&mut spec.task_template).container.image.clone_from(&tag);
+        }
+        // Nodes fetch an image that was built here from each other.
+        let needs_auth =
+            options.with_registry_auth && (service.build.is_none() || service.pull_policy == PullPolicy::Always);
+        let auth = if needs_auth { DockerCliConfig::header_for_image(&service.image)? } else { None };
+        request.services.push(ServiceRequest {
+            spec,
+            build_digest: query.build_digests.get(&tag).cloned(),
+            refresh_image: !kept.contains_key(&tag),
+            automatic_order: Some(is_up && !service.has_update_order),
+            needs_host_files: service.needs_host_files,
+            registry_auth: SecretBytes::new(auth.unwrap_or_default().into_bytes()),
+        });
+    }
+
+    let operation = if action == Action::Plan { "plan" } else { "deploy" };
+    let changes: Changes = client.post_json(&format!("{path}/{operation}?{}", options.query), &request).await?;
+    for (_, warning) in files.warnings.iter().filter(|(service, _)| !changes.kept_files.contains(service)) {
+        print_warning(warning);
+    }
+    changes.warnings.iter().for_each(print_warning);
+    Ok(changes)
+}
+
+fn requests<T: Clone>(objects: &[StackObject<T>]) -> Vec<T> {
+    objects.iter().filter_map(|object| object.request.clone()).collect()
+}
+
+/// Returns the service name and the target path for each writable bind mount of a service.
+fn writable_binds(service: &Service) -> impl Iterator<Item = (String, String)> {
+    let mounts = service.spec.task_template.container.mounts.iter();
+    let writable = mounts.filter(|mount| mount.kind == MountKind::Bind && !mount.read_only);
+    writable.map(|mount| (service.spec.name.clone(), mount.target.clone()))
+}
+
+/// The images of a project, by their tags.
+struct ProjectImages {
+    /// The digests of the inputs of the images that are built.
+    build_digests: BTreeMap<String, String>,
+    /// The images that the user does not want to be built or pulled again.
+    reusable: ImageQuery,
+}
+
+fn image_query(project: &ComposeProject, options: &Options) -> anyhow::Result<ProjectImages> {
+    let mut build_digests = BTreeMap::new();
+    for service in project.services.iter().filter(|service| service.build.is_some()) {
+        if let std::collections::btree_map::Entry::Vacant(entry) = build_digests.entry(with_default_tag(&service.image))
+        {
+            entry.insert(builds::input_digest(service)?.unwrap_or_default());
+        }
+    }
+
+    let is_refreshed = |service: &ComposeService| match service.pull_policy {
+        PullPolicy::Always => true,
+        PullPolicy::Build => service.build.is_some(),
+        PullPolicy::Unset => options.style == Style::Stack(ResolveImagePolicy::Always),
+        PullPolicy::Missing | PullPolicy::Never => false,
+    };
+    let tags = project.services.iter().map(|service| with_default_tag(&service.image));
+    let mut images: BTreeMap<_, _> = tags.map(|tag| (tag.clone(), build_digests.get(&tag).cloned())).collect();
+    for service in project.services.iter().filter(|service| is_refreshed(service)) {
+        images.remove(&with_default_tag(&service.image));
+    }
+    Ok(ProjectImages { build_digests, reusable: ImageQuery { images, trust: options.trust } })
+}
+
+/// Builds the images that `pinned` lacks, and adds them. A plan only asks the registry about those that it would pull.
+async fn provide_images(
+    client: &Client,
+    project: &ComposeProject,
+    action: Action,
+    pinned: &mut BTreeMap<String, String>,
+) -> anyhow::Result<()> {
+    let (with_build, others): (Vec<_>, Vec<_>) = project.services.iter().partition(|service| service.build.is_some());
+    let mut built = Vec::new();
+    for service in with_build.into_iter().chain(others) {
+        let tag = with_default_tag(&service.image);
+        if pinned.contains_key(&tag) || built.contains(&tag) {
+            continue;
+        }
+        let is_pulled = service.pull_policy == PullPolicy::Always;
+        let image = match (&service.build, action) {
+            (Some(_), Action::Plan) => format!("{tag}@new-build"),
+            (Some(_), Action::Deploy) => {
+                builds::build(client, project, service).await?;
+                built.push(tag.clone());
+                if is_pulled {
+                    continue;
+                }
+                resolve_digest(client, &tag, LocalImageUse::Any).await?.0
+            }
+            (None, Action::Plan) if is_pulled || !client.exists(&format!("/images/{tag}/json")).await? => {
+                with_digest(client, &tag, LocalImageUse::Fallback).await
+            }
+            (None, _) => continue,
+        };
+        pinned.insert(tag, image);
+    }
+    Ok(())
+}
+
+/// Returns the spec with its secrets and configs. The leader sets their IDs, as it chooses the versions.
+fn with_payloads(service: &ComposeService) -> ServiceSpec {
+    let mut spec = service.spec.clone();
+    let container = &mut Arc::make_mut(&mut spec.task_template).container;
+    container.secrets.extend(service.secrets.iter().map(|secret| SecretReference {
+        file: secret.target.clone(),
+        secret_id: SecretId::from_u128(0),
+        secret_name: secret.name.clone(),
+    }));
+    container.configs.extend(service.configs.iter().map(|config| ConfigReference {
+        file: config.target.clone(),
+        config_id: ConfigId::from_u128(0),
+        config_name: config.name.clone(),
+    }));
+    spec
+}

@@ -1,0 +1,63 @@
+//! Asks the cluster to remove an application, and watches it do so.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use skep_api_types::application::Application;
+
+use crate::client::{Client, escape};
+use crate::commands::releases::application_path;
+use crate::commands::volume::copies::await_deletion;
+use crate::operations::print_escaped;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time to wait for the tasks of a removed application.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns whether an application has anything apart from volumes.
+pub(in crate::commands) fn is_deployed(application: &Application) -> bool {
+    application.is_removing
+        || application.current > 0
+        || !application.services.is_empty()
+        || !application.objects.is_empty()
+}
+
+/// Removes an application, and deletes these volumes of it. Unless `detach` is set, waits for the end, and
+/// reports the objects that the cluster had to keep.
+pub(in crate::commands) async fn remove(
+    client: &Client,
+    application: &Application,
+    volumes: &BTreeSet<String>,
+    detach: bool,
+) -> anyhow::Result<()> {
+    let (path, names) = (application_path(&application.name), Vec::from_iter(volumes.iter().cloned()));
+    client.delete(&format!("{path}?volumes={}", escape(&names.join(",")))).await?;
+    for service in &application.services {
+        print_escaped(&format!("Removing service {}", service.name))?;
+    }
+    if detach {
+        return Ok(());
+    }
+
+    let deadline = Instant::now() + REMOVAL_TIMEOUT;
+    let left = loop {
+        let left = client.find::<Application>(&path).await?.unwrap_or_default();
+        if !left.is_removing {
+            break left;
+        }
+        anyhow::ensure!(
+            Instant::now() < deadline,
+            "the tasks of {} have not stopped after {REMOVAL_TIMEOUT:?}: check 'skep node ls'. The cluster goes on",
+            application.name
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    for object in &application.objects {
+        match left.objects.contains(object) {
+            true => print_escaped(&format!("Keeping {object}, which is still in use"))?,
+            false => print_escaped(&format!("Removing {object}"))?,
+        }
+    }
+    names.iter().try_for_each(|name| print_escaped(&format!("Removing volume {name}")))?;
+    if names.is_empty() { Ok(()) } else { await_deletion(client, &names).await }
+}

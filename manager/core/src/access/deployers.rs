@@ -1,0 +1,167 @@
+//! Keeps the transactions of a deployer to its own applications, and to their images.
+
+use std::sync::Arc;
+
+use skep_image_spec::name::{familiar, repository};
+use skep_model::owner::Grants;
+use skep_model::{Application, Network, Object, Owner, Service, User};
+use skep_tables::{Action, Tables, Transaction};
+
+use super::{Rights, check_change};
+use crate::draft::Draft;
+use crate::outcome::ControlError;
+use crate::ownership::reserving_application;
+use crate::{confinement, routes};
+
+/// Maximum number of repositories that the deployers of one application can build.
+const IMAGES_MAX: usize = 1000;
+
+/// Fails unless a deployer may make all changes of a transaction. `after` is the state with these changes.
+pub(super) fn check(user: &User, before: &Tables, after: &Tables, transaction: &Transaction) -> Result<(), String> {
+    for action in &transaction.actions {
+        let (old, new) = (before.get(action.key()), after.get(action.key()));
+        if old.as_ref().zip(new.as_ref()).is_some_and(|(old, new)| is_bookkeeping(old, new)) {
+            continue;
+        }
+        let Some(object) = new.as_ref().or(old.as_ref()) else { continue };
+        let (kind, name) = (object.key().kind(), name_of(object));
+        let Some(owner) = object.owner() else { return Err(format!("only admins may change a {kind}")) };
+        check_change(before, user, owner, &format!("{kind} {name}"))?;
+
+        match (&old, &new) {
+            (Some(Object::Application(old)), Some(Object::Application(new))) => check_application(old, new)?,
+            (Some(_), _) if matches!(object, Object::ManagedVolume(_)) => {
+                return Err(format!("only admins may change volume {name}"));
+            }
+            _ if matches!(object, Object::CsiVolume(_)) => return Err("only admins may use cluster volumes".into()),
+            _ => {}
+        }
+        if matches!(action, Action::Create(_)) {
+            check_name(before, owner, object)?;
+        }
+    }
+    confinement::changed_services(before, transaction).try_for_each(|service| check_images(before, after, service))
+}
+
+/// Returns whether an object is only written to allocate an address, or to detect a conflict.
+fn is_bookkeeping(old: &Object, new: &Object) -> bool {
+    let mut same = new.clone();
+    same.set_meta(old.meta());
+    match (old, same) {
+        (Object::Network(old), Object::Network(new)) => Network { cursor: old.cursor, ..Network::clone(&new) } == **old,
+        (_, same) => same == *old,
+    }
+}
+
+fn name_of(object: &Object) -> &str {
+    match object {
+        Object::Service(it) => &it.spec.name,
+        Object::Secret(it) => &it.series,
+        Object::Config(it) => &it.series,
+        Object::Network(it) => &it.spec.name,
+        Object::CsiVolume(it) => &it.spec.name,
+        Object::ManagedVolume(it) => &it.name,
+        Object::Application(it) => &it.name,
+        _ => "",
+    }
+}
+
+fn check_application(old: &Application, new: &Application) -> Result<(), String> {
+    if new.trust != old.trust || (Grants { images: old.grants.images.clone(), ..new.grants.clone() }) != old.grants {
+        return Err("only admins may make an application trusted, or change what it was granted".into());
+    }
+    if new.removal != old.removal && new.removal.as_ref().is_some_and(|removal| !removal.volumes.is_empty()) {
+        return Err("only admins may delete volumes".into());
+    }
+    Ok(())
+}
+
+/// Fails if another owner could want the name of a new object, or already refers to it.
+fn check_name(before: &Tables, owner: Owner, object: &Object) -> Result<(), String> {
+    let (kind, name) = (object.key().kind(), name_of(object));
+    // A new version or a new mode keeps a name that an admin may have chosen.
+    let earlier = match object {
+        Object::Release(_) => return Ok(()),
+        Object::Service(service) if service.one_off.is_some() => return Ok(()),
+        Object::Service(_) => before.services.by_name(name).map(|it| it.owner),
+        Object::Secret(_) => before.secrets.by_name(name).map(|it| it.owner),
+        Object::Config(_) => before.configs.by_name(name).map(|it| it.owner),
+        _ => None,
+    };
+    if earlier == Some(owner) {
+        return Ok(());
+    }
+
+    let application = before.application(owner).map_or("", |application| &application.name);
+    match reserving_application(before, name, &['_']) {
+        Some(found) if found.owner() == owner => {}
+        Some(other) => return Err(format!("the name of the new {kind} {name} is reserved for {}", other.name)),
+        None => return Err(format!("the name of the new {kind} {name} must start with {application}_")),
+    }
+    let mut referring =
+        routes::all(before).filter(|(other, route)| other.owner != owner && route.is_authenticated_by(name));
+    match referring.next().filter(|_| matches!(object, Object::Service(_))) {
+        Some((other, _)) => Err(format!("only admins may create service {name}: {} refers to it", other.spec.name)),
+        None => Ok(()),
+    }
+}
+
+/// Checks the images that a service did not have before.
+fn check_images(before: &Tables, after: &Tables, service: &Service) -> Result<(), String> {
+    let origin = service.one_off.as_ref().map_or(service.id, |one_off| one_off.origin);
+    let old: Vec<&str> = before.services.get(origin).iter().flat_map(|old| old.spec.task_template.images()).collect();
+    let mut new = service.spec.task_template.images().filter(|image| !old.contains(image));
+    match new.find(|image| !may_use_image(after, &[service.owner], image)) {
+        Some(image) => {
+            Err(format!("only admins may use image {image}: it is given by ID, or is another application's"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns whether the deployers of `owners` may run, inspect or build on an image.
+#[must_use]
+pub fn may_use_image(tables: &Tables, owners: &[Owner], reference: &str) -> bool {
+    // An ID can select any image of a node.
+    if reference.starts_with("sha256:") || reference.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return false;
+    }
+    let wanted = repository_of(reference);
+    let mut builders = tables.applications.iter().filter(|it| it.grants.images.contains(&wanted)).peekable();
+    builders.peek().is_none() || builders.any(|application| owners.contains(&application.owner()))
+}
+
+/// Returns the repository in the reference to an image, such as `docker.io/library/shop-web`.
+pub(super) fn repository_of(reference: &str) -> String {
+    repository(reference.split_once('@').map_or(reference, |(name, _)| name))
+}
+
+/// Returns the application for which a deployer may give an image this tag, if there is one. Otherwise, a deployer
+/// could replace the image that an admin deploys next.
+#[must_use]
+pub fn application_for_tag<'a>(tables: &'a Tables, user: &User, tag: &str) -> Option<&'a Arc<Application>> {
+    let full = repository_of(tag);
+    let name = Some(familiar(&full)).filter(|name| !name.contains('/'))?;
+    let application = reserving_application(tables, name, &['-', '_'])?;
+    let is_allowed = check_change(tables, user, application.owner(), tag).is_ok();
+    (is_allowed && may_use_image(tables, &[application.owner()], tag)).then_some(application)
+}
+
+/// Makes the repository of a tag that a deployer builds or loads part of an application.
+pub(crate) fn claim_image(draft: &mut Draft<'_>, rights: &Rights, tag: &str) -> Result<(), ControlError> {
+    let Rights::Deployer(user) = rights else { return Ok(()) };
+    let Some(application) = application_for_tag(draft.tables(), user, tag) else {
+        return Err(ControlError::forbidden(format!(
+            "a deployer's image must be named APPLICATION-NAME, after an own application that is confined, and {tag} is \
+             not: remove 'image' from the service"
+        )));
+    };
+    let mut application = Application::clone(application);
+    if !application.grants.images.insert(repository_of(tag)) {
+        return Ok(());
+    }
+    if application.grants.images.len() > IMAGES_MAX {
+        return Err(ControlError::invalid(format!("an application can have at most {IMAGES_MAX} names of images")));
+    }
+    draft.put(application)
+}

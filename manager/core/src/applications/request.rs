@@ -1,0 +1,255 @@
+//! A request to deploy an application, and the choices that the leader makes for it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use skep_model::application::{ApplicationService, ApplicationSpec, Origin};
+use skep_model::container::{Mount, MountKind};
+use skep_model::owner::{Author, Trust};
+use skep_model::service::{UpdateConfig, UpdateOrder};
+use skep_model::units::Nanos;
+use skep_model::{
+    Application, ConfigSpec, CsiVolumeSpec, Extensible, NetworkSpec, Node, SecretSpec, ServiceMode, ServiceSpec,
+    Timestamp,
+};
+use skep_tables::Tables;
+
+use super::host_files::{self, HostFiles};
+use crate::outcome::ControlError;
+use crate::releases::{release, releases, services_of};
+
+/// A request to deploy an application.
+#[derive(Clone, Debug, Default, PartialEq, Extensible)]
+pub struct Deployment {
+    pub application: String,
+    /// The services to create or update.
+    pub services: Vec<ServiceRequest>,
+    /// The names of the services that stay as they are, because the user has not selected them.
+    pub unselected: BTreeSet<String>,
+    /// Whether to remove the application's other services. Otherwise they stay, too.
+    pub remove_orphans: bool,
+    /// The objects that belong to the application. Any other object must exist.
+    pub networks: Vec<NetworkSpec>,
+    pub volumes: Vec<CsiVolumeSpec>,
+    pub secrets: Vec<SecretSpec>,
+    pub configs: Vec<ConfigSpec>,
+    /// The local volumes that some node must have. A node would create a missing one without data.
+    pub external_volumes: BTreeSet<String>,
+    pub host_files: HostFiles,
+    /// Whether services without registry credentials keep those that they have.
+    pub keep_registry_auth: bool,
+    /// The number of the newest release when the client began, or 0. If there is a newer one, the
+    /// deployment is refused.
+    pub based_on: u64,
+    /// Whether to replace a release that is still being deployed.
+    pub force: bool,
+    /// Whether to make the application trusted.
+    pub trust: bool,
+    pub options: RolloutOptions,
+}
+
+/// A service of a [`Deployment`].
+#[derive(Clone, Debug, Default, PartialEq, Extensible)]
+pub struct ServiceRequest {
+    /// Refers to networks, secrets and configs by name, and may have registry credentials.
+    pub spec: ServiceSpec,
+    /// See [`ApplicationService::build_digest`].
+    pub build_digest: Option<String>,
+    /// Present if the service may keep the image of a release, instead of the one that its tag has now.
+    pub keeps_image: Option<LocalTag>,
+    /// Whether the leader chooses the order of updates.
+    pub automatic_order: bool,
+    /// Whether the service needs files of the host in [`Deployment::host_files`].
+    pub needs_host_files: bool,
+}
+
+/// What the node that has received a deployment knows about the tag of an image.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Extensible)]
+pub struct LocalTag {
+    /// The time at which the node's image got the tag. [`Timestamp::NEVER`] if it has no such image.
+    pub tagged_at: Timestamp,
+}
+
+/// The settings that all new releases have.
+#[derive(Clone, Debug, Default, PartialEq, Extensible)]
+pub struct RolloutOptions {
+    pub origin: Origin,
+    /// See [`skep_model::application::Rollout::timeout`]. Default: 5 minutes.
+    pub timeout: Option<Nanos>,
+    /// Whether the services stay as they are if the release fails.
+    pub no_rollback: bool,
+}
+
+/// What the leader has to tell the user about a deployment.
+#[derive(Debug, Default)]
+pub struct Notes {
+    pub warnings: Vec<String>,
+    /// The services that keep the files of an earlier deployment, and ignore those of this one.
+    pub kept_files: BTreeSet<String>,
+}
+
+/// Returns the service of a release whose image stays in use for `tag`, such as `shop-web:latest`.
+///
+/// An image that was built stays while its inputs are the same. Any other stays until the node gets a later one
+/// with its tag, so an older image on one manager never replaces a newer one. If `is_trusted` is set, nothing
+/// from a deployer stays.
+#[must_use]
+pub fn kept_image<'a>(
+    tables: &'a Tables,
+    application: &Application,
+    is_trusted: bool,
+    tag: &str,
+    build_digest: Option<&str>,
+    local: LocalTag,
+) -> Option<&'a ApplicationService> {
+    let image = |service: &'a ApplicationService| service.spec.task_template.container.image.as_str();
+    let is_candidate = |service: &&'a ApplicationService| {
+        let has_tag = image(service).split_once('@').is_some_and(|(name, _)| name == tag);
+        has_tag && (service.spec.author == Author::Admin || !is_trusted && application.trust == Trust::Confined)
+    };
+    let (all, current) = (releases(tables, application), release(tables, application, application.current));
+    if build_digest.is_some() {
+        let services = current.into_iter().chain(all.into_iter().rev()).flat_map(|release| &release.spec.services);
+        return services.filter(is_candidate).find(|service| service.build_digest.as_deref() == build_digest);
+    }
+    let used = current?.spec.services.iter().find(is_candidate)?;
+    let first = all.into_iter().find(|release| release.spec.services.iter().any(|it| image(it) == image(used)))?;
+    (local.tagged_at <= first.meta.created_at).then_some(used)
+}
+
+/// Checks a deployment against the cluster, and returns the spec with all choices made.
+pub(super) fn complete(
+    tables: &Tables,
+    application: &Application,
+    deployment: &Deployment,
+    author: Author,
+    notes: &mut Notes,
+) -> Result<ApplicationSpec, ControlError> {
+    for name in &deployment.external_volumes {
+        if tables.nodes.iter().all(|node| node.description.volume(name).is_none()) {
+            return Err(ControlError::invalid(format!(
+                "volume {name} is declared as external, but does not exist: create it with 'skep volume create {name}'"
+            )));
+        }
+    }
+
+    let running: Vec<&ServiceSpec> = services_of(tables, application).map(|service| &service.spec).collect();
+    let orphans: Vec<&ServiceSpec> = running.iter().copied().filter(|it| !deployment.contains(&it.name)).collect();
+    let mut names = BTreeSet::new();
+    let mut services = Vec::new();
+    for request in &deployment.services {
+        let mut spec = ServiceSpec { author, ..request.spec.clone() };
+        if spec.name.is_empty() || !names.insert(spec.name.to_lowercase()) {
+            return Err(ControlError::invalid(format!("invalid service name {:?}: must be set and unique", spec.name)));
+        }
+        check_platform(tables, &spec)?;
+        let before = running.iter().copied().find(|before| before.name == spec.name);
+
+        let (tag, build_digest) = (&request.spec.task_template.container.image, request.build_digest.as_deref());
+        let find = |local| kept_image(tables, application, deployment.trust, tag, build_digest, local);
+        if let Some(kept) = request.keeps_image.and_then(find) {
+            Arc::make_mut(&mut spec.task_template).container.image.clone_from(&kept.spec.task_template.container.image);
+            if kept.spec.author == Author::Deployer {
+                spec.author = Author::Deployer;
+            }
+        }
+        let host = &deployment.host_files;
+        if let Some(node) = host_files::place(tables, host, request.needs_host_files, &mut spec, before, &orphans) {
+            let (name, host) = (&spec.name, node.display_name());
+            notes.warnings.push(format!("service {name} keeps the files that it uses on node {host}"));
+            notes.kept_files.insert(name.clone());
+        }
+        if request.automatic_order {
+            choose_update_order(&mut spec);
+        }
+        if let Some(before) = before.filter(|before| loses_registry_auth(before, &spec)) {
+            match deployment.keep_registry_auth {
+                true => spec.keep_registry_auth(before),
+                false => {
+                    notes.warnings.push(format!("service {} loses the registry credentials that it had", spec.name))
+                }
+            }
+        }
+        services.push(ApplicationService { spec, build_digest: request.build_digest.clone() });
+    }
+    Ok(ApplicationSpec { services, networks: deployment.networks.clone(), volumes: deployment.volumes.clone() })
+}
+
+impl Deployment {
+    /// Returns whether the user's files have the service with this name.
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.unselected.contains(name) || self.services.iter().any(|service| service.spec.name == name)
+    }
+}
+
+fn loses_registry_auth(before: &ServiceSpec, after: &ServiceSpec) -> bool {
+    !before.task_template.container.registry_auth.is_empty() && after.task_template.container.registry_auth.is_empty()
+}
+
+/// Fails if a service needs a platform that no node has, because its tasks would wait for ever.
+fn check_platform(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlError> {
+    let platforms = &spec.task_template.placement.platforms;
+    // These services are ready even if no task runs.
+    let needs_task = !matches!(spec.mode, ServiceMode::Global | ServiceMode::Replicated { replicas: 0 });
+    let Some(first) = platforms.first().filter(|_| needs_task) else { return Ok(()) };
+    let is_suitable = |node: &Arc<Node>| {
+        let actual = &node.description.platform;
+        // A node that has just joined may not have reported its platform yet.
+        actual.os.is_empty() || platforms.iter().any(|platform| platform.runs_on(actual))
+    };
+    if tables.nodes.iter().any(is_suitable) {
+        return Ok(());
+    }
+    let available = tables.nodes.iter().map(|node| &node.description.platform);
+    let available: BTreeSet<String> = available
+        .map(|it| format!("{}/{}", it.os, it.architecture).replace("x86_64", "amd64").replace("aarch64", "arm64"))
+        .collect();
+    Err(ControlError::invalid(format!(
+        "cannot deploy service {}: no node has the platform {}/{} (available: {}): add such a node, or change or \
+         remove 'platform'",
+        spec.name,
+        first.os,
+        first.architecture,
+        Vec::from_iter(available).join(", ")
+    )))
+}
+
+/// Starts new tasks before the old ones stop, if both can run side by side: they share no data that they
+/// write, and no port or device of a host.
+fn choose_update_order(spec: &mut ServiceSpec) {
+    let task = &spec.task_template;
+    let is_writable = |mount: &Mount| !mount.read_only && mount.kind != MountKind::Tmpfs;
+    let can_run_twice = !spec.mode.is_job()
+        && !task.container.mounts.iter().any(is_writable)
+        && task.container.devices.is_empty()
+        && spec.host_ports().next().is_none()
+        && !task.networks.iter().any(|network| network.target == "host");
+    if can_run_twice {
+        let start_first = |config| UpdateConfig { order: UpdateOrder::StartFirst, stop_first_if_full: true, ..config };
+        spec.update_config = Some(start_first(spec.update_config.take().unwrap_or(UpdateConfig::ABSENT)));
+        spec.rollback_config.get_or_insert_with(|| start_first(UpdateConfig::ABSENT));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_services_without_shared_data_or_ports_run_twice() {
+        for (container, rest, expected) in [
+            ("", "", true),
+            (r#""Mounts":[{"Type":"tmpfs"},{"Type":"bind","ReadOnly":true}]"#, "", true),
+            ("", r#","EndpointSpec":{"Ports":[{"TargetPort":80}]}"#, true),
+            (r#""Mounts":[{"Type":"bind"}]"#, "", false),
+            (r#""Mounts":[{"Type":"volume"}]"#, "", false),
+            ("", r#","EndpointSpec":{"Ports":[{"PublishMode":"host"}]}"#, false),
+            ("", r#","Mode":{"ReplicatedJob":{}}"#, false),
+        ] {
+            let json = format!(r#"{{"TaskTemplate":{{"ContainerSpec":{{{container}}}}}{rest}}}"#);
+            let mut spec: ServiceSpec = serde_json::from_str(&json).unwrap();
+            choose_update_order(&mut spec);
+            assert_eq!(spec.update_config.is_some_and(|it| it.order == UpdateOrder::StartFirst), expected, "{json}");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Gives a secret a new value.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_model::application::{Origin, ReleaseReason};
+use skep_model::route::Route;
+use skep_model::{Owner, ReleaseId, Secret, SecretBytes, SecretId, SecretSpec, Service};
+
+use super::deployment::{NewRelease, check_no_rollout, start_release};
+use super::request::RolloutOptions;
+use super::{services, versions};
+use crate::draft::Draft;
+use crate::outcome::ControlError;
+use crate::releases::release;
+
+/// Creates the version `new` of the secret `id`, and updates all services that use any version of
+/// it. Each application among them gets a new release. Jobs do not run again.
+pub(crate) fn rotate(
+    draft: &mut Draft<'_>,
+    id: SecretId,
+    new: SecretId,
+    data: SecretBytes,
+    origin: &Origin,
+) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let old = tables.secrets.get(id).ok_or_else(|| ControlError::not_found("secret", id))?;
+    if old.spec.data == data {
+        return Err(ControlError::invalid(format!("secret {} already has this value", old.spec.name)));
+    }
+    let spec = SecretSpec { name: old.series.clone(), data, ..old.spec.clone() };
+    spec.validate()?;
+    versions::add(draft, Secret::new(new, old.owner, spec))?;
+
+    let is_version =
+        |id: SecretId| tables.secrets.get(id).is_some_and(|it| it.owner == old.owner && it.series == old.series);
+    let mut users: BTreeMap<Owner, BTreeSet<String>> = BTreeMap::new();
+    for before in tables.services.iter().filter(|service| !service.removed && service.one_off.is_none()) {
+        let mut spec = before.spec.clone();
+        for reference in &mut Arc::make_mut(&mut spec.task_template).container.secrets {
+            if is_version(reference.secret_id) {
+                reference.secret_id = new;
+                reference.secret_name.clone_from(&old.series);
+            }
+        }
+        for reference in spec.routes.iter_mut().flat_map(Route::secrets_mut) {
+            if reference.id.is_some_and(is_version) {
+                reference.id = Some(new);
+                reference.name.clone_from(&old.series);
+            }
+        }
+        if spec == before.spec {
+            continue;
+        }
+        let watched = users.entry(before.owner).or_default();
+        if spec.mode.is_job() {
+            draft.put(Service { spec, ..Service::clone(before) })?;
+        } else {
+            watched.insert(spec.name.clone());
+            services::update(draft, before, spec)?;
+        }
+    }
+
+    for (owner, services) in users {
+        let Some(application) = tables.application(owner) else { continue };
+        let Some(current) = release(tables, application, application.current) else { continue };
+        check_no_rollout(tables, application, "wait until it has ended")?;
+        let spec = services::snapshot(draft.tables(), application, &[&current.spec]);
+        let reason = ReleaseReason::SecretRotation(old.series.clone());
+        let options = RolloutOptions { origin: origin.clone(), ..RolloutOptions::default() };
+        start_release(draft, application, NewRelease { id: ReleaseId::random(), spec, reason, services }, &options)?;
+    }
+    Ok(())
+}

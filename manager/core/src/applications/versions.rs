@@ -1,0 +1,158 @@
+//! The versions of secrets and configs.
+//!
+//! Their content is immutable, so a new version is a new object. It takes over the name, and the old
+//! version gets a number: `key` becomes `key.1`. Services and releases refer to a version by its id.
+
+use std::sync::Arc;
+
+use skep_model::application::ApplicationSpec;
+use skep_model::route::Route;
+use skep_model::{Config, ConfigId, ConfigSpec, Object, Owner, Secret, SecretId, SecretSpec};
+use skep_tables::{Table, Tables};
+
+use crate::draft::Draft;
+use crate::objects::payload;
+use crate::outcome::ControlError;
+use crate::ownership::{check_no_collision, set_label};
+
+/// A secret or config.
+pub(super) trait Versioned: skep_tables::Indexed + Into<Object> {
+    const KIND: &'static str;
+    fn table(tables: &Tables) -> &Table<Self>;
+    fn name_mut(&mut self) -> &mut String;
+    fn owner(&self) -> Owner;
+    fn series(&self) -> &str;
+    fn has_content_of(&self, other: &Self) -> bool;
+}
+
+macro_rules! versioned {
+    ($type:ty, $kind:literal, $table:ident) => {
+        impl Versioned for $type {
+            const KIND: &'static str = $kind;
+            fn table(tables: &Tables) -> &Table<Self> {
+                &tables.$table
+            }
+            fn name_mut(&mut self) -> &mut String {
+                &mut self.spec.name
+            }
+            fn owner(&self) -> Owner {
+                self.owner
+            }
+            fn series(&self) -> &str {
+                &self.series
+            }
+            fn has_content_of(&self, other: &Self) -> bool {
+                self.spec.data == other.spec.data && self.spec.templating == other.spec.templating
+            }
+        }
+    };
+}
+
+versioned!(Secret, "secret", secrets);
+versioned!(Config, "config", configs);
+
+/// Returns `name.N`, with a higher number than any other name of this form has.
+fn next_version_name<T: Versioned>(table: &Table<T>, name: &str) -> String {
+    let number = |other: &Arc<T>| other.unique_name()?.strip_prefix(name)?.strip_prefix('.')?.parse::<u64>().ok();
+    format!("{name}.{}", table.iter().filter_map(number).max().unwrap_or(0).saturating_add(1))
+}
+
+/// Stores a new version. It takes the name from the one before it, but not from another owner.
+pub(super) fn add<T: Versioned>(draft: &mut Draft<'_>, mut new: T) -> Result<(), ControlError> {
+    let table = T::table(draft.tables());
+    let numbered = next_version_name(table, new.series());
+    match table.by_name(new.series()).map(|old| T::clone(old)) {
+        Some(mut old) if old.owner() == new.owner() => {
+            *old.name_mut() = numbered;
+            draft.put(old)?;
+        }
+        Some(_) => *new.name_mut() = numbered,
+        None => {}
+    }
+    draft.create(new)
+}
+
+/// Returns the id of the version `name` that has the content of `declared`, and creates it if
+/// necessary. Without `declared`, the object is external, and the newest version is used.
+fn resolve<T: Versioned>(draft: &mut Draft<'_>, name: &str, declared: Option<T>) -> Result<T::Id, ControlError> {
+    let (table, kind) = (T::table(draft.tables()), T::KIND);
+    let newest = table.by_name(name);
+    let Some(new) = declared else {
+        return newest.map(|found| found.id()).ok_or_else(|| {
+            ControlError::invalid(format!(
+                "{kind} {name} is declared as external, but could not be found: create it with 'skep {kind} create'"
+            ))
+        });
+    };
+    if let Some(other) = newest {
+        check_no_collision(draft.tables(), kind, name, new.owner(), other.owner())?;
+    }
+    // Never compare with the content of another owner: that would confirm a guess.
+    let versions = newest.into_iter().chain(table.iter().filter(|other| other.series() == name));
+    if let Some(same) = versions.filter(|other| other.owner() == new.owner()).find(|other| other.has_content_of(&new)) {
+        return Ok(same.id());
+    }
+    let id = new.id();
+    add(draft, new).map(|()| id)
+}
+
+/// Sets the ids of the secrets and configs that `spec` refers to by name. Creates the versions that
+/// do not exist yet.
+pub(super) fn resolve_all(
+    draft: &mut Draft<'_>,
+    owner: Owner,
+    spec: &mut ApplicationSpec,
+    secrets: &[SecretSpec],
+    configs: &[ConfigSpec],
+) -> Result<(), ControlError> {
+    let secret = |draft: &mut Draft<'_>, name: &str| {
+        let declared = secrets.iter().find(|declared| declared.name == name);
+        declared.map(SecretSpec::validate).transpose()?;
+        let mut new = declared.map(|spec| Secret::new(SecretId::random(), owner, spec.clone()));
+        if let Some(new) = &mut new {
+            set_label(draft.tables(), owner, &mut new.spec.labels);
+        }
+        resolve(draft, name, new)
+    };
+    for service in &mut spec.services {
+        for reference in service.spec.routes.iter_mut().flat_map(Route::secrets_mut) {
+            reference.id = Some(secret(draft, &reference.name)?);
+        }
+        let container = &mut Arc::make_mut(&mut service.spec.task_template).container;
+        for reference in &mut container.secrets {
+            reference.secret_id = secret(draft, &reference.secret_name)?;
+        }
+        for reference in &mut container.configs {
+            let declared = configs.iter().find(|declared| declared.name == reference.config_name);
+            declared.map(ConfigSpec::validate).transpose()?;
+            let mut new = declared.map(|spec| Config::new(ConfigId::random(), owner, spec.clone()));
+            if let Some(new) = &mut new {
+                set_label(draft.tables(), owner, &mut new.spec.labels);
+            }
+            reference.config_id = resolve(draft, &reference.config_name, new)?;
+        }
+    }
+    for reference in spec.volumes.iter_mut().flat_map(|volume| &mut volume.cluster.secrets) {
+        reference.secret = secret(draft, &reference.secret)?.to_string();
+    }
+    Ok(())
+}
+
+/// Deletes the application's secrets and configs that a deleted release has used, unless they are
+/// still needed.
+pub(super) fn delete_unused(draft: &mut Draft<'_>, owner: Owner, deleted: &ApplicationSpec) {
+    // Ignore errors: they mean that a service, a volume or another release needs the object.
+    for spec in deleted.services.iter().map(|service| &service.spec) {
+        let (container, of_routes) = (&spec.task_template.container, spec.route_secrets().filter_map(|it| it.id));
+        for id in container.secrets.iter().map(|reference| reference.secret_id).chain(of_routes) {
+            if draft.tables().secrets.get(id).is_some_and(|secret| secret.owner == owner) {
+                drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, id, false)));
+            }
+        }
+        for id in container.configs.iter().map(|reference| reference.config_id) {
+            if draft.tables().configs.get(id).is_some_and(|config| config.owner == owner) {
+                drop(draft.change(|tables, tx| payload::remove_config(tables, tx, id, false)));
+            }
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Mixes random commands of two deployers and an admin with the leader's steps, and checks the result without
+//! the rules that the leader uses.
+//!
+//! Users leave their marks: a deployer's images and secret values contain its name.
+
+use skep_model::Owner;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use skep_model::container::MountKind;
+use skep_model::{Object, Task, TaskSpec};
+
+use super::*;
+
+const RUNS: u64 = 60;
+const STEPS: usize = 70;
+/// `shop_eu_data` is a name that both `shop` and `shop_eu` can declare. `blog` has no deployer.
+const APPLICATIONS: [&str; 3] = ["shop", "shop_eu", "blog"];
+const HOSTS: [&str; 3] = ["a.corp.test", "b.corp.test", "c.test"];
+const PORTS: [u16; 3] = [5433, 8080, 8081];
+
+struct Run {
+    lab: Lab,
+    random: StdRng,
+    log: Vec<String>,
+    /// The domains and ports that the admin has tried to deploy or grant, each with the application.
+    offered: BTreeSet<(String, String)>,
+}
+
+impl Run {
+    fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices.choose(&mut self.random).unwrap().clone()
+    }
+
+    /// Returns the name of an object, which is usually one of `application`.
+    fn name(&mut self, application: &str, keys: &[&str]) -> String {
+        let prefix = if self.random.random_ratio(1, 6) { self.pick(&APPLICATIONS) } else { application };
+        format!("{prefix}_{}", self.pick(keys))
+    }
+
+    fn service(&mut self, user: &str, application: &str, name: &str) -> ServiceSpec {
+        let image = self.pick(&["app:1@", "app:1@", "app:1@", "bad:1@", "app:1"]);
+        let image =
+            if image.ends_with('@') || user != ROOT { format!("{}@by-{user}", &image[..5]) } else { image.to_owned() };
+        let secrets: Vec<SecretId> = self.lab.0.tables.secrets.iter().map(|secret| secret.id).collect();
+        let container = match self.random.random_range(0..12) {
+            0 => BIND.to_owned(),
+            1..=3 => volume(&self.name(application, &["data", "eu_data"])),
+            4..=6 => {
+                let id = secrets.choose(&mut self.random).copied().unwrap_or(SecretId::from_u128(0));
+                secret_reference(id, &self.name(application, &["key"]))
+            }
+            _ => String::new(),
+        };
+        let task = match self.random.random_range(0..12) {
+            0 => network("host"),
+            1 | 2 => network(&format!("service:{}", self.name(application, &["web", "db"]))),
+            3..=8 => network(&self.name(application, &["default"])),
+            _ => String::new(),
+        };
+        let (host, number) = (self.pick(&HOSTS), self.pick(&PORTS));
+        let (rest, wanted) = match self.random.random_range(0..8) {
+            0 => (route(host, self.pick(&["", "/api"])), host.to_owned()),
+            1 => (port(number), number.to_string()),
+            2 | 3 => (r#","UpdateConfig":{"FailureAction":"rollback"}"#.to_owned(), String::new()),
+            _ => (String::new(), String::new()),
+        };
+        if user == ROOT {
+            self.offered.insert((application.to_owned(), wanted));
+        }
+        spec(name, &image, &container, &task, &rest)
+    }
+
+    fn command(&mut self, user: &str, application: &str) -> Option<Command> {
+        let tables = self.lab.0.tables.clone();
+        let name = self.name(application, &["web", "db", "eu_web"]);
+        let value = format!("{application} by-{user} {}", self.random.random::<u8>());
+        let service = tables.services.by_name(&name);
+        Some(match self.random.random_range(0..20) {
+            0..=7 => {
+                let names = [format!("{application}_web"), format!("{application}_db")];
+                let count = self.random.random_range(1..=2);
+                let services = names[..count].iter().map(|name| self.service(user, application, name)).collect();
+                let mut deployment = Box::new(deployment(application, services));
+                deployment.secrets = vec![secret(&format!("{application}_key"), &value)];
+                deployment.remove_orphans = self.random.random();
+                deployment.trust = self.random.random_ratio(1, 5);
+                Command::Deploy { deployment }
+            }
+            8 | 9 => Command::CreateService {
+                application: Some(application.into()),
+                spec: self.service(user, application, &name),
+            },
+            10 | 11 => {
+                let owner = tables.application_name(service?.owner).unwrap_or_default();
+                let mut spec = self.service(user, owner, &name);
+                spec.labels.clone_from(&service?.spec.labels);
+                let change = if self.random.random_ratio(1, 3) {
+                    ServiceChange::RollBack
+                } else {
+                    ServiceChange::Spec(Box::new(spec))
+                };
+                Command::UpdateService { id: service?.id, version: service?.meta.version, change }
+            }
+            12 => Command::RemoveService { id: service?.id },
+            13 => Command::CreateOneOff { service: service?.id, spec: OneOffSpec::default() },
+            14 => {
+                let to = self.pick(&[None, Some(1), Some(2)]);
+                Command::RollBackApplication { name: application.into(), to, options: RolloutOptions::default() }
+            }
+            15 => Command::CreateSecret {
+                application: Some(application.into()),
+                spec: secret(&self.name(application, &["key"]), &value),
+            },
+            16 => {
+                let old = tables.secrets.by_name(&self.name(application, &["key"]))?;
+                let value = format!("{} by-{user}", String::from_utf8_lossy(old.spec.data.expose()));
+                Command::RotateSecret { id: old.id, data: SecretBytes::new(value.into()), origin: Origin::default() }
+            }
+            17 => Command::RemoveApplication { name: application.into(), volumes: BTreeSet::new() },
+            _ => {
+                let host = self.pick(&HOSTS).to_owned();
+                if user == ROOT {
+                    self.offered.insert((application.to_owned(), host.clone()));
+                }
+                let trust = self.pick(&[None, Some(Trust::Trusted), Some(Trust::Confined), Some(Trust::Confined)]);
+                let change = AccessChange { trust, add_domains: [host].into(), ..AccessChange::default() };
+                Command::UpdateAccess { application: application.into(), change }
+            }
+        })
+    }
+
+    /// Takes one random step. Returns whether it was a deployer's command that has succeeded.
+    fn step(&mut self) -> Result<bool, String> {
+        let before = self.lab.0.tables.clone();
+        let (user, own) = self.pick(&[(ROOT, ""), DEPLOYERS[0], DEPLOYERS[1]]);
+        let application = if user == ROOT || self.random.random_ratio(1, 8) { self.pick(&APPLICATIONS) } else { own };
+        let mut has_deployed = false;
+        let mut confirmed = None;
+        if let Some(command) = self.command(user, application) {
+            let asks_for_trust = match &command {
+                Command::Deploy { deployment } => deployment.trust,
+                Command::UpdateAccess { change, .. } => change.trust == Some(Trust::Trusted),
+                _ => false,
+            };
+            confirmed = Some(application).filter(|_| user == ROOT && asks_for_trust);
+            let description = format!("{user}: {command:?}");
+            if self.lab.run(user, command).is_ok() {
+                self.log.push(description);
+                has_deployed = user != ROOT;
+            }
+        }
+        if has_deployed {
+            check_only_own_changes(&before, &self.lab.0.tables, own)?;
+        }
+        self.check(&before, confirmed)?;
+
+        let (before, seconds) = (self.lab.0.tables.clone(), self.pick(&[0, 0, 1, 1, 8, 25]));
+        self.log.push(format!("{seconds} s pass"));
+        self.lab.pass(seconds);
+        self.check(&before, None).map(|()| has_deployed)
+    }
+
+    fn check(&self, before: &Tables, confirmed: Option<&str>) -> Result<(), String> {
+        let tables = self.lab.0.tables.clone();
+        for (_, name) in DEPLOYERS {
+            let owner = tables.applications.by_name(name).ok_or("an application with deployers is gone")?.owner();
+            if tables.is_confined(owner) {
+                self.check_confined(&tables, name, owner)?;
+            } else if before.is_confined(owner) && confirmed != Some(name) {
+                return Err(format!("{name} has become trusted without a confirmation"));
+            }
+        }
+
+        for task in live_tasks(&tables) {
+            let is_from_deployer = ["by-ci", "by-eu"].iter().any(|mark| task.spec.container.image.contains(mark));
+            if is_from_deployer && (reaches_host(&task.spec) || !task.is_confined) {
+                return Err(format!("a deployer's image runs without confinement: {task:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_confined(&self, tables: &Tables, name: &str, owner: Owner) -> Result<(), String> {
+        let services = || tables.services.iter().filter(|service| service.owner == owner && !service.removed);
+        let tasks = live_tasks(tables).filter(|task| task.owner == owner).map(|task| &task.spec);
+        for task in tasks.chain(services().map(|service| &service.spec.task_template)) {
+            let secrets = task.container.secrets.iter().filter_map(|used| tables.secrets.get(used.secret_id));
+            let reads_other_secret =
+                secrets.into_iter().any(|it| !it.spec.data.expose().starts_with(format!("{name} ").as_bytes()));
+            let networks = task.networks.iter().filter_map(|used| tables.networks.get(used.target.parse().ok()?));
+            let joins_other_network = networks.into_iter().any(|network| network.owner != owner);
+            if reaches_host(task) || reads_other_secret || joins_other_network {
+                return Err(format!("{name} is confined, but has {task:?}"));
+            }
+        }
+
+        for task in live_tasks(tables).filter(|task| task.owner == owner && task.status.state == TaskState::Running) {
+            for mount in &task.spec.container.mounts {
+                let record = tables.managed_volumes.get(skep_model::ManagedVolumeId::of(&mount.source));
+                if record.and_then(|it| it.owner) != Some(owner) {
+                    return Err(format!("{name} uses volume {} of another owner", mount.source));
+                }
+            }
+        }
+
+        for spec in services().map(|service| &service.spec) {
+            let ports = spec.ingress_ports().map(|port| port.published_port.to_string());
+            for wanted in ports.chain(spec.routes.iter().map(|route| route.host.clone())) {
+                let is_shared = routes::all(tables).any(|(other, route)| other.owner != owner && route.host == wanted);
+                if is_shared || !self.offered.contains(&(name.to_owned(), wanted.clone())) {
+                    return Err(format!("{name} is confined, but has {wanted}"));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn live_tasks(tables: &Tables) -> impl Iterator<Item = &Arc<Task>> {
+    tables.tasks.iter().filter(|task| !task.status.state.is_terminal())
+}
+
+fn reaches_host(task: &TaskSpec) -> bool {
+    task.container.mounts.iter().any(|mount| mount.kind == MountKind::Bind)
+        || task.networks.iter().any(|network| network.target == "host")
+}
+
+/// Fails if a deployer's command has changed anything but its own application, or that while it was trusted.
+fn check_only_own_changes(before: &Tables, after: &Tables, application: &str) -> Result<(), String> {
+    let owner = before.applications.by_name(application).unwrap().owner();
+    for change in after.changes_since(before) {
+        // The store may write an object again to detect conflicts, and networks count their addresses.
+        let content = |object: &Option<Object>| {
+            let mut object = object.clone()?;
+            object.set_meta(skep_model::Meta::default());
+            if let Object::Network(network) = &mut object {
+                Arc::make_mut(network).cursor = 0;
+            }
+            Some(object)
+        };
+        let is_own = before.is_confined(owner) && change.versions().all(|object| object.owner() == Some(owner));
+        if !is_own && content(&change.before) != content(&change.after) {
+            return Err(format!("a deployer of {application} has made the change {change:?}"));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn deployers_stay_in_their_applications_and_confined_ones_stay_confined() {
+    let mut deployed = 0;
+    for seed in 0..RUNS {
+        let random = StdRng::seed_from_u64(seed);
+        let mut run = Run { lab: Lab::new(), random, log: Vec::new(), offered: BTreeSet::new() };
+        for _ in 0..STEPS {
+            deployed +=
+                u64::from(run.step().unwrap_or_else(|error| panic!("{}\nseed {seed}: {error}", run.log.join("\n"))));
+        }
+    }
+    assert!(deployed > 4 * RUNS, "only {deployed} commands of deployers have succeeded");
+}
