@@ -170,6 +170,9 @@ mod tests {
 
     #[test]
     fn fifo_in_a_context_does_not_block_the_build() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         let dir = root();
         let (context, root) = (dir.path().join("context"), dir.path().join("root"));
         nix::unistd::mkfifo(&context.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -180,6 +183,9 @@ mod tests {
 
     #[test]
     fn copies_keep_capabilities_and_hard_links() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         const CAPABILITY: [u8; 20] = [1, 0, 0, 2, 0, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         let dir = root();
         let (context, root) = (dir.path().join("context"), dir.path().join("root"));
@@ -219,6 +225,9 @@ mod tests {
 
     #[test]
     fn targets_are_resolved_like_in_docker() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         check(&["f"], "/new", "new");
         check(&["f"], "/new/", "new/f");
         check(&["f"], "/etc", "etc/f");
@@ -233,6 +242,9 @@ mod tests {
 
     #[test]
     fn chmod_applies_to_copied_files_and_chown_also_to_new_parents() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         let dir = root();
         let (context, root) = (dir.path().join("context"), dir.path().join("root"));
         let mut archive = tar::Builder::new(fs::File::create(context.join("a.tar")).unwrap());
@@ -314,6 +326,9 @@ mod tests {
 
     #[test]
     fn symbolic_links_in_the_image_do_not_lead_out_of_the_root() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         let dir = root();
         let (root, outside) = (dir.path().join("root"), dir.path().join("outside"));
         fs::create_dir(&outside).unwrap();

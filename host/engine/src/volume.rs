@@ -378,6 +378,9 @@ mod tests {
 
     #[test]
     fn volume_is_created_once_and_keeps_its_options() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let store = VolumeStore::open(&dir.path().join("volumes"), &dir.path().join("mounts"));
         let volume = |name: &str, options: &[(&str, &str)]| LocalVolume {

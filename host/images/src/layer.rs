@@ -219,6 +219,9 @@ mod tests {
 
     #[test]
     fn archive_stays_valid_if_files_are_shorter_than_expected() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         // Files in sysfs report a size of one memory page, but contain only a few bytes.
         let dir = Path::new("/sys/class/net/lo/statistics");
         let mut packed = Vec::new();
@@ -230,6 +233,9 @@ mod tests {
 
     #[test]
     fn packed_layer_unpacks_to_the_same_files() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         let top = tempfile::tempdir().unwrap();
         let store = ImageStore::open(&top.path().join("image"));
         let dir = store.create_staging_dir().unwrap();

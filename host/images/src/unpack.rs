@@ -401,6 +401,9 @@ mod tests {
 
     #[test]
     fn hard_links_may_name_the_file_by_its_path_in_the_container() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         use tar::EntryType::{Link, Regular};
         let entries = [("usr/a", Regular, "a"), ("b", Regular, "b"), ("b", Link, "/usr/a"), ("c", Link, "usr/a")];
         let (bytes, digest) = archive(&entries);
@@ -413,6 +416,9 @@ mod tests {
 
     #[test]
     fn directories_do_not_change_the_target_of_a_link_to_the_host() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         use std::os::unix::fs::PermissionsExt as _;
 
         use tar::EntryType::{Directory, Symlink};
@@ -472,6 +478,9 @@ mod tests {
 
     #[test]
     fn missing_padding_is_accepted_but_truncated_data_is_not() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         let (bytes, _) =
             archive(&[("first", tar::EntryType::Regular, "1"), ("last", tar::EntryType::Regular, "hello")]);
         let last = 3 * HEADER_LEN;
@@ -514,6 +523,9 @@ mod tests {
 
     #[test]
     fn layer_must_match_its_digest() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         let dir = tempfile::tempdir().unwrap();
         let (bytes, digest) = archive(&[("etc/motd", tar::EntryType::Regular, "hello")]);
         let other = Digest::of(b"other");
@@ -531,6 +543,9 @@ mod tests {
 
     #[test]
     fn whiteouts_may_have_content() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         use std::os::unix::fs::FileTypeExt as _;
 
         use tar::EntryType::Regular;
@@ -544,6 +559,9 @@ mod tests {
 
     #[test]
     fn global_pax_header_creates_no_file() {
+        if !skep_root_tests::is_root() {
+            return;
+        }
         let (bytes, _) =
             archive(&[("pax_global_header", tar::EntryType::XGlobalHeader, ""), ("a", tar::EntryType::Regular, "a")]);
         let dir = tempfile::tempdir().unwrap();

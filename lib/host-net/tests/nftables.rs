@@ -13,10 +13,7 @@ use skep_host_net::nftables::{
 
 /// Runs `work` in a new network namespace. Returns `None` if this process is not root.
 fn in_namespace<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    if !nix::unistd::geteuid().is_root() {
-        // Unlike `eprintln!`, this is not captured, so that `scripts/test` can list it.
-        let line = format!("SKIPPED {}: namespaces need root\n", std::thread::current().name().unwrap());
-        std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
+    if !skep_root_tests::is_root() {
         return None;
     }
     let thread = std::thread::spawn(|| {

@@ -147,6 +147,9 @@ fn add_awkward_files(volume: &Path) {
 
 #[test]
 fn skep_and_restic_restore_all_kinds_of_files() {
+    if !skep_root_tests::is_root() {
+        return;
+    }
     let mut setup = Setup::without_repository();
     setup.master_key = setup.open("the key").unwrap().master_key;
     add_awkward_files(&setup.path("volume"));

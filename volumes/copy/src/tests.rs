@@ -15,6 +15,7 @@ use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::{self, SFlag, mkdirat, mknod};
 use proptest::prelude::*;
 use skep_host_files::removal::remove_tree;
+use skep_root_tests::is_root;
 
 use crate::attributes::Attributes;
 use crate::blocks::BLOCK_BYTES;
@@ -123,14 +124,6 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
         files.insert(name, text);
     }
     files
-}
-
-fn is_root() -> bool {
-    let is_root = nix::unistd::geteuid().is_root();
-    if !is_root {
-        eprintln!("SKIPPED: owners, devices and mounts need root");
-    }
-    is_root
 }
 
 /// A mounted file system.
