@@ -2,7 +2,6 @@
 
 pub(crate) mod alert;
 pub(crate) mod app;
-pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod build;
 mod command_line;

@@ -15,7 +15,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Cluster", "init join node rebalance upgrade service secret config network stack swarm"),
     ("Container", "run ps create attach kill pause unpause update rm rename wait port diff export commit container"),
     ("Image", "build images pull push tag rmi save load history import search login logout image builder"),
-    ("Host", "setup check demo daemon audit shutdown uninstall system info events"),
+    ("Host", "setup check demo daemon shutdown uninstall system info events"),
     ("Other", "inspect context completion version"),
 ];
 

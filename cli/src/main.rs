@@ -57,7 +57,7 @@ struct Cli {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Check whether this host can run Skep
+    /// Check whether this host can run Skep safely
     #[cfg(feature = "daemon")]
     Check,
     /// Install Skep on this host and start the daemon
@@ -193,8 +193,6 @@ enum Command {
         #[arg(default_value = "", hide_default_value = true)]
         server: String,
     },
-    /// Check this host against the CIS Docker Benchmark
-    Audit(commands::audit::AuditArgs),
     /// Stop the daemon and all containers before this host shuts down
     ///
     /// Tells the cluster first, so that the containers get no new requests. systemd runs this command by
@@ -228,7 +226,7 @@ impl Command {
         if host::has_command(self) {
             return true;
         }
-        matches!(self, Self::Audit(_) | Self::Plugin(_) | Self::Upgrade(_))
+        matches!(self, Self::Plugin(_) | Self::Upgrade(_))
     }
 }
 
@@ -336,10 +334,6 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::User(command) => commands::user::run(client, command).await,
         Command::AuditLog(args) => commands::user::print_audit_log(client, args).await,
         Command::Upgrade(args) => commands::upgrade::run(client, args).await,
-        Command::Audit(args) => {
-            let passed = commands::audit::run(client, &args).await?;
-            return Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE });
-        }
         Command::Swarm(command) => commands::swarm::run(client, command).await,
         Command::Node(command) => commands::node::run(client, command).await,
         Command::PortForward(args) => commands::port_forward::run(client, args).await,

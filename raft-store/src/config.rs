@@ -33,7 +33,7 @@ pub struct StoreConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
-        "the cluster's data in {dir} is damaged. If other managers run, use 'node remove' on one of them, then \
+        "the cluster's data in {dir} is damaged. If other managers run, use 'node rm' on one of them, then \
          'swarm leave --force' here, and join again. Otherwise, recover what is left with 'swarm init --force-new-cluster', \
          or restore a backup if that fails. Cause"
     )]

@@ -28,7 +28,7 @@ pub enum DataKeyError {
     },
     #[error(
         "data key {0} is damaged: restore it from a backup. If other managers run, you can instead use \
-         'node remove' on one of them, then 'swarm leave --force' here, and join again"
+         'node rm' on one of them, then 'swarm leave --force' here, and join again"
     )]
     Damaged(PathBuf),
     #[error("data key {path} is locked")]

@@ -370,35 +370,6 @@ fn serve_ssh(cluster: &TestCluster) {
     script(&bin.join("ssh"), format!("#!/bin/sh\nexec /usr/bin/ssh -i {} {options} \"$@\"\n", at("client")));
 }
 
-#[test]
-fn audit_reports_insecure_settings_of_a_host() {
-    require_root!();
-    let cluster = TestCluster::swarm(1, 1);
-    let host = cluster.host(1);
-    host.ok(&["run", "-d", "--name", "open", "--privileged", "-p", "80:8000", "-v", "/etc:/host", "skep/whoami"]);
-    let findings = || -> serde_json::Value { serde_json::from_str(&host.ok(&["audit", "--json"])).unwrap() };
-    let result = |id: &str| {
-        let all = findings();
-        let found = all.as_array().unwrap().iter().find(|finding| finding["ID"] == id).unwrap().clone();
-        (found["Result"].as_str().unwrap().to_owned(), found["Detail"].as_str().unwrap().to_owned())
-    };
-    for id in ["5.5", "5.6", "5.8", "5.14", "5.30"] {
-        let (found, detail) = result(id);
-        assert!(found == "WARN" && detail.starts_with("open: "), "{id}: {found} {detail}");
-    }
-    for id in ["2.5", "2.14", "2.15", "3.16", "5.10", "5.22", "7.1", "7.3", "7.7"] {
-        // Two checks must warn: the test daemon has an insecure registry (2.5) and lacks
-        // `no-new-privileges` (2.14).
-        let want = if matches!(id, "2.5" | "2.14") { "WARN" } else { "PASS" };
-        assert_eq!(result(id).0, want, "{id}");
-    }
-    assert!(!host.run(&["audit", "--strict"]).success && host.run(&["audit"]).success);
-    host.ok(&["network", "create", "-d", "overlay", "--opt", "encrypted=false", "plain"]);
-    assert!(result("7.3").1.starts_with("plain: "));
-    host.ok(&["rm", "-f", "open"]);
-    host.ok(&["network", "rm", "plain"]);
-}
-
 /// Commands and flags of `docker` 28 that `skep` does not have. They belong to unsupported features
 /// or other operating systems, or are experimental.
 const UNSUPPORTED: &[(&str, &[&str])] = &[

@@ -106,7 +106,7 @@ fn database_moves_fails_over_and_is_restored_on_a_new_host() {
     first.ok(&["node", "drain", "--move-volumes", &format!("n{other}")]);
     assert_eq!(database_node(first), home);
     check_database(first, &acknowledged(first));
-    first.ok(&["node", "update", "--availability", "active", &format!("n{other}")]);
+    first.ok(&["node", "activate", &format!("n{other}")]);
 
     let target = format!("s3:{}/backups/shop", spare.start_s3_server());
     let created = skep_with_credentials(first, &["backup", "init", &target]);

@@ -133,7 +133,7 @@ fn exclusive_replicas_never_run_twice() {
         ["--exclusive", "--replicas", "2", "--update-monitor", "100ms", "--mount", &mount, "-e", "SLOT={{.Task.Slot}}"];
     let script = "while true; do hostname >>/shared/$SLOT; sleep 0.1; done";
     manager.ok(&[&["service", "create", "--name", "queue"], &options[..], &["busybox", "sh", "-c", script]].concat());
-    manager.ok(&["node", "update", "--availability", "active", "n1"]);
+    manager.ok(&["node", "activate", "n1"]);
     assert!(cluster.host(2).running().len() == 1 && cluster.host(3).running().len() == 1);
 
     cluster.host(2).disconnect();

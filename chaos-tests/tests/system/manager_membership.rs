@@ -126,7 +126,7 @@ fn node_that_goes_down_while_it_is_drained_is_removed() {
     manager.ok(&[&create[..], &["--stop-grace-period", "10m", "busybox", "sleep", "1000"]].concat());
     manager.await_replicas("slow", "1/1");
     std::thread::scope(|scope| {
-        scope.spawn(|| manager.ok(&["node", "remove", "--timeout", "1m", "n2"]));
+        scope.spawn(|| manager.ok(&["node", "rm", "--timeout", "1m", "n2"]));
         wait_until("the node is drained", LIMIT, || {
             let nodes = manager.ok(&["node", "ls"]);
             (nodes.contains("Drain"), nodes)

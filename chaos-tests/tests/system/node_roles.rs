@@ -1,4 +1,4 @@
-//! Tests which nodes `skep node add` and `skep node remove` make managers.
+//! Tests which nodes `skep node add` and `skep node rm` make managers.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -63,7 +63,7 @@ fn only_nodes_that_were_added_as_possible_managers_are_promoted() {
     add_honest(6, &[]);
     assert_eq!(managers(), "n1 n4 n6 ");
     manager.ok(&["node", "demote", "n6"]);
-    manager.ok(&["node", "remove", "n5"]);
+    manager.ok(&["node", "rm", "n5"]);
     for (node, label) in [("n4", true), ("n6", false)] {
         assert_eq!(manager.ok(&["node", "inspect", node]).contains("AutoPromote"), label, "{node}");
         assert_eq!(manager.ok(&["node", "inspect", "--format", "{{.Spec.Role}}", node]), "worker\n");

@@ -119,7 +119,7 @@ fn database_stays_with_its_latest_data_until_its_node_is_removed_by_force() {
     });
     assert_refused("rm");
 
-    host.ok(&["node", "remove", "--force", "n3"]);
+    host.ok(&["node", "rm", "--force", "n3"]);
     assert!(up("").success);
     await_starts(host, 1);
     let status = host.ok(&["status"]);
@@ -142,9 +142,9 @@ fn host_that_leaves_and_joins_again_keeps_its_database() {
     worker.ok(&["join", manager.ok(&["swarm", "join-token", "-q", "worker"]).trim(), manager.addr()]);
     wait_until("the task says what to do", LIMIT, || {
         let tasks = manager.ok(&["service", "ps", "--no-trunc", "shop_db"]);
-        (tasks.contains(&format!("skep node remove {}", old.trim())), tasks)
+        (tasks.contains(&format!("skep node rm {}", old.trim())), tasks)
     });
-    manager.ok(&["node", "remove", old.trim()]);
+    manager.ok(&["node", "rm", old.trim()]);
     await_starts(manager, 2);
     assert!(!manager.ok(&["status"]).contains("was lost"));
 }

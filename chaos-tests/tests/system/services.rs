@@ -159,7 +159,7 @@ fn invalid_input_is_rejected_with_its_reason_and_changes_nothing() {
         (vec!["service", "inspect", "nope"], "not found"),
         (vec!["service", "rollback", "-d", "web"], "never updated"),
         (vec!["node", "update", "--availability", "asleep", "n1"], "asleep"),
-        (vec!["node", "rm", "n1"], "demote"),
+        (vec!["node", "rm", "n1"], "cannot remove the local node"),
         (vec!["swarm", "update", "--cert-expiry", "10m"], "1 hour"),
         (vec!["swarm", "leave"], "--force"),
     ] {

@@ -222,9 +222,9 @@ fn nodes_are_labelled_drained_promoted_demoted_and_removed() {
     let refused = manager.fails(&["node", "demote", "n1"]);
     assert!(refused.contains("last manager"), "{refused}");
 
-    let refused = manager.fails(&["node", "rm", "n3"]);
-    assert!(refused.contains("not down"), "{refused}");
-    manager.ok(&["node", "rm", "--force", "n3"]);
+    // A name that is unknown does not keep the other nodes from being removed.
+    let ran = manager.run(&["node", "rm", "nope", "n3"]);
+    assert!(!ran.success && ran.stderr.contains("nope") && ran.stdout.contains("Removed n3"), "{ran:?}");
     wait_until("the removed node has left the cluster", LIMIT, || {
         let state = cluster.host(3).ok(&["info", "--format", "{{.Swarm.LocalNodeState}}"]);
         (state.trim() == "inactive", state)

@@ -324,7 +324,7 @@ fn volumes_cannot_exceed_their_size_limit() {
 /// neither moved nor restarted.
 fn check_outage(cluster: &TestCluster, home: &str) {
     let (lost, others): (Vec<&Host>, Vec<&Host>) = cluster.hosts().partition(|host| host.name() == home);
-    let refused = others[0].fails(&["node", "remove", home]);
+    let refused = others[0].fails(&["node", "rm", home]);
     assert!(refused.contains("data (of db)"), "{refused}");
     others[0].ok(&["swarm", "update", "--node-down-delay", "1s"]);
     let running = lost[0].running();
@@ -381,7 +381,7 @@ fn service_stays_on_the_node_of_its_local_volume() {
         let tasks = host.ok(&["service", "ps", "--no-trunc", "db"]);
         (tasks.contains(&reason), tasks)
     });
-    host.ok(&["node", "update", "--availability", "active", &home]);
+    host.ok(&["node", "activate", &home]);
     host.await_replicas("db", "1/1");
     assert_eq!(node("db"), home);
 }

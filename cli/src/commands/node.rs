@@ -9,12 +9,12 @@ mod roles;
 use serde::Serialize;
 use skep_api_types::node::Node;
 use skep_api_types::system::Info;
-use skep_model::{NodeRole, NodeSpec};
+use skep_model::{Availability, NodeRole, NodeSpec};
 
 use super::service::{TaskListArgs, print_tasks};
 use super::values::{parse_enum, replace, to_map};
 use crate::client::Client;
-use crate::output::{CollectedErrors, FormatArg, ListArgs, capitalize, print_line, print_note};
+use crate::output::{FormatArg, ListArgs, capitalize, print_line, print_note};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -22,8 +22,12 @@ pub(crate) enum NodeCommand {
     Add(add::NodeAddArgs),
     /// Move all tasks off a node, and wait until they have stopped there
     Drain(drain::NodeDrainArgs),
-    /// Drain a node and remove it from the cluster
-    Remove(remove::NodeRemoveArgs),
+    /// Let one or more nodes run tasks again, after a drain or a pause
+    Activate {
+        /// Names or IDs of the nodes
+        #[arg(required = true)]
+        nodes: Vec<String>,
+    },
     /// List nodes in the cluster
     Ls(ListArgs),
     /// Display detailed information on one or more nodes
@@ -73,15 +77,12 @@ pub(crate) enum NodeCommand {
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Remove one or more nodes from the cluster
-    Rm {
-        /// Force remove a node from the cluster, even if it is not down
-        #[arg(short, long)]
-        force: bool,
-        /// Names or IDs of the nodes
-        #[arg(required = true)]
-        nodes: Vec<String>,
-    },
+    /// Drain one or more nodes and remove them from the cluster
+    ///
+    /// Waits until the tasks of a node have stopped, and demotes it if it is a manager. A node that is down or has
+    /// left is removed without waiting. Refuses to remove a node whose volumes have the data of services.
+    #[command(visible_alias = "remove")]
+    Rm(remove::NodeRemoveArgs),
 }
 
 /// The security hint that is printed after a manager is demoted.
@@ -92,7 +93,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
     match command {
         NodeCommand::Add(args) => add::run(client, args).await,
         NodeCommand::Drain(args) => drain::run(client, args).await,
-        NodeCommand::Remove(args) => remove::run(client, args).await,
+        NodeCommand::Activate { nodes } => activate(client, &nodes).await,
         NodeCommand::Ls(args) => list(client, &args).await,
         NodeCommand::Inspect { nodes, pretty, format } => {
             let mut values = Vec::new();
@@ -127,25 +128,18 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
         }
         NodeCommand::Promote { nodes } => set_role(client, nodes, NodeRole::Manager).await,
         NodeCommand::Demote { nodes } => set_role(client, nodes, NodeRole::Worker).await,
-        NodeCommand::Rm { force, nodes } => {
-            let mut failures = CollectedErrors::default();
-            for node in nodes {
-                if failures.record(delete(client, &node, force).await).is_some() {
-                    print_line(&node)?;
-                }
-            }
-            failures.finish()
-        }
+        NodeCommand::Rm(args) => remove::run(client, &args).await,
     }
 }
 
-/// Deletes a node. If that fails for a manager, adds a hint to the error.
-async fn delete(client: &Client, node: &str, force: bool) -> anyhow::Result<()> {
-    let Err(error) = client.delete(&format!("/nodes/{node}?force={force}")).await else { return Ok(()) };
-    if client.get::<Node>(&format!("/nodes/{node}")).await.is_ok_and(|found| found.is_manager()) {
-        anyhow::bail!("{error:#}\nhint: to demote and remove it, run 'skep node remove {node}' on another manager.");
+async fn activate(client: &Client, nodes: &[String]) -> anyhow::Result<()> {
+    for node in nodes {
+        update_spec(client, node, |spec| spec.availability = Availability::Active).await?;
+        print_line(&format!(
+            "Activated {node}. Running tasks stay where they are: 'skep rebalance' moves some to it."
+        ))?;
     }
-    Err(error)
+    Ok(())
 }
 
 /// A table row of `skep node ls`.
@@ -246,21 +240,4 @@ async fn update_spec(client: &Client, node: &str, change: impl FnOnce(&mut NodeS
     client
         .update(&format!("/nodes/{}/update?version={}&remove=AutoPromote", found.id, found.version.index), &found.spec)
         .await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::client::fake::connect;
-
-    #[tokio::test]
-    async fn rm_of_a_manager_suggests_node_remove() {
-        for (node, has_hint) in [(r#"{"Spec": {"Role": "manager"}}"#, true), (r#"{"Spec": {"Role": "worker"}}"#, false)]
-        {
-            let dir = tempfile::tempdir().unwrap();
-            let error = delete(&connect(dir.path(), node, "refused"), "n2", false).await.unwrap_err().to_string();
-            assert!(error.starts_with("refused"), "{error}");
-            assert_eq!(error.contains("skep node remove n2"), has_hint, "{error}");
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! Takes the steps of `skep node remove`: waits until the drained node's tasks have stopped, demotes
+//! Takes the steps of `skep node rm`: waits until the drained node's tasks have stopped, demotes
 //! it, deletes it, and adjusts the number of managers.
 //!
 //! The request is stored in [`Node::removal`], so it outlives the client and the leader.

@@ -108,7 +108,7 @@ impl ManagerConfig {
 pub enum ManagerError {
     #[error(
         "data key {0} is missing: restore it from a backup. If other managers run, you can instead use \
-         'node remove' on one of them, then 'swarm leave --force' here, and join again"
+         'node rm' on one of them, then 'swarm leave --force' here, and join again"
     )]
     MissingDataKey(PathBuf),
     #[error(

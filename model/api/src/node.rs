@@ -24,7 +24,7 @@ pub struct Node {
     /// Present for managers only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manager_status: Option<ManagerStatus>,
-    /// Present after `skep node remove`, until the node is gone. Not part of Docker's API.
+    /// Present after `skep node rm`, until the node is gone. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removal: Option<Removal>,
     /// Present while a drain or a removal moves the node's volumes, and after that has failed. Not

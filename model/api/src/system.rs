@@ -9,10 +9,6 @@ use skep_model::generic_resource::GenericResource;
 use crate::swarm::Swarm;
 use crate::{is_default, null_if_empty};
 
-/// The suffix of the warning that the daemon listens on TCP without TLS. The Engine API has no
-/// field for this condition, so clients detect it by searching [`Info::warnings`] for this text.
-pub const UNENCRYPTED_API_WARNING: &str = "without encryption.";
-
 /// The version of the daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

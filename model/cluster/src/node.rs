@@ -306,7 +306,7 @@ pub struct RaftMember {
     pub addr: String,
 }
 
-/// The state of `skep node remove` for a node.
+/// The state of `skep node rm` for a node.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub enum NodeRemoval {
     InProgress(RemovalRequest),

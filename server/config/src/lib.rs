@@ -93,7 +93,7 @@ const BUILT_IN_RUNTIME: &str = "skep";
 /// All names of the built-in runtime, including those that Docker's tools use.
 const BUILT_IN_NAMES: [&str; 3] = [BUILT_IN_RUNTIME, "runc", "io.containerd.runc.v2"];
 
-const DEFAULT_FILE: &str = "/etc/skep/daemon.json";
+pub const CONFIG_FILE: &str = "/etc/skep/daemon.json";
 const DATA_ROOT: &str = "/var/lib/skep";
 const EXEC_ROOT: &str = "/run/skep";
 

@@ -14,7 +14,7 @@ use skep_model::with_causes;
 use skep_overlay_net::DATA_PATH_QUEUES_MAX;
 
 use super::args::{ConfigFile, RuntimeJson};
-use super::{ApiTls, BUILT_IN_RUNTIME, ConfigError, DEFAULT_FILE, Listener};
+use super::{ApiTls, BUILT_IN_RUNTIME, CONFIG_FILE, ConfigError, Listener};
 
 /// Combines the runtimes from flags and file. Each program must exist.
 pub(super) fn runtimes(
@@ -121,7 +121,7 @@ pub(super) fn raft_heartbeat(configured: Option<String>, problems: &mut Vec<Stri
 
 pub(super) fn read_file(path: Option<PathBuf>) -> Result<ConfigFile, ConfigError> {
     let is_explicit = path.is_some();
-    let path = path.unwrap_or_else(|| DEFAULT_FILE.into());
+    let path = path.unwrap_or_else(|| CONFIG_FILE.into());
     let failed = |reason: String| ConfigError::File { path: path.clone(), reason };
     match std::fs::read(&path) {
         // An empty file is valid, although it is not valid JSON.

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
-use skep_config::{DaemonArgs, DaemonConfig, Roots};
+use skep_config::{CONFIG_FILE, DaemonArgs, DaemonConfig, Listener, Roots};
 use skep_engine::{HostRoutes, Ipv4Subnet, load_networks};
 use skep_host_net::nfnetlink::PacketFilter;
 use skep_host_net::port_use::{is_in_use, port_owner};
@@ -27,7 +28,7 @@ const DATA_PORTS: [u16; 2] = [DATA_PATH_PORT, DATA_PATH_PORT + 1];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     Ok,
-    /// Skep works, but something is missing or slower.
+    /// Skep works, but something is missing, slower or unsafe.
     Warning,
     /// Skep does not work on this host.
     Error,
@@ -42,7 +43,7 @@ pub struct Finding {
     pub text: String,
 }
 
-/// Checks the kernel, the subnets, the ports and the disk of this host.
+/// Checks the kernel, the subnets, the ports, the disk and the settings of this host.
 ///
 /// Must run as root: other users may not see whether a port or kernel feature is available.
 pub async fn check_host(roots: &Roots) -> Vec<Finding> {
@@ -67,6 +68,7 @@ pub async fn check_host(roots: &Roots) -> Vec<Finding> {
             check_ports()
         },
         check_disk(&roots.data),
+        check_settings(),
     ]
 }
 
@@ -218,6 +220,24 @@ fn check_disk(data: &Path) -> Finding {
         }
     };
     finding("disk", severity, text)
+}
+
+/// Looks for ways in which `daemon.json` lets others become root on this host.
+fn check_settings() -> Finding {
+    let warning = |text: String| finding("settings", Severity::Warning, text);
+    if std::fs::metadata(CONFIG_FILE).is_ok_and(|file| file.uid() != 0 || file.mode() & 0o022 != 0) {
+        return warning(format!("other users can change {CONFIG_FILE}: give it to root, with mode 644"));
+    }
+    let config = match DaemonConfig::load(DaemonArgs::default()) {
+        Ok(config) => config,
+        Err(error) => return warning(with_causes(&error)),
+    };
+    for listener in &config.listeners {
+        if let (Listener::Tcp(address), None) = (listener, &config.tls) {
+            return warning(format!("whoever can connect to {address} is root on this host: set tlsverify"));
+        }
+    }
+    finding("settings", Severity::Ok, "the API is not open to others")
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use skep_api_types::Empty;
 use skep_api_types::node::Plugin;
 use skep_api_types::system::{
     Component, DeviceInfo, IndexConfig, Info, PeerNode, PlatformName, Plugins, RegistryConfig, Runtime, SwarmInfo,
-    UNENCRYPTED_API_WARNING, VersionInfo,
+    VersionInfo,
 };
 use skep_config::Listener;
 use skep_engine::{ContainerState, can_limit_swap, cdi_devices, has_apparmor, has_cgroups_v2, host_name, memory_total};
@@ -208,7 +208,7 @@ fn api_warnings(state: &State) -> Vec<String> {
         Listener::Tcp(address) if state.config.tls.is_none() => Some(address),
         Listener::Tcp(_) | Listener::Unix(_) | Listener::Passed(_) => None,
     });
-    plain.map(|address| format!("WARNING: API is accessible on http://{address} {UNENCRYPTED_API_WARNING}")).collect()
+    plain.map(|address| format!("WARNING: API is accessible on http://{address} without encryption.")).collect()
 }
 
 fn security_options(state: &State) -> Vec<String> {

@@ -60,15 +60,11 @@ impl Swarm {
         let advertise = if is_dynamic { port_only() } else { advertise };
         let data_path = (data_path_addr, check_data_path_port(admitted.data_path_port)?);
         let state = NodeStateFile::new(node_id, listen, &advertise, managers, data_path);
-        let cleanup = match peer.role() {
-            NodeRole::Manager => format!("'node demote {node_id}' and 'node rm {node_id}'"),
-            NodeRole::Worker => format!("'node rm {node_id}'"),
-        };
         let started = self.start_joined_node(admitted.identity, state).await;
         if let Err(error) = started {
             self.delete_state();
             return Err(failed("joining the cluster")(&format!(
-                "{error:#}; the cluster still lists this node: run {cleanup} on a manager"
+                "{error:#}; the cluster still lists this node: run 'skep node rm {node_id}' on a manager"
             )));
         }
         Ok(())

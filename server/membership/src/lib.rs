@@ -101,7 +101,7 @@ pub enum SwarmError {
     ManagerNotRunning(String),
     #[error(
         "this node is part of a cluster, but cannot take part in it: {0}. It tries again every few seconds. If it is the \
-         only manager, try \"skep swarm init --force-new-cluster\", or restore a backup. Otherwise, use \"skep node remove\" \
+         only manager, try \"skep swarm init --force-new-cluster\", or restore a backup. Otherwise, use \"skep node rm\" \
          on another manager, then \"skep swarm leave --force\" here, which deletes this node's copy of the cluster's data, \
          and join again."
     )]

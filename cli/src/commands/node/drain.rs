@@ -41,7 +41,7 @@ pub(super) async fn run(client: &Client, args: NodeDrainArgs) -> anyhow::Result<
     }
     wait_for_volumes(client, &node, &started).await?;
     let name = escape_controls(&node.description.hostname);
-    let undo = format!("skep node update --availability active {name}");
+    let undo = format!("skep node activate {name}");
     let has_stopped = operations::until_interrupted(wait_for_tasks(client, &node, timeout), &undo).await?;
     let state = if has_stopped { "" } else { " It is down, so its tasks may still run." };
     print_escaped(&format!("Drained {name}.{state} To use it again, run '{undo}'."))

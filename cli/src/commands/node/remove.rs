@@ -1,4 +1,4 @@
-//! `skep node remove`: asks the cluster to drain and remove a node, and shows the progress.
+//! `skep node rm`: asks the cluster to drain and remove a node, and shows the progress.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use super::{drain, roles};
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
 use crate::commands::volume::copies::managed_volumes;
-use crate::output::{escape_controls, print_line, print_note, print_warning};
+use crate::output::{CollectedErrors, escape_controls, print_line, print_note, print_warning};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the steps that follow the drain.
@@ -20,27 +20,38 @@ const DEMOTION_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(clap::Args)]
 pub(crate) struct NodeRemoveArgs {
-    /// Maximum time to wait until the tasks have moved to other nodes
-    #[arg(long, value_name = "TIME", default_value = "5m")]
-    timeout: String,
-    /// Remove the node even if its volumes have the data of services, or its tasks do not stop
+    /// Maximum time to wait until the tasks of a node have stopped [default: 5m, or 0s with --force]
+    #[arg(long, value_name = "TIME")]
+    timeout: Option<String>,
+    /// Give up the data that services have in the node's volumes, and do not wait for its tasks
     #[arg(short, long)]
     force: bool,
     /// Move the volumes of services to other nodes first
     #[arg(long)]
     move_volumes: bool,
-    /// Name or ID of the node
-    node: String,
+    /// Names or IDs of the nodes
+    #[arg(required = true)]
+    nodes: Vec<String>,
 }
 
-pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result<()> {
-    let timeout = Nanos(duration(&args.timeout)?);
+/// Removes the nodes one after the other, so that each removal sees the managers that are left.
+pub(super) async fn run(client: &Client, args: &NodeRemoveArgs) -> anyhow::Result<()> {
+    let default_timeout = if args.force { "0s" } else { "5m" };
+    let timeout = Nanos(duration(args.timeout.as_deref().unwrap_or(default_timeout))?);
     let request = RemovalRequest { force: args.force, timeout, move_volumes: args.move_volumes };
-    let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
+    let mut failures = CollectedErrors::default();
+    for node in &args.nodes {
+        failures.record(remove(client, node, &request).await);
+    }
+    failures.finish()
+}
+
+async fn remove(client: &Client, node: &str, request: &RemovalRequest) -> anyhow::Result<()> {
+    let node: Node = client.get(&format!("/nodes/{}", escape(node))).await?;
     let before: Vec<Node> = client.get("/nodes").await?;
     let volumes = managed_volumes(client).await?;
-    let started = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), &request).await?;
-    if args.move_volumes {
+    let started = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), request).await?;
+    if request.move_volumes {
         drain::wait_for_volumes(client, &node, &started).await?;
     }
     wait_until_removed(client, &node, request.timeout.duration() + DEMOTION_TIMEOUT).await?;
@@ -48,14 +59,14 @@ pub(super) async fn run(client: &Client, args: NodeRemoveArgs) -> anyhow::Result
     let is_here = |copy: &VolumeCopy| copy.node_id == node.id;
     let left = volumes.iter().filter(|it| !it.services.is_empty() && it.copies_in(CopyState::Current).any(is_here));
     let left: Vec<&str> = left.map(|volume| volume.name.as_str()).collect();
-    if args.force && !args.move_volumes && !left.is_empty() {
+    if request.force && !request.move_volumes && !left.is_empty() {
         let names = escape_controls(&left.join(", "));
         print_warning(format!("these volumes have left the cluster with {name}: {names}. See 'skep status'"));
     }
     if node.is_manager() && node.is_ready() {
         print_line(&format!("{name} is now a worker."))?;
     }
-    let kept = if args.move_volumes { "other volumes" } else { "named volumes" };
+    let kept = if request.move_volumes { "other volumes" } else { "named volumes" };
     print_line(&format!("Removed {name} from the cluster. Its {kept} and its images stay on the host."))?;
     if node.is_manager() {
         print_note(super::FORMER_MANAGER_HINT);

@@ -186,7 +186,7 @@ pub(crate) fn removal_consequences(catalog: &Catalog<'_>, node: &Node) -> Vec<St
 pub(crate) fn outage_hint(tables: &Tables, name: &str, node: NodeId) -> String {
     let Some(volume) = super::catalog::stored(tables, name) else { return String::new() };
     if volume.current_on(node).is_some_and(|copy| rejoined_host(tables, copy).is_some()) {
-        return format!(". The host has joined again: remove its old entry with 'skep node remove {node}'");
+        return format!(". The host has joined again: remove its old entry with 'skep node rm {node}'");
     }
     let is_down = tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Down);
     let remedy = remedy(tables, volume, volume.current_on(node)).filter(|_| is_down);

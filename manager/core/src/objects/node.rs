@@ -124,11 +124,11 @@ pub(crate) fn check_volumes(tables: &Tables, node: &Node, force: bool) -> Result
     let volumes: Vec<String> = lost.iter().map(|lost| describe_volume(&lost.volume, &lost.services)).collect();
     let (name, argument) = (node.display_name(), command_argument(tables, node));
     let safe_way = match node.status.state {
-        NodeState::Ready => format!("Move them with 'skep node remove --move-volumes {argument}'"),
+        NodeState::Ready => format!("Move them with 'skep node rm --move-volumes {argument}'"),
         NodeState::Down | NodeState::Unknown => "They cannot be moved while it is down".to_owned(),
     };
     Err(ControlError::invalid(format!(
-        "node {name} has volumes with the data of services: {}. {safe_way}. 'skep node remove --force {argument}' \
+        "node {name} has volumes with the data of services: {}. {safe_way}. 'skep node rm --force {argument}' \
          gives them up: {}",
         volumes.join(", "),
         choice::removal_consequences(&Catalog::new(tables), node).join("; ")
@@ -197,6 +197,16 @@ mod tests {
         tx.update(connected);
         tables.apply_for_test(tables.index + 1, tx).unwrap();
         join(&mut tables).unwrap();
+    }
+
+    #[test]
+    fn engine_api_only_deletes_a_ready_node_by_force() {
+        let mut tables = Tables::default();
+        let mut tx = Transaction::new(Timestamp::NEVER);
+        tx.create(testing::node(1));
+        tables.apply_for_test(1, tx).unwrap();
+        let refused = remove(&tables, &mut Transaction::new(Timestamp::NEVER), NodeId::from_u128(1), false);
+        assert!(refused.unwrap_err().message.contains("not down"));
     }
 
     #[test]

@@ -65,8 +65,8 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
     };
     let (argument, consequences) = (command_argument(tables, node), choice::removal_consequences(catalog, node));
     let removal = match consequences.is_empty() {
-        true => format!("'skep node remove {argument}'"),
-        false => format!("'skep node remove --force {argument}': {}", shortened(consequences.into_iter()).join("; ")),
+        true => format!("'skep node rm {argument}'"),
+        false => format!("'skep node rm --force {argument}': {}", shortened(consequences.into_iter()).join("; ")),
     };
     problem.with_remedy(format!(
         "Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run {removal}."

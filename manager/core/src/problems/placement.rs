@@ -93,7 +93,7 @@ fn unavailable(nodes: &[&Node]) -> Problem {
     let down = nodes.iter().find(|node| node.status.state != NodeState::Ready);
     let remedy = match down {
         Some(_) => "Bring the node back, or let the service run on other nodes.",
-        None => "Make a node available with 'skep node update --availability active NODE'.",
+        None => "Make a node available with 'skep node activate NODE'.",
     };
     Problem {
         node: down.map(|node| node.display_name()).unwrap_or_default(),

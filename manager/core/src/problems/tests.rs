@@ -256,7 +256,7 @@ fn failed_rollback_does_not_suggest_returning_to_the_broken_version() {
 fn node_with_a_namesake_is_removed_by_its_id() {
     let mut lab = world(spec(|_| {}));
     lab.node(2, |node| (node.status.state, node.description.hostname) = (NodeState::Down, "n1".into()));
-    check(&lab, &[&format!("'skep node remove {}'", NodeId::from_u128(2))]);
+    check(&lab, &[&format!("'skep node rm {}'", NodeId::from_u128(2))]);
 }
 
 #[test]

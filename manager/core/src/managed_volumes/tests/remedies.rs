@@ -41,7 +41,7 @@ impl Lab {
             node: None,
         };
         let command = match words {
-            ["node", "remove", ..] => return removal(last, force, words.contains(&"--move-volumes")),
+            ["node", "rm", ..] => return removal(last, force, words.contains(&"--move-volumes")),
             ["stop", name] => return Command::StopService { id: service(name).id },
             ["start", name] => {
                 return Command::StartService { id: service(name).id, version: service(name).meta.version };
