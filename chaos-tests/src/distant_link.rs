@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, poll};
 
-use crate::host::{run_in_namespaces, within_network_of};
+use crate::namespaces::{run_in_namespaces, within_network_of};
 
 /// The share of the packets that is lost in each direction.
 const LOSS: f64 = 0.01;

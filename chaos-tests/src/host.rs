@@ -11,6 +11,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
+use crate::namespaces::{run_in_namespaces, within_namespace, within_network_of};
 use crate::{ApiClient, LIMIT, processes, wait_until};
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -515,32 +516,6 @@ fn empty_config() -> Stdio {
     let (reader, mut writer) = std::io::pipe().expect("a pipe can be created");
     std::io::Write::write_all(&mut writer, b"{}").expect("a pipe has space for two bytes");
     reader.into()
-}
-
-/// Runs `work` on a thread in the network namespace of a process.
-pub fn within_network_of<T: Send>(pid: u32, work: impl FnOnce() -> T + Send) -> T {
-    within_namespace(Path::new(&format!("/proc/{pid}/ns/net")), work)
-}
-
-fn within_namespace<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> T {
-    let namespace = fs::File::open(path).expect("the namespace exists");
-    std::thread::scope(|scope| {
-        let inside = scope.spawn(|| {
-            nix::sched::setns(&namespace, nix::sched::CloneFlags::CLONE_NEWNET).expect("root can enter namespaces");
-            work()
-        });
-        inside.join().expect("the work does not panic")
-    })
-}
-
-/// Runs a command in the namespaces of `pid`. Panics if it fails.
-pub(crate) fn run_in_namespaces(pid: u32, command: &[&str]) {
-    let output = Command::new("nsenter")
-        .args(["-t", &pid.to_string(), "-n", "-m", "-u"])
-        .args(command)
-        .output()
-        .expect("nsenter runs (package util-linux)");
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Sends a signal to processes, and ignores those that have already exited.

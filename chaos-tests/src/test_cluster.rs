@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::host::{Host, HostSettings, run_in_namespaces};
+use crate::host::{Host, HostSettings};
+use crate::namespaces::run_in_namespaces;
 use crate::{has_docker, processes};
 
 /// Simulated hosts, connected by a bridge. Dropping it kills their processes and removes their

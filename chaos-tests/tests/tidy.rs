@@ -5,9 +5,85 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+mod tidy {
+    pub(crate) mod modules;
+}
+
+/// The top-level directories with crates, from the highest layer to the lowest.
+const LAYERS: [&str; 16] = [
+    "scripts",
+    "chaos-tests",
+    "cli",
+    "server",
+    "manager",
+    "worker",
+    "raft-store",
+    "overlay-net",
+    "host",
+    "volumes",
+    "proxy",
+    "scheduler",
+    "pki",
+    "model",
+    "lib",
+    "patches",
+];
 const LINES_MAX: usize = 1000;
 const METHODS_MAX: usize = 60;
 const FILE_LEN_MAX: u64 = 256 << 10;
+
+/// Counts all kinds of dependencies, also those of tests.
+#[test]
+fn directories_only_use_those_below_them() {
+    let is_package = |file: &PathBuf| file.ends_with("Cargo.toml") && file != Path::new("Cargo.toml");
+    let manifests: Vec<PathBuf> = files_below(root()).into_iter().filter(is_package).collect();
+    let layer = |manifest: &Path| {
+        let position = LAYERS.iter().position(|layer| manifest.starts_with(layer));
+        position.unwrap_or_else(|| panic!("add the directory of {manifest:?} to LAYERS"))
+    };
+    let mut layers = BTreeMap::new();
+    for manifest in &manifests {
+        let text = read(manifest);
+        let name = text.lines().find_map(|line| line.strip_prefix("name = ")).unwrap();
+        layers.insert(name.trim_matches('"').to_owned(), layer(manifest));
+    }
+
+    let mut upwards = Vec::new();
+    for manifest in &manifests {
+        for line in read(manifest).lines() {
+            let key = line.split(['.', ' ']).next().unwrap();
+            if layers.get(key).is_some_and(|&used| used < layer(manifest)) {
+                upwards.push(format!("{} uses {key}", manifest.display()));
+            }
+        }
+    }
+    assert!(upwards.is_empty(), "move what these crates need to a lower layer: {upwards:#?}");
+}
+
+/// Modules with the same parent must not use each other in a cycle. What a module's descendants use or
+/// define counts as its own. A module and its parent may use each other. Code for tests does not count.
+#[test]
+fn sibling_modules_form_no_cycle() {
+    let mut cycles = Vec::new();
+    for file in source_files().filter(|file| file.ends_with("lib.rs") || file.ends_with("main.rs")) {
+        for cycle in tidy::modules::cycles(&root().join(&file)) {
+            cycles.push(format!("{}: {cycle}", file.display()));
+        }
+    }
+    assert!(cycles.is_empty(), "move the part that these modules share below them: {cycles:#?}");
+}
+
+#[test]
+fn cycle_is_found_through_children_and_reexports() {
+    let dir = tempfile::tempdir().unwrap();
+    let cycles = |source: &str| {
+        fs::write(dir.path().join("lib.rs"), source).unwrap();
+        tidy::modules::cycles(&dir.path().join("lib.rs"))
+    };
+    let a = "pub use a::A; mod a { mod child { use crate::{b::{self, B}}; } }";
+    assert_eq!(cycles(&format!("{a} mod b {{ fn f() {{ g!(super::A); }} }}")), ["a -> b -> a"]);
+    assert!(cycles(&format!("{a} mod b {{ #[cfg(test)] mod tests {{ use crate::A; }} }}")).is_empty());
+}
 
 #[test]
 fn source_files_are_not_too_long() {

@@ -19,12 +19,10 @@ pub(crate) use skep_model::escape;
 
 use crate::context::ContextStore;
 use crate::credentials::{DEFAULT_CONTEXT, DockerCliConfig};
-use crate::endpoint::{DaemonEndpoint, DaemonStream, TlsFiles};
+use crate::endpoint::{DaemonEndpoint, DaemonStream, TlsFiles, USERS_SOCKET, from_environment, token};
 use crate::pipes::{Body, full_body};
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
-/// The socket that any account may open, and on which requests need a token.
-pub(crate) const USERS_SOCKET: &str = "/run/skep/users.sock";
 /// The route that turns a connection into one that belongs to its caller.
 pub(crate) const CONNECTION_PATH: &str = "/skep/v1/connection";
 const API_PREFIX: &str = "/v1.50";
@@ -73,16 +71,6 @@ pub(crate) struct ConnectionArgs {
 /// Returns the daemon socket from `SKEP_HOST` or `DOCKER_HOST`.
 pub(crate) fn host_from_environment() -> Option<String> {
     from_environment(&["SKEP_HOST", "DOCKER_HOST"])
-}
-
-/// Returns the value of the first of these variables that is set, unless it is empty.
-pub(crate) fn from_environment(names: &[&str]) -> Option<String> {
-    names.iter().find_map(|name| std::env::var(name).ok()).filter(|value| !value.is_empty())
-}
-
-/// Returns the token of a user.
-pub(crate) fn token() -> Option<String> {
-    from_environment(&["SKEP_TOKEN"]).map(|token| token.trim().to_owned())
 }
 
 impl ConnectionArgs {

@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use skep_api_types::service::Service;
 use skep_api_types::task::Task;
+use skep_compose::values::duration;
 use skep_model::service::UpdateState;
 use skep_model::task::RestartCondition;
 use skep_model::units::Nanos;
 use skep_model::{ServiceMode, TaskSpec, TaskState};
 
 use crate::client::Client;
-use crate::commands::values::duration;
 use crate::output::{Filters, Tone, print_line, print_note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

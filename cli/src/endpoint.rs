@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use http_body_util::BodyExt as _;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -15,8 +16,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
 use tokio_rustls::TlsConnector;
-
-use crate::client::{USERS_SOCKET, token};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -195,6 +194,19 @@ impl TlsFiles {
 
 fn load_error(path: &Path) -> String {
     format!("cannot load {}", path.display())
+}
+
+/// The socket that any account may open, and on which requests need a token.
+pub(crate) const USERS_SOCKET: &str = "/run/skep/users.sock";
+
+/// Returns the token of a user.
+pub(crate) fn token() -> Option<String> {
+    from_environment(&["SKEP_TOKEN"]).map(|token| token.trim().to_owned())
+}
+
+/// Returns the value of the first of these variables that is set, unless it is empty.
+pub(crate) fn from_environment(names: &[&str]) -> Option<String> {
+    names.iter().find_map(|name| std::env::var(name).ok()).filter(|value| !value.is_empty())
 }
 
 #[cfg(test)]

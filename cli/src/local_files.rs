@@ -8,8 +8,6 @@ use std::sync::Arc;
 
 use skep_compose::files::ComposeSources;
 use skep_compose::host::{ComposeHost, FileKind, FileMetadata, FileReader};
-use skep_compose::project::ComposeProject;
-use skep_compose::small_files::BindMountContext;
 
 /// The file system of this host.
 #[derive(Debug)]

@@ -11,9 +11,8 @@ use skep_api_types::operation::{Operation, OperationKind, Started};
 use skep_model::operation::Phase;
 
 use crate::client::{Client, escape};
-use crate::commands::stats::bytes;
 use crate::converge::release::Interrupted;
-use crate::output::{escape_controls, print_line, print_note};
+use crate::output::{bytes, escape_controls, print_line, print_note};
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long requests may fail, for example during the election of a leader, before the client gives up.

@@ -1,5 +1,6 @@
 //! Output of the client: tables, JSON and Go templates, colours, warnings and errors.
 
+pub(crate) mod problems;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -475,6 +476,23 @@ pub(crate) fn capitalize(text: &str) -> String {
     text.chars()
         .next()
         .map_or_else(String::new, |first| first.to_uppercase().collect::<String>() + &text[first.len_utf8()..])
+}
+
+/// Formats a size with a binary unit, such as `1.5MiB`.
+pub(crate) fn bytes(count: u64) -> String {
+    const KIB: u64 = 1 << 10;
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+    const TIB: u64 = 1 << 40;
+    let (unit, size) = match count {
+        ..KIB => return format!("{count}B"),
+        KIB..MIB => ("KiB", KIB),
+        MIB..GIB => ("MiB", MIB),
+        GIB..TIB => ("GiB", GIB),
+        TIB.. => ("TiB", TIB),
+    };
+    let tenths = (u128::from(count) * 10 + u128::from(size) / 2) / u128::from(size);
+    format!("{}.{}{unit}", tenths / 10, tenths % 10)
 }
 
 #[cfg(test)]

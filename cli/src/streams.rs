@@ -3,6 +3,8 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
 
+use http_body_util::BodyExt as _;
+use hyper::Method;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
@@ -161,4 +163,42 @@ pub(crate) async fn forward_signals(client: &Client, container: &str) -> anyhow:
 /// Converts the exit code of a process to that of the client.
 pub(crate) fn exit_code(code: i64) -> ExitCode {
     ExitCode::from(u8::try_from(code).unwrap_or(1))
+}
+
+/// Calls `handle` with each chunk of log output and a flag that is true for standard error. Returns
+/// when the log ends or `handle` fails.
+pub(crate) async fn for_each_frame(
+    client: &Client,
+    path: &str,
+    mut handle: impl FnMut(String, bool) -> std::io::Result<()>,
+) -> anyhow::Result<()> {
+    let response = client.send(Method::GET, path).await?;
+    let raw = response.headers().get("content-type").is_some_and(|kind| kind == "application/vnd.docker.raw-stream");
+    let mut body = response.into_body();
+    let mut buffer: Vec<u8> = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let Ok(data) = frame?.into_data() else { continue };
+        buffer.extend_from_slice(&data);
+        while let Some(piece) = if raw { first_line(&buffer) } else { first_frame(&buffer) } {
+            let text = String::from_utf8_lossy(&buffer[piece.clone()]).into_owned();
+            if handle(text, !raw && buffer[0] == 2).is_err() {
+                return Ok(());
+            }
+            buffer.drain(..piece.end);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the range of the first complete line.
+pub(crate) fn first_line(buffer: &[u8]) -> Option<std::ops::Range<usize>> {
+    Some(0..buffer.iter().position(|&byte| byte == b'\n')? + 1)
+}
+
+/// Returns the payload range of the first frame of a multiplexed log stream, if it is complete.
+pub(crate) fn first_frame(buffer: &[u8]) -> Option<std::ops::Range<usize>> {
+    let (header, rest) = buffer.split_first_chunk::<8>()?;
+    let [.., a, b, c, d] = *header;
+    let len = usize::try_from(u32::from_be_bytes([a, b, c, d])).ok()?;
+    (rest.len() >= len).then_some(8..8 + len)
 }

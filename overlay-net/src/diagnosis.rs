@@ -9,7 +9,7 @@ use skep_model::overlay::{NetworkObject, NetworkObjectKey, Peer};
 use crate::kernel::vxlan::packet_bytes_max;
 use crate::path::TunnelStatus;
 use crate::path::mtu::udp_headers_len;
-use crate::silent_nodes::SILENCE_SECS_MAX;
+use crate::path::peers::SILENCE_SECS_MAX;
 
 /// Maximum age of a handshake, in seconds. Handshakes are repeated every two minutes while packets
 /// are sent, including keepalives.

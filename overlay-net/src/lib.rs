@@ -32,7 +32,9 @@ mod sys;
 pub use diagnosis::DiagnosticResult;
 pub use overlay::{ContainerNetworkConfig, NetworkObjectsUpdate, Overlay, OverlayConfig, remove};
 pub use path::{DATA_PATH_QUEUES_MAX, data_path_main};
-pub use plan::{HostPublishedPort, NetworkAddress};
+pub use plan::HostPublishedPort;
+
+pub use crate::kernel::links::NetworkAddress;
 
 /// Address at which containers reach their DNS server.
 pub const NAME_SERVER: std::net::Ipv4Addr = skep_name_server::ADDRESS;

@@ -16,6 +16,7 @@ use skep_model::{AttachmentId, IpSubnet, NetworkId, NodeId, Owner, SecretBytes, 
 use skep_name_server::{Group, Zone};
 
 use crate::fast_path_state::{FastPathState, PeerTransport};
+use crate::kernel::links::{NetworkAddress, link_name};
 use crate::kernel::mtu::OVERHEAD_BYTES;
 use crate::kernel::vxlan::{self, VxlanPeer, VxlanState};
 use crate::map_changes::replace;
@@ -39,15 +40,6 @@ pub(crate) struct LocalContainer {
     pub(crate) local_names: Zone,
     /// Whether the container must not reach metadata services.
     pub(crate) is_confined: bool,
-}
-
-/// The address of a container in a network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NetworkAddress {
-    pub network: NetworkId,
-    pub address: Ipv4Addr,
-    /// Number of the container's interface: 0 for eth0.
-    pub link: u32,
 }
 
 /// A node's complete overlay network configuration: tunnels, DNS, eBPF maps and nftables rules.
@@ -497,11 +489,6 @@ fn vip_chain(
     let targets: Vec<_> = targets.map(|address| DnatTarget { address, port: None }).collect();
     let name = format!("vip-{vip}").replace(['.', ':'], "-");
     Some((vip, name, (!targets.is_empty()).then(|| distribute(None, targets))))
-}
-
-/// Returns the name of a container's interface in the overlay namespace.
-pub(crate) fn link_name(container: &str, link: u32) -> String {
-    format!("skv{}{link}", &container[..container.len().min(9)])
 }
 
 fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {

@@ -195,8 +195,9 @@ mod tests {
     use skep_model::{ApplicationId, AttachmentId, OverlayIpv6, Owner, ServiceId, Subnet, TaskId};
 
     use super::*;
+    use crate::kernel::links::NetworkAddress;
     use crate::path::message::DnsZoneKey;
-    use crate::plan::{HostPublishedPort, NetworkAddress};
+    use crate::plan::HostPublishedPort;
     use crate::rules::distribute;
 
     const TASKS: u128 = 3;

@@ -7,10 +7,8 @@ use skep_model::NodeId;
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
 
 use crate::path::TunnelStatus;
+use crate::path::peers::SILENCE_SECS_MAX;
 
-/// Time without an answer, in seconds, after which a node gets no new connections. Nodes are pinged
-/// every two seconds.
-pub(crate) const SILENCE_SECS_MAX: u64 = 6;
 /// Seconds without an answer to pings after which a node is reported to the managers as
 /// unreachable. Managers usually detect a node that is down sooner.
 const REPORT_SECS: u64 = 15;

@@ -1,6 +1,5 @@
 //! Converts a task's spec to the configuration of its container.
 
-use skep_model::Owner;
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::PathBuf;
@@ -16,7 +15,7 @@ use skep_model::container::{AppArmorMode, ContainerSpec, DeviceMapping, HealthCo
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::task::TaskAddress;
 use skep_model::units::Nanos;
-use skep_model::{NodeId, Task};
+use skep_model::{NodeId, Owner, Task};
 
 /// The container label with the id of the task.
 pub const TASK_ID_LABEL: &str = "com.docker.swarm.task.id";

@@ -1,13 +1,12 @@
 //! Finds and watches the container whose network namespace a task joins (`service:NAME`).
 
-use crate::conversion::{APPLICATION_ID_LABEL, application_id};
-use skep_model::Task;
 use std::time::Duration;
 
 use skep_engine::{ContainerState, Engine, NetworkMode};
+use skep_model::Task;
 use skep_model::task::Slot;
 
-use crate::conversion::SERVICE_NAME_LABEL;
+use crate::conversion::{APPLICATION_ID_LABEL, SERVICE_NAME_LABEL, application_id};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -7,10 +7,9 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use crate::conversion::APPLICATION_ID_LABEL;
 use skep_engine::{ContainerConfig, ContainerState, Engine, MountSource, NetworkMode, PublishedPort};
 
-use crate::conversion::SERVICE_ID_LABEL;
+use crate::conversion::{APPLICATION_ID_LABEL, SERVICE_ID_LABEL};
 
 /// The names of the containers whose tasks should stop or were deleted.
 #[derive(Clone, Default)]

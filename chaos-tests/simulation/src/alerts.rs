@@ -14,12 +14,11 @@ use skep_model::user::Principal;
 use tokio::time::Instant;
 
 use crate::certificates::{inject_fault, pause};
+use crate::checks::MISPLACED_SERVICE;
 use crate::cluster::Cluster;
 use crate::host::Host;
 use crate::{faults, services};
 
-/// A service that no node can run.
-pub(crate) const SERVICE: &str = "misplaced";
 const FAULTS: u64 = 2;
 /// Time in which a message must arrive after the faults have ended.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -49,9 +48,9 @@ impl AlertSender for Inbox {
     }
 }
 
-/// Returns whether a cause says that [`SERVICE`] lacks tasks. A receiver does not know the IDs of services.
+/// Returns whether a cause says that [`MISPLACED_SERVICE`] lacks tasks. A receiver does not know the IDs of services.
 fn is_the_problem(cause: &str) -> bool {
-    cause.starts_with(&format!("service {SERVICE} runs "))
+    cause.starts_with(&format!("service {MISPLACED_SERVICE} runs "))
 }
 
 /// Returns the number of faults.
@@ -80,12 +79,12 @@ async fn watch(host: &Host, inbox: &Inbox) {
 async fn begin_and_end(cluster: &Cluster, inbox: &Inbox) -> Result<(), String> {
     let spec = ReceiverSpec { name: "hook".into(), delay: Nanos::from_secs(1), ..ReceiverSpec::default() };
     execute(cluster, Command::Alerts { command: AlertCommand::Add { spec } }).await?;
-    let mut spec = services::service(SERVICE, 1);
+    let mut spec = services::service(MISPLACED_SERVICE, 1);
     Arc::make_mut(&mut spec.task_template).placement.constraints = vec!["node.labels.disk==ssd".into()];
     execute(cluster, Command::CreateService { application: None, spec }).await?;
     await_message(cluster, inbox, true).await?;
     let tables = cluster.checks.tables();
-    let service = tables.services.by_name(SERVICE).ok_or("the service is missing")?;
+    let service = tables.services.by_name(MISPLACED_SERVICE).ok_or("the service is missing")?;
     execute(cluster, Command::RemoveService { id: service.id }).await?;
     await_message(cluster, inbox, false).await?;
     let id = tables.alert_receivers.iter().next().ok_or("the receiver is missing")?.id;

@@ -62,7 +62,7 @@ pub(crate) fn require_unique<T: Ord + Debug>(kind: &str, values: impl Iterator<I
 pub(crate) async fn check_freed(manager: &Manager) -> Result<(), String> {
     let tables = wait_until(manager, "the cluster state is readable", |_| true).await?;
     for name in tables.applications.iter().map(|application| application.name.clone()) {
-        execute(manager, "remove an application", Command::RemoveApplication { name }).await?;
+        execute(manager, "remove an application", Command::RemoveApplication { name, volumes: [].into() }).await?;
     }
     let tables = wait_until(manager, "the applications are deleted", |tables| tables.releases.is_empty()).await?;
     for service in tables.services.iter().filter(|service| !service.removed) {

@@ -1,34 +1,24 @@
 //! Deploys and rolls back an application while faults occur. Clients only send requests: the cluster
 //! has to complete each release, or undo it.
 
-use skep_manager_core::applications::ServiceRequest;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_manager::Manager;
 use skep_manager_core::applications;
-use skep_manager_core::applications::{Deployment, RolloutOptions};
+use skep_manager_core::applications::{Deployment, RolloutOptions, ServiceRequest};
 use skep_manager_core::control::Command;
-use skep_model::Task;
-use skep_model::application::{ApplicationService, ApplicationSpec, ReleaseState};
-use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::application::ReleaseState;
 use skep_model::service::{UpdateConfig, UpdateOrder};
-use skep_model::task::Interruption;
 use skep_model::units::Nanos;
 use skep_model::user::Principal;
-use skep_raft_store::Tables;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
+use crate::images::{BAD_IMAGE, CRASHING_IMAGE, NAME};
 use crate::{faults, services};
 
-const NAME: &str = "shop";
-/// The image whose containers exit at once with an error.
-pub(crate) const BAD_IMAGE: &str = "shop:bad";
-/// The image whose containers exit after [`CRASH_DELAY`], when their release has already succeeded.
-const CRASHING_IMAGE: &str = "shop:crashing";
-const CRASH_DELAY: Duration = Duration::from_secs(4);
 const FAULTS_DURATION: Duration = Duration::from_secs(8);
 const PAUSE_MILLIS: Range<u64> = 100..3000;
 /// Time in which a rollout must end after the faults have ended.
@@ -85,22 +75,8 @@ pub(crate) async fn run_crashing_release(cluster: &Cluster) -> Result<u64, Strin
     }
     cluster.recover().await?;
     wait_until_ended(cluster).await?;
-    execute(Command::RemoveApplication { name: NAME.into() }).await?;
+    execute(Command::RemoveApplication { name: NAME.into(), volumes: [].into() }).await?;
     cluster.recover().await.map(|()| restarts)
-}
-
-/// Returns when the program of a running task crashes by itself. Most never do.
-pub(crate) async fn crash(task: &Task) {
-    if task.spec.container.image != CRASHING_IMAGE {
-        std::future::pending::<()>().await;
-    }
-    tokio::time::sleep(CRASH_DELAY).await;
-}
-
-/// Returns the reason for the end of a task of the application. Only faults of the host end its good images.
-pub(crate) fn interruption(task: &Task) -> Option<Interruption> {
-    let is_good = ![BAD_IMAGE, CRASHING_IMAGE].contains(&task.spec.container.image.as_str());
-    (task.service_name.starts_with(NAME) && is_good).then_some(Interruption::HostFailure)
 }
 
 /// Returns a deployment of two services. Some releases have a third one.
@@ -155,30 +131,4 @@ async fn wait_until_ended(cluster: &Cluster) -> Result<(), String> {
         }
     }
     Err(format!("a rollout did not end within {ROLLOUT_TIMEOUT:?}"))
-}
-
-/// Checks that the services of each application are exactly those of its current release, and that
-/// no other release is being deployed. An application that is being removed has no services.
-pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
-    for application in tables.applications.iter() {
-        if application.removed {
-            match applications::services_of(tables, &application.name).next() {
-                Some(service) => return Err(format!("service {} outlives its application", service.spec.name)),
-                None => continue,
-            }
-        }
-        let number = application.current;
-        let current = applications::release(tables, application, number).ok_or("the current release is missing")?;
-        let mut running: Vec<_> = applications::services_of(tables, &application.name).map(|it| &it.spec).collect();
-        running.sort_by_key(|spec| &spec.name);
-        let wanted = current.spec.services.iter().map(|it| (&it.spec.name, &it.spec.task_template.container.image));
-        if wanted.ne(running.iter().map(|spec| (&spec.name, &spec.task_template.container.image))) {
-            return Err(format!("the services differ from release {number}: {running:?}"));
-        }
-        let is_active = |found: u64| found == number && application.rollout.is_some();
-        if tables.releases.iter().any(|it| it.state == ReleaseState::Deploying && !is_active(it.number)) {
-            return Err(format!("a release is being deployed without a rollout: {application:?}"));
-        }
-    }
-    Ok(())
 }

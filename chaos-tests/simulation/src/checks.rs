@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use skep_manager_core::applications;
+use skep_model::application::ReleaseState;
 use skep_model::service::UpdateOrder;
 use skep_model::{NodeState, ServiceId, ServiceMode, Task, TaskId, TaskState};
 use skep_raft_store::{Store, Tables};
@@ -83,7 +85,7 @@ impl InvariantChecker {
         let mut observed = self.observed();
         let before = std::mem::replace(&mut observed.tables, tables.clone());
         if before.index + 1 == tables.index {
-            crate::removal::check_drained(&before, tables)?;
+            check_drained(&before, tables)?;
         }
         for task in tables.tasks.iter() {
             let before = observed.states.insert(task.id, task.status.state).unwrap_or(TaskState::New);
@@ -100,7 +102,7 @@ impl InvariantChecker {
         observed.schedule.check(tables)?;
         self.storage.observe(tables);
         allocations::check_unique(tables)?;
-        crate::applications::check_at_one_release(tables)?;
+        check_at_one_release(tables)?;
         let is_reachable = |node| tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Ready);
         let running = tables.tasks.iter().filter(|task| {
             task.status.state == TaskState::Running
@@ -127,7 +129,7 @@ pub(crate) fn unmet_condition(tables: &Tables, running: &BTreeSet<TaskId>) -> Op
         return Some(format!("node {} is {:?}", node.description.hostname, node.status));
     }
     let mut expected = BTreeSet::new();
-    for service in tables.services.iter().filter(|service| service.spec.name != crate::alerts::SERVICE) {
+    for service in tables.services.iter().filter(|service| service.spec.name != MISPLACED_SERVICE) {
         let ServiceMode::Replicated { replicas } = service.spec.mode else { continue };
         let tasks = tables.tasks_of_service(service.id);
         let tasks: Vec<_> = tasks.filter(|task| task.desired_state == TaskState::Running).collect();
@@ -162,4 +164,45 @@ pub(crate) fn lost_exit_code(tables: &Tables, containers: &Containers) -> Option
         (stored != Some(code))
             .then(|| format!("task {} exited with code {code}, but its status has {stored:?}", task.id))
     })
+}
+
+/// A service that no node can run.
+pub(crate) const MISPLACED_SERVICE: &str = "misplaced";
+
+/// Checks that no node was deleted while it was up and ran tasks. `before` and `after` must be one
+/// log entry apart.
+pub(crate) fn check_drained(before: &Tables, after: &Tables) -> Result<(), String> {
+    let deleted = before.nodes.iter().filter(|node| after.nodes.get(node.id).is_none());
+    let mut tasks =
+        deleted.filter(|node| node.status.state == NodeState::Ready).flat_map(|node| before.tasks_of_node(node.id));
+    match tasks.find(|task| task.status.state == TaskState::Running && task.is_runnable()) {
+        Some(task) => Err(format!("a node was removed before its task {} was stopped", task.id)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the services of each application are exactly those of its current release, and that
+/// no other release is being deployed. An application that is being removed has no services.
+pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
+    for application in tables.applications.iter() {
+        if application.removal.is_some() {
+            match applications::services_of(tables, application).next() {
+                Some(service) => return Err(format!("service {} outlives its application", service.spec.name)),
+                None => continue,
+            }
+        }
+        let number = application.current;
+        let current = applications::release(tables, application, number).ok_or("the current release is missing")?;
+        let mut running: Vec<_> = applications::services_of(tables, application).map(|it| &it.spec).collect();
+        running.sort_by_key(|spec| &spec.name);
+        let wanted = current.spec.services.iter().map(|it| (&it.spec.name, &it.spec.task_template.container.image));
+        if wanted.ne(running.iter().map(|spec| (&spec.name, &spec.task_template.container.image))) {
+            return Err(format!("the services differ from release {number}: {running:?}"));
+        }
+        let is_active = |found: u64| found == number && application.rollout.is_some();
+        if tables.releases.iter().any(|it| it.state == ReleaseState::Deploying && !is_active(it.number)) {
+            return Err(format!("a release is being deployed without a rollout: {application:?}"));
+        }
+    }
+    Ok(())
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use skep_model::TaskId;
 use tokio::sync::watch;
 
-use crate::leases::Leases;
+use crate::leases::{LEASE_ENDED, Leases};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Container {
@@ -68,5 +68,13 @@ impl Containers {
         for task in self.running() {
             self.exit(task, POWER_LOSS_EXIT_CODE);
         }
+    }
+
+    /// Kills a container when its lease ends.
+    pub(crate) async fn enforce_lease(self, task: TaskId) {
+        while let Some(end) = self.leases.end(task) {
+            tokio::time::sleep_until(end).await;
+        }
+        self.exit(task, LEASE_ENDED);
     }
 }

@@ -7,8 +7,6 @@ use skep_model::TaskId;
 use skep_model::volume_policy::LEASE_PERIOD;
 use tokio::time::Instant;
 
-use crate::containers::Containers;
-
 /// The exit code of a container that was killed at the end of its lease.
 pub(crate) const LEASE_ENDED: i32 = 137;
 /// The rates at which a host's clock may run, compared to the leader's.
@@ -36,13 +34,5 @@ impl Leases {
     /// Returns the end of a task's lease, unless it has passed.
     pub(crate) fn end(&self, task: TaskId) -> Option<Instant> {
         self.ends().get(&task).copied().filter(|&end| end > Instant::now())
-    }
-
-    /// Kills a container when its lease ends.
-    pub(crate) async fn enforce(self, containers: Containers, task: TaskId) {
-        while let Some(end) = self.end(task) {
-            tokio::time::sleep_until(end).await;
-        }
-        containers.exit(task, LEASE_ENDED);
     }
 }

@@ -22,6 +22,7 @@ mod distance;
 mod fake_ca;
 mod faults;
 mod host;
+mod images;
 mod leases;
 mod linearizability;
 mod network;

@@ -7,7 +7,7 @@ use skep_manager_core::control::Command;
 use skep_model::node::NodeRemoval;
 use skep_model::units::Nanos;
 use skep_model::user::Principal;
-use skep_model::{NodeId, NodeRole, NodeState, TaskState};
+use skep_model::{NodeId, NodeRole};
 use skep_raft_store::Tables;
 use tokio::time::Instant;
 
@@ -76,16 +76,4 @@ async fn wait_until_ended(cluster: &Cluster, id: NodeId) -> Result<Result<BTreeS
 
 fn managers(tables: &Tables) -> BTreeSet<NodeId> {
     tables.nodes.iter().filter(|node| node.spec.role == NodeRole::Manager).map(|node| node.id).collect()
-}
-
-/// Checks that no node was deleted while it was up and ran tasks. `before` and `after` must be one
-/// log entry apart.
-pub(crate) fn check_drained(before: &Tables, after: &Tables) -> Result<(), String> {
-    let deleted = before.nodes.iter().filter(|node| after.nodes.get(node.id).is_none());
-    let mut tasks =
-        deleted.filter(|node| node.status.state == NodeState::Ready).flat_map(|node| before.tasks_of_node(node.id));
-    match tasks.find(|task| task.status.state == TaskState::Running && task.is_runnable()) {
-        Some(task) => Err(format!("a node was removed before its task {} was stopped", task.id)),
-        None => Ok(()),
-    }
 }

@@ -310,7 +310,7 @@ async fn run_task(
         let timestamp = Timestamp::from_system(clock.now());
         let exit_code = containers.exit_code(id);
         let container_status = exit_code.map(|exit_code| ContainerStatus { exit_code, ..ContainerStatus::default() });
-        let interruption = crate::applications::interruption(&task).filter(|_| state.is_terminal());
+        let interruption = crate::images::interruption(&task).filter(|_| state.is_terminal());
         reporter.report(id, TaskStatus { timestamp, state, container_status, interruption, ..TaskStatus::default() });
         state
     };
@@ -338,7 +338,7 @@ async fn run_task(
                 if !try_start(&task, &containers, &checks) {
                     continue;
                 }
-                if task.spec.container.image == crate::applications::BAD_IMAGE {
+                if task.spec.container.image == crate::images::BAD_IMAGE {
                     containers.exit(id, 1);
                     observed = report(TaskState::Failed);
                     continue;
@@ -356,7 +356,7 @@ async fn run_task(
                         });
                     }
                     changed = desired.changed() => if changed.is_err() { return },
-                    () = crate::applications::crash(&task) => containers.exit(id, 1),
+                    () = crate::images::crash(&task) => containers.exit(id, 1),
                 }
             }
             TaskStep::Stop => {
@@ -379,7 +379,7 @@ fn try_start(task: &Task, containers: &Containers, checks: &InvariantChecker) ->
     containers.start(id);
     if task.spec.exclusive {
         checks.require_exclusive(task, containers);
-        tokio::spawn(containers.leases.clone().enforce(containers.clone(), id));
+        tokio::spawn(containers.clone().enforce_lease(id));
     }
     if let Some(copy) = copy.filter(|_| has_volume) {
         let (containers, checks) = (containers.clone(), checks.clone());

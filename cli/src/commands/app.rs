@@ -3,8 +3,8 @@
 use serde::Serialize;
 use skep_api_types::application::{Access, AccessRequest};
 
-use super::releases::application_path;
 use crate::client::Client;
+use crate::converge::release::application_path;
 use crate::output::{ListArgs, print_line, print_note};
 
 #[derive(clap::Subcommand)]

@@ -11,11 +11,10 @@ use skep_api_types::operation::{Operation, OperationKind};
 use skep_model::managed_volume::CopyState;
 
 use super::service::schedule::format_time;
-use super::stats::bytes;
 use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
 use crate::operations::{self, DetachArg, format_duration, print_escaped};
-use crate::output::{ListArgs, escape_controls, print_line, print_note, print_warning};
+use crate::output::{ListArgs, bytes, escape_controls, print_line, print_note, print_warning};
 
 pub(super) const BACKUPS_PATH: &str = "/skep/v1/backups";
 pub(super) const CANCEL_COMMAND: &str = "skep backup cancel";

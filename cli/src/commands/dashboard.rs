@@ -12,7 +12,8 @@ use skep_api_types::team::{Credential, LinkRequest};
 use skep_model::route::DASHBOARD_PORT;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::client::{CONNECTION_PATH, Client, escape, from_environment};
+use crate::client::{CONNECTION_PATH, Client, escape};
+use crate::endpoint::from_environment;
 use crate::output::{print_line, print_warning};
 
 const ROUTE_PATH: &str = "/skep/v1/routes/dashboard";

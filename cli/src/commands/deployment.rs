@@ -24,10 +24,11 @@ use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec};
 
 pub(super) use self::images::ResolveImagePolicy;
-use super::releases::{application_path, print_changes};
+use super::releases::print_changes;
 use super::service::{resolve_digest, with_digest};
 use crate::client::{Client, needs_confirmation};
 use crate::confirmation::confirm;
+use crate::converge::release::application_path;
 use crate::credentials::DockerCliConfig;
 use crate::local_files::LocalFiles;
 use crate::output::{Filters, print_line, print_warning};

@@ -1,6 +1,5 @@
 //! Image commands: `skep pull`, `push`, `tag` and so on.
 
-use skep_image_spec::name::with_default_tag;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +9,7 @@ use hyper::{Method, Response};
 use serde::Serialize;
 use skep_api_types::Empty;
 use skep_api_types::image::{DeletedItem, HistoryItem, ImageSummary};
+use skep_image_spec::name::with_default_tag;
 
 use super::build::{BuildArgs, build};
 use super::files::write_to;

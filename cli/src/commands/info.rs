@@ -3,9 +3,8 @@
 use serde::Serialize;
 use skep_api_types::system::{Info, SwarmInfo, VersionInfo};
 
-use super::stats::bytes;
 use crate::client::Client;
-use crate::output::{FormatArg, print_line, print_note};
+use crate::output::{FormatArg, bytes, print_line, print_note};
 
 /// Returns the output lines of `skep info`.
 fn describe(info: &Info) -> Vec<String> {

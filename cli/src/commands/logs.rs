@@ -13,6 +13,7 @@ use crate::commands::values::duration;
 use crate::names::{Names, Target, full_name};
 use crate::output::print_note;
 use crate::progress::for_each_object;
+use crate::streams::for_each_frame;
 
 /// The ANSI codes of the colours of services. Red is left out, because it looks like an error.
 const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
@@ -160,50 +161,12 @@ pub(crate) async fn print_frames(
     .await
 }
 
-/// Calls `handle` with each chunk of log output and a flag that is true for standard error. Returns
-/// when the log ends or `handle` fails.
-pub(crate) async fn for_each_frame(
-    client: &Client,
-    path: &str,
-    mut handle: impl FnMut(String, bool) -> std::io::Result<()>,
-) -> anyhow::Result<()> {
-    let response = client.send(Method::GET, path).await?;
-    let raw = response.headers().get("content-type").is_some_and(|kind| kind == "application/vnd.docker.raw-stream");
-    let mut body = response.into_body();
-    let mut buffer: Vec<u8> = Vec::new();
-    while let Some(frame) = body.frame().await {
-        let Ok(data) = frame?.into_data() else { continue };
-        buffer.extend_from_slice(&data);
-        while let Some(piece) = if raw { first_line(&buffer) } else { first_frame(&buffer) } {
-            let text = String::from_utf8_lossy(&buffer[piece.clone()]).into_owned();
-            if handle(text, !raw && buffer[0] == 2).is_err() {
-                return Ok(());
-            }
-            buffer.drain(..piece.end);
-        }
-    }
-    Ok(())
-}
-
 /// Converts a duration such as `10m` to the timestamp "now minus duration". Returns other values
 /// unchanged.
 pub(crate) fn to_timestamp(text: &str) -> String {
     let Ok(ago) = duration(text) else { return text.to_owned() };
     let then = jiff::Timestamp::now().as_nanosecond() - i128::from(ago);
     format!("{}.{:09}", then / 1_000_000_000, then % 1_000_000_000)
-}
-
-/// Returns the payload range of the first frame of a multiplexed log stream, if it is complete.
-fn first_frame(buffer: &[u8]) -> Option<std::ops::Range<usize>> {
-    let (header, rest) = buffer.split_first_chunk::<8>()?;
-    let [.., a, b, c, d] = *header;
-    let len = usize::try_from(u32::from_be_bytes([a, b, c, d])).ok()?;
-    (rest.len() >= len).then_some(8..8 + len)
-}
-
-/// Returns the range of the first complete line.
-fn first_line(buffer: &[u8]) -> Option<std::ops::Range<usize>> {
-    Some(0..buffer.iter().position(|&byte| byte == b'\n')? + 1)
 }
 
 #[cfg(test)]

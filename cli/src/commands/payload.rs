@@ -16,9 +16,8 @@ use skep_model::container::Driver;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::client::{Client, escape};
-use crate::commands::releases::{RolloutArgs, application_path, origin};
 use crate::commands::values::to_map;
-use crate::converge::release::{self, WaitOutcome};
+use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, origin};
 use crate::converge::{self, WaitArgs};
 use crate::local_files::LocalFiles;
 use crate::names::current_application;

@@ -6,9 +6,8 @@ use hyper::Method;
 use serde::de::DeserializeOwned;
 use skep_api_types::{build, container, image, network, volume};
 
-use super::stats::bytes;
 use crate::client::{Client, read_json};
-use crate::output::{Filters, print_line};
+use crate::output::{Filters, bytes, print_line};
 
 /// A type of object that can be pruned.
 #[derive(Clone, Copy, PartialEq, Eq)]

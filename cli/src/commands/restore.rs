@@ -11,12 +11,12 @@ use skep_model::managed_volume::CopyState;
 use super::backup::repository::RepositoryArgs;
 use super::backup::{BACKUPS_PATH, CANCEL_COMMAND};
 use super::service::schedule::format_time;
-use super::stats::bytes;
 use super::volume::copies::managed_volumes;
-use crate::client::{Client, from_environment};
+use crate::client::Client;
 use crate::confirmation::confirm;
+use crate::endpoint::from_environment;
 use crate::operations::{self, DetachArg, print_escaped};
-use crate::output::{escape_controls, print_note, print_warning};
+use crate::output::{bytes, escape_controls, print_note, print_warning};
 
 #[derive(clap::Args)]
 #[command(group(clap::ArgGroup::new("scope").required(true).args(["volume", "app", "all", "from"])))]

@@ -365,7 +365,7 @@ pub(super) async fn logs(
 ) -> anyhow::Result<()> {
     let kind = if client.require_exists(&format!("/services/{name}")).await.is_ok() { "services" } else { "tasks" };
     // The prefixes come from the details, which only admins may read.
-    let is_limited = crate::client::token().is_some() && client.require_exists("/skep/v1/users").await.is_err();
+    let is_limited = crate::endpoint::token().is_some() && client.require_exists("/skep/v1/users").await.is_err();
     let is_raw = prefix_args.raw || is_limited;
     let path = format!("/{kind}/{name}/logs?details={}&{}", u8::from(!is_raw), options.query());
     if is_raw {

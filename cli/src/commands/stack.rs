@@ -12,10 +12,10 @@ use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition, NA
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::deployment::{self, Options, ResolveImagePolicy, Style, removal};
-use super::releases::{RolloutArgs, application_path, short_name};
 use super::service::{self as services, TaskListArgs, print_tasks};
 use crate::client::Client;
 use crate::converge::release;
+use crate::converge::release::{RolloutArgs, application_path, short_name};
 use crate::local_files::open_sources;
 use crate::output::{Filters, ListArgs, print_aligned, print_line, print_note, print_warning};
 

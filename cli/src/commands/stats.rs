@@ -11,7 +11,7 @@ use skep_api_types::stats::Stats;
 
 use crate::client::{Client, escape, is_not_found};
 use crate::names::{Names, Target};
-use crate::output::{ListArgs, print_note, short_id};
+use crate::output::{ListArgs, bytes, print_note, short_id};
 
 #[derive(clap::Args)]
 pub(crate) struct StatsArgs {
@@ -175,23 +175,6 @@ fn percent(part: u64, whole: u64) -> String {
     let whole = u128::from(whole.max(1));
     let hundredths = (u128::from(part) * 10_000 + whole / 2) / whole;
     format!("{}.{:02}%", hundredths / 100, hundredths % 100)
-}
-
-/// Formats a size with a binary unit, such as `1.5MiB`.
-pub(crate) fn bytes(count: u64) -> String {
-    const KIB: u64 = 1 << 10;
-    const MIB: u64 = 1 << 20;
-    const GIB: u64 = 1 << 30;
-    const TIB: u64 = 1 << 40;
-    let (unit, size) = match count {
-        ..KIB => return format!("{count}B"),
-        KIB..MIB => ("KiB", KIB),
-        MIB..GIB => ("MiB", MIB),
-        GIB..TIB => ("GiB", GIB),
-        TIB.. => ("TiB", TIB),
-    };
-    let tenths = (u128::from(count) * 10 + u128::from(size) / 2) / u128::from(size);
-    format!("{}.{}{unit}", tenths / 10, tenths % 10)
 }
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
         None => print_tables(client, &info.swarm.node_id).await?,
     }
     let rest = problems.split_off(problems.len().min(PROBLEMS_MAX)).len();
-    super::why::print_list(&problems)?;
+    crate::output::problems::print_list(&problems)?;
     if rest > 0 {
         print_line(&format!("- and {rest} more: 'skep why' shows all"))?;
     }

@@ -14,11 +14,12 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::prune::PruneSystemArgs;
 use super::service::without_digest;
-use super::stats::bytes;
 use crate::client::{Client, escape};
 use crate::commands::logs::to_timestamp;
 use crate::credentials::{DockerCliConfig, registry_key};
-use crate::output::{Filters, FormatArg, ListArgs, age, print_aligned, print_line, print_note, short_id, socket};
+use crate::output::{
+    Filters, FormatArg, ListArgs, age, bytes, print_aligned, print_line, print_note, short_id, socket,
+};
 use crate::progress::for_each_object;
 
 /// `skep system …`

@@ -3,8 +3,6 @@
 mod addresses;
 mod watch;
 
-use super::deployment::{self, Options, Style, removal};
-use crate::confirmation::confirm;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -18,13 +16,15 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
 pub(super) use self::addresses::await_certificates;
+use super::deployment::{self, Options, Style, removal};
 use super::init::create_cluster;
-use super::releases::{RolloutArgs, ValuesArg, application_path, print_changes, short_name};
+use super::releases::{ValuesArg, print_changes};
 use super::stack::{ComposeProjectArgs, check_name, load_files};
 use crate::client::Client;
-use crate::converge::release::{self, Interrupted, WaitOutcome};
+use crate::confirmation::confirm;
+use crate::converge::release::{self, Interrupted, RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::{LocalFiles, open_sources};
-use crate::output::{print_error, print_line, print_warning};
+use crate::output::{print_error, print_line};
 
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
 
@@ -202,7 +202,7 @@ async fn run(
         // The release has succeeded, even if the cluster cannot answer now.
         let mut problems = super::why::fetch(client, &name).await.unwrap_or_default();
         problems.retain(|problem| problem.key.kind == ProblemKind::Ports);
-        super::why::print_list(&problems)?;
+        crate::output::problems::print_list(&problems)?;
     }
     Ok(outcome)
 }

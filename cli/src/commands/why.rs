@@ -1,11 +1,12 @@
-//! `skep why`, and the way in which all commands show problems. The manager finds them.
+//! `skep why`: shows the problems that the manager finds.
 
 use skep_api_types::monitoring::Explanation;
 use skep_model::problem::Problem;
 
 use crate::client::{Client, escape};
 use crate::names::current_application;
-use crate::output::{FormatArg, Tone, capitalize, escape_controls, hang, print_line, terminal_width};
+use crate::output::problems::{details, wrapped};
+use crate::output::{FormatArg, Tone, capitalize, escape_controls, print_line};
 
 #[derive(clap::Args)]
 pub(crate) struct WhyArgs {
@@ -47,25 +48,4 @@ pub(crate) fn print_notes(notes: &[String]) -> anyhow::Result<()> {
 /// Returns the problems of an application, or of the whole cluster if `subject` is empty.
 pub(crate) async fn fetch(client: &Client, subject: &str) -> anyhow::Result<Vec<Problem>> {
     Ok(client.get::<Explanation>(&format!("/skep/v1/problems?subject={}", escape(subject))).await?.problems)
-}
-
-/// Prints a list of problems with a title. Prints nothing if there are none.
-pub(crate) fn print_list(problems: &[Problem]) -> anyhow::Result<()> {
-    if !problems.is_empty() {
-        print_line(&format!("\n{}", Tone::Bad.paint("Problems:").bold()))?;
-    }
-    problems.iter().flat_map(|it| wrapped("- ", &it.cause).chain(details(it))).try_for_each(|line| print_line(&line))
-}
-
-/// Returns the indented lines that follow the cause: the evidence, the log and the remedy.
-pub(crate) fn details(problem: &Problem) -> Vec<String> {
-    let mut lines: Vec<String> = problem.evidence.iter().flat_map(|text| wrapped("    ", text)).collect();
-    lines.extend((!problem.log.is_empty()).then(|| "    the log ends with:".to_owned()));
-    lines.extend(problem.log.iter().map(|line| format!("    | {}", escape_controls(&line.replace('\t', " ")))));
-    lines.extend(wrapped("  ", &problem.remedy).filter(|_| !problem.remedy.is_empty()));
-    lines
-}
-
-fn wrapped(mark: &'static str, text: &str) -> impl Iterator<Item = String> + use<> {
-    hang(mark, &escape_controls(text), terminal_width().unwrap_or(usize::MAX)).collect::<Vec<_>>().into_iter()
 }

@@ -2,20 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
-use std::time::{Duration, Instant};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use serde::de::DeserializeOwned;
-use skep_api_types::service::Service;
-use skep_api_types::task::Task;
-use skep_model::TaskState;
-use skep_model::port::Protocol;
 
-use super::{ObservedServiceState, WaitArgs, assess};
 use crate::client::Client;
-use crate::commands::logs::for_each_frame;
-use crate::commands::values::duration;
-use crate::output::{Filters, Tone, print_line, print_note, wrap};
+use crate::output::{Tone, print_line, print_note, wrap};
+use crate::streams::for_each_frame;
 
 /// The number of lines of a failed task's log that are printed.
 const LOG_LINES: u32 = 20;

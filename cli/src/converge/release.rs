@@ -1,17 +1,19 @@
 //! Shows the progress of a release until the cluster has ended it. The client decides nothing.
 
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use skep_api_types::application::{Application, ServiceState};
-use skep_model::application::{ReleaseFailure, ReleaseState};
+use skep_api_types::application::{Application, RolloutOptions, ServiceState};
+use skep_compose::values::duration;
+use skep_model::application::{Origin, ReleaseFailure, ReleaseState};
+use skep_model::units::Nanos;
 use tokio::signal::unix::Signal;
 
 use super::display::ProgressDisplay;
-use crate::client::Client;
-use crate::commands::releases::{RolloutArgs, application_path, short_name};
-use crate::commands::why;
+use crate::client::{Client, escape};
 use crate::output::{capitalize, escape_controls, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -172,7 +174,56 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
     let mut lines = vec![format!("release {number} of {name} failed: {}", failure.cause)];
     if let Some(problem) = &failure.problem {
         lines.push(format!("{}.", capitalize(&escape_controls(&problem.cause))));
-        lines.extend(why::details(problem));
+        lines.extend(crate::output::problems::details(problem));
     }
     format!("{}\n{state}", lines.join("\n"))
+}
+
+/// Options of commands that create a release.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub(crate) struct RolloutArgs {
+    /// Do not wait; the cluster still completes the release, or rolls it back
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", value_name = "BOOL", hide_default_value = true, hide_possible_values = true)]
+    pub(crate) detach: bool,
+    /// Suppress progress output
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+    /// Fail the release if no task becomes ready for this long [default: 5m]
+    #[arg(long, value_name = "TIME")]
+    timeout: Option<String>,
+    /// Keep the state of a failed release, for debugging
+    #[arg(long)]
+    no_rollback: bool,
+}
+
+impl RolloutArgs {
+    /// Returns the options for the request. `dir` is the directory whose Git commit is recorded.
+    pub(crate) fn options(&self, dir: Option<&Path>) -> anyhow::Result<RolloutOptions> {
+        let timeout = self.timeout.as_deref().map(duration).transpose()?.map(Nanos);
+        anyhow::ensure!(timeout.is_none_or(|timeout| timeout.0 > 0), "invalid --timeout: must be positive");
+        Ok(RolloutOptions { origin: origin(dir), timeout, no_rollback: self.no_rollback })
+    }
+}
+
+pub(crate) fn application_path(name: &str) -> String {
+    format!("/skep/v1/applications/{}", escape(name))
+}
+
+/// Returns the name of a service in its Compose file.
+pub(crate) fn short_name<'a>(application: &str, service: &'a str) -> &'a str {
+    service.strip_prefix(application).and_then(|name| name.strip_prefix('_')).unwrap_or(service)
+}
+
+/// Returns the user, and the Git commit of `dir` if there is one.
+pub(crate) fn origin(dir: Option<&Path>) -> Origin {
+    let from_environment = ["SUDO_USER", "USER"].iter().find_map(|name| std::env::var(name).ok());
+    let from_system = || Some(nix::unistd::User::from_uid(nix::unistd::getuid()).ok()??.name);
+    let user = from_environment.or_else(from_system).unwrap_or_else(|| "unknown".to_owned());
+    let host = nix::unistd::gethostname().unwrap_or_default();
+    let describe = |dir: &Path| {
+        let arguments = ["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"];
+        let output = Command::new("git").args(arguments).current_dir(dir).stderr(Stdio::null()).output().ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    Origin { user: format!("{user}@{}", host.to_string_lossy()), commit: dir.and_then(describe).unwrap_or_default() }
 }

@@ -16,6 +16,8 @@ pub mod manifest;
 mod manifest_fetch;
 pub mod mount_points;
 pub mod oci;
+mod partial;
+mod pieces;
 pub mod pull;
 pub mod pull_error;
 pub mod push;

@@ -21,11 +21,11 @@ use crate::keyed_mutex::KeyedMutex;
 use crate::manifest::{INDEX, MANIFEST};
 use crate::manifest_fetch::{FetchedManifest, SelectedVariant};
 use crate::oci::{Descriptor, ManifestContent, ManifestOrIndex};
+use crate::partial::PartialLayers;
 use crate::platform::Platform;
 use crate::pull_error::PullError;
 pub use crate::registry::config::{Proxies, RegistryConfig};
 use crate::registry::{RegistryClient, TokenScope};
-use crate::sharing::partial::PartialLayers;
 use crate::store::{ConfigBlob, Image, ImageStore};
 
 /// A progress message about one layer, or about the whole image.

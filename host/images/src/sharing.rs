@@ -11,8 +11,6 @@
 
 pub mod directory;
 mod download;
-pub(crate) mod partial;
-mod pieces;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -24,15 +22,15 @@ use std::time::Duration;
 use download::{LayerDownload, LayerError};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
-use partial::{LAYER_LEN_MAX, PartialLayer, PartialLayers, read_piece};
-pub use partial::{PIECE_LEN, SharedLayer};
-pub use pieces::PieceSet;
 use skep_errors::with_causes;
 
 use crate::digest::Digest;
 use crate::incoming::IncomingLayer;
 use crate::manifest_fetch::select_variant;
 use crate::oci::{Descriptor, ImageManifest, ManifestContent, ManifestOrIndex};
+use crate::partial::{LAYER_LEN_MAX, PartialLayer, PartialLayers, read_piece};
+pub use crate::partial::{PIECE_LEN, SharedLayer};
+pub use crate::pieces::PieceSet;
 use crate::platform::Platform;
 use crate::pull::ImageTransfer;
 use crate::pull_error::PullError;

@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 use skep_units::parse_size;
 
 #[cfg(feature = "cloud")]
-use super::forward::cloud::aws::{self, CloudWatchConfig};
+use super::drivers::cloud::aws::{self, CloudWatchConfig};
 #[cfg(feature = "cloud")]
-use super::forward::cloud::google::{self, CloudLoggingConfig};
-use super::forward::fluentd::{self, FluentdConfig};
-use super::forward::gelf::{self, GelfConfig};
+use super::drivers::cloud::google::{self, CloudLoggingConfig};
+use super::drivers::fluentd::{self, FluentdConfig};
+use super::drivers::gelf::{self, GelfConfig};
 #[cfg(feature = "cloud")]
-use super::forward::splunk::{self, SplunkConfig};
-use super::forward::syslog::{self, SyslogConfig};
+use super::drivers::splunk::{self, SplunkConfig};
+use super::drivers::syslog::{self, SyslogConfig};
 pub use crate::options::LogConfigError;
 use crate::options::is_template;
 
@@ -239,7 +239,7 @@ impl LogDriver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::forward::connection::LogServerAddress;
+    use crate::drivers::connection::LogServerAddress;
 
     fn parse(driver: &str, options: &[(&str, &str)]) -> Result<LogConfig, LogConfigError> {
         let options = options.iter().map(|&(key, value)| (key.into(), value.into())).collect();

@@ -5,27 +5,19 @@
 //! files still contain all of them.
 
 #[cfg(feature = "cloud")]
-pub(super) mod cloud;
-pub(super) mod connection;
-pub(super) mod fluentd;
-pub(super) mod gelf;
-mod journal;
-mod protocol;
-#[cfg(feature = "cloud")]
-pub(super) mod splunk;
-pub(super) mod syslog;
-mod tls;
+mod cloud;
 
 use std::io;
 use std::time::{Duration, Instant};
 
-#[cfg(feature = "cloud")]
-use self::cloud::BatchSender;
-use self::connection::LogConnection;
-pub use self::protocol::ContainerMetadata;
-use self::protocol::LogProtocol;
-pub(crate) use self::protocol::{Line, LinePart};
 use super::config::{LogConfig, LogDriver};
+use crate::drivers::connection::LogConnection;
+pub use crate::drivers::protocol::ContainerMetadata;
+use crate::drivers::protocol::LogProtocol;
+pub(crate) use crate::drivers::protocol::{Line, LinePart};
+#[cfg(feature = "cloud")]
+use crate::drivers::{cloud::BatchSender, splunk};
+use crate::drivers::{fluentd, gelf, journal, syslog};
 
 /// Returns the protocol of a log driver, or `None` if the driver does not send lines one by one.
 fn protocol(config: &LogConfig, container: &ContainerMetadata) -> Option<Box<dyn LogProtocol>> {
@@ -54,7 +46,7 @@ impl LogForwarder {
     /// Returns `None` if the driver does not forward lines.
     pub(super) fn new(config: &LogConfig, container: &ContainerMetadata) -> Option<Self> {
         #[cfg(feature = "cloud")]
-        if let Some(sender) = cloud::setup::sender(config, container) {
+        if let Some(sender) = cloud::sender(config, container) {
             return Some(Self::Batched(sender));
         }
         protocol(config, container).map(|protocol| Self::Direct(BlockingSender::new(protocol)))
@@ -142,7 +134,7 @@ fn is_timeout(error: &io::Error) -> bool {
 /// `mode=non-blocking`.
 pub fn check_reachable(config: &LogConfig, container: &ContainerMetadata) -> io::Result<LogConfig> {
     #[cfg(feature = "cloud")]
-    if let Some(driver) = cloud::setup::check_reachable(config, container).transpose() {
+    if let Some(driver) = cloud::check_reachable(config, container).transpose() {
         let failure = |error: io::Error| io::Error::other(format!("log driver {}: {error}", config.driver.as_str()));
         return Ok(LogConfig { driver: driver.map_err(failure)?, ..config.clone() });
     }

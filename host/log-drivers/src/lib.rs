@@ -4,6 +4,7 @@
 #![cfg_attr(not(feature = "cloud"), allow(dead_code, reason = "some helpers only serve the cloud drivers"))]
 
 pub mod config;
+mod drivers;
 pub mod file;
 pub mod forward;
 mod options;
@@ -158,9 +159,9 @@ mod tests {
     use std::time::Duration;
 
     use super::config::{FileFormat, LogDriver};
+    use super::drivers::connection::LogServerAddress;
+    use super::drivers::syslog::{SyslogConfig, SyslogFormat};
     use super::file::{compressed, numbered};
-    use super::forward::connection::LogServerAddress;
-    use super::forward::syslog::{SyslogConfig, SyslogFormat};
     use super::reader::{LogReadOptions, LogStream, read};
     use super::*;
 

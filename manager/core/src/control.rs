@@ -6,31 +6,29 @@ mod request;
 #[cfg(test)]
 mod tests;
 
-use crate::access::{AccessChange, Rights};
-use crate::applications::{Notes, removal, rotation};
-use crate::draft::Draft;
+use std::collections::BTreeSet;
+
 pub use request::{RequestId, outcome_after_retry};
 use skep_model::application::Origin;
 use skep_model::certificate::RouteSettingsSpec;
 use skep_model::node::RemovalRequest;
 use skep_model::one_off::OneOffSpec;
-use skep_model::route::Route;
 use skep_model::owner::Author;
+use skep_model::route::Route;
 use skep_model::units::Nanos;
-use skep_model::user::Principal;
-use skep_model::user::TokenDigest;
+use skep_model::user::{Principal, TokenDigest};
 use skep_model::{
     Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, CsiVolumeId, CsiVolumeSpec, Extensible, NetworkId,
     NetworkSpec, Node, NodeId, NodeRole, NodeSpec, ReleaseId, SecretBytes, SecretId, SecretSpec, ServiceId,
     ServiceSpec, Timestamp,
 };
 use skep_tables::{Tables, Transaction};
-use std::collections::BTreeSet;
 
-use crate::access::{self, AccessCommand};
+use crate::access::{self, AccessChange, AccessCommand, Rights};
 use crate::alerts::{self, AlertCommand};
-use crate::applications::{Deployment, RolloutOptions, deployment};
+use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal, rotation};
 use crate::autoscaling::{self, ServiceLoad};
+use crate::draft::Draft;
 use crate::managed_volumes::{self, VolumeCommand};
 pub use crate::objects::service::ServiceChange;
 use crate::objects::{cluster, csi_volume, managers, network, node, one_off, payload, service, service_state};

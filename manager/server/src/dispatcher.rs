@@ -3,6 +3,7 @@
 //! It detects failed nodes, sends assignments and the state of overlay networks to workers, and
 //! stores the task states that they report.
 
+mod announcement;
 mod assignments;
 mod attachments;
 mod audience;
@@ -20,7 +21,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use assignments::SentAssignments;
-use audience::Announcement;
 use inboxes::Inboxes;
 use network_objects::{NetworkObjectChanges, SentObjects};
 use node_description::{check_keys, read_description};
@@ -44,6 +44,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 use crate::csi_volumes;
+use crate::dispatcher::announcement::Announcement;
 
 /// Number of heartbeat periods without a message after which a node counts as down.
 const GRACE_PERIODS: u32 = 3;

@@ -1,6 +1,5 @@
 //! The work that only the leader does, from its election until it loses leadership.
 
-use skep_manager_core::ownership;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +10,7 @@ use skep_manager_core::leases::LeaseTimers;
 use skep_manager_core::objects::managers;
 use skep_manager_core::orchestrator::{Planner, rebalance};
 use skep_manager_core::outcome::ControlError;
-use skep_manager_core::{cluster_version, node_removal};
+use skep_manager_core::{cluster_version, node_removal, ownership};
 use skep_model::{TaskId, Timestamp, encoding};
 use skep_raft_store::{Key, Store, Transaction};
 use tokio::time::Instant;

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::application::{ReleaseFailure, ReleaseState};
-use skep_model::backup::Backup;
+use skep_model::backup::{Attempt, Backup};
 use skep_model::constraint::Constraint;
 use skep_model::container::MountKind;
-use skep_model::managed_volume::{Attempt, CopyState};
+use skep_model::managed_volume::CopyState;
 use skep_model::operation::{Request, RestoredVolume};
 use skep_model::schedule::RunState;
 use skep_model::service::UpdateState;

@@ -6,15 +6,10 @@ use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
 use crate::SecretBytes;
-use crate::id::ids;
+use crate::id::AlertReceiverId;
 use crate::meta::Meta;
 use crate::problem::{Problem, ProblemKey};
 use crate::units::Nanos;
-
-ids! {
-    /// The ID of a receiver of alerts.
-    AlertReceiverId,
-}
 
 /// A webhook or a mail server that gets a message when a problem begins, and when it ends.
 #[derive(Clone, Debug, PartialEq, Extensible)]

@@ -4,12 +4,12 @@
 //! therefore gets a name: `shop_db_data` for `/data` in the service `shop_db`. Further replicas use
 //! `shop_db_data.2` and so on.
 
-use crate::expansion::TemplateContext;
-use crate::owner::NAMESPACE_LABEL;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::container::{Mount, MountKind};
+use crate::expansion::TemplateContext;
+use crate::owner::NAMESPACE_LABEL;
 use crate::{ServiceMode, ServiceSpec};
 
 /// A template for the end of a volume's name. It is empty for the first replica.

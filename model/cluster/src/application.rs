@@ -3,7 +3,6 @@
 //! An application's current release determines its services. The leader changes all of them in one
 //! transaction, and then watches the [`Rollout`] until they run or one of them fails (ADR 47).
 
-use crate::owner::{ApplicationId, Grants, Owner, Trust};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +12,7 @@ use skep_encoding::Extensible;
 
 use crate::id::{TaskId, ids};
 use crate::meta::Meta;
+use crate::owner::{ApplicationId, Grants, Owner, Trust};
 use crate::units::Nanos;
 use crate::{CsiVolumeSpec, NetworkSpec, ServiceSpec, Timestamp};
 

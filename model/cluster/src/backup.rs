@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::tz::TimeZone;
+use sha2::Digest as _;
 use skep_encoding::Extensible;
 
 use crate::id::{NodeId, ids};
-use crate::managed_volume::Attempt;
 use crate::meta::Meta;
 use crate::units::{ByteSize, Nanos};
 use crate::volume_policy::Retention;
@@ -133,6 +133,15 @@ fn periods(time: Timestamp) -> [i64; 5] {
     let year = i64::from(date.year());
     // 1 January 1970 was a Thursday.
     [second.div_euclid(SECONDS_PER_HOUR), day, (day + 3).div_euclid(7), year * 12 + i64::from(date.month()), year]
+}
+
+/// The last attempt at a periodic operation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct Attempt {
+    /// The time at which it was requested. [`Timestamp::NEVER`] if there was none.
+    pub at: Timestamp,
+    /// The error of the last attempt that has ended. `None` if it succeeded.
+    pub error: Option<String>,
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Configs: files for tasks whose content is not secret.
 
-use crate::owner::Owner;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -10,6 +9,7 @@ use crate::SecretBytes;
 use crate::container::Driver;
 use crate::id::ConfigId;
 use crate::meta::Meta;
+use crate::owner::Owner;
 use crate::secret::{PayloadError, check_payload};
 
 /// Maximum size of a config in bytes. As in Swarm, it must be less than 1000 KiB.

@@ -3,22 +3,7 @@
 use std::str::FromStr;
 
 use crate::node::Node;
-
-/// The reason why a constraint is invalid.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ParseConstraintError {
-    #[error("constraint {0:?} has no == or !=: write it as node.labels.zone==a")]
-    NoOperator(String),
-    #[error(
-        "constraint {text:?}: {key:?} is not known; use node.id, node.hostname, node.ip, node.role, \
-         node.platform.os, node.platform.arch, node.labels.KEY or engine.labels.KEY"
-    )]
-    UnknownKey { text: String, key: String },
-    #[error("constraint {0:?} has no value: add one after == or !=")]
-    NoValue(String),
-    #[error("constraint {text:?}: {value:?} is neither an address nor a network such as 10.0.0.0/24")]
-    NotAnAddress { text: String, value: String },
-}
+use crate::spec_error::ParseConstraintError;
 
 /// A parsed placement constraint.
 #[derive(Debug, Clone, PartialEq, Eq)]

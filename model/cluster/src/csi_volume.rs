@@ -1,6 +1,5 @@
 //! Cluster volumes: provided by CSI drivers, and available to tasks on several nodes.
 
-use crate::owner::Owner;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -12,6 +11,7 @@ use crate::id::{CsiVolumeId, NodeId, SecretId};
 use crate::meta::Meta;
 use crate::name::{NameError, check_object_name};
 use crate::node::{Availability, Topology};
+use crate::owner::Owner;
 use crate::units::is_zero;
 
 /// Prefix of a mount source that selects any volume of a group, instead of a volume by name.

@@ -111,6 +111,10 @@ ids! {
     ClusterId,
     /// The ID of a node, used as common name (CN) in its certificate.
     NodeId,
+    /// The ID of a receiver of alerts.
+    AlertReceiverId,
+    /// The ID of an operation.
+    OperationId,
     /// The ID of a service.
     ServiceId,
     /// The ID of a task. Never reused.

@@ -46,7 +46,6 @@ pub mod schedule;
 pub mod secret;
 pub mod service;
 pub mod spec_error;
-mod spec_limits;
 pub mod target;
 pub mod task;
 pub mod user;
@@ -61,7 +60,7 @@ pub mod fixtures;
 mod fuzz;
 
 // The fields of objects have types of these crates.
-pub use alert::{AlertReceiver, AlertReceiverId};
+pub use alert::AlertReceiver;
 pub use application::{Application, Release, ReleaseId};
 pub use attachment::{AttachmentGrant, AttachmentRequest, NetworkAttachment};
 pub use backup::{BackupTarget, BackupTargetId};
@@ -76,7 +75,7 @@ pub use mode::{JobStatus, ServiceMode};
 pub use network::{Network, NetworkSpec};
 pub use node::{Availability, Node, NodeDescription, NodeRole, NodeSpec, NodeState};
 pub use object::{Object, ObjectKey};
-pub use operation::{Operation, OperationId};
+pub use operation::Operation;
 pub use owner::{ApplicationId, Owner};
 pub use secret::{Secret, SecretSpec};
 pub use service::{Service, ServiceSpec};
@@ -88,3 +87,5 @@ pub use skep_units::{self as units, Timestamp};
 pub use task::{Task, TaskSpec, TaskState, TaskStatus};
 pub use user::{User, UserId};
 pub use version::ClusterVersion;
+
+pub use crate::id::{AlertReceiverId, OperationId};

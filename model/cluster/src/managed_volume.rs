@@ -3,7 +3,6 @@
 //! The store says which copy of a volume is current. A node only starts a task on that copy. A
 //! move, a restore and a failover all fill another copy, and then change this record.
 
-use crate::owner::Owner;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -11,9 +10,10 @@ use sha2::{Digest as _, Sha256};
 use skep_encoding::Extensible;
 
 use crate::Timestamp;
-use crate::backup::Backup;
+use crate::backup::{Attempt, Backup};
 use crate::id::{NodeId, ids};
 use crate::meta::Meta;
+use crate::owner::Owner;
 use crate::task::{Slot, Task};
 use crate::units::ByteSize;
 
@@ -50,15 +50,6 @@ pub struct ManagedVolume {
     pub backups: Vec<Backup>,
     pub backup_attempt: Attempt,
     pub standby_attempt: Attempt,
-}
-
-/// The last attempt at a periodic operation.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
-pub struct Attempt {
-    /// The time at which it was requested. [`Timestamp::NEVER`] if there was none.
-    pub at: Timestamp,
-    /// The error of the last attempt that has ended. `None` if it succeeded.
-    pub error: Option<String>,
 }
 
 /// The files of a volume on one node.
@@ -172,21 +163,6 @@ impl ManagedVolume {
 }
 
 impl VolumeCopy {
-    /// Returns an empty copy without users.
-    #[must_use]
-    pub fn new(id: CopyId, node: &crate::Node, state: CopyState) -> Self {
-        Self {
-            id,
-            node: node.id,
-            node_name: node.display_name(),
-            state,
-            is_unconfirmed: false,
-            users: BTreeSet::new(),
-            size: ByteSize::default(),
-            data_time: Timestamp::NEVER,
-        }
-    }
-
     /// Returns the names of the services whose data is in the copy.
     #[must_use]
     pub fn services(&self) -> BTreeSet<String> {

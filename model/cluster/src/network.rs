@@ -1,6 +1,5 @@
 //! Overlay networks, which connect tasks on all nodes of the swarm.
 
-use crate::owner::Owner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -11,6 +10,7 @@ use crate::id::NetworkId;
 use crate::ipv6::{OverlayIpv6, SubnetV6};
 use crate::meta::Meta;
 use crate::name::{NameError, check_network_name};
+use crate::owner::Owner;
 use crate::subnet::Subnet;
 
 /// Name of the ingress network, which carries the traffic to published ports. Created with the

@@ -5,16 +5,17 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use sha2::Digest as _;
 use skep_encoding::Extensible;
 
 use crate::Timestamp;
 use crate::id::{NodeId, TaskId};
-use crate::managed_volume::{CopyId, CopyReport};
+use crate::managed_volume::{CopyId, CopyReport, CopyState, VolumeCopy};
 use crate::meta::Meta;
 use crate::resources::{Platform, Resources};
 use crate::subnet::Subnet;
 use crate::units::{ByteSize, Nanos, is_zero};
-use crate::version::ClusterVersion;
+use crate::version::{ClusterVersion, UpgradeNeeded};
 
 /// The settings of a node, chosen by the user.
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
@@ -464,5 +465,41 @@ impl Topology {
     /// Returns whether the location `location` is part of this one.
     pub(crate) fn contains(&self, location: &Self) -> bool {
         self.segments.iter().all(|(domain, segment)| location.segments.get(domain) == Some(segment))
+    }
+}
+
+impl ClusterVersion {
+    /// Returns an error that names the nodes to upgrade if this version is lower than `needed`.
+    /// `feature` is the subject of the message.
+    pub fn require<'a>(
+        self,
+        needed: Self,
+        feature: &str,
+        nodes: impl Iterator<Item = &'a Node>,
+    ) -> Result<(), UpgradeNeeded> {
+        if self >= needed {
+            return Ok(());
+        }
+        let mut nodes: Vec<_> =
+            nodes.filter(|node| node.description.cluster_version < needed).map(Node::display_name).collect();
+        nodes.sort();
+        Err(UpgradeNeeded { feature: feature.to_owned(), needed, current: self, nodes })
+    }
+}
+
+impl VolumeCopy {
+    /// Returns an empty copy without users.
+    #[must_use]
+    pub fn new(id: CopyId, node: &Node, state: CopyState) -> Self {
+        Self {
+            id,
+            node: node.id,
+            node_name: node.display_name(),
+            state,
+            is_unconfirmed: false,
+            users: BTreeSet::new(),
+            size: ByteSize::default(),
+            data_time: Timestamp::NEVER,
+        }
     }
 }

@@ -1,12 +1,12 @@
 //! Stored objects: their common metadata, and the list of all kinds.
 
-use crate::owner::Owner;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
 use crate::meta::Meta;
+use crate::owner::Owner;
 use crate::version::ClusterVersion;
 
 /// Calls a macro with the list of all kinds of objects. This is the only such list: [`Object`], the

@@ -7,17 +7,12 @@ use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
 use crate::backup::Location;
-use crate::id::{NodeId, ids};
+use crate::id::{NodeId, OperationId};
 use crate::managed_volume::{CopyId, VolumeUser};
 use crate::meta::Meta;
 use crate::units::{ByteSize, Nanos};
 use crate::work::WorkResult;
 use crate::{SecretBytes, Timestamp};
-
-ids! {
-    /// The ID of an operation.
-    OperationId,
-}
 
 /// A request, and its progress. It is kept for a while after it has ended, for clients.
 #[derive(Clone, Debug, PartialEq, Extensible)]

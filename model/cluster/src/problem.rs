@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
-use crate::alert::AlertReceiverId;
+use crate::id::AlertReceiverId;
 use crate::port::Protocol;
 use crate::{ApplicationId, CopyId, ManagedVolumeId, NetworkId, NodeId, ServiceId};
 

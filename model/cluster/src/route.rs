@@ -1,6 +1,6 @@
 //! Routes: the host names and paths under which the proxies of the cluster serve a service.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -10,11 +10,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
+use crate::SecretId;
 use crate::name::check_service_name;
-use crate::spec_error::ServiceSpecError;
 use crate::target::Target;
 use crate::units::{ByteSize, Nanos};
-use crate::{SecretId, ServiceSpec};
 
 /// The port at which a proxy reaches the dashboard. Its daemon listens there, on the loopback interface of
 /// the proxy's network namespace.
@@ -31,7 +30,6 @@ pub const HEALTH_PATH: &str = "/.well-known/skep-health";
 /// The default for [`Route::drain_timeout`].
 pub const DRAIN_TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(30);
 
-const ROUTES_MAX: usize = 1000;
 const HOST_LEN_MAX: usize = 253;
 const LABEL_LEN_MAX: usize = 63;
 /// Top-level domains for which no public CA issues certificates (RFC 2606, 6762 and 8375, ICANN).
@@ -469,39 +467,6 @@ pub fn parse_users(secret: &[u8]) -> Result<Vec<(&str, Password<'_>)>, String> {
         users.push((user, if is_hash { Password::Bcrypt(password) } else { Password::Plain(password) }));
     }
     if users.is_empty() { Err("it lists no user".into()) } else { Ok(users) }
-}
-
-impl ServiceSpec {
-    /// Returns the secrets that the service's routes need.
-    pub fn route_secrets(&self) -> impl Iterator<Item = &RouteSecret> {
-        self.routes.iter().flat_map(Route::secrets)
-    }
-
-    /// Returns the [`drain_timeout`] of the service's routes.
-    #[must_use]
-    pub fn drain_timeout(&self) -> Option<Nanos> {
-        drain_timeout(self.routes.iter())
-    }
-
-    pub(crate) fn validate_routes(&self) -> Result<(), ServiceSpecError> {
-        let invalid = |reason: String| Err(ServiceSpecError::Invalid(reason));
-        if self.routes.len() > ROUTES_MAX {
-            return invalid(format!("a service can have at most {ROUTES_MAX} routes"));
-        }
-        let mut addresses = BTreeSet::new();
-        for route in &self.routes {
-            route.validate().map_err(ServiceSpecError::Invalid)?;
-            if !addresses.insert((&route.host, &route.path)) {
-                return invalid(format!("route {} is listed twice", route.address()));
-            }
-        }
-        match self.task_template.network_provider() {
-            _ if self.routes.is_empty() => Ok(()),
-            _ if self.mode.is_job() => invalid("a job cannot have routes".into()),
-            Some(owner) => invalid(format!("the service uses the network of {owner}: add its routes to {owner}")),
-            None => Ok(()),
-        }
-    }
 }
 
 #[cfg(test)]

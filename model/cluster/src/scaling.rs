@@ -5,7 +5,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
-use crate::{Node, ServiceMode, ServiceSpec, Timestamp};
+use crate::{Node, Timestamp};
 
 /// The node label that names the node's zone, such as a data center.
 pub const ZONE_LABEL: &str = "zone";
@@ -26,7 +26,7 @@ pub struct Autoscale {
 }
 
 impl Autoscale {
-    fn validate(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), String> {
         let Self { min, max, cpu_percent, requests } = *self;
         let targets = || cpu_percent.into_iter().chain(requests);
         if max == 0 {
@@ -102,30 +102,6 @@ impl Locality {
         let zone = own.spec.labels.get(ZONE_LABEL);
         let is_same_zone = zone.is_some() && zone == other.spec.labels.get(ZONE_LABEL);
         if own.id == other.id && self == Self::Node { Some(self) } else { is_same_zone.then_some(Self::Zone) }
-    }
-}
-
-impl ServiceSpec {
-    pub(crate) fn validate_autoscale(&self) -> Result<(), String> {
-        let Some(autoscale) = self.autoscale else { return Ok(()) };
-        autoscale.validate()?;
-        ServiceMode::Replicated { replicas: autoscale.max }.validate().map_err(|error| error.to_string())?;
-        if !matches!(self.mode, ServiceMode::Replicated { .. }) {
-            Err("only a replicated service can be scaled".to_owned())
-        } else if autoscale.requests.is_some() && self.routes.is_empty() {
-            Err("requests are counted by routes, and the service has none".to_owned())
-        } else if self.task_template.container.mounts.iter().any(|it| !it.read_only && it.local_volume().is_some()) {
-            Err("the service writes to a volume, and a new replica would start with an empty one".to_owned())
-        } else {
-            Ok(())
-        }
-    }
-
-    /// If the service is autoscaled, gives it the number of replicas of `current`, within its limits.
-    pub fn keep_scaled_replicas(&mut self, current: ServiceMode) {
-        if let (Some(limits), ServiceMode::Replicated { replicas }) = (self.autoscale, current) {
-            self.mode = ServiceMode::Replicated { replicas: replicas.clamp(limits.min, limits.max) };
-        }
     }
 }
 

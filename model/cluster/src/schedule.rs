@@ -5,9 +5,9 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
+use crate::Timestamp;
 use crate::spec_error::ServiceSpecError;
 use crate::units::Nanos;
-use crate::{Service, ServiceSpec, Timestamp};
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 const CRON_LEN_MAX: usize = 256;
@@ -113,37 +113,6 @@ pub enum RunState {
     Failed,
     /// The job was stopped before the run had ended.
     Stopped,
-}
-
-impl Service {
-    /// Adds a run to a scheduled job. The orchestrator then creates its tasks.
-    pub fn begin_run(&mut self, due: Option<Timestamp>, now: Timestamp) {
-        let Some(job) = &mut self.job_status else { return };
-        *job = job.next(now);
-        self.schedule_status.runs.push(JobRun {
-            number: job.iteration,
-            due,
-            started_at: now,
-            ended_at: None,
-            state: RunState::Active,
-            timed_out: false,
-        });
-    }
-}
-
-impl ServiceSpec {
-    pub(crate) fn validate_schedule(&self) -> Result<(), ServiceSpecError> {
-        let Some(schedule) = &self.schedule else { return Ok(()) };
-        if !self.mode.is_job() {
-            return Err(ServiceSpecError::Invalid(
-                "only a job can have a schedule: use the mode replicated-job or global-job".into(),
-            ));
-        }
-        if schedule.timeout.is_some_and(|timeout| timeout.0 <= 0) {
-            return Err(ServiceSpecError::Invalid("the timeout of a schedule must be positive".into()));
-        }
-        schedule.next_after(Timestamp::NEVER).map(drop)
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Secrets: files that are only sent to the tasks that use them.
 
-use crate::owner::Owner;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +12,7 @@ use crate::expansion::TEMPLATE_DRIVER;
 use crate::id::SecretId;
 use crate::meta::Meta;
 use crate::name::{NameError, check_object_name};
+use crate::owner::Owner;
 
 /// Maximum size of a secret in bytes. As in Swarm, it must be less than 500 KiB.
 pub const SECRET_LEN_MAX: usize = 500 * 1024 - 1;

@@ -1,7 +1,8 @@
 //! Services: the specs, their validation, and the stored objects.
 
-use crate::owner::Author;
-use crate::owner::Owner;
+mod limits;
+mod settings;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -14,13 +15,14 @@ use crate::meta::Meta;
 use crate::mode::{JobStatus, ServiceMode};
 use crate::name::check_service_name;
 use crate::one_off::OneOff;
+use crate::owner::{Author, Owner};
 use crate::port::{PortConfig, Protocol, PublishMode};
 use crate::resources::Resources;
 use crate::route::Route;
 use crate::scaling::{Autoscale, Locality};
-use crate::schedule::{Schedule, ScheduleStatus};
+use crate::schedule::{JobRun, RunState, Schedule, ScheduleStatus};
+use crate::service::limits::check_size;
 use crate::spec_error::ServiceSpecError;
-use crate::spec_limits::check_size;
 use crate::target::{Frontend, Target, Targets};
 use crate::task::{ADDRESS_OPTION, TaskSpec};
 use crate::units::Nanos;
@@ -682,6 +684,22 @@ fn check_devices(container: &crate::container::ContainerSpec) -> Result<(), Serv
         }
     }
     Ok(())
+}
+
+impl Service {
+    /// Adds a run to a scheduled job. The orchestrator then creates its tasks.
+    pub fn begin_run(&mut self, due: Option<Timestamp>, now: Timestamp) {
+        let Some(job) = &mut self.job_status else { return };
+        *job = job.next(now);
+        self.schedule_status.runs.push(JobRun {
+            number: job.iteration,
+            due,
+            started_at: now,
+            ended_at: None,
+            state: RunState::Active,
+            timed_out: false,
+        });
+    }
 }
 
 #[cfg(test)]

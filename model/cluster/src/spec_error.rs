@@ -1,6 +1,5 @@
 //! The reasons why the specification of a service is invalid.
 
-use crate::constraint::ParseConstraintError;
 use crate::name::NameError;
 
 /// Maximum number of replicas or completions of one service.
@@ -23,4 +22,20 @@ pub enum ServiceSpecError {
     Invalid(String),
     #[error("{0} is not supported yet")]
     Unsupported(&'static str),
+}
+
+/// The reason why a constraint is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseConstraintError {
+    #[error("constraint {0:?} has no == or !=: write it as node.labels.zone==a")]
+    NoOperator(String),
+    #[error(
+        "constraint {text:?}: {key:?} is not known; use node.id, node.hostname, node.ip, node.role, \
+         node.platform.os, node.platform.arch, node.labels.KEY or engine.labels.KEY"
+    )]
+    UnknownKey { text: String, key: String },
+    #[error("constraint {0:?} has no value: add one after == or !=")]
+    NoValue(String),
+    #[error("constraint {text:?}: {value:?} is neither an address nor a network such as 10.0.0.0/24")]
+    NotAnAddress { text: String, value: String },
 }

@@ -1,6 +1,5 @@
 //! Tasks: each runs one container once, on one node.
 
-use crate::owner::Owner;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,6 +11,7 @@ use crate::container::{ContainerSpec, Driver, MountKind};
 use crate::generic_resource::GenericResource;
 use crate::id::{CsiVolumeId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::meta::Meta;
+use crate::owner::Owner;
 use crate::port::{PortConfig, Protocol};
 use crate::resources::{Platform, Resources};
 use crate::target::Targets;

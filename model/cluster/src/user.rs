@@ -1,6 +1,5 @@
 //! Users, who reach the API and the dashboard with a token instead of as root (ADR 55).
 
-use crate::owner::{ApplicationId, Owner};
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +8,7 @@ use skep_encoding::Extensible;
 
 use crate::id::ids;
 use crate::meta::Meta;
+use crate::owner::{ApplicationId, Owner};
 use crate::{SecretBytes, Timestamp};
 
 ids! {

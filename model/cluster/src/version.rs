@@ -8,7 +8,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::{Decode, Encode};
-use crate::node::Node;
 
 /// A cluster version. It is unrelated to the version of Skep, and changes less often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize)]
@@ -42,11 +41,11 @@ pub struct NodeTooOld {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("{feature} needs cluster version {needed}, but the cluster has version {current}: {}", advice(.nodes))]
 pub struct UpgradeNeeded {
-    feature: String,
-    needed: ClusterVersion,
-    current: ClusterVersion,
+    pub(crate) feature: String,
+    pub(crate) needed: ClusterVersion,
+    pub(crate) current: ClusterVersion,
     /// The names of the nodes that do not support the version.
-    nodes: Vec<String>,
+    pub(crate) nodes: Vec<String>,
 }
 
 fn advice(nodes: &[String]) -> String {
@@ -66,22 +65,5 @@ impl ClusterVersion {
     /// with this version.
     pub fn admit(self, supported: Self) -> Result<(), NodeTooOld> {
         if supported < self { Err(NodeTooOld { cluster: self, supported }) } else { Ok(()) }
-    }
-
-    /// Returns an error that names the nodes to upgrade if this version is lower than `needed`.
-    /// `feature` is the subject of the message.
-    pub fn require<'a>(
-        self,
-        needed: Self,
-        feature: &str,
-        nodes: impl Iterator<Item = &'a Node>,
-    ) -> Result<(), UpgradeNeeded> {
-        if self >= needed {
-            return Ok(());
-        }
-        let mut nodes: Vec<_> =
-            nodes.filter(|node| node.description.cluster_version < needed).map(Node::display_name).collect();
-        nodes.sort();
-        Err(UpgradeNeeded { feature: feature.to_owned(), needed, current: self, nodes })
     }
 }

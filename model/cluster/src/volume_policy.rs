@@ -6,9 +6,7 @@ use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
 use crate::schedule::Schedule;
-use crate::spec_error::ServiceSpecError;
 use crate::units::Nanos;
-use crate::{ServiceMode, ServiceSpec, Timestamp};
 
 /// How long the lease of an exclusive task lasts, from the moment at which its node asked for it.
 pub const LEASE_PERIOD: Duration = Duration::from_secs(15);
@@ -19,11 +17,6 @@ pub const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 pub const LEASE_WAIT: Duration = Duration::from_secs(17);
 /// The default for the longest time for which a backup or a standby copy may freeze a service.
 pub const PAUSE_MAX_DEFAULT: Nanos = Nanos::from_secs(10);
-
-const STANDBY_INTERVAL_MIN: Nanos = Nanos::from_secs(1);
-/// The time that the leader needs to notice a lost node, plus [`LEASE_PERIOD`].
-const LOSS_MARGIN: Duration = Duration::from_secs(20);
-const PAUSE_MAX_LIMIT: Nanos = Nanos::from_secs(3600);
 
 /// The settings for one volume of a service. Changing them does not replace any task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
@@ -80,7 +73,7 @@ impl Retention {
     /// The highest sum of all counts. The store has a record for each backup.
     pub const TOTAL_MAX: u64 = 1000;
 
-    fn total(self) -> u64 {
+    pub(crate) fn total(self) -> u64 {
         [self.last, self.hourly, self.daily, self.weekly, self.monthly, self.yearly].map(u64::from).iter().sum()
     }
 }
@@ -98,62 +91,4 @@ pub struct StandbyPolicy {
     /// the writes of a longer time than this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover_max_loss: Option<Nanos>,
-}
-
-impl ServiceSpec {
-    /// Returns whether the spec has backups or standby copies, or is exclusive.
-    #[must_use]
-    pub fn protects_data(&self) -> bool {
-        self.task_template.exclusive || !self.volume_policies.is_empty()
-    }
-
-    pub(crate) fn validate_volume_policies(&self) -> Result<(), ServiceSpecError> {
-        if self.task_template.exclusive && !matches!(self.mode, ServiceMode::Replicated { .. }) {
-            return Err(ServiceSpecError::Invalid("only a replicated service can be exclusive".into()));
-        }
-        for (index, policy) in self.volume_policies.iter().enumerate() {
-            let invalid = |reason: &str| ServiceSpecError::Invalid(format!("volume {}: {reason}", policy.volume));
-            if self.volume_policies[..index].iter().any(|other| other.volume == policy.volume) {
-                return Err(invalid("it has more than one policy"));
-            }
-            if let Some(schedule) = policy.backup.as_ref().and_then(|backup| backup.schedule.as_ref()) {
-                schedule.next_after(Timestamp::NEVER).map_err(|error| invalid(&error.to_string()))?;
-            }
-            self.check_policy(policy).map_err(invalid)?;
-        }
-        Ok(())
-    }
-
-    fn check_policy(&self, policy: &VolumePolicy) -> Result<(), &'static str> {
-        let mounts = self.task_template.container.mounts.iter();
-        let mounts: Vec<_> = mounts.filter(|mount| mount.local_volume() == Some(&policy.volume)).collect();
-        if mounts.is_empty() || policy.volume.contains(".Node") {
-            return Err("backups and standby copies need a named local volume that the service mounts");
-        }
-        let (backup, standby) = (policy.backup.as_ref(), policy.standby.as_ref());
-        let mut pauses = backup.and_then(|it| it.max_pause).into_iter().chain(standby.and_then(|it| it.max_pause));
-        if pauses.any(|pause| pause.0 <= 0 || pause > PAUSE_MAX_LIMIT) {
-            return Err("max-pause must be more than 0 and at most 1 hour");
-        }
-        if backup.and_then(|it| it.keep).is_some_and(|keep| !(1..=Retention::TOTAL_MAX).contains(&keep.total())) {
-            return Err("the numbers of backups to keep must add up to between 1 and 1000");
-        }
-        let Some(standby) = standby else { return Ok(()) };
-        if standby.every < STANDBY_INTERVAL_MIN {
-            return Err("the interval of the standby copy must be at least 1s");
-        }
-        if !matches!(self.mode, ServiceMode::Replicated { .. }) && !self.mode.is_job() {
-            return Err("a global service cannot have a standby copy");
-        }
-        let Some(max_loss) = standby.failover_max_loss else { return Ok(()) };
-        if mounts.iter().any(|mount| !mount.read_only) && !self.task_template.exclusive && !self.mode.is_job() {
-            return Err("failover needs an exclusive service, so that it never runs twice: set x-exclusive: true");
-        }
-        if max_loss.duration() < standby.every.duration() + LOSS_MARGIN {
-            return Err(
-                "max-loss must be at least 20s longer than the interval, because a lost node may write that long",
-            );
-        }
-        Ok(())
-    }
 }

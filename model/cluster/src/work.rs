@@ -10,9 +10,8 @@ use std::net::SocketAddr;
 use skep_encoding::Extensible;
 
 use crate::backup::{Backup, S3Location};
-use crate::id::{NodeId, TaskId};
+use crate::id::{NodeId, OperationId, TaskId};
 use crate::managed_volume::{CopyId, CopyState};
-use crate::operation::OperationId;
 use crate::units::{ByteSize, Nanos};
 use crate::{SecretBytes, Timestamp};
 

@@ -6,8 +6,8 @@ use skep_model::SecretBytes;
 
 use crate::document::{YamlField, YamlValue};
 use crate::host::FileReader;
+use crate::references::{SecretOrConfigMount, reference};
 use crate::scope::ComposeContext;
-use crate::service::{SecretOrConfigMount, reference};
 
 /// The parsed `build` section of a Compose service.
 #[derive(Clone, Debug, Default)]

@@ -14,6 +14,7 @@ use skep_model::suggestion::suggest;
 use skep_model::units::{ByteSize, Nanos};
 
 use crate::environment::ComposeEnvironment;
+use crate::interpolation::{VariableLookup, expand};
 use crate::values::{duration, size};
 
 /// Keys of the `deploy` section that are easily put directly into a service by mistake.
@@ -496,4 +497,29 @@ impl<'a> YamlMapReader<'a> {
             None => Ok(()),
         }
     }
+}
+
+/// Replaces all variables in the values below `node`. Unset variables become empty strings, and
+/// their names are added to `unset`.
+pub(crate) fn interpolate(
+    node: &mut YamlNode,
+    path: &str,
+    lookup: VariableLookup<'_>,
+    unset: &mut Vec<String>,
+) -> anyhow::Result<()> {
+    let child = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
+    let expanded = match &mut node.kind {
+        YamlValue::Scalar(Value::String(text)) if text.contains('$') => expand(text, lookup, unset),
+        YamlValue::Scalar(_) => return Ok(()),
+        YamlValue::List(list) => {
+            let mut list = list.iter_mut().enumerate();
+            return list.try_for_each(|(index, node)| interpolate(node, &format!("{path}[{index}]"), lookup, unset));
+        }
+        YamlValue::Map(map) => {
+            return map.iter_mut().try_for_each(|(key, node)| interpolate(node, &child(key), lookup, unset));
+        }
+    };
+    let text = expanded.map_err(|error| node.error_here(path, error.into_message()))?;
+    node.kind = YamlValue::Scalar(text.into());
+    Ok(())
 }

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::document::{YamlField, YamlNode, YamlValue, clean};
+use crate::document::{YamlField, YamlNode, YamlValue, clean, interpolate};
 use crate::environment::ComposeEnvironment;
 use crate::extensions;
 use crate::host::{ComposeHost, FileReader};
-use crate::interpolation::interpolate;
 use crate::merge::{merge, remove_inherited, settle};
 
 /// The default names of a Compose file, in order of preference.

@@ -4,11 +4,10 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::document::YamlNode;
+use crate::document::{YamlNode, interpolate};
 use crate::environment::ComposeEnvironment;
 use crate::files::{ComposeSources, MergedComposeFiles};
 use crate::host::ComposeHost;
-use crate::interpolation::interpolate;
 use crate::merge::{merge, settle};
 use crate::project::ComposeProject;
 use crate::scope::{ComposeConversionSettings, DefaultRestartCondition, PREDEFINED_NETWORKS};

@@ -1,9 +1,5 @@
 //! Interpolation of variables in Compose files: `$NAME`, `${NAME:-default}` and so on.
 
-use serde_json::Value;
-
-use crate::document::{YamlNode, YamlValue};
-
 /// Returns the value of a variable, if it is set.
 pub(crate) type VariableLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
@@ -17,35 +13,10 @@ pub(crate) enum InterpolationError {
 }
 
 impl InterpolationError {
-    fn into_message(self) -> String {
+    pub(crate) fn into_message(self) -> String {
         let (Self::Syntax(message) | Self::Required(message)) = self;
         message
     }
-}
-
-/// Replaces all variables in the values below `node`. Unset variables become empty strings, and
-/// their names are added to `unset`.
-pub(crate) fn interpolate(
-    node: &mut YamlNode,
-    path: &str,
-    lookup: VariableLookup<'_>,
-    unset: &mut Vec<String>,
-) -> anyhow::Result<()> {
-    let child = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
-    let expanded = match &mut node.kind {
-        YamlValue::Scalar(Value::String(text)) if text.contains('$') => expand(text, lookup, unset),
-        YamlValue::Scalar(_) => return Ok(()),
-        YamlValue::List(list) => {
-            let mut list = list.iter_mut().enumerate();
-            return list.try_for_each(|(index, node)| interpolate(node, &format!("{path}[{index}]"), lookup, unset));
-        }
-        YamlValue::Map(map) => {
-            return map.iter_mut().try_for_each(|(key, node)| interpolate(node, &child(key), lookup, unset));
-        }
-    };
-    let text = expanded.map_err(|error| node.error_here(path, error.into_message()))?;
-    node.kind = YamlValue::Scalar(text.into());
-    Ok(())
 }
 
 pub(crate) fn expand(

@@ -16,6 +16,7 @@ pub mod files;
 pub mod host;
 mod interpolation;
 mod merge;
+pub mod references;
 pub mod values;
 
 // The project and its top-level sections.

@@ -1,5 +1,7 @@
 //! Converts Compose files to the objects of a stack.
 
+mod sharing;
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

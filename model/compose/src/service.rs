@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_model::container::{Driver, FileTarget, Mount};
+use skep_model::container::{Driver, Mount};
 use skep_model::expansion::TemplateContext;
 use skep_model::mode::ServiceMode;
 use skep_model::service::EndpointSpec;
@@ -14,6 +14,7 @@ use crate::builds::{self, BuildSection};
 use crate::dependencies::{self, ServiceDependency};
 use crate::document::{YamlField, YamlMapReader, YamlValue};
 use crate::mounts::LocalBindMount;
+use crate::references::{SecretOrConfigMount, reference};
 use crate::scope::{ComposeContext, DefaultRestartCondition};
 use crate::sharing::{self, VolumesFrom};
 use crate::{autoscale, container, networks, ports, routes, schedule, scheduling};
@@ -92,14 +93,6 @@ pub enum PullPolicy {
     Missing,
     Never,
     Build,
-}
-
-/// A reference to a secret or config, and the file as which containers see it.
-#[derive(Clone, Debug, PartialEq)]
-pub struct SecretOrConfigMount {
-    /// Name of the secret or config in the cluster.
-    pub name: String,
-    pub target: FileTarget,
 }
 
 impl ComposeService {
@@ -334,30 +327,4 @@ fn references(
     let mut references = items.iter().map(|field| reference(field, kind, known)).collect::<anyhow::Result<Vec<_>>>()?;
     references.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(references)
-}
-
-pub(crate) fn reference(
-    field: &YamlField<'_>,
-    kind: &str,
-    known: &BTreeMap<String, String>,
-) -> anyhow::Result<SecretOrConfigMount> {
-    let mut target = FileTarget::default();
-    let source = if field.node.map().is_some() {
-        let mut keys = field.keys()?;
-        let source = keys.text("source")?.ok_or_else(|| field.error_here("source is missing"))?;
-        target.name = keys.text("target")?.unwrap_or_else(|| source.clone());
-        target.uid = keys.text("uid")?.unwrap_or(target.uid);
-        target.gid = keys.text("gid")?.unwrap_or(target.gid);
-        target.mode = keys.take("mode").map(|field| container::mode(&field)).transpose()?.unwrap_or(target.mode);
-        keys.finish()?;
-        source
-    } else {
-        target.name = field.text()?;
-        target.name.clone()
-    };
-    let undefined = || {
-        let kind = kind.trim_end_matches('s');
-        field.error_here(format_args!("undefined {kind} {source:?}: add it to the top level of the file"))
-    };
-    Ok(SecretOrConfigMount { name: known.get(&source).ok_or_else(undefined)?.clone(), target })
 }

@@ -18,8 +18,9 @@ use skep_model::container::{FileTarget, ImageOptions, Mount, MountKind};
 use crate::host::{FileKind, FileReader};
 use crate::mounts::LocalBindMount;
 use crate::project::{ComposeProject, StackObject};
+use crate::references::SecretOrConfigMount;
 use crate::scope::NAMESPACE_LABEL;
-use crate::service::{ComposeService, SecretOrConfigMount};
+use crate::service::ComposeService;
 
 /// Read-only files with more bytes than this are uploaded as images, to keep the cluster's store
 /// small.

@@ -3,8 +3,6 @@
 //! The state consists of maps whose copies share memory, so copying them costs almost nothing.
 //! Snapshots and slow readers work on such a copy and do not block writes.
 
-use skep_model::owner::Trust;
-use skep_model::{Application, Owner, Service};
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -12,8 +10,11 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use skep_model::object::Record;
+use skep_model::owner::Trust;
 use skep_model::version::UpgradeNeeded;
-use skep_model::{Cluster, ClusterVersion, Meta, NetworkId, NodeId, Object, ObjectKey, ServiceId, Task};
+use skep_model::{
+    Application, Cluster, ClusterVersion, Meta, NetworkId, NodeId, Object, ObjectKey, Owner, Service, ServiceId, Task,
+};
 
 use crate::index::{Indexed, Key};
 use crate::transaction::{ACTIONS_MAX, Action, Change, Transaction, TransactionError};

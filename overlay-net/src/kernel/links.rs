@@ -15,12 +15,11 @@ use skep_host_net::{
 };
 use skep_model::network::IPV6_MTU_BYTES_MIN;
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
-use skep_model::{OverlayIpv6, Subnet};
+use skep_model::{NetworkId, OverlayIpv6, Subnet};
 
 use super::disable_ipv6_by_default;
 use crate::path::batches::{SEGMENTS_MAX, SEND_LEN_MAX};
 use crate::path::traffic::ENCRYPTION_OVERHEAD;
-use crate::plan::{NetworkAddress, link_name};
 
 /// A container's endpoint in a network, with all settings that its interface needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -247,4 +246,18 @@ fn gso_max_bytes(mtu_bytes: u32) -> u32 {
     let datagram_len = mtu_bytes + u32::try_from(ENCRYPTION_OVERHEAD).unwrap_or(0);
     let count = u32::try_from(SEND_LEN_MAX / datagram_len as usize).unwrap_or(1).clamp(1, SEGMENTS_MAX as u32);
     count * mtu_bytes.saturating_sub(HEADERS_LEN)
+}
+
+/// The address of a container in a network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NetworkAddress {
+    pub network: NetworkId,
+    pub address: Ipv4Addr,
+    /// Number of the container's interface: 0 for eth0.
+    pub link: u32,
+}
+
+/// Returns the name of a container's interface in the overlay namespace.
+pub(crate) fn link_name(container: &str, link: u32) -> String {
+    format!("skv{}{link}", &container[..container.len().min(9)])
 }

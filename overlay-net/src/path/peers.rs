@@ -22,7 +22,6 @@ use super::traffic::{
     self, DATA_PATH_QUEUES_MAX, ENCRYPTION_OVERHEAD, KeyNumber, QueueNumber, ReceivingKeys, SendingKeys,
 };
 use crate::keys::private_key;
-use crate::silent_nodes::SILENCE_SECS_MAX;
 
 /// Interval of keepalive packets, in seconds. They keep the mappings of NAT gateways alive while
 /// there is no traffic.
@@ -479,6 +478,10 @@ impl PeerTable {
         is_external && self.ingress.iter().any(|ingress| ingress.contains(destination))
     }
 }
+
+/// Time without an answer, in seconds, after which a node gets no new connections. Nodes are pinged
+/// every two seconds.
+pub(crate) const SILENCE_SECS_MAX: u64 = 6;
 
 #[cfg(test)]
 mod tests {

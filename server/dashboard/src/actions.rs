@@ -13,7 +13,7 @@ use skep_api_types::service::Service;
 use skep_model::{ServiceMode, escape};
 
 use crate::api::{Failure, html, read};
-use crate::guard::Visitor;
+use crate::visitor::Visitor;
 
 type Answer = Result<Response, Failure>;
 

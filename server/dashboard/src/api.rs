@@ -1,4 +1,4 @@
-//! Calls the API of this daemon as a visitor.
+//! Requests to the API of this daemon, and its responses.
 
 use askama::Template;
 use axum::body::Body;
@@ -6,10 +6,7 @@ use axum::http::{Method, Request, StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skep_http::Peer;
 use tower::ServiceExt as _;
-
-use crate::guard::Visitor;
 
 /// The reason why a request cannot be answered. It is shown as a notice.
 #[derive(Debug, Template)]
@@ -61,19 +58,4 @@ pub(crate) fn post_request(path: &str, body: &impl Serialize) -> Result<Request<
 pub(crate) async fn read<T: DeserializeOwned>(response: Response) -> Result<T, Failure> {
     let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(Failure::internal)?;
     skep_api_types::json::read(&bytes).map_err(Failure::internal)
-}
-
-impl Visitor {
-    pub(crate) async fn get(&self, path: &str) -> Result<Response, Failure> {
-        self.send(Request::builder().uri(path).body(Body::empty()).map_err(Failure::internal)?).await
-    }
-
-    pub(crate) async fn post(&self, path: &str, body: &(impl Serialize + Sync)) -> Result<Response, Failure> {
-        self.send(post_request(path, body)?).await
-    }
-
-    async fn send(&self, request: Request<Body>) -> Result<Response, Failure> {
-        let Ok(response) = skep_http::service(&self.daemon, Peer::Known(self.caller.clone())).oneshot(request).await;
-        Failure::check(response).await
-    }
 }

@@ -7,13 +7,13 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Redirect, Response};
-use skep_http::{Caller, DaemonState, Identity, Session};
+use skep_http::{Caller, DaemonState, Session};
 use skep_manager_core::routes;
-use skep_model::user::Role;
 use skep_raft_store::Tables;
 
 use crate::State;
 use crate::api::Failure;
+use crate::visitor::Visitor;
 
 /// Allows nothing but files of the dashboard itself: no inline scripts or styles, and no frames.
 pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -87,33 +87,6 @@ impl Site {
     pub(crate) fn admit(&self, tables: &Tables, session: &Session) -> Option<Caller> {
         let caller = session.caller(tables, &self.host, &self.client)?;
         self.tunnel.as_ref().is_none_or(|owner| owner.principal() == caller.principal()).then_some(caller)
-    }
-}
-
-/// Somebody who has logged in.
-#[derive(Clone)]
-pub(crate) struct Visitor {
-    pub(crate) caller: Caller,
-    pub(crate) daemon: Arc<DaemonState>,
-    session: Session,
-}
-
-impl Visitor {
-    /// Returns whether to offer changes to an application. The API decides whether they are allowed.
-    pub(crate) fn may_change(&self, tables: &Tables, owner: Option<skep_model::Owner>) -> bool {
-        match &self.caller.identity {
-            Identity::Root => true,
-            Identity::User(user) => {
-                skep_manager_core::access::check_change(tables, user, owner.unwrap_or_default(), "").is_ok()
-            }
-        }
-    }
-
-    /// Returns once the session or its user has ended, or the daemon stops.
-    pub(crate) fn departure(&self) -> impl Future<Output = ()> + use<> {
-        let revoked = skep_http::revocation(self.daemon.clone(), self.caller.principal());
-        let revoked = tokio::time::timeout(self.session.time_left(), revoked);
-        async { drop(revoked.await) }
     }
 }
 

@@ -13,8 +13,10 @@ mod live;
 mod login;
 mod logs;
 mod pages;
+mod site_map;
 mod snapshot;
 mod terminal;
+mod visitor;
 
 use std::convert::Infallible;
 use std::sync::Arc;

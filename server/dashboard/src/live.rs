@@ -11,9 +11,9 @@ use futures::{Stream, StreamExt as _};
 use serde::Deserialize;
 
 use crate::api::Failure;
-use crate::guard::Visitor;
-use crate::pages::Page;
+use crate::site_map::Page;
 use crate::snapshot::INTERVAL_MIN;
+use crate::visitor::Visitor;
 use crate::{Shared, State};
 
 /// The interval of the event `alive`. Without it, the page says that it is stale.

@@ -13,7 +13,7 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
 use crate::api::Failure;
-use crate::guard::Visitor;
+use crate::visitor::Visitor;
 
 /// The number of past lines that are shown, and the number that are searched.
 const SHOWN_LINES: usize = 300;

@@ -10,6 +10,8 @@ mod overview;
 pub(crate) mod parts;
 mod service;
 
+use std::sync::Arc;
+
 use askama::Template;
 use axum::Extension;
 use axum::http::{StatusCode, Uri};
@@ -19,8 +21,9 @@ use skep_raft_store::Tables;
 
 use crate::State;
 use crate::api::{Failure, html};
-use crate::guard::Visitor;
-use crate::snapshot::Snapshot;
+use crate::site_map::Page;
+use crate::snapshot::{Snapshot, lock};
+use crate::visitor::Visitor;
 
 /// The paths and the names of the sections in the navigation. The last is only for admins.
 const SECTIONS: [(&str, &str); 6] = [
@@ -32,48 +35,11 @@ const SECTIONS: [(&str, &str); 6] = [
     ("/audit-log", "Audit log"),
 ];
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Page {
-    Overview,
-    Application(String),
-    Service(String),
-    Nodes,
-    /// The node with this ID.
-    Node(String),
-    Volumes,
-    Routes,
-    Jobs,
-    Unknown,
-}
-
 #[derive(Template)]
 #[template(path = "missing.html")]
 struct Missing;
 
 impl Page {
-    pub(crate) fn at(path: &str) -> Self {
-        match path.split('/').skip(1).collect::<Vec<_>>()[..] {
-            [""] => Self::Overview,
-            ["applications", name] => Self::Application(name.to_owned()),
-            ["services", name] => Self::Service(name.to_owned()),
-            ["nodes"] => Self::Nodes,
-            ["nodes", id] => Self::Node(id.to_owned()),
-            ["volumes"] => Self::Volumes,
-            ["routes"] => Self::Routes,
-            ["jobs"] => Self::Jobs,
-            _ => Self::Unknown,
-        }
-    }
-
-    /// Returns the owner whose objects the actions of this page change.
-    pub(crate) fn owner(&self, tables: &Tables) -> Option<skep_model::Owner> {
-        match self {
-            Self::Application(name) => Some(tables.applications.by_name(name)?.owner()),
-            Self::Service(name) => Some(tables.services.by_name(name)?.owner),
-            _ => None,
-        }
-    }
-
     /// Returns the part that changes with the cluster.
     pub(crate) fn render(&self, snapshot: &Snapshot, may_change: bool) -> askama::Result<String> {
         let html = match self {
@@ -170,4 +136,17 @@ pub(crate) async fn show(state: State, Extension(visitor): Extension<Visitor>, u
     let tools = page.tools(&snapshot.tables, may_change).unwrap_or_default();
     let frame = Frame { live: Some(uri.path()), tools, ..Frame::new(&visitor, title, section, &content) };
     Ok((if page == Page::Unknown { StatusCode::NOT_FOUND } else { StatusCode::OK }, html(&frame)?).into_response())
+}
+
+impl Snapshot {
+    /// Returns the part of a page that changes with the cluster.
+    pub(crate) fn render(&self, page: &Page, may_change: bool) -> Result<Arc<str>, Failure> {
+        let (mut pages, key) = (lock(&self.pages), (page.clone(), may_change));
+        if let Some(html) = pages.get(&key) {
+            return Ok(html.clone());
+        }
+        let html: Arc<str> = page.render(self, may_change).map_err(Failure::internal)?.into();
+        pages.insert(key, html.clone());
+        Ok(html)
+    }
 }

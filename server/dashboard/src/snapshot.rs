@@ -15,7 +15,7 @@ use skep_raft_store::Tables;
 
 use crate::Shared;
 use crate::api::Failure;
-use crate::pages::Page;
+use crate::site_map::Page;
 
 /// The shortest time between two snapshots.
 pub(crate) const INTERVAL_MIN: Duration = Duration::from_millis(300);
@@ -37,7 +37,7 @@ pub(crate) struct Snapshot {
     pub(crate) is_stale: bool,
     taken: Instant,
     /// The pages that were rendered, with and without the controls for changes.
-    pages: Mutex<BTreeMap<(Page, bool), Arc<str>>>,
+    pub(crate) pages: Mutex<BTreeMap<(Page, bool), Arc<str>>>,
 }
 
 /// The answers of other nodes. They are fetched in the background, so that no page waits for them.
@@ -55,26 +55,13 @@ struct Answers {
 #[derive(Default)]
 pub(crate) struct Snapshots(Mutex<(Option<Arc<Snapshot>>, Answers)>);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no thread panics while holding the lock")
 }
 
 pub(crate) async fn manager(daemon: &DaemonState) -> Result<Manager, Failure> {
     let unavailable = |_| Failure::new(StatusCode::SERVICE_UNAVAILABLE, "no manager runs on this node");
     daemon.swarm.manager().await.map_err(unavailable)
-}
-
-impl Snapshot {
-    /// Returns the part of a page that changes with the cluster.
-    pub(crate) fn render(&self, page: &Page, may_change: bool) -> Result<Arc<str>, Failure> {
-        let (mut pages, key) = (lock(&self.pages), (page.clone(), may_change));
-        if let Some(html) = pages.get(&key) {
-            return Ok(html.clone());
-        }
-        let html: Arc<str> = page.render(self, may_change).map_err(Failure::internal)?.into();
-        pages.insert(key, html.clone());
-        Ok(html)
-    }
 }
 
 impl Shared {

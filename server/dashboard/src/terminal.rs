@@ -22,8 +22,9 @@ use tokio_util::io::ReaderStream;
 
 use crate::State;
 use crate::api::{Failure, post_request, read};
-use crate::guard::{POLICY, Visitor};
+use crate::guard::POLICY;
 use crate::pages::{self, Frame};
+use crate::visitor::Visitor;
 
 const SHELL: [&str; 3] = ["sh", "-c", "command -v bash >/dev/null && exec bash || exec sh"];
 const MESSAGE_LEN_MAX: usize = 1 << 20;

@@ -22,12 +22,14 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use hyper::body::Body as _;
-use peer::{Caller, Identity, Peer};
+use peer::Peer;
 pub(crate) use redaction::EventFilter;
 use redaction::LimitedClient;
-pub(crate) use rules::{ExecOwners, ImageRights};
+pub(crate) use rules::ImageRights;
 use skep_model::user::Role;
 
+use crate::caller::{Caller, Identity};
+pub(crate) use crate::state::execs::ExecOwners;
 use crate::{ApiError, BODY_LEN_MAX, State};
 
 /// The parts of a request that decide whether it is allowed, and how it is recorded.

@@ -3,12 +3,6 @@
 pub(crate) mod access;
 mod differences;
 
-use skep_image_spec::name::with_default_tag;
-use skep_manager_core::applications::{HostFiles, LocalTag, ServiceRequest};
-use skep_model::container::MountKind;
-use skep_model::owner::NAMESPACE_LABEL;
-use skep_model::user::Role;
-use skep_raft_store::Key;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -19,15 +13,20 @@ use differences::Values;
 use serde::Deserialize;
 use skep_api_types::application as api;
 use skep_api_types::payload::PayloadSpec;
+use skep_image_spec::name::with_default_tag;
 use skep_images::credentials::Credentials;
 use skep_manager_core::applications;
-use skep_manager_core::applications::{Deployment, Preview, Readiness, RolloutOptions};
+use skep_manager_core::applications::{
+    Deployment, HostFiles, LocalTag, Preview, Readiness, RolloutOptions, ServiceRequest,
+};
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{socket_warning, waiting_reason};
-use skep_model::user::Principal;
+use skep_model::container::MountKind;
+use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::user::{Principal, Role};
 use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
-use skep_raft_store::Tables;
+use skep_raft_store::{Key, Tables};
 
 use crate::json::{JsonBody, normalize_service, parse};
 use crate::query::{Query, is_on};
@@ -265,7 +264,7 @@ fn preview(
     let preview = applications::preview(tables, caller.principal(), deployment, now())?;
     let mut warnings = routes::port_warnings(tables, node, &preview.after);
     warnings.extend(preview.notes.warnings.iter().cloned());
-    warnings.extend(access::trust_warnings(tables, &preview.tables));
+    warnings.extend(services::warnings::trust_warnings(tables, &preview.tables));
     for wanted in &deployment.networks {
         let differs = |found: &NetworkSpec| NetworkSpec { labels: wanted.labels.clone(), ..found.clone() } != *wanted;
         if tables.networks.by_name(&wanted.name).is_some_and(|found| differs(&found.spec)) {
@@ -373,7 +372,7 @@ pub(super) async fn roll_back(
     let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
     let release = created_release(&tables, outcome).ok_or_else(removed)?;
     let services = differences::compare(&before.unwrap_or_default(), &release.spec, query.values());
-    let warnings = access::trust_warnings(&earlier, &tables);
+    let warnings = services::warnings::trust_warnings(&earlier, &tables);
     Ok(Json(api::Changes { release: release.number, is_new: true, services, warnings, ..api::Changes::default() }))
 }
 

@@ -76,7 +76,9 @@ pub(super) async fn set_target(state: State, caller: Caller, body: JsonBody) -> 
     let location = match read_location(&repository)? {
         (RestoreSource::S3(location), _) => Location::S3(location),
         (RestoreSource::Directory(path), node) if node.is_empty() => Location::Directory { node: manager.node(), path },
-        (RestoreSource::Directory(path), node) => Location::Directory { node: nodes::find(&tables, &node)?.id, path },
+        (RestoreSource::Directory(path), node) => {
+            Location::Directory { node: crate::lookup::find_node(&tables, &node)?.id, path }
+        }
     };
     // The text has neither the credentials nor the region, which can change without --force.
     let text = |location: &Location| describe(&tables, location).to_string();

@@ -14,7 +14,7 @@ use skep_model::cluster::OrchestrationConfig;
 use skep_model::units::ByteSize;
 use skep_model::{NodeId, NodeState, Timestamp};
 
-use crate::access::peer::now;
+use crate::caller::now;
 use crate::json::{JsonBody, parse};
 use crate::{ApiError, DaemonState, State, node_calls};
 

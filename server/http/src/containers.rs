@@ -197,7 +197,7 @@ fn in_network(engine: &Engine, c: &ContainerDetails, wanted: &str) -> bool {
         NetworkMode::Joined(specs) => specs.iter().any(|spec| spec.id == wanted),
         other @ (NetworkMode::Bridge | NetworkMode::Host | NetworkMode::None | NetworkMode::Container(_)) => {
             let by_id = wanted.len() >= ID_LEN_MIN && super::networks::predefined_id(&other.name()).starts_with(wanted);
-            by_id || super::networks::predefined_name(wanted).unwrap_or(wanted) == other.name()
+            by_id || crate::predefined_networks::predefined_name(wanted).unwrap_or(wanted) == other.name()
         }
     }
 }

@@ -20,6 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::logs::stream_frame;
 use crate::state::DaemonState;
+use crate::stream::close;
 
 /// A frame without content, which clients ignore. The daemon sends it to detect clients that have
 /// disconnected. EOF on the input does not prove a disconnect, as clients without input close their
@@ -27,8 +28,6 @@ use crate::state::DaemonState;
 const EMPTY_FRAME: [u8; 8] = [1, 0, 0, 0, 0, 0, 0, 0];
 /// Interval without output after which the daemon checks whether the client is still connected.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a client may go on sending input after the output has ended.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before the first output, so that clients have time to process the response headers.
 const FIRST_OUTPUT_DELAY: Duration = Duration::from_millis(20);
 const INPUT_LEN: usize = 4096;
@@ -265,14 +264,6 @@ impl AttachOptions {
         // to read.
         std::future::pending().await
     }
-}
-
-/// Tells the client that the output has ended, and discards its remaining input. If the socket were
-/// closed with unread input, the client would get "connection reset" instead of the end of the output.
-pub(crate) async fn close(mut from_client: impl AsyncRead + Unpin, mut to_client: impl tokio::io::AsyncWrite + Unpin) {
-    // Ignore errors: the client may have disconnected.
-    drop(to_client.shutdown().await);
-    drop(tokio::time::timeout(LINGER_TIMEOUT, tokio::io::copy(&mut from_client, &mut tokio::io::sink())).await);
 }
 
 /// Searches the input for the detach keys.

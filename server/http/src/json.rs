@@ -15,7 +15,7 @@ use skep_model::expansion::TemplateContext;
 use skep_model::task::NetworkAttachmentConfig;
 
 use super::ApiError;
-use super::networks::predefined_name;
+use crate::predefined_networks::predefined_name;
 
 /// A request body with the content type JSON, or without a content type.
 pub(super) struct JsonBody(Bytes);

@@ -8,6 +8,7 @@ mod applications;
 mod autoscaling;
 mod backups;
 pub(crate) mod build;
+mod caller;
 mod cleanup;
 mod containers;
 mod disk;
@@ -21,6 +22,7 @@ mod hijack;
 mod images;
 mod json;
 mod logs;
+mod lookup;
 mod managed_volumes;
 mod metrics;
 mod names;
@@ -29,6 +31,7 @@ mod node_calls;
 mod nodes;
 mod operations;
 mod payloads;
+mod predefined_networks;
 mod problems;
 pub(crate) mod query;
 mod routes;
@@ -45,9 +48,9 @@ mod volumes;
 
 use std::sync::Arc;
 
-pub use access::connections::{BrowserConnection, connect};
-pub use access::peer::{Caller, Identity, Peer, Source, forwarded_origin, revocation, user_with_token};
-pub use access::sessions::{SESSION_LIFETIME, Session};
+pub use access::connections::connect;
+pub use access::peer::{Peer, forwarded_origin, revocation, user_with_token};
+pub use access::sessions::SESSION_LIFETIME;
 pub use applications::describe_application;
 use axum::Router;
 use axum::extract::Request;
@@ -57,12 +60,16 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, delete, get, head, post};
 pub(crate) use error::ApiError;
 pub use managed_volumes::describe_volumes;
-pub use metrics::{NodeLoads, node_loads};
+pub use metrics::node_loads;
 pub use problems::{last_lines, of_services};
 pub use routes::describe_routes;
 pub use state::DaemonState;
 use tower::Layer as _;
 use tower::util::{BoxCloneSyncService, MapRequestLayer};
+
+pub use crate::caller::{Caller, Identity, Source};
+pub use crate::state::links::Session;
+pub use crate::state::{BrowserConnection, NodeLoads};
 
 /// The newest supported API version. Newer clients downgrade to it.
 pub(crate) const API_VERSION: &str = "1.56";

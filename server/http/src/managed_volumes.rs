@@ -124,7 +124,7 @@ pub(super) async fn remove(state: State, caller: Caller, body: JsonBody) -> Resu
         CopySelection::All => true,
         CopySelection::Outdated => false,
         CopySelection::On(name) => {
-            crate::nodes::find(&manager.stale_view(), name).is_ok_and(|node| node.id == manager.node())
+            crate::lookup::find_node(&manager.stale_view(), name).is_ok_and(|node| node.id == manager.node())
         }
     };
     if includes_this_node {

@@ -1,7 +1,7 @@
 //! Collects the metrics of this node, and adds up those of all nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::Json;
@@ -12,6 +12,7 @@ use skep_monitoring::{INTERVAL, empty_series};
 use skep_raft_store::Tables;
 
 use crate::query::Query;
+use crate::state::NodeLoads;
 use crate::{ApiError, DaemonState, State, node_calls, nodes};
 
 /// Time-out for reading the proxy's counters.
@@ -89,7 +90,7 @@ pub(crate) async fn sum_of_nodes(
 
 fn nodes_with(tables: &Tables, MetricQuery { kind, name, .. }: &MetricQuery) -> Result<Vec<Arc<Node>>, ApiError> {
     Ok(match (kind, tables.services.by_name(name)) {
-        (MetricKind::Node, _) => vec![nodes::find(tables, name)?.clone()],
+        (MetricKind::Node, _) => vec![crate::lookup::find_node(tables, name)?.clone()],
         (MetricKind::Service, Some(service)) if tables.nodes.len() > ASKED_NODES_MAX => {
             let ids: BTreeSet<NodeId> = tables.tasks_of_service(service.id).filter_map(|task| task.node_id).collect();
             ids.into_iter().filter_map(|id| tables.nodes.get(id).cloned()).collect()
@@ -98,13 +99,6 @@ fn nodes_with(tables: &Tables, MetricQuery { kind, name, .. }: &MetricQuery) -> 
         (MetricKind::Route, _) => skep_manager_core::routes::selected_nodes(tables).into_iter().cloned().collect(),
     })
 }
-
-/// The latest sample of each node.
-pub type NodeLoads = Arc<BTreeMap<NodeId, MetricValues>>;
-
-/// The samples that this manager has fetched, and the time at which it last asked for them.
-#[derive(Default)]
-pub(crate) struct LoadCache(Mutex<(NodeLoads, Option<Instant>)>);
 
 /// Returns the known loads at once, and asks the nodes for new ones if these are old.
 pub fn node_loads(state: &Arc<DaemonState>, tables: &Tables) -> NodeLoads {

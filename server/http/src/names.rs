@@ -31,7 +31,8 @@ pub(super) async fn resolve(state: State, Query(query): Query<ResolveQuery>) -> 
     if is_on(services_only) {
         let tables = state.swarm.manager().await?.read().await?;
         let (name, replica) = split_replica(name);
-        let service = find(&tables, application, name).map_or_else(|| crate::services::find(&tables, name), Ok)?;
+        let service =
+            find(&tables, application, name).map_or_else(|| crate::lookup::find_service(&tables, name), Ok)?;
         return Ok(Json(Resolution { service: Some(describe(&tables, service, replica)), similar: Vec::new() }));
     }
     // The beginning of a container's id does not win: `db` is one for every 256th container.

@@ -1,7 +1,6 @@
 //! Calls from this manager to the API of other nodes, and the forwarding of clients' requests.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -34,8 +33,6 @@ const QUESTIONS_MAX: usize = 128;
 /// The longest JSON value that this daemon reads from a node, in bytes.
 const JSON_LEN_MAX: usize = 256 << 10;
 const RELAY_BUFFER_LEN: usize = 64 << 10;
-/// Maximum number of execs whose node this manager remembers. It forgets the oldest first.
-const EXECS_MAX: usize = 16_384;
 /// The shortest prefix of a container's id that finds it on another node. A shorter one, such as
 /// `db`, is more likely the name of something else.
 const ID_PREFIX_LEN_MIN: usize = 12;
@@ -208,7 +205,7 @@ async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOnce()) {
         () = input => {}
     }
     drop((from_node, to_node));
-    crate::hijack::close(from_client, to_client).await;
+    crate::stream::close(from_client, to_client).await;
 }
 
 /// Handles `/skep/v1/nodes/{id}/proxy/PATH` by sending the request to `/PATH` on that node.
@@ -219,34 +216,15 @@ pub(super) async fn proxy(
 ) -> Result<Response, ApiError> {
     // The state need not be current. This way, nodes can be examined while there is no leader.
     let manager = state.swarm.manager().await?;
-    let node = match crate::nodes::find(&manager.stale_view(), &name).cloned() {
+    let node = match crate::lookup::find_node(&manager.stale_view(), &name).cloned() {
         Ok(node) => node,
         // With status 404, the client would take it that its container or image is missing.
-        Err(_) => crate::nodes::find(&*manager.read().await?, &name).map_err(ApiError::into_bad_request)?.clone(),
+        Err(_) => crate::lookup::find_node(&*manager.read().await?, &name).map_err(ApiError::into_bad_request)?.clone(),
     };
     // Take the path from the URL, where it is still escaped.
     let url = request.uri().path_and_query().map_or("", |url| url.as_str());
     let path = format!("/{}", url.splitn(7, '/').nth(6).unwrap_or_default());
     forward(&state, &node, &path, request).await
-}
-
-/// The execs that clients of this manager have created on other nodes, oldest first.
-#[derive(Default)]
-pub(crate) struct RemoteExecs(Mutex<VecDeque<(String, NodeId)>>);
-
-impl RemoteExecs {
-    fn add(&self, id: String, node: NodeId) {
-        let mut execs = self.0.lock().expect("no thread panics while holding the lock");
-        if execs.len() == EXECS_MAX {
-            execs.pop_front();
-        }
-        execs.push_back((id, node));
-    }
-
-    fn node_of(&self, id: &str) -> Option<NodeId> {
-        let execs = self.0.lock().expect("no thread panics while holding the lock");
-        execs.iter().rev().find(|(known, _)| known == id).map(|(_, node)| *node)
-    }
 }
 
 /// Forwards a request if it is about the container of a task on another node, or about an exec in

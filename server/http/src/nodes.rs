@@ -18,6 +18,7 @@ use super::query::Query;
 use super::system::node_plugins;
 use super::{ApiError, ForceQuery, State};
 use crate::filters::Filters;
+use crate::lookup::{SHORT_ID_LEN, find_node};
 use crate::{Caller, operations, setting_labels};
 
 /// Converts a node for a client. `reachable` has the Raft ids of the managers that answer the
@@ -61,34 +62,12 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
     Ok(Json(matching.map(|node| describe(&tables, node, leader, &reachable)).collect()))
 }
 
-/// The length of an id in tables.
-const SHORT_ID_LEN: usize = 12;
-
-/// Finds a node by id, unique id prefix, or unique hostname.
-pub(super) fn find<'a>(tables: &'a Tables, name: &str) -> Result<&'a std::sync::Arc<Node>, ApiError> {
-    if let Some(node) = name.parse().ok().and_then(|id| tables.nodes.get(id)) {
-        return Ok(node);
-    }
-    let named = || tables.nodes.iter().filter(|node| node.description.hostname == name);
-    // A node chooses its own host name, which must not hide the short id of another node.
-    let may_be_id = name.len() >= SHORT_ID_LEN || named().next().is_none();
-    let has_id = |node: &Node| may_be_id && node.id.to_string().starts_with(name);
-    let found: Vec<_> = tables.nodes.iter().filter(|node| node.description.hostname == name || has_id(node)).collect();
-    match found.as_slice() {
-        [node] => Ok(node),
-        [] => Err(ApiError::not_found(format!("node {name} not found"))),
-        many => {
-            Err(ApiError::bad_request(format!("node {name} is ambiguous ({} matches found): use its id", many.len())))
-        }
-    }
-}
-
 pub(super) async fn inspect(state: State, Path(id): Path<String>) -> Result<Json<api::Node>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
     let leader = manager.store().leadership().borrow().leader;
     let reachable = manager.reachable().await;
-    Ok(Json(describe(&tables, find(&tables, &id)?, leader, &reachable)))
+    Ok(Json(describe(&tables, find_node(&tables, &id)?, leader, &reachable)))
 }
 
 pub(super) async fn remove(
@@ -98,7 +77,7 @@ pub(super) async fn remove(
     Query(query): Query<ForceQuery>,
 ) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
-    let id = find(&*manager.read().await?, &id)?.id;
+    let id = find_node(&*manager.read().await?, &id)?.id;
     manager.execute(caller.principal(), Command::RemoveNode { id, force: query.is_on() }).await?;
     Ok(())
 }
@@ -112,7 +91,7 @@ pub(super) async fn start_removal(
 ) -> Result<Json<Started>, ApiError> {
     let api::RemovalRequest { force, timeout, move_volumes } = parse(&body)?;
     let manager = state.swarm.manager().await?;
-    let id = find(&*manager.read().await?, &id)?.id;
+    let id = find_node(&*manager.read().await?, &id)?.id;
     let command = Command::StartNodeRemoval { id, force, timeout, requested_on: manager.node(), move_volumes };
     Ok(operations::started(manager.execute(caller.principal(), command).await?))
 }
@@ -129,7 +108,7 @@ pub(super) async fn drain(
         api::DrainRequest { force: true, .. } => DrainMode::Leave,
         api::DrainRequest { .. } => DrainMode::Refuse,
     };
-    let node = find(&*state.swarm.manager().await?.read().await?, &id)?.id;
+    let node = find_node(&*state.swarm.manager().await?.read().await?, &id)?.id;
     operations::start(&state, &caller, VolumeCommand::Drain { node, mode }).await
 }
 
@@ -189,7 +168,7 @@ pub(super) async fn update(
     let manager = state.swarm.manager().await?;
     let mut spec: NodeSpec = parse(&body)?;
     let tables = manager.read().await?;
-    let before = find(&tables, &id)?;
+    let before = find_node(&tables, &id)?;
     if before.spec.auto_promote && remove != "AutoPromote" {
         spec.auto_promote = true;
     }
@@ -215,6 +194,6 @@ mod tests {
         transaction.create(victim);
         transaction.create(impostor);
         tables.apply_for_test(1, transaction).unwrap();
-        assert!(find(&tables, &short_id).is_err());
+        assert!(find_node(&tables, &short_id).is_err());
     }
 }

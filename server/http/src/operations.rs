@@ -18,7 +18,7 @@ use skep_model::{ManagedVolumeId, NodeId, NodeState, Operation, OperationId};
 use skep_raft_store::Tables;
 
 use crate::query::Query;
-use crate::{ApiError, Caller, State, node_calls, nodes};
+use crate::{ApiError, Caller, State, node_calls};
 
 /// Time in which a node must report the progress of its work. After that, it is left out.
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ pub(crate) fn started(outcome: Outcome) -> Json<Started> {
 /// Finds the node of an optional field of a request.
 pub(crate) async fn find_node(state: &State, name: Option<&String>) -> Result<Option<NodeId>, ApiError> {
     let Some(name) = name else { return Ok(None) };
-    Ok(Some(nodes::find(&*state.swarm.manager().await?.read().await?, name)?.id))
+    Ok(Some(crate::lookup::find_node(&*state.swarm.manager().await?.read().await?, name)?.id))
 }
 
 fn parse_id(text: &str) -> Result<OperationId, ApiError> {

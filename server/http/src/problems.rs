@@ -16,7 +16,7 @@ use skep_model::suggestion::suggest;
 use skep_model::{Node, Service};
 use skep_raft_store::{Key, Tables, compute};
 
-use crate::access::peer::now;
+use crate::caller::now;
 use crate::query::{Query, is_on};
 use crate::{ApiError, DaemonState, State, names, node_calls, nodes};
 
@@ -136,7 +136,7 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
         });
     } else if let Some(application) = application {
         return Ok(of_application(tables, &all, application));
-    } else if let Ok(node) = nodes::find(tables, &query.subject) {
+    } else if let Ok(node) = crate::lookup::find_node(tables, &query.subject) {
         let problems = all.into_iter().filter(|problem| problem.node == node.display_name()).collect();
         return Ok(Explanation { summary: describe_node(tables, node), problems, ..Explanation::default() });
     }

@@ -5,8 +5,6 @@ pub(crate) mod platforms;
 pub(crate) mod state;
 pub(crate) mod warnings;
 
-use crate::applications::access::trust_warnings;
-use skep_model::owner::requested_application;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::Arc;
 
@@ -22,6 +20,7 @@ use skep_manager_core::control::{Command, ServiceChange};
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{TaskCounts, task_counts};
 use skep_model::container::{Mount, MountKind};
+use skep_model::owner::requested_application;
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::service::UpdateConfig;
 use skep_model::task::RestartPolicy;
@@ -36,6 +35,8 @@ use super::query::{Query, parse_flag};
 use super::{ApiError, State};
 use crate::filters::Filters;
 use crate::logs::LogParams;
+use crate::lookup::find_service;
+use crate::services::warnings::trust_warnings;
 use crate::{Caller, setting_labels};
 
 #[derive(Deserialize)]
@@ -237,23 +238,6 @@ pub(super) fn created(outcome: Outcome) -> String {
     }
 }
 
-/// Finds a service by id, name or unique id prefix.
-pub(super) fn find<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Service>, ApiError> {
-    let live = |service: &&Arc<Service>| !service.removed;
-    if let Some(service) = name.parse().ok().and_then(|id| tables.services.get(id)).filter(live) {
-        return Ok(service);
-    }
-    if let Some(service) = tables.services.by_name(name) {
-        return Ok(service);
-    }
-    let mut matching = tables.services.iter().filter(live).filter(|service| service.id.to_string().starts_with(name));
-    match (matching.next(), matching.next()) {
-        (Some(service), None) => Ok(service),
-        (None, _) => Err(ApiError::not_found(format!("service {name} not found"))),
-        (Some(_), Some(_)) => Err(ApiError::bad_request(format!("service {name} is ambiguous: use more of its id"))),
-    }
-}
-
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct InspectQuery {
@@ -270,7 +254,7 @@ pub(super) async fn inspect(
     Query(query): Query<InspectQuery>,
 ) -> Result<Json<api::Service>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    let found = find(&tables, &id)?;
+    let found = find_service(&tables, &id)?;
     let service_status = parse_flag("status", &query.status)?.then(|| status(found, &tables));
     let mut service = api::Service { service_status, ..describe(found) };
     if parse_flag("insertDefaults", &query.insert_defaults)? {
@@ -300,7 +284,7 @@ fn insert_defaults(service: &mut api::Service) {
 
 pub(super) async fn remove(state: State, caller: Caller, Path(id): Path<String>) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
-    let id = find(&*manager.read().await?, &id)?.id;
+    let id = find_service(&*manager.read().await?, &id)?.id;
     manager.execute(caller.principal(), Command::RemoveService { id }).await?;
     Ok(())
 }
@@ -359,7 +343,7 @@ pub(super) async fn update(
 ) -> Result<Json<api::UpdateResponse>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let before = find(&tables, &id)?;
+    let before = find_service(&tables, &id)?;
     let id = before.id;
     let mut warnings = Vec::new();
     let change = match query.rollback.as_str() {
@@ -414,7 +398,7 @@ pub(super) async fn logs(
 ) -> Result<Response, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let service = find(&tables, &id)?.id;
+    let service = find_service(&tables, &id)?.id;
     let tasks = tables.tasks_of_service(service).cloned().collect();
     let more = params.follows().then_some(service);
     crate::task_logs::collect(&state, manager, tasks, &params, more)

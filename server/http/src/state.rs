@@ -1,25 +1,33 @@
 //! The daemon's state that request handlers share.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
+pub(crate) mod execs;
+pub(crate) mod images;
+pub(crate) mod links;
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Instant;
+
+use axum::response::IntoResponse as _;
+use hyper::upgrade::OnUpgrade;
+use skep_api_types::monitoring::MetricValues;
 use skep_buildkit::BuildKit;
 use skep_config::DaemonConfig;
 use skep_engine::{Engine, host_name};
 use skep_images::pull::RegistryConfig;
 use skep_membership::Swarm;
+use skep_model::NodeId;
 use skep_monitoring::{AuditFile, Collector, History};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+use tower::ServiceExt as _;
 
 use crate::access::ExecOwners;
-use crate::access::connections::BrowserConnection;
-use crate::access::sessions::Links;
-use crate::build::agents::OfferedAgents;
-use crate::metrics::LoadCache;
-use crate::node_calls::RemoteExecs;
-use crate::services::platforms::ResolvedPlatforms;
-use crate::services::warnings::PendingImageWarnings;
+use crate::caller::Caller;
+use crate::state::execs::RemoteExecs;
+use crate::state::images::{PendingImageWarnings, ResolvedPlatforms};
+use crate::state::links::Links;
 
 /// The state shared by all request handlers.
 pub struct DaemonState {
@@ -137,5 +145,32 @@ impl DaemonState {
             ("image-upload-rate", registries.image_upload_rate.to_string()),
         ];
         attributes.map(|(name, value)| (name.to_owned(), value)).into()
+    }
+}
+
+/// The connection of a browser that `skep dashboard` passes on.
+#[derive(Debug)]
+pub struct BrowserConnection {
+    pub stream: DuplexStream,
+    /// The caller who runs `skep dashboard`. The browser still has to prove that it is theirs.
+    pub caller: Caller,
+    /// The only value of `Host` that the browser may use.
+    pub host: String,
+}
+
+/// The latest sample of each node.
+pub type NodeLoads = Arc<BTreeMap<NodeId, MetricValues>>;
+
+/// The samples that this manager has fetched, and the time at which it last asked for them.
+#[derive(Default)]
+pub(crate) struct LoadCache(pub(crate) Mutex<(NodeLoads, Option<Instant>)>);
+
+/// The connections to SSH agents that wait for their build, by key.
+#[derive(Default)]
+pub(crate) struct OfferedAgents(Mutex<BTreeMap<String, OnUpgrade>>);
+
+impl OfferedAgents {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<String, OnUpgrade>> {
+        self.0.lock().expect("no thread panics while holding the lock")
     }
 }

@@ -13,6 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, TryStreamExt as _};
 use serde::Serialize;
 use skep_api_types::progress::Progress;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -147,6 +148,17 @@ pub(super) fn progress_response(messages: mpsc::Receiver<Progress>) -> Response 
     let line = |message| serde_json::to_string(&message).map(|text| text + "\r\n");
     let body = ReceiverStream::new(messages).map(line);
     ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(body)).into_response()
+}
+
+/// How long a client may go on sending input after the output has ended.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Tells the client that the output has ended, and discards its remaining input. If the socket were
+/// closed with unread input, the client would get "connection reset" instead of the end of the output.
+pub(crate) async fn close(mut from_client: impl AsyncRead + Unpin, mut to_client: impl tokio::io::AsyncWrite + Unpin) {
+    // Ignore errors: the client may have disconnected.
+    drop(to_client.shutdown().await);
+    drop(tokio::time::timeout(LINGER_TIMEOUT, tokio::io::copy(&mut from_client, &mut tokio::io::sink())).await);
 }
 
 #[cfg(test)]

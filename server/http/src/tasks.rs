@@ -32,10 +32,13 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
     }
     let tables = state.swarm.manager().await?.read().await?;
     let services: Option<Vec<_>> = filters.is_set("service").then(|| {
-        filters.values("service").filter_map(|name| super::services::find(&tables, name).ok().map(|s| s.id)).collect()
+        filters
+            .values("service")
+            .filter_map(|name| crate::lookup::find_service(&tables, name).ok().map(|s| s.id))
+            .collect()
     });
     let nodes: Option<std::collections::BTreeSet<_>> = filters.is_set("node").then(|| {
-        filters.values("node").filter_map(|name| super::nodes::find(&tables, name).ok().map(|n| n.id)).collect()
+        filters.values("node").filter_map(|name| crate::lookup::find_node(&tables, name).ok().map(|n| n.id)).collect()
     });
     let mut candidates: Vec<_> = match (&services, &nodes) {
         (Some(services), _) => services.iter().flat_map(|&id| tables.tasks_of_service(id)).collect(),

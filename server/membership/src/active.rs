@@ -124,7 +124,7 @@ impl ActiveNode {
         autolock: Option<AutolockKeys>,
     ) -> anyhow::Result<Arc<Self>> {
         // This records the interfaces of a new node. They are saved with the list of managers.
-        state.follow_interfaces(&super::reconnection::usable_addrs());
+        state.follow_interfaces(&crate::address::usable_addrs());
         let overlay = swarm.open_overlay(&state)?;
         let tls_info = tls_info(&identity)?;
         let mut description = swarm.description(tls_info.clone());
@@ -666,7 +666,7 @@ impl ActiveNode {
     /// Saves the interfaces that have the node's addresses. A manager that has joined without an advertised
     /// address adopts the one under which the others know it, so that it notices when that changes.
     pub(super) fn record_own_address(&self) {
-        let (before, host) = (self.state(), super::reconnection::usable_addrs());
+        let (before, host) = (self.state(), crate::address::usable_addrs());
         let mut state = before.clone();
         if let Some(manager) = self.manager().filter(|_| state.advertise.starts_with(':')) {
             let is_local = |addr: &String| {
@@ -719,5 +719,19 @@ impl AutolockKeys {
 
     pub(super) const fn lock(&self) -> &KeyLock {
         &self.lock
+    }
+}
+
+/// Timeout for the old manager and agent to stop before the recovery starts new ones.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Waits until the background tasks of a stopped node have ended. They could otherwise overwrite
+/// the files of the new node. After `SHUTDOWN_TIMEOUT`, logs a warning and returns.
+pub(crate) async fn wait_for_shutdown(node: Arc<ActiveNode>) {
+    let tasks = node.tasks.clone();
+    drop(node);
+    tasks.close();
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, tasks.wait()).await.is_err() {
+        tracing::warn!("the node did not stop within {SHUTDOWN_TIMEOUT:?}: starting the recovery anyway");
     }
 }

@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
+use futures::StreamExt as _;
 use nix::ifaddrs::InterfaceAddress;
 use nix::net::if_::InterfaceFlags;
 
@@ -179,6 +180,14 @@ pub(super) fn named_addrs(wanted: impl Fn(&InterfaceAddress) -> bool) -> Vec<(St
         Some((interface.interface_name, v4.or_else(|| v6().map(IpAddr::V6))?))
     });
     addrs.collect()
+}
+
+/// Returns the addresses of the host that can replace a lost one. A host gives itself a link-local address
+/// while it waits for DHCP.
+pub(crate) fn usable_addrs() -> Vec<(String, IpAddr)> {
+    let mut all = named_addrs(|_| true);
+    all.retain(|(_, addr)| !addr.is_loopback() && !matches!(addr, IpAddr::V4(addr) if addr.is_link_local()));
+    all
 }
 
 #[cfg(test)]

@@ -32,7 +32,6 @@ use events::EventLog;
 pub use events::SwarmEvent;
 pub use init::InitRequest;
 pub use join::JoinRequest;
-use locking::LOCK_FILE;
 pub use restore::{RestoreRequest, RestoreSource, RestoreSummary};
 use skep_csi::Drivers;
 use skep_engine::Engine;
@@ -48,6 +47,8 @@ use skep_transport::BULK_PORT;
 use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL, remove_task_container};
 use state::NodeStateFile;
 use tokio::sync::{Notify, RwLock};
+
+use crate::state::LOCK_FILE;
 
 /// TCP port for control traffic.
 pub const CONTROL_PORT: u16 = 2377;
@@ -273,7 +274,7 @@ impl Swarm {
         autolock: Option<AutolockKeys>,
         recovery_addr: Option<String>,
     ) -> anyhow::Result<()> {
-        if recovery_addr.is_none() && state.follow_interfaces(&reconnection::usable_addrs()) {
+        if recovery_addr.is_none() && state.follow_interfaces(&address::usable_addrs()) {
             tracing::warn!(addr = state.advertise, "this host has a new address: the node uses it from now on");
         }
         let identity = match self.load_identity(autolock.as_ref()) {

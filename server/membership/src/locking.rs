@@ -12,10 +12,8 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::active::{ActiveNode, AutolockKeys};
+use crate::state::LOCK_FILE;
 
-/// The name of the file with the encrypted [`KeyLock`], in the directory for certificates. The file
-/// exists while the keys are encrypted.
-pub(super) const LOCK_FILE: &str = "swarm-node.lock";
 /// Interval at which the unlock key is checked even if no change was reported.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -9,8 +9,9 @@ use skep_model::{ClusterId, NodeId, NodeRole, SecretBytes};
 use skep_pki::{KeyLock, NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity};
 use skep_power_loss::{Cuts, check_power_cuts};
 
-use super::locking::{KeyFiles, LOCK_FILE};
+use super::locking::KeyFiles;
 use super::state::NodeStateFile;
+use crate::state::LOCK_FILE;
 
 /// The swarm's unlock keys, in the order of their use. An empty key turns autolock off.
 const KEYS: [&str; 4] = [

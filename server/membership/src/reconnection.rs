@@ -1,23 +1,16 @@
 //! Keeps a node in its cluster when addresses change (ADR 57).
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use futures::StreamExt as _;
 
-use super::address::{named_addrs, with_default_port};
-use super::recovery::wait_for_shutdown;
+use super::address::with_default_port;
 use super::{Inactive, Swarm, SwarmError};
+use crate::active::wait_for_shutdown;
+use crate::address::usable_addrs;
 
 /// Number of nodes that are called at the same time.
 const CALLS_MAX: usize = 64;
-
-/// Returns the addresses of the host that can replace a lost one. A host gives itself a link-local address
-/// while it waits for DHCP.
-pub(super) fn usable_addrs() -> Vec<(String, IpAddr)> {
-    let mut all = named_addrs(|_| true);
-    all.retain(|(_, addr)| !addr.is_loopback() && !matches!(addr, IpAddr::V4(addr) if addr.is_link_local()));
-    all
-}
 
 impl Swarm {
     /// Tells the nodes at `addresses` where this manager is, and lets it look for the other managers there.

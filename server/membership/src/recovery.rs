@@ -1,7 +1,6 @@
 //! Disaster recovery of a swarm from a single surviving manager.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_model::{ClusterId, NodeId, NodeRole};
@@ -11,9 +10,7 @@ use super::active::ActiveNode;
 use super::address::{advertise_addr, listen_addr, match_address_family};
 use super::state::NodeStateFile;
 use super::{Inactive, InitRequest, Swarm, SwarmError, data_path, failed};
-
-/// Timeout for the old manager and agent to stop before the recovery starts new ones.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::active::wait_for_shutdown;
 
 impl Swarm {
     /// Recovers the cluster from this manager's data after a majority of the managers was lost
@@ -116,17 +113,6 @@ impl NodeStateFile {
         }
         self.managers = vec![self.advertise.clone()];
         Ok(())
-    }
-}
-
-/// Waits until the background tasks of a stopped node have ended. They could otherwise overwrite
-/// the files of the new node. After `SHUTDOWN_TIMEOUT`, logs a warning and returns.
-pub(super) async fn wait_for_shutdown(node: Arc<ActiveNode>) {
-    let tasks = node.tasks.clone();
-    drop(node);
-    tasks.close();
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, tasks.wait()).await.is_err() {
-        tracing::warn!("the node did not stop within {SHUTDOWN_TIMEOUT:?}: starting the recovery anyway");
     }
 }
 

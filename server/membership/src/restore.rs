@@ -14,8 +14,7 @@ use skep_images::sharing::directory::DirectoryPeer;
 use skep_images::sharing::{ImagePeer, PeerPull};
 use skep_images::store::ManifestsAndConfigs;
 use skep_manager::recovery::{Recovery, RecoveryReport};
-use skep_model::backup::{Backup, Location, S3Location};
-use skep_model::managed_volume::Attempt;
+use skep_model::backup::{Attempt, Backup, Location, S3Location};
 use skep_model::work::{Place, WorkError, WorkOutput};
 use skep_model::{BackupTarget, Meta, NodeId, Object, SecretBytes, Timestamp, with_causes};
 

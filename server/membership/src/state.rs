@@ -192,6 +192,10 @@ impl NodeStateFile {
     }
 }
 
+/// The name of the file with the encrypted [`KeyLock`], in the directory for certificates. The file
+/// exists while the keys are encrypted.
+pub(crate) const LOCK_FILE: &str = "swarm-node.lock";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,9 +1,8 @@
 //! Decides how the node's copies of volumes must change to match the leader's orders.
 
-use skep_engine::LocalVolume;
 use std::collections::BTreeMap;
 
-use skep_engine::CopyInventory;
+use skep_engine::{CopyInventory, LocalVolume};
 use skep_model::managed_volume::{CopyId, CopyReport, CopyState};
 use skep_model::units::ByteSize;
 use skep_model::work::CopyOrder;

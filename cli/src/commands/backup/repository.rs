@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use skep_api_types::backup::{BackupLocation, Repository};
 use skep_model::SecretBytes;
 
-use crate::client::from_environment;
+use crate::endpoint::from_environment;
 
 const DEFAULT_REGION: &str = "us-east-1";
 

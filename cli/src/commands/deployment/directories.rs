@@ -11,7 +11,6 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use serde::Serialize;
-use skep_api_types::system::Info;
 use skep_compose::project::ComposeProject;
 use skep_dockerfile::ignore::IgnoreRules;
 

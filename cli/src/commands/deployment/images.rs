@@ -10,7 +10,7 @@ use skep_api_types::image::{Image, LocalImageUse};
 use skep_api_types::service::Service as StoredService;
 use skep_compose::project::ComposeProject;
 use skep_compose::service::{ComposeService, PullPolicy};
-use skep_image_spec::name::{familiar, is_builtin, name_with_digest};
+use skep_image_spec::name::{familiar, is_builtin, name_with_digest, with_default_tag};
 use skep_model::container::Mount;
 use skep_model::service::DependencyCondition;
 
@@ -18,7 +18,6 @@ use crate::client::Client;
 use crate::commands::image::pull_for_run;
 use crate::commands::service::{resolve_digest, with_digest};
 use crate::output::{print_line, print_warning};
-use skep_image_spec::name::with_default_tag;
 
 /// The policy for resolving an image's name to its current digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use skep_api_types::application::Application;
 
 use crate::client::{Client, escape};
-use crate::commands::releases::application_path;
 use crate::commands::volume::copies::await_deletion;
+use crate::converge::release::application_path;
 use crate::operations::print_escaped;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use skep_api_types::image::{Distribution, LocalImageUse};
 use skep_api_types::network::Network;
 use skep_api_types::payload::Payload;
+use skep_image_spec::name::with_default_tag;
 use skep_model::container::{ConfigReference, ContainerSpec, FileTarget, SecretReference, Ulimit};
 use skep_model::generic_resource::GenericResource;
 use skep_model::port::PortConfig;
@@ -27,7 +28,6 @@ use crate::converge::WaitArgs;
 use crate::credentials::DockerCliConfig;
 use crate::output::{has_warned_about, print_warning};
 use crate::pipes::full_body;
-use skep_image_spec::name::with_default_tag;
 
 #[derive(clap::Args)]
 pub(crate) struct ServiceCreateArgs {

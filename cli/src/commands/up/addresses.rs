@@ -13,8 +13,8 @@ use tokio::signal::unix::Signal;
 
 use crate::client::Client;
 use crate::commands::deployment::services;
-use crate::commands::releases::short_name;
 use crate::commands::route::{self, ROUTES_PATH};
+use crate::converge::release::short_name;
 use crate::output::{print_aligned, print_note, print_warning, socket};
 
 /// Ports of well-known programs that do not speak HTTP.

@@ -10,11 +10,10 @@ use skep_api_types::volume::{Volume, VolumeList};
 use skep_model::managed_volume::CopyState;
 
 use crate::client::{Client, escape, is_not_found};
-use crate::commands::stats::bytes;
 use crate::confirmation::confirm;
 use crate::operations::POLL_INTERVAL;
 use crate::output::{
-    CollectedErrors, Filters, FormatArg, ListArgs, ago, escape_controls, print_line, print_note, print_warning,
+    CollectedErrors, Filters, FormatArg, ListArgs, ago, bytes, escape_controls, print_line, print_note, print_warning,
 };
 
 pub(crate) const VOLUMES_PATH: &str = "/skep/v1/volumes";

@@ -27,14 +27,8 @@ use skep_host_files::root;
 use skep_model::with_causes;
 
 use crate::container::mount_setup::ensure_working_dir;
+use crate::container::targets::{DEVICES, TERMINALS};
 use crate::container::{oci, targets};
-
-/// The devices that libcontainer creates. libcontainer fails if something is mounted at their
-/// paths.
-pub(super) const DEVICES: [&str; 7] =
-    ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/ptmx"];
-/// The mount point of the container's terminals.
-pub(super) const TERMINALS: &str = "/dev/pts";
 
 /// Maps mount options to kernel flags. Columns: option that sets the flag, option that clears it, flag.
 const FLAGS: [(&str, &str, MsFlags); 11] = [

@@ -12,7 +12,6 @@ use std::{fs, io};
 use skep_host_files::root;
 
 use crate::container::config::{ContainerMount, MountSource};
-use crate::container::late_mounts::{DEVICES, TERMINALS};
 
 /// The files in `/proc` over which a container may mount other files. runc uses the same list.
 const REPLACEABLE_PROC_FILES: [&str; 11] = [
@@ -183,6 +182,14 @@ fn check_path(named: &str, target: &Path) -> Result<(), String> {
     }
     Err(format!("{named:?} cannot be mounted because it is inside /proc: choose another target"))
 }
+
+/// The devices that libcontainer creates. libcontainer fails if something is mounted at their
+/// paths.
+pub(crate) const DEVICES: [&str; 7] =
+    ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty", "/dev/ptmx"];
+
+/// The mount point of the container's terminals.
+pub(crate) const TERMINALS: &str = "/dev/pts";
 
 #[cfg(test)]
 mod tests {

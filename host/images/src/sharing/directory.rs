@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
-use super::partial::read_piece;
 use super::{ImagePeer, LayerPiece, PieceSet, SharedLayer, VerifiedDocuments};
 use crate::digest::Digest;
+use crate::partial::read_piece;
 use crate::store::{ImageStore, ManifestsAndConfigs};
 
 /// Links the archives of an image's layers into `dir`. Returns the image's documents and the names

@@ -9,9 +9,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
-use super::partial::{PartialLayer, is_intact};
-use super::pieces::{PieceRequest, PieceScheduler, RequestOutcome};
 use super::{ImagePeer, LayerPiece};
+use crate::partial::{PartialLayer, is_intact};
+use crate::pieces::{PieceRequest, PieceScheduler, RequestOutcome};
 
 /// A request for a piece fails after this time.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);

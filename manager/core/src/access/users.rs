@@ -1,12 +1,11 @@
 //! Manages users and temporary join tokens.
 
-use skep_model::Object;
 use std::collections::BTreeSet;
 
 use skep_model::cluster::TemporaryToken;
 use skep_model::name::check_object_name;
 use skep_model::user::{Role, TokenDigest, UserSpec};
-use skep_model::{Cluster, Extensible, Meta, ObjectKey, Timestamp, User, UserId};
+use skep_model::{Cluster, Extensible, Meta, Object, ObjectKey, Timestamp, User, UserId};
 use skep_tables::{Tables, Transaction};
 
 use crate::draft::Draft;

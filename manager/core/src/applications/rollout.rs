@@ -2,7 +2,6 @@
 //! rollout times out, the application returns to its last good release. It also does so if a service
 //! keeps crashing during the probation that follows.
 
-use crate::confinement;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,15 +14,13 @@ use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::deployment::return_to;
-use super::probation;
-use super::removal;
+use super::{probation, removal};
 use crate::draft::Draft;
 use crate::orchestrator::readiness::{self, Readiness, ServiceProgress};
 use crate::outcome::ControlError;
-use crate::releases::release;
-use crate::releases::services_of;
+use crate::releases::{release, services_of};
 use crate::wakeup::NextWakeup;
-use crate::{alert_events, problems, routes};
+use crate::{alert_events, confinement, problems, routes};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);

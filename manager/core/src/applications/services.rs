@@ -6,7 +6,9 @@ use std::sync::Arc;
 use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::container::MountKind;
 use skep_model::port::PortConfig;
-use skep_model::{CsiVolumeId, NetworkId, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState};
+use skep_model::{
+    Application, CsiVolumeId, NetworkId, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState,
+};
 use skep_tables::Tables;
 
 use crate::draft::Draft;
@@ -15,7 +17,6 @@ use crate::objects::{csi_volume, network, service};
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::ownership::check_no_collision;
 use crate::releases::services_of;
-use skep_model::Application;
 
 /// Whether services move to a new version or to an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,5 @@
 //! Deploys applications in a cluster with simulated workers. The tests control the time.
 
-use skep_model::Timestamp;
-use skep_model::resources::Platform;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,13 +8,13 @@ use skep_model::application::{Origin, ReleaseState};
 use skep_model::container::{FileTarget, SecretReference};
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::port::PortConfig;
-use skep_model::resources::Resources;
+use skep_model::resources::{Platform, Resources};
 use skep_model::schedule::Schedule;
 use skep_model::service::{Dependency, DependencyCondition, FailureAction, UpdateConfig, UpdateOrder};
 use skep_model::task::{NetworkAttachmentConfig, RestartCondition, RestartPolicy};
 use skep_model::units::{ByteSize, Nanos};
 use skep_model::{
-    NetworkSpec, SecretBytes, SecretId, SecretSpec, ServiceMode, ServiceSpec, Task, TaskState, TaskStatus,
+    NetworkSpec, SecretBytes, SecretId, SecretSpec, ServiceMode, ServiceSpec, Task, TaskState, TaskStatus, Timestamp,
 };
 use skep_tables::{Action, Key};
 

@@ -58,8 +58,7 @@ static SWARM: LazyLock<Tables> = LazyLock::new(|| {
     ];
     for (number, command) in (3..).zip(commands) {
         let (transaction, _) =
-            change(&tables, &Quorum::default(), request(number), Principal::Root, command, NOW)
-                .unwrap();
+            change(&tables, &Quorum::default(), request(number), Principal::Root, command, NOW).unwrap();
         tables.apply_for_test(tables.index + 1, transaction).unwrap();
     }
     tables
@@ -137,8 +136,7 @@ fn services_in_the_corpus_reach_the_orchestrator() {
         assert!(
             check(&command),
             "{:?}",
-            change(&SWARM, &Quorum::default(), request(100), Principal::Root, command.clone(), NOW)
-                .err()
+            change(&SWARM, &Quorum::default(), request(100), Principal::Root, command.clone(), NOW).err()
         );
     }
 }

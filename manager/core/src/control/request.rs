@@ -1,13 +1,12 @@
 //! Finds out whether a command was executed although its reply was lost.
 
-use crate::objects::service;
 use skep_model::{NodeRole, ObjectKey, ServiceId};
 use skep_tables::Tables;
 
 use super::{Command, ServiceChange};
 use crate::access::AccessCommand;
 use crate::alerts::AlertCommand;
-use crate::objects::network;
+use crate::objects::{network, service};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 
 /// The id of a client's request. It stays the same when the request's command is sent again.

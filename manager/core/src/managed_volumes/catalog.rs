@@ -1,6 +1,5 @@
 //! The records of all managed volumes, brought up to date with the nodes' reports and the tasks.
 
-use crate::ownership::foreign_volume_owner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use skep_model::{
 use skep_tables::{Key, Tables, Transaction};
 
 use super::mounts::{named_mounts, names_in_spec};
+use crate::ownership::foreign_volume_owner;
 
 /// Returns the stored record of a volume.
 pub(super) fn stored<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<ManagedVolume>> {

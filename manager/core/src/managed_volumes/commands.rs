@@ -187,7 +187,9 @@ fn cancel(mut draft: Draft<'_>, batch: OperationId) -> Result<Transaction, Contr
     if operations.is_empty() {
         return Err(ControlError::new(ControlErrorKind::Conflict, "it is too late to cancel the operation"));
     }
-    operations.into_iter().try_for_each(|operation| end(&mut draft, operation, Err("a user has cancelled it".into())))?;
+    operations
+        .into_iter()
+        .try_for_each(|operation| end(&mut draft, operation, Err("a user has cancelled it".into())))?;
     Ok(draft.transaction())
 }
 

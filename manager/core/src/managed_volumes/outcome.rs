@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_model::backup::Backup;
+use skep_model::backup::{Attempt, Backup};
 use skep_model::id::is_container_id;
-use skep_model::managed_volume::{Attempt, CopyState, VolumeUser};
+use skep_model::managed_volume::{CopyState, VolumeUser};
 use skep_model::operation::{Part, Phase, Request};
 use skep_model::task::Slot;
 use skep_model::work::{WorkOutput, WorkResult};

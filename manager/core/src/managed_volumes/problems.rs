@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use skep_model::backup::Attempt;
 use skep_model::cluster::{LostVolume, describe_volume};
-use skep_model::managed_volume::{Attempt, CopyState, VolumeCopy};
+use skep_model::managed_volume::{CopyState, VolumeCopy};
 use skep_model::node::Evacuation;
 use skep_model::operation::{Phase, Request};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};

@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_model::managed_volume::{Attempt, CopyState, VolumeCopy};
+use skep_model::backup::Attempt;
+use skep_model::managed_volume::{CopyState, VolumeCopy};
 use skep_model::operation::{Phase, Request};
 use skep_model::volume_policy::{BackupPolicy, LEASE_PERIOD, Retention};
 use skep_model::{BackupTarget, ManagedVolume, NodeState, ObjectKey, Operation, OperationId, Timestamp};

@@ -1,15 +1,14 @@
 //! Creates, updates and removes cluster volumes. The manager's server calls their storage drivers.
 
-use crate::ownership::set_label;
-use skep_model::Owner;
 use std::sync::Arc;
 
 use skep_model::csi_volume::CsiVolumeSpecError;
 use skep_model::id::CsiVolumeId;
-use skep_model::{CsiVolume, CsiVolumeSpec, Meta, NodeId, NodeState, ObjectKey};
+use skep_model::{CsiVolume, CsiVolumeSpec, Meta, NodeId, NodeState, ObjectKey, Owner};
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::ownership::set_label;
 
 impl From<CsiVolumeSpecError> for ControlError {
     fn from(error: CsiVolumeSpecError) -> Self {

@@ -1,17 +1,16 @@
 //! Creates and removes networks, and resolves the networks in service specs.
 
-use crate::ownership::set_label;
-use skep_model::Owner;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::network::NetworkSpecError;
 use skep_model::task::NetworkAttachmentConfig;
-use skep_model::{Cluster, Meta, Network, NetworkId, NetworkSpec, ObjectKey, ServiceSpec, Subnet};
+use skep_model::{Cluster, Meta, Network, NetworkId, NetworkSpec, ObjectKey, Owner, ServiceSpec, Subnet};
 use skep_tables::{Tables, Transaction};
 
 use crate::allocator::{self, networks_of_service};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::ownership::set_label;
 
 /// Networks that exist on every node. Services can use them by name.
 pub const PREDEFINED: [&str; 3] = ["bridge", "host", "none"];

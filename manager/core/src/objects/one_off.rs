@@ -1,11 +1,10 @@
 //! Creates the temporary jobs of one-off containers, and renews their leases.
 
-use skep_model::owner::Author;
 use std::sync::Arc;
 
 use skep_model::container::HealthConfig;
 use skep_model::one_off::{OneOff, OneOffSpec};
-use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::owner::{Author, NAMESPACE_LABEL};
 use skep_model::service::{Endpoint, EndpointMode, EndpointSpec};
 use skep_model::task::{ADDRESS_OPTION, RestartCondition, RestartPolicy, Slot};
 use skep_model::units::{ByteSize, NanoCpus};

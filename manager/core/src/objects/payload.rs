@@ -1,16 +1,15 @@
 //! Creates, updates and removes secrets and configs.
 
-use crate::ownership::set_label;
-use skep_model::Owner;
 use skep_model::secret::PayloadError;
 use skep_model::service::UpdateState;
 use skep_model::{
-    Config, ConfigId, ConfigSpec, Meta, ObjectKey, Release, Secret, SecretId, SecretSpec, Service, ServiceSpec,
+    Config, ConfigId, ConfigSpec, Meta, ObjectKey, Owner, Release, Secret, SecretId, SecretSpec, Service, ServiceSpec,
     TaskSpec,
 };
 use skep_tables::{Tables, Transaction};
 
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::ownership::set_label;
 use crate::releases::protected_releases;
 
 impl From<PayloadError> for ControlError {

@@ -1,17 +1,15 @@
 //! Creates, updates and removes services.
 
-use crate::{confinement, ownership};
-use skep_model::Owner;
-use skep_model::owner::{Author, NAMESPACE_LABEL, requested_application};
 use std::sync::Arc;
 
 use skep_model::container::{MountKind, Privileges};
 use skep_model::managed_volume::VolumeUser;
+use skep_model::owner::{Author, NAMESPACE_LABEL, requested_application};
 use skep_model::service::{Endpoint, UpdateState};
 use skep_model::spec_error::ServiceSpecError;
 use skep_model::task::Slot;
 use skep_model::{
-    Extensible, Node, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, Timestamp,
+    Extensible, Node, Owner, SecretBytes, Service, ServiceId, ServiceMode, ServiceSpec, TaskState, Timestamp,
 };
 use skep_tables::{Tables, Transaction};
 
@@ -22,7 +20,7 @@ use crate::managed_volumes::{Catalog, mounts};
 use crate::orchestrator::{roll_back, start_rollback, start_update};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::references::{check_references, check_rollback};
-use crate::routes;
+use crate::{confinement, ownership, routes};
 
 /// Length of a generated service name: the first characters of the service's id.
 const GENERATED_NAME_LEN: usize = 12;

@@ -5,10 +5,8 @@ use std::collections::BTreeSet;
 
 use skep_model::proxy::ATTACHMENT_NAME;
 use skep_model::task::{TaskAddress, TaskStatus};
-use skep_model::{AttachmentId, Meta, NetworkAttachment, NodeId, ObjectKey, Task, TaskState};
-use skep_model::{Network, Owner};
-use skep_tables::Tables;
-use skep_tables::Transaction;
+use skep_model::{AttachmentId, Meta, Network, NetworkAttachment, NodeId, ObjectKey, Owner, Task, TaskState};
+use skep_tables::{Tables, Transaction};
 
 use super::{ClusterSnapshot, TaskChange, TaskIdGenerator};
 use crate::allocator::{self, AddressAllocator};
@@ -135,10 +133,8 @@ impl NetworkRank {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::{AttachmentId, Meta, NetworkAttachment, NetworkId, NodeId};
+    use skep_model::{Application, AttachmentId, Meta, Network, NetworkAttachment, NetworkId, NetworkSpec, NodeId};
     use skep_tables::Action;
-
-    use skep_model::{Application, Network, NetworkSpec};
 
     use super::NetworkRank;
     use crate::orchestrator::tests::{World, replicated};

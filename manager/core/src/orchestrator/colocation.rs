@@ -7,12 +7,11 @@
 //! The worker stops a guest whose network namespace has lost its provider. The slot then gets a new
 //! task, as after any other stop.
 
-use skep_model::Owner;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::managed_volume::CopyState;
 use skep_model::task::Slot;
-use skep_model::{NodeId, Service, Task, TaskState};
+use skep_model::{NodeId, Owner, Service, Task, TaskState};
 use skep_tables::Key;
 
 use super::ClusterSnapshot;

@@ -1,11 +1,11 @@
 //! Plans the tasks of one service: which slots it should have, and which tasks are created, stopped
 //! or deleted.
 
-use skep_model::owner::Author;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::constraint::Constraint;
+use skep_model::owner::Author;
 use skep_model::task::{Slot, TaskStatus};
 use skep_model::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 

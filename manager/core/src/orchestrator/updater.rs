@@ -4,10 +4,6 @@
 //! The progress of an update is derived from the tasks themselves. A new leader can therefore
 //! continue it.
 
-use crate::confinement;
-use crate::outcome::ControlError;
-use skep_model::ServiceSpec;
-use skep_tables::Transaction;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +12,17 @@ use skep_model::container::MountKind;
 use skep_model::resources::Resources;
 use skep_model::service::{FailureAction, UpdateConfig, UpdateObstacle, UpdateOrder, UpdateState, UpdateStatus};
 use skep_model::task::{RestartCondition, Slot};
-use skep_model::{Service, Task, TaskState, Timestamp};
+use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
+use skep_tables::Transaction;
 
 use super::readiness::has_health_check;
 use super::restart::{assign_global_task, may_restart};
 use super::room::Room;
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
+use crate::confinement;
 use crate::managed_volumes::mounts::uses_local_volumes;
+use crate::outcome::ControlError;
 use crate::references::check_rollback;
 
 /// The progress of an update.

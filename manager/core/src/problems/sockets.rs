@@ -3,13 +3,12 @@
 //! The socket of a node only lists that node's containers. A Compose file with such a tool therefore
 //! works on one host, and loses services as soon as they run on others.
 
-use skep_model::Owner;
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use skep_model::constraint::Constraint;
 use skep_model::container::{Mount, MountKind};
-use skep_model::{NodeId, NodeRole, ServiceMode, ServiceSpec};
+use skep_model::{NodeId, NodeRole, Owner, ServiceMode, ServiceSpec};
 use skep_tables::Tables;
 
 /// The file names of the sockets that serve the Engine API without a token.

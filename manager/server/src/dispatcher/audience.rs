@@ -2,53 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use skep_manager_core::{allocator, managed_volumes, routes};
 use skep_model::overlay::NetworkObjectKey;
 use skep_model::scaling::ZONE_LABEL;
-use skep_model::{NetworkId, Node, NodeId, NodeRole, Object, Service, Task, TaskId};
+use skep_model::{NetworkId, Node, NodeId, Object, Service, Task, TaskId};
 use skep_raft_store::{Change, Key, Tables};
-use skep_rpc::grpc::Managers;
 
-use super::heartbeat_period;
-use super::inboxes::Pending;
-use super::network_objects::{NetworkObjectChanges, is_mesh_in_use, keeps_containers, members, network_object, peer};
-
-/// Up to this number of nodes, each knows all others. Their tunnels are then open before tasks need them.
-const FULL_MESH_NODES_MAX: usize = 64;
-
-/// A state of the store, with the facts that all sessions need.
-pub(super) struct Announcement {
-    pub(super) tables: Arc<Tables>,
-    pub(super) heartbeat_period: Duration,
-    pub(super) managers: Managers,
-    /// The nodes that every node has as peers, or `None` for all nodes. Containers must be kept away from the
-    /// control port of managers, and from the VXLAN port of the members of unencrypted networks.
-    pub(super) common_peers: Option<BTreeSet<NodeId>>,
-}
+use super::network_objects::{NetworkObjectChanges, keeps_containers, network_object, peer};
+use crate::dispatcher::announcement::{Announcement, is_mesh_in_use, members};
 
 impl Announcement {
-    pub(super) fn new(tables: Arc<Tables>) -> Self {
-        let managers = || tables.nodes.find(Key::Manager);
-        let unencrypted = || tables.networks.find(Key::Unencrypted);
-        let is_full_mesh = tables.nodes.len() <= FULL_MESH_NODES_MAX
-            || (is_mesh_in_use(&tables) && unencrypted().any(|it| it.spec.ingress));
-        let exposed = managers().map(|node| node.id).chain(unencrypted().flat_map(|it| members(&tables, it.id)));
-        Self {
-            heartbeat_period: heartbeat_period(&tables),
-            managers: Managers {
-                addrs: managers().filter_map(|node| node.raft.as_ref()).map(|raft| raft.addr.clone()).collect(),
-                ids: managers()
-                    .filter(|node| node.role() == NodeRole::Manager)
-                    .map(|node| node.id.to_bytes().to_vec())
-                    .collect(),
-            },
-            common_peers: (!is_full_mesh).then(|| exposed.collect()),
-            tables: tables.clone(),
-        }
-    }
-
     /// Returns the announcement of a later state, and the nodes for which it changes something.
     pub(super) fn next(&self, tables: Arc<Tables>) -> (Self, Audience) {
         let (next, mut audience) = (Self::new(tables), Audience::default());
@@ -251,4 +215,11 @@ fn for_tasks(node: &Node) -> (bool, Option<&String>, &String, &skep_model::resou
         &description.platform,
         &description.exited_tasks,
     )
+}
+
+/// The changes that a session has not handled yet.
+#[derive(Debug, Default)]
+pub(crate) struct Pending {
+    pub(crate) assignments: bool,
+    pub(crate) objects: NetworkObjectChanges,
 }

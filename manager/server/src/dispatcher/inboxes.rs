@@ -13,8 +13,10 @@ use skep_raft_store::Store;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::audience::{Announcement, Audience};
+use super::audience::Audience;
 use super::network_objects::NetworkObjectChanges;
+use crate::dispatcher::announcement::Announcement;
+use crate::dispatcher::audience::Pending;
 
 /// Maximum time to delay stopping a task while other nodes still route connections to it.
 const STOP_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -23,13 +25,6 @@ const LAG_MAX: Duration = Duration::from_secs(5);
 /// Pause after a change, for each session that it has woken. The next changes are combined in the
 /// meantime, so the leader sends at most 10,000 updates per second.
 const PAUSE_PER_SESSION: Duration = Duration::from_micros(100);
-
-/// The changes that a session has not handled yet.
-#[derive(Debug, Default)]
-pub(super) struct Pending {
-    pub(super) assignments: bool,
-    pub(super) objects: NetworkObjectChanges,
-}
 
 struct Inbox {
     session: u64,

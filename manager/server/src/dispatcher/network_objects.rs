@@ -25,8 +25,8 @@ use skep_model::{
 use skep_raft_store::{Key, Tables};
 use skep_rpc::grpc;
 
-use super::audience::Announcement;
 use super::proxy_objects;
+use crate::dispatcher::announcement::{Announcement, is_mesh_in_use};
 
 /// Length of the short form of a container id.
 const SHORT_ID_LEN: usize = 12;
@@ -300,18 +300,6 @@ fn near_task(tables: &Tables, id: TaskId, node: NodeId) -> Option<NetworkObject>
     let preferred = tables.services.get(task.service_id)?.spec.prefer?;
     let locality = preferred.between(tables.nodes.get(node)?, tables.nodes.get(task.node_id?)?)?;
     Some(NetworkObject::NearTask(id, locality))
-}
-
-/// Returns whether a service publishes a port through the routing mesh. All nodes are then in the ingress
-/// network.
-pub(super) fn is_mesh_in_use(tables: &Tables) -> bool {
-    tables.services.has(Key::Ingress)
-}
-
-/// Returns the node of each task and container in a network.
-pub(super) fn members(tables: &Tables, network: NetworkId) -> impl Iterator<Item = NodeId> {
-    let tasks = tables.tasks.in_network(network).filter_map(|(_, task)| task.node_id);
-    tasks.chain(tables.attachments.in_network(network).map(|(_, attachment)| attachment.node))
 }
 
 pub(super) fn network_object(network: &Network) -> OverlayNetwork {

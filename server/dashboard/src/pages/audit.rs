@@ -8,7 +8,7 @@ use skep_api_types::team::{AuditEntry, AuditLog};
 use super::Frame;
 use super::parts::{BAD, Badge, GOOD, Time};
 use crate::api::read;
-use crate::guard::Visitor;
+use crate::visitor::Visitor;
 
 #[derive(Template)]
 #[template(path = "audit.html")]

@@ -12,22 +12,14 @@ use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 use tower::ServiceExt as _;
 
-use super::peer::{Caller, Peer, revocation};
+use super::peer::{Peer, revocation};
+use crate::caller::Caller;
 use crate::query::Query;
+use crate::state::BrowserConnection;
 use crate::{ApiError, DaemonState, State};
 
 pub(super) const ROUTE: &str = "/skep/v1/connection";
 const BUFFER_LEN: usize = 64 << 10;
-
-/// The connection of a browser that `skep dashboard` passes on.
-#[derive(Debug)]
-pub struct BrowserConnection {
-    pub stream: DuplexStream,
-    /// The caller who runs `skep dashboard`. The browser still has to prove that it is theirs.
-    pub caller: Caller,
-    /// The only value of `Host` that the browser may use.
-    pub host: String,
-}
 
 #[derive(Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

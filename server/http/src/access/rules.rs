@@ -3,31 +3,25 @@
 #[cfg(test)]
 mod tests;
 
-use skep_manager_core::access;
-use skep_manager_core::control::Command;
-use skep_model::Owner;
-use skep_model::user::Principal;
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::http::Method;
 use serde::Deserialize;
 use skep_api_types::exec::ExecConfig;
 use skep_builder::{BuildRights, ConfinedClient, RootRights};
-use skep_model::user::{Role, UserSpec};
-use skep_model::{User, UserId};
+use skep_manager_core::access;
+use skep_manager_core::control::Command;
+use skep_model::user::{Principal, Role, UserSpec};
+use skep_model::{Owner, User};
 use skep_raft_store::Tables;
 
 use super::Call;
-use super::peer::{Caller, Identity};
 use super::redaction::{LimitedClient, Redaction};
+use crate::caller::{Caller, Identity};
 use crate::filters::Filters;
 use crate::json::parse;
 use crate::query::{Query, is_on};
 use crate::{ApiError, State};
-
-/// Maximum number of execs whose user this manager remembers. It forgets the oldest first.
-const EXECS_MAX: usize = 16_384;
 
 /// The filters for containers that do not test a hidden field.
 const CONTAINER_FILTERS: [&str; 7] = ["health", "id", "is-task", "label", "name", "network", "status"];
@@ -302,24 +296,5 @@ impl ImageRights {
                 may_read: Arc::new(move |reference| may_use_image(&tables, &user, reference)),
             }),
         }
-    }
-}
-
-/// The execs that deployers have created through this manager, oldest first.
-#[derive(Default)]
-pub(crate) struct ExecOwners(Mutex<VecDeque<(String, UserId)>>);
-
-impl ExecOwners {
-    pub(super) fn add(&self, id: String, user: UserId) {
-        let mut execs = self.0.lock().expect("no thread panics while holding the lock");
-        if execs.len() == EXECS_MAX {
-            execs.pop_front();
-        }
-        execs.push_back((id, user));
-    }
-
-    fn has(&self, id: &str, user: UserId) -> bool {
-        let execs = self.0.lock().expect("no thread panics while holding the lock");
-        execs.iter().rev().any(|(known, owner)| known == id && *owner == user)
     }
 }

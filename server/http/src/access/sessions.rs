@@ -3,8 +3,6 @@
 //! Neither is in the store, so both work while the cluster has no quorum. The manager that has created a
 //! link remembers it. A session is a cookie that each manager can check with a key of the cluster.
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::Json;
@@ -15,14 +13,15 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use futures::StreamExt as _;
 use ring::hmac;
-use serde::{Deserialize, Serialize};
 use skep_api_types::team::{Credential, LinkRequest};
+use skep_model::NodeId;
 use skep_model::user::Principal;
-use skep_model::{NodeId, Timestamp};
 use skep_raft_store::Tables;
 
-use super::peer::{Caller, Identity, Source, active_user, now};
+use super::peer::active_user;
+use crate::caller::{Caller, Identity, Source, now};
 use crate::json::{JsonBody, parse};
+use crate::state::links::Session;
 use crate::{ApiError, DaemonState, State, node_calls};
 
 const LINK_LIFETIME: Duration = Duration::from_secs(5 * 60);
@@ -31,16 +30,6 @@ pub const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// Maximum number of unused links. Further requests are refused until some have expired.
 const LINKS_MAX: usize = 1000;
 const HOST_LEN_MAX: usize = 260;
-
-/// The right to use the dashboard under one host name, as one caller.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Session {
-    principal: Principal,
-    /// The account on a host from which root has asked for the link.
-    account: String,
-    host: String,
-    expires: Timestamp,
-}
 
 impl Session {
     #[must_use]
@@ -105,22 +94,6 @@ impl Session {
 fn key(tables: &Tables) -> Option<hmac::Key> {
     let root = hmac::Key::new(hmac::HMAC_SHA256, tables.cluster()?.root_ca.key_pem.expose());
     Some(hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&root, b"skep dashboard session").as_ref()))
-}
-
-/// The links that this manager has created, by their secrets, each with its end.
-#[derive(Default)]
-pub(crate) struct Links(Mutex<BTreeMap<String, (Session, Timestamp)>>);
-
-impl Links {
-    fn unexpired(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, (Session, Timestamp)>> {
-        let mut links = self.0.lock().expect("no thread panics while holding the lock");
-        links.retain(|_, (_, end)| *end > now());
-        links
-    }
-
-    fn take(&self, secret: &str) -> Option<Session> {
-        self.unexpired().remove(secret).map(|(session, _)| session)
-    }
 }
 
 pub(crate) async fn create_link(state: State, caller: Caller, body: JsonBody) -> Result<Json<Credential>, ApiError> {

@@ -10,7 +10,8 @@ use skep_model::user::TokenDigest;
 use skep_model::{NodeRole, SecretBytes};
 use skep_pki::{CaDigest, JoinToken};
 
-use super::peer::{TOKEN_PREFIX, now};
+use super::peer::TOKEN_PREFIX;
+use crate::caller::now;
 use crate::json::{JsonBody, parse};
 use crate::{ApiError, Caller, State};
 

@@ -1,6 +1,5 @@
 //! Endpoints for what applications may do: their trust and their grants.
 
-use skep_model::user::Principal;
 use std::collections::BTreeSet;
 
 use axum::Json;
@@ -13,8 +12,7 @@ use skep_manager_core::ownership::deployers;
 use skep_model::Application;
 use skep_model::owner::{PortGrant, Trust};
 use skep_model::route::Route;
-use skep_model::user::Role;
-use skep_raft_store::Tables;
+use skep_model::user::{Principal, Role};
 
 use crate::json::{JsonBody, parse};
 use crate::{ApiError, Caller, State};
@@ -68,20 +66,4 @@ fn domain(text: &str) -> Result<String, ApiError> {
     skep_model::route::check_host(&route.host)
         .map_err(|reason| ApiError::bad_request(format!("invalid domain {text:?}: {reason}")))?;
     Ok(route.host)
-}
-
-/// Returns a warning for each application that a change has made trusted.
-pub(crate) fn trust_warnings(before: &Tables, after: &Tables) -> Vec<String> {
-    let was_trusted =
-        |new: &Application| before.applications.get(new.id).is_some_and(|old| old.trust == Trust::Trusted);
-    let trusted = after.applications.iter().filter(|new| new.trust == Trust::Trusted && !was_trusted(new));
-    let warning = |application: &Application| {
-        let reason = reason_for_trust(after, application).map(|reason| format!(", because {reason}"));
-        format!(
-            "application {} becomes trusted{}: only admins can change it",
-            application.name,
-            reason.unwrap_or_default()
-        )
-    };
-    trusted.map(|application| warning(application)).collect()
 }

@@ -1,8 +1,6 @@
 //! Forwards the requests of build steps to an SSH agent of the client.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -17,21 +15,14 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::json::parse;
+use crate::state::OfferedAgents;
 use crate::{ApiError, State};
 
 /// Time after which a connection is closed if no build has taken it.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_LEN_MAX: usize = 4096;
 
-/// The connections to SSH agents that wait for their build, by key.
-#[derive(Default)]
-pub(crate) struct OfferedAgents(Mutex<BTreeMap<String, OnUpgrade>>);
-
 impl OfferedAgents {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, OnUpgrade>> {
-        self.0.lock().expect("no thread panics while holding the lock")
-    }
-
     /// Hands a connection to a build.
     pub(super) fn take(&self, key: &str) -> Result<ClientAgent, ApiError> {
         let missing = || ApiError::bad_request(format!("no SSH agent was offered with the key {key:?}"));

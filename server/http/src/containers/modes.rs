@@ -8,7 +8,7 @@ use skep_api_types::container::{CreateRequest, EndpointSettings};
 use skep_engine::{DEFAULT_NETWORK, NamespaceMode, NetworkMode, SharedMemoryMode};
 
 use crate::networks::endpoints::{endpoint_spec, find_attachable, mac_address, reject_aliases};
-use crate::networks::predefined_name;
+use crate::predefined_networks::predefined_name;
 use crate::{ApiError, State};
 
 /// The namespace modes in a request.

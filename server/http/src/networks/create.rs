@@ -1,6 +1,5 @@
 //! Creation of networks.
 
-use skep_model::owner::requested_application;
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
@@ -12,6 +11,7 @@ use skep_engine::{Ipv6Subnet, LocalNetworkSpec};
 use skep_manager_core::control::Command;
 use skep_model::container::Driver;
 use skep_model::network::Ipam;
+use skep_model::owner::requested_application;
 use skep_model::{NetworkSpec, Subnet, SubnetV6};
 
 use crate::json::{JsonBody, parse};
@@ -193,7 +193,7 @@ pub(crate) async fn create(
     if body.name.is_empty() {
         return Err(ApiError::bad_request("the network's name is missing: set Name"));
     }
-    if super::predefined_name(&body.name).is_some() {
+    if crate::predefined_networks::predefined_name(&body.name).is_some() {
         return Err(ApiError::forbidden(format!(
             "operation is not permitted on predefined {} network: choose another name",
             body.name

@@ -27,7 +27,7 @@ pub(crate) async fn diagnose(state: State, Query(query): Query<DiagnoseQuery>) -
         return Ok(Json(found));
     }
     let tables = state.swarm.manager().await?.read().await?;
-    if let Ok(service) = crate::services::find(&tables, &query.name) {
+    if let Ok(service) = crate::lookup::find_service(&tables, &query.name) {
         found.extend(
             service_findings(&tables, service).into_iter().map(|(subject, problem)| finding(&subject, problem)),
         );

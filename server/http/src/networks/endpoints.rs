@@ -170,7 +170,7 @@ pub(crate) async fn find_attachable(state: &State, name: &str) -> Result<Attacha
 
 pub(crate) async fn connect(state: State, Path(name): Path<String>, body: JsonBody) -> Result<(), ApiError> {
     let body: ConnectRequest = parse(&body)?;
-    if super::predefined_name(&name).is_some() {
+    if crate::predefined_networks::predefined_name(&name).is_some() {
         reject_aliases(&body.endpoint_config)?;
     }
     let network = find_attachable(&state, &name).await?;

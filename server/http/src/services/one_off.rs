@@ -18,8 +18,9 @@ use skep_raft_store::Tables;
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 
-use super::{created, find};
+use super::created;
 use crate::json::{JsonBody, parse};
+use crate::lookup::find_service;
 use crate::stream::json_line;
 use crate::{ApiError, Caller, State};
 
@@ -31,7 +32,7 @@ pub(crate) async fn create(
     body: JsonBody,
 ) -> Result<Response, ApiError> {
     let manager = state.swarm.manager().await?;
-    let service = find(&*manager.read().await?, &id)?.id;
+    let service = find_service(&*manager.read().await?, &id)?.id;
     let id =
         created(manager.execute(caller.principal(), Command::CreateOneOff { service, spec: parse(&body)? }).await?);
     let (status, changes) = watch::channel(OneOffStatus { id: id.clone(), ..OneOffStatus::default() });

@@ -1,7 +1,6 @@
 //! Keeps services away from nodes whose processor cannot run their image.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use skep_images::credentials::Credentials;
 use skep_model::ServiceSpec;
@@ -10,28 +9,8 @@ use skep_raft_store::Tables;
 
 use crate::DaemonState;
 
-/// Maximum number of images whose platforms are remembered. At this limit, one of them is dropped.
-const IMAGES_MAX: usize = 1024;
 /// The architectures of images that also run on the 64-bit processors of the same family.
 const COMPATIBLE: [(&str, &str); 2] = [("386", "amd64"), ("arm", "arm64")];
-
-/// The platforms of the images that clients have resolved in a registry, by their digests.
-#[derive(Default)]
-pub(crate) struct ResolvedPlatforms(Mutex<BTreeMap<String, Vec<skep_images::Platform>>>);
-
-impl ResolvedPlatforms {
-    pub(crate) fn add(&self, digest: &str, platforms: &[skep_images::Platform]) {
-        let mut known = self.0.lock().expect("no thread panics while holding the lock");
-        if known.len() >= IMAGES_MAX {
-            known.pop_first();
-        }
-        known.insert(digest.to_owned(), platforms.to_vec());
-    }
-
-    fn get(&self, digest: &str) -> Option<Vec<skep_images::Platform>> {
-        self.0.lock().expect("no thread panics while holding the lock").get(digest).cloned()
-    }
-}
 
 /// Returns the platforms of an image with a digest, unless only its registry knows them.
 async fn of_image(state: &DaemonState, image: &str) -> Option<Vec<Platform>> {

@@ -8,19 +8,19 @@ use skep_model::schedule::{JobRun, RunState};
 use skep_model::{Service, TaskState};
 use skep_raft_store::Tables;
 
-use super::find;
+use crate::lookup::find_service;
 use crate::{ApiError, Caller, State};
 
 pub(crate) async fn stop(state: State, caller: Caller, Path(id): Path<String>) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
-    let id = find(&*manager.read().await?, &id)?.id;
+    let id = find_service(&*manager.read().await?, &id)?.id;
     manager.execute(caller.principal(), Command::StopService { id }).await?;
     Ok(())
 }
 
 pub(crate) async fn start(state: State, caller: Caller, Path(id): Path<String>) -> Result<(), ApiError> {
     let manager = state.swarm.manager().await?;
-    let service = find(&*manager.read().await?, &id)?.clone();
+    let service = find_service(&*manager.read().await?, &id)?.clone();
     manager
         .execute(caller.principal(), Command::StartService { id: service.id, version: service.meta.version })
         .await?;
@@ -34,7 +34,7 @@ pub(crate) async fn trigger(
     Path(id): Path<String>,
 ) -> Result<Json<api::JobRun>, ApiError> {
     let manager = state.swarm.manager().await?;
-    let service = find(&*manager.read().await?, &id)?.clone();
+    let service = find_service(&*manager.read().await?, &id)?.clone();
     let number = service.job_status.map_or(0, |job| job.iteration) + 1;
     manager.execute(caller.principal(), Command::TriggerJob { id: service.id, number }).await?;
     Ok(Json(api::JobRun { number, ..api::JobRun::default() }))
@@ -43,7 +43,7 @@ pub(crate) async fn trigger(
 /// Lists the latest runs of a scheduled job, oldest first.
 pub(crate) async fn runs(state: State, Path(id): Path<String>) -> Result<Json<Vec<api::JobRun>>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    let service = find(&tables, &id)?;
+    let service = find_service(&tables, &id)?;
     if service.spec.schedule.is_none() {
         let name = &service.spec.name;
         return Err(ApiError::bad_request(format!("service {name} has no schedule: see 'skep service ps {name}'")));

@@ -1,33 +1,11 @@
 //! Warnings for a client that creates or updates a service.
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
-
-use skep_model::ServiceSpec;
+use skep_manager_core::confinement::reason_for_trust;
+use skep_model::owner::Trust;
+use skep_model::{Application, ServiceSpec};
+use skep_raft_store::Tables;
 
 use crate::State;
-
-/// Maximum number of warnings that wait for a service. At this limit, one of them is dropped.
-const PENDING_MAX: usize = 256;
-
-/// Warnings that a local image was used in place of the registry's, by the image's digest.
-///
-/// Docker's clients resolve a tag in one request, whose response has no place for warnings. The
-/// warning is therefore kept for their next request, which creates or updates the service.
-#[derive(Default)]
-pub(crate) struct PendingImageWarnings(Mutex<BTreeMap<String, String>>);
-
-impl PendingImageWarnings {
-    /// Replaces the warning for a digest, and returns the previous one.
-    pub(crate) fn replace(&self, digest: &str, warning: Option<String>) -> Option<String> {
-        let mut pending = self.0.lock().expect("no thread panics while holding the lock");
-        let Some(warning) = warning else { return pending.remove(digest) };
-        if pending.len() >= PENDING_MAX {
-            pending.pop_first();
-        }
-        pending.insert(digest.to_owned(), warning)
-    }
-}
 
 /// Returns the warnings for a new spec. `before` is the spec that it replaces.
 pub(super) fn for_spec(state: &State, spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Vec<String> {
@@ -48,4 +26,20 @@ pub(super) fn for_spec(state: &State, spec: &ServiceSpec, before: Option<&Servic
         )
     }));
     warnings
+}
+
+/// Returns a warning for each application that a change has made trusted.
+pub(crate) fn trust_warnings(before: &Tables, after: &Tables) -> Vec<String> {
+    let was_trusted =
+        |new: &Application| before.applications.get(new.id).is_some_and(|old| old.trust == Trust::Trusted);
+    let trusted = after.applications.iter().filter(|new| new.trust == Trust::Trusted && !was_trusted(new));
+    let warning = |application: &Application| {
+        let reason = reason_for_trust(after, application).map(|reason| format!(", because {reason}"));
+        format!(
+            "application {} becomes trusted{}: only admins can change it",
+            application.name,
+            reason.unwrap_or_default()
+        )
+    };
+    trusted.map(|application| warning(application)).collect()
 }

@@ -17,7 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{LogPosition, RelayedLine, TaskLogRelay};
 use crate::logs::{LogParams, QUEUED_FRAMES_MAX};
-use crate::names::{application_of, split_replica};
+use crate::names::split_replica;
 use crate::query::{Query, is_on};
 use crate::stream::json_line;
 use crate::{ApiError, State};
@@ -41,7 +41,9 @@ pub(crate) struct Selection {
 impl Selection {
     /// Returns the selected tasks, or `None` if no selected service exists.
     fn tasks(&self, tables: &Tables) -> Option<Vec<Arc<Task>>> {
-        let is_own = |service: &&Arc<Service>| application_of(service) == Some(&self.application);
+        let is_own = |service: &&Arc<Service>| {
+            !service.removed && tables.application_name(service.owner) == Some(&self.application)
+        };
         let own = tables.services.iter().filter(is_own).map(|service| (service.id, None));
         let named = self.services.split(',').map(split_replica);
         let named = named.filter_map(|(name, replica)| Some((tables.services.by_name(name)?.id, replica)));

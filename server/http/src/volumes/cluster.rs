@@ -1,6 +1,5 @@
 //! Cluster volumes: volumes of the swarm, provided by CSI drivers.
 
-use skep_model::owner::requested_application;
 use std::sync::Arc;
 
 use skep_api_types::{Version, volume as api};
@@ -9,6 +8,7 @@ use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_model::container::Driver;
 use skep_model::csi_volume::ClusterVolumeSpec;
+use skep_model::owner::requested_application;
 use skep_model::{CsiVolume, CsiVolumeSpec};
 use skep_raft_store::Tables;
 

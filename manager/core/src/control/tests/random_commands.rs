@@ -3,12 +3,11 @@
 //!
 //! Users leave their marks: a deployer's images and secret values contain its name.
 
-use skep_model::Owner;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use skep_model::container::MountKind;
-use skep_model::{Object, Task, TaskSpec};
+use skep_model::{Object, Owner, Task, TaskSpec};
 
 use super::*;
 

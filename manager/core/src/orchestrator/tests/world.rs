@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use skep_model::node::testing;
 use skep_model::service::UpdateState;
-use skep_model::{
-    NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskId, TaskSpec, TaskState, Timestamp,
-};
+use skep_model::{NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskId, TaskSpec, TaskState, Timestamp};
 use skep_tables::{Action, Tables};
 
 use crate::orchestrator::{Plan, Planner};

@@ -11,7 +11,7 @@ use skep_model::{Meta, NetworkSpec, ObjectKey, ServiceId, ServiceSpec, Subnet, T
 use skep_raft_store::Transaction;
 
 use super::*;
-use crate::dispatcher::inboxes::Pending;
+use crate::dispatcher::audience::Pending;
 
 const OWN: NodeId = NodeId::from_u128(1);
 
@@ -213,7 +213,8 @@ fn nodes_that_are_not_woken_miss_nothing() {
             tx.create(cluster());
             let mut spec = ServiceSpec::default();
             Arc::make_mut(&mut spec.task_template).container.image = "web".into();
-            skep_manager_core::objects::service::create(tables, tx, ServiceId::from_u128(1), Owner::Cluster, spec).unwrap();
+            skep_manager_core::objects::service::create(tables, tx, ServiceId::from_u128(1), Owner::Cluster, spec)
+                .unwrap();
         });
         for _ in 0..150 {
             sessions.apply(|tables, tx| change_at_random(&mut random, tables, tx));

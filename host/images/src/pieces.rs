@@ -68,7 +68,7 @@ impl PieceSet {
     }
 
     /// Returns whether the set contains all pieces of the layer.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.len() == self.count
     }
 
@@ -79,15 +79,15 @@ impl PieceSet {
 
 /// A request to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct PieceRequest {
+pub(crate) struct PieceRequest {
     /// The index of the peer.
-    pub(super) peer: usize,
+    pub(crate) peer: usize,
     /// The requested piece. `None` only asks which pieces the peer has.
-    pub(super) piece: Option<u32>,
+    pub(crate) piece: Option<u32>,
 }
 
 /// The result of a request.
-pub(super) enum RequestOutcome {
+pub(crate) enum RequestOutcome {
     Failed,
     /// The peer replied. `available` is the set of pieces that the peer now has.
     Replied {
@@ -109,7 +109,7 @@ struct Peer {
 }
 
 /// The progress of a download from several peers.
-pub(super) struct PieceScheduler {
+pub(crate) struct PieceScheduler {
     received: PieceSet,
     /// The requested pieces, and when they were last requested.
     requested: BTreeMap<u32, Instant>,
@@ -117,7 +117,7 @@ pub(super) struct PieceScheduler {
 }
 
 impl PieceScheduler {
-    pub(super) fn new(pieces: u32, peers: usize) -> Self {
+    pub(crate) fn new(pieces: u32, peers: usize) -> Self {
         let available = PieceSet::empty(pieces);
         let peer = || Peer {
             available: available.clone(),
@@ -129,23 +129,23 @@ impl PieceScheduler {
         Self { received: available.clone(), requested: BTreeMap::new(), peers: (0..peers).map(|_| peer()).collect() }
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.received.is_full()
     }
 
-    pub(super) fn has_received(&self, piece: u32) -> bool {
+    pub(crate) fn has_received(&self, piece: u32) -> bool {
         self.received.contains(piece)
     }
 
     /// Returns whether there is a peer with fewer than `FAILURES_MAX` consecutive failures.
-    pub(super) fn has_peers(&self) -> bool {
+    pub(crate) fn has_peers(&self) -> bool {
         self.peers.iter().any(|peer| peer.failures < FAILURES_MAX)
     }
 
     /// Returns the next request to send, if there is one. `random` selects among equally good
     /// pieces, so that nodes that download the same layer fetch different pieces and can exchange
     /// them.
-    pub(super) fn next_request(&mut self, now: Instant, random: u32) -> Option<PieceRequest> {
+    pub(crate) fn next_request(&mut self, now: Instant, random: u32) -> Option<PieceRequest> {
         let is_recent = |peer: &&Peer| peer.asked_at.is_some_and(|at| now.duration_since(at) < SLOW_REQUEST_THRESHOLD);
         if self.peers.iter().filter(is_recent).map(|peer| peer.requests.len()).sum::<usize>() >= REQUESTS_MAX {
             return None;
@@ -189,7 +189,7 @@ impl PieceScheduler {
     }
 
     /// Records the result of a request.
-    pub(super) fn complete(&mut self, request: PieceRequest, outcome: RequestOutcome, now: Instant) {
+    pub(crate) fn complete(&mut self, request: PieceRequest, outcome: RequestOutcome, now: Instant) {
         let peer = &mut self.peers[request.peer];
         if let Some(at) = peer.requests.iter().position(|piece| *piece == request.piece) {
             peer.requests.swap_remove(at);

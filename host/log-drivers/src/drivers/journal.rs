@@ -6,12 +6,12 @@ use super::connection::{LogConnection, LogServerAddress};
 use super::protocol::{ContainerMetadata, Line, LogProtocol};
 use super::syslog::severity;
 
-pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
+pub(crate) const SOCKET: &str = "/run/systemd/journal/socket";
 
 /// Encodes log lines for the journal.
-pub(super) struct Encoder {
-    pub(super) container: ContainerMetadata,
-    pub(super) tag: String,
+pub(crate) struct Encoder {
+    pub(crate) container: ContainerMetadata,
+    pub(crate) tag: String,
 }
 
 impl Encoder {

@@ -42,7 +42,7 @@ fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
 
 impl Tls {
     /// Returns the default settings for a server at `HOST:PORT`.
-    pub(super) fn for_server(address: &str) -> Self {
+    pub(crate) fn for_server(address: &str) -> Self {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         Self { server: host.trim_matches(['[', ']']).to_owned(), ..Self::default() }
     }
@@ -69,7 +69,7 @@ impl Tls {
 }
 
 /// Performs the TLS handshake on a connected socket and verifies the server's certificate.
-pub(super) fn handshake(mut socket: TcpStream, tls: &Tls) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
+pub(crate) fn handshake(mut socket: TcpStream, tls: &Tls) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
     let name = ServerName::try_from(tls.server.clone()).map_err(io::Error::other)?;
     let mut connection = ClientConnection::new(Arc::new(tls.config()?), name).map_err(io::Error::other)?;
     while connection.is_handshaking() {

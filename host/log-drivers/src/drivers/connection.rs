@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::tls::{self, Tls};
 
 /// The maximum time to wait for a log server.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The address of a log server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ impl fmt::Display for LogServerAddress {
 
 /// Adds the default port to `HOST` unless the text contains a port. Returns `None` if the text is
 /// invalid.
-pub(super) fn with_port(text: &str, port: u16) -> Option<String> {
+pub(crate) fn with_port(text: &str, port: u16) -> Option<String> {
     match text.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Some(text.to_owned()),
         None if !text.is_empty() => Some(format!("{text}:{port}")),
@@ -49,7 +49,7 @@ pub(super) fn with_port(text: &str, port: u16) -> Option<String> {
 impl LogServerAddress {
     /// Returns the address with the host name resolved to an IP address. This avoids DNS queries in
     /// the shim, which would block the container.
-    pub(super) fn resolved(&self) -> io::Result<Self> {
+    pub(crate) fn resolved(&self) -> io::Result<Self> {
         let resolve = |address: &String| {
             let found = address.to_socket_addrs().and_then(|mut all| {
                 all.next().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host name has no address"))
@@ -66,7 +66,7 @@ impl LogServerAddress {
 }
 
 /// An open connection to a log server.
-pub(super) enum LogConnection {
+pub(crate) enum LogConnection {
     Datagrams(UnixDatagram),
     Stream(UnixStream),
     Udp(UdpSocket),
@@ -75,7 +75,7 @@ pub(super) enum LogConnection {
 }
 
 impl LogConnection {
-    pub(super) fn to(address: &LogServerAddress) -> io::Result<Self> {
+    pub(crate) fn to(address: &LogServerAddress) -> io::Result<Self> {
         match address {
             LogServerAddress::Unix(path) => Self::to_socket(path),
             LogServerAddress::Udp(address) => {
@@ -106,7 +106,7 @@ impl LogConnection {
 
     /// Sends a message. First checks whether the server has closed the connection, because the
     /// first write to a closed stream would be lost without an error.
-    pub(super) fn send(&mut self, message: &[u8]) -> io::Result<()> {
+    pub(crate) fn send(&mut self, message: &[u8]) -> io::Result<()> {
         match self {
             Self::Datagrams(socket) => return socket.send(message).map(drop),
             Self::Udp(socket) => return socket.send(message).map(drop),
@@ -144,7 +144,7 @@ impl LogConnection {
         }
     }
 
-    pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+    pub(crate) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Datagrams(_) | Self::Udp(_) => Ok(0),
             Self::Stream(socket) => socket.read(buffer),
@@ -154,7 +154,7 @@ impl LogConnection {
     }
 
     /// Reads a response, and returns an error if it differs from `expected`.
-    pub(super) fn expect_response(&mut self, expected: &[u8]) -> io::Result<()> {
+    pub(crate) fn expect_response(&mut self, expected: &[u8]) -> io::Result<()> {
         let mut response = vec![0; expected.len()];
         let mut len = 0;
         while len < response.len() {

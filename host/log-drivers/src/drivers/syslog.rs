@@ -110,7 +110,7 @@ fn address(options: &DriverOptions<'_>) -> Result<LogServerAddress, &'static str
 
 /// Returns the severity of a line (RFC 5424, table 2): informational for standard output, and error
 /// for standard error.
-pub(super) const fn severity(stream: Stream) -> u8 {
+pub(crate) const fn severity(stream: Stream) -> u8 {
     match stream {
         Stream::Stdout => 6,
         Stream::Stderr => 3,
@@ -118,14 +118,14 @@ pub(super) const fn severity(stream: Stream) -> u8 {
 }
 
 /// Encodes log lines for a syslog server.
-pub(super) struct Encoder {
-    pub(super) syslog: SyslogConfig,
-    pub(super) hostname: String,
-    pub(super) tag: String,
+pub(crate) struct Encoder {
+    pub(crate) syslog: SyslogConfig,
+    pub(crate) hostname: String,
+    pub(crate) tag: String,
 }
 
 impl Encoder {
-    pub(super) fn new(syslog: &SyslogConfig, tag: String) -> Self {
+    pub(crate) fn new(syslog: &SyslogConfig, tag: String) -> Self {
         Self { syslog: syslog.clone(), hostname: hostname(), tag }
     }
 

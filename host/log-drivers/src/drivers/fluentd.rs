@@ -89,7 +89,7 @@ fn address(text: &str) -> Result<LogServerAddress, &'static str> {
 }
 
 /// Encodes log lines for a Fluentd server.
-pub(super) struct Encoder {
+pub(crate) struct Encoder {
     fluentd: FluentdConfig,
     tag: String,
     /// The fields that are the same in all records.
@@ -97,7 +97,7 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub(super) fn new(fluentd: &FluentdConfig, container: &ContainerMetadata, tag: String) -> Self {
+    pub(crate) fn new(fluentd: &FluentdConfig, container: &ContainerMetadata, tag: String) -> Self {
         let mut common = container.attributes.clone();
         common.insert("container_id".into(), container.id.clone());
         common.insert("container_name".into(), format!("/{}", container.name));
@@ -112,7 +112,7 @@ impl Encoder {
         let text = String::from_utf8_lossy(line.text);
         record.insert("source", line.stream.as_str());
         record.insert("log", &text);
-        let part = line.part.as_ref().map(super::LinePart::attributes);
+        let part = line.part.as_ref().map(super::protocol::LinePart::attributes);
         record.extend(part.iter().flatten().map(|(name, value)| (*name, value.as_str())));
         let option = chunk.map(|chunk| BTreeMap::from([("chunk", chunk)]));
         let mut packed = Vec::with_capacity(line.text.len() + 256);
@@ -171,7 +171,7 @@ impl LogProtocol for Encoder {
 mod tests {
     use super::*;
     use crate::Stream;
-    use crate::forward::LinePart;
+    use crate::drivers::protocol::LinePart;
 
     fn encoder(options: &[(&str, &str)]) -> Encoder {
         let options = options.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();

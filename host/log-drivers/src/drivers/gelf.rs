@@ -106,14 +106,14 @@ impl GelfConfig {
 }
 
 /// Encodes log lines for a GELF server.
-pub(super) struct Encoder {
+pub(crate) struct Encoder {
     gelf: GelfConfig,
     /// The fields that are the same in all messages.
     common: serde_json::Map<String, Value>,
 }
 
 impl Encoder {
-    pub(super) fn new(gelf: &GelfConfig, container: &ContainerMetadata, tag: &str) -> Self {
+    pub(crate) fn new(gelf: &GelfConfig, container: &ContainerMetadata, tag: &str) -> Self {
         let own = json!({
             "version": "1.1", "host": hostname(), "_container_id": container.id, "_container_name": container.name,
             "_image_id": container.image_id, "_image_name": container.image, "_command": container.command, "_tag": tag,
@@ -181,7 +181,7 @@ mod tests {
 
     use super::*;
     use crate::Stream;
-    use crate::forward::LinePart;
+    use crate::drivers::protocol::LinePart;
 
     #[test]
     fn message_has_the_fields_required_by_gelf() {

@@ -148,7 +148,7 @@ impl CloudWatchConfig {
     }
 
     /// Returns the configuration with the host's region if none is configured.
-    pub(super) fn with_host_metadata(mut self) -> io::Result<Self> {
+    pub(crate) fn with_host_metadata(mut self) -> io::Result<Self> {
         if self.region.is_empty() {
             let named = ["AWS_REGION", "AWS_DEFAULT_REGION"].into_iter().find_map(|name| std::env::var(name).ok());
             let region = match named.filter(|region| !region.is_empty()) {
@@ -162,7 +162,7 @@ impl CloudWatchConfig {
         Ok(self)
     }
 
-    pub(super) fn batch_config(&self) -> BatchConfig {
+    pub(crate) fn batch_config(&self) -> BatchConfig {
         BatchConfig {
             interval: Duration::from_secs(self.interval_seconds),
             waiting_max: self.waiting_max,
@@ -181,7 +181,7 @@ impl CloudWatchConfig {
 }
 
 /// A client of the `CloudWatch` Logs API.
-pub(super) struct CloudWatchClient {
+pub(crate) struct CloudWatchClient {
     config: CloudWatchConfig,
     stream: String,
     http: reqwest::Client,
@@ -190,7 +190,7 @@ pub(super) struct CloudWatchClient {
 
 impl CloudWatchClient {
     /// Creates a client. `tag` is the name of the log stream unless one is configured.
-    pub(super) fn new(config: CloudWatchConfig, tag: &str) -> reqwest::Result<Self> {
+    pub(crate) fn new(config: CloudWatchConfig, tag: &str) -> reqwest::Result<Self> {
         let credentials = match config.credentials_path.as_str() {
             "" => DefaultCredentialProvider::new(),
             path => DefaultCredentialProvider::builder()

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use crate::digest::Digest;
 use crate::layer::LayerBlob;
-use crate::sharing::pieces::PieceSet;
+use crate::pieces::PieceSet;
 
 /// The maximum size of a layer archive that nodes share with each other, in bytes.
 pub(crate) const LAYER_LEN_MAX: u64 = 64 << 30;
@@ -26,44 +26,44 @@ pub(crate) struct PartialLayer {
 }
 
 impl PartialLayer {
-    pub(super) fn create(path: &Path, layer: &SharedLayer) -> io::Result<Self> {
+    pub(crate) fn create(path: &Path, layer: &SharedLayer) -> io::Result<Self> {
         let file = OpenOptions::new().create_new(true).read(true).write(true).open(path)?;
         Ok(Self { layer: layer.clone(), file, received: Mutex::new(PieceSet::empty(layer.pieces())) })
     }
 
-    pub(super) fn layer(&self) -> &SharedLayer {
+    pub(crate) fn layer(&self) -> &SharedLayer {
         &self.layer
     }
 
     /// Returns the received pieces.
-    pub(super) fn received(&self) -> PieceSet {
+    pub(crate) fn received(&self) -> PieceSet {
         self.received.lock().expect("no thread panics while holding the lock").clone()
     }
 
     /// Discards all pieces.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         *self.received.lock().expect("no thread panics while holding the lock") = PieceSet::empty(self.layer.pieces());
     }
 
-    pub(super) fn write(&self, piece: u32, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&self, piece: u32, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, u64::from(piece) * PIECE_LEN)?;
         self.received.lock().expect("no thread panics while holding the lock").insert(piece);
         Ok(())
     }
 
-    pub(super) fn read(&self, piece: u32) -> io::Result<Vec<u8>> {
+    pub(crate) fn read(&self, piece: u32) -> io::Result<Vec<u8>> {
         read_piece(&self.file, &self.layer, piece)
     }
 }
 
 /// Returns whether the archive at `path` has the digest of `layer`.
-pub(super) fn is_intact(path: &Path, layer: &SharedLayer) -> io::Result<bool> {
+pub(crate) fn is_intact(path: &Path, layer: &SharedLayer) -> io::Result<bool> {
     let found = LayerBlob::from_file(path)?;
     Ok(found.digest == layer.digest && found.size_bytes == layer.size_bytes)
 }
 
 /// Reads a piece of a layer's archive.
-pub(super) fn read_piece(archive: &File, layer: &SharedLayer, piece: u32) -> io::Result<Vec<u8>> {
+pub(crate) fn read_piece(archive: &File, layer: &SharedLayer, piece: u32) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; layer.piece_len(piece)];
     archive.read_exact_at(&mut bytes, u64::from(piece) * PIECE_LEN)?;
     Ok(bytes)
@@ -88,14 +88,14 @@ impl std::fmt::Debug for PartialLayers {
 
 impl PartialLayers {
     /// Offers the pieces of a layer to other nodes until the returned guard is dropped.
-    pub(super) fn offer(&self, layer: Arc<PartialLayer>) -> OfferGuard<'_> {
+    pub(crate) fn offer(&self, layer: Arc<PartialLayer>) -> OfferGuard<'_> {
         let digest = layer.layer.digest.clone();
         self.lock().layers.insert(digest.clone(), layer);
         OfferGuard { layers: self, digest }
     }
 
     /// Records the layers of an image that is being fetched, until the returned value is dropped.
-    pub(super) fn offer_image(&self, image: Digest, layers: Vec<SharedLayer>) -> Arc<(Digest, Vec<SharedLayer>)> {
+    pub(crate) fn offer_image(&self, image: Digest, layers: Vec<SharedLayer>) -> Arc<(Digest, Vec<SharedLayer>)> {
         let (offer, mut offers) = (Arc::new((image, layers)), self.lock());
         offers.images.retain(|other| other.strong_count() > 0);
         offers.images.push(Arc::downgrade(&offer));
@@ -103,11 +103,11 @@ impl PartialLayers {
     }
 
     /// Returns whether `image` is being fetched, and `layer` belongs to it.
-    pub(super) fn is_layer_of(&self, image: &Digest, layer: &SharedLayer) -> bool {
+    pub(crate) fn is_layer_of(&self, image: &Digest, layer: &SharedLayer) -> bool {
         self.lock().images.iter().filter_map(Weak::upgrade).any(|offer| offer.0 == *image && offer.1.contains(layer))
     }
 
-    pub(super) fn get(&self, layer: &SharedLayer) -> Option<Arc<PartialLayer>> {
+    pub(crate) fn get(&self, layer: &SharedLayer) -> Option<Arc<PartialLayer>> {
         self.lock().layers.get(&layer.digest).filter(|partial| partial.layer == *layer).cloned()
     }
 
@@ -117,7 +117,7 @@ impl PartialLayers {
 }
 
 /// A guard that keeps a partial layer available to other nodes until it is dropped.
-pub(super) struct OfferGuard<'a> {
+pub(crate) struct OfferGuard<'a> {
     layers: &'a PartialLayers,
     digest: Digest,
 }
@@ -141,12 +141,12 @@ pub struct SharedLayer {
 
 impl SharedLayer {
     /// Returns the number of pieces.
-    pub(super) fn pieces(&self) -> u32 {
+    pub(crate) fn pieces(&self) -> u32 {
         u32::try_from(self.size_bytes.min(LAYER_LEN_MAX).div_ceil(PIECE_LEN)).expect("the size is limited")
     }
 
     /// Returns the length of a piece in bytes, or 0 if the layer has no such piece.
-    pub(super) fn piece_len(&self, piece: u32) -> usize {
+    pub(crate) fn piece_len(&self, piece: u32) -> usize {
         let len = self.size_bytes.saturating_sub(u64::from(piece) * PIECE_LEN).min(PIECE_LEN);
         usize::try_from(len).expect("a piece fits into memory")
     }

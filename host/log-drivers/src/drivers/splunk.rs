@@ -112,7 +112,7 @@ fn address(options: &DriverOptions<'_>, skips_verification: bool) -> Result<(Str
 }
 
 /// Encodes log lines for a collector. Lines that are written together are sent in one request.
-pub(super) struct Encoder {
+pub(crate) struct Encoder {
     splunk: SplunkConfig,
     token: String,
     /// The fields that are the same in all events.
@@ -124,7 +124,7 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    pub(super) fn new(
+    pub(crate) fn new(
         splunk: &SplunkConfig,
         container: &ContainerMetadata,
         options: &BTreeMap<String, String>,

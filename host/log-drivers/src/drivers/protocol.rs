@@ -25,7 +25,7 @@ pub struct ContainerMetadata {
 
 impl ContainerMetadata {
     /// Returns the tag of log lines, from the template in the option `tag`.
-    pub(super) fn tag(&self, options: &BTreeMap<String, String>) -> String {
+    pub(crate) fn tag(&self, options: &BTreeMap<String, String>) -> String {
         let template = options.get("tag").filter(|tag| !tag.is_empty()).map_or("{{.ID}}", String::as_str);
         let short = |id: &str| id.trim_start_matches("sha256:").chars().take(12).collect::<String>();
         let (id, image_id) = (short(&self.id), short(&self.image_id));
@@ -38,7 +38,7 @@ impl ContainerMetadata {
 
     /// Returns the default name of the container's log stream: its tag if there is one, otherwise
     /// its id.
-    pub(super) fn stream(&self, options: &BTreeMap<String, String>) -> String {
+    pub(crate) fn stream(&self, options: &BTreeMap<String, String>) -> String {
         if options.get("tag").is_none_or(String::is_empty) { self.id.clone() } else { self.tag(options) }
     }
 }
@@ -63,7 +63,7 @@ pub(crate) struct LinePart {
 
 impl LinePart {
     /// Returns the attributes that other programs use to reassemble such lines.
-    pub(super) fn attributes(&self) -> [(&'static str, String); 4] {
+    pub(crate) fn attributes(&self) -> [(&'static str, String); 4] {
         [
             ("partial_message", "true".into()),
             ("partial_id", format!("{:016x}", self.id)),
@@ -74,7 +74,7 @@ impl LinePart {
 }
 
 /// The protocol of a log server.
-pub(super) trait LogProtocol: Send {
+pub(crate) trait LogProtocol: Send {
     fn address(&self) -> LogServerAddress;
     fn send_line(&mut self, connection: &mut LogConnection, line: &Line<'_>) -> io::Result<()>;
 
@@ -92,7 +92,7 @@ pub(super) trait LogProtocol: Send {
     fn discard(&mut self) {}
 }
 
-pub(super) fn hostname() -> String {
+pub(crate) fn hostname() -> String {
     nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_else(|| "-".into())
 }
 

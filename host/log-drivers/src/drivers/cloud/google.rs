@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{BatchConfig, CloudEntry, CloudError, CloudLog, client, runtime};
-use crate::forward::ContainerMetadata;
+use crate::drivers::protocol::ContainerMetadata;
 use crate::options::{DriverOptions, LogConfigError};
 
 /// The configuration of the `gcplogs` log driver.
@@ -59,7 +59,7 @@ impl CloudLoggingConfig {
 impl CloudLoggingConfig {
     /// Returns the configuration completed with the zone, name and id of the host's VM instance, if
     /// it runs on Google Cloud.
-    pub(super) fn with_host_metadata(mut self) -> io::Result<Self> {
+    pub(crate) fn with_host_metadata(mut self) -> io::Result<Self> {
         let Some(host) = metadata_host() else { return Ok(self) };
         runtime()?.block_on(async {
             let http = client().map_err(io::Error::other)?;
@@ -93,7 +93,7 @@ fn metadata_host() -> Option<String> {
 }
 
 /// A client of the Cloud Logging API.
-pub(super) struct CloudLoggingClient {
+pub(crate) struct CloudLoggingClient {
     config: CloudLoggingConfig,
     /// The fields that are the same in all entries.
     common: Value,
@@ -103,7 +103,7 @@ pub(super) struct CloudLoggingClient {
 }
 
 impl CloudLoggingClient {
-    pub(super) fn new(config: CloudLoggingConfig, container: &ContainerMetadata) -> reqwest::Result<Self> {
+    pub(crate) fn new(config: CloudLoggingConfig, container: &ContainerMetadata) -> reqwest::Result<Self> {
         let mut fields = json!({
             "name": container.name, "id": container.id, "imageName": container.image, "imageId": container.image_id,
             "created": container.created,
@@ -179,6 +179,6 @@ impl CloudLog for CloudLoggingClient {
     }
 }
 
-pub(super) fn batch_config() -> BatchConfig {
+pub(crate) fn batch_config() -> BatchConfig {
     BatchConfig { interval: INTERVAL, waiting_max: WAITING_MAX, first_line: None }
 }
