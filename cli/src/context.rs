@@ -161,7 +161,8 @@ impl ContextStore {
         if self.exists(name) {
             bail!("context {name:?} already exists: remove it with 'skep context rm', or choose another name");
         }
-        let (mut imported, mut tls) = (None, Vec::new());
+        let mut imported = None;
+        let mut tls = Vec::new();
         let mut bytes_read = Vec::new();
         let len = from.take(MAX_ARCHIVE_LEN).read_to_end(&mut bytes_read)? as u64;
         // The Docker CLI omits the padding of the last file and the end-of-archive blocks.

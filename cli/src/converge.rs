@@ -36,15 +36,20 @@ pub(crate) struct WaitArgs {
     /// Maximum time to wait, such as 5m; the service keeps running after the timeout
     #[arg(long, value_name = "TIME")]
     pub(crate) timeout: Option<String>,
-    /// Whether the user requested a rollback. Any other rollback is reported as a failure.
     #[arg(skip)]
-    pub(crate) is_rollback: bool,
-    /// Whether the service has just been created.
-    #[arg(skip)]
-    pub(crate) is_new: bool,
-    /// Whether to return as soon as the tasks run, and only to print problems.
-    #[arg(skip)]
-    pub(crate) is_brief: bool,
+    pub(crate) change: ServiceChange,
+}
+
+/// The change of a service that a command waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ServiceChange {
+    Creation,
+    #[default]
+    Update,
+    /// A rollback that the user has requested. Any other rollback is reported as a failure.
+    Rollback,
+    /// A start. The wait ends as soon as the tasks run, and only problems are printed.
+    Start,
 }
 
 /// Waits until all tasks of the service have been running for the monitor period, or until the job
@@ -67,7 +72,10 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
     };
     // Only print new failures, and each cause only for the first task that has it.
     let mut earlier = observe(client, service, options).await?.failures;
-    earlier.retain(|_| !options.is_new);
+    if options.change == ServiceChange::Creation {
+        earlier.clear();
+    }
+    let is_brief = options.change == ServiceChange::Start;
     let mut reported = BTreeSet::new();
     let mut last = String::new();
     loop {
@@ -92,7 +100,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
         }
         if observed.settled {
             let since = *stable_since.get_or_insert_with(Instant::now);
-            if since.elapsed() >= observed.monitor || (options.is_brief && observed.incomplete_reason.is_empty()) {
+            if since.elapsed() >= observed.monitor || (is_brief && observed.incomplete_reason.is_empty()) {
                 bar.finish_and_clear();
                 anyhow::ensure!(observed.incomplete_reason.is_empty(), "{}", observed.incomplete_reason);
                 let done = if observed.is_job {
@@ -100,7 +108,7 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
                 } else {
                     format!("verify: Service {service} converged")
                 };
-                return if options.quiet || options.is_brief { Ok(()) } else { print_line(&done) };
+                return if options.quiet || is_brief { Ok(()) } else { print_line(&done) };
             }
         } else {
             stable_since = None;
@@ -108,7 +116,8 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
         if let Some(timeout) = timeout.filter(|timeout| start.elapsed() >= *timeout) {
             bar.abandon();
             let reason = if last.is_empty() { String::new() } else { format!(": {last}") };
-            let (running, desired) = (observed.running, observed.desired);
+            let running = observed.running;
+            let desired = observed.desired;
             anyhow::bail!(
                 "service {service} has not converged after {timeout:?}: {running} of {desired} tasks are running and up to \
                  date{reason}"
@@ -194,7 +203,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
     let update = service.update_status.clone().unwrap_or_default();
     let failure = match update.state {
         Some(state) if state.is_paused() => Some(format!("service {name}: {}", update.message)),
-        Some(UpdateState::RollbackCompleted) if !options.is_rollback => {
+        Some(UpdateState::RollbackCompleted) if options.change != ServiceChange::Rollback => {
             Some(format!("service {name} was rolled back because its new tasks failed"))
         }
         _ => None,

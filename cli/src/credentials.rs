@@ -166,7 +166,8 @@ impl DockerCliConfig {
         let invalid = || format!("invalid credentials for {registry} in {}: log in again", self.path.display());
         let decoded = String::from_utf8(BASE64_STANDARD.decode(auth).with_context(invalid)?).with_context(invalid)?;
         let (user, password) = decoded.trim_end_matches('\0').split_once(':').with_context(invalid)?;
-        let (username, password) = (user.to_owned(), password.to_owned());
+        let username = user.to_owned();
+        let password = password.to_owned();
         Ok(Some(AuthConfig { username, password, serveraddress, ..AuthConfig::default() }))
     }
 

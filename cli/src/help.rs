@@ -21,7 +21,8 @@ const GROUPS: [(&str, &str); 9] = [
 
 /// Replaces the list of subcommands in the help of `command` with one list for each group.
 pub(crate) fn with_groups(command: clap::Command) -> clap::Command {
-    let (header, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let header = *command.get_styles().get_header();
+    let literal = *command.get_styles().get_literal();
     let width = terminal_width().map_or(usize::MAX, |width| width.saturating_sub(INDENT));
     let mut lists = String::new();
     for (title, names) in GROUPS {

@@ -117,7 +117,9 @@ pub(crate) fn print_escaped(text: &str) -> anyhow::Result<()> {
 
 /// Prints the result of a move that has succeeded.
 pub(crate) fn print_move(operation: &Operation) -> anyhow::Result<()> {
-    let (volumes, node, sent) = (operation.volumes.join(", "), &operation.node, bytes(operation.bytes));
+    let volumes = operation.volumes.join(", ");
+    let node = &operation.node;
+    let sent = bytes(operation.bytes);
     let pause = format_duration(operation.pause.duration());
     print_escaped(&format!("Moved {volumes} to {node}: {sent} sent, services stopped for {pause}."))
 }

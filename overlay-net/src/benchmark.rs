@@ -111,7 +111,9 @@ impl BenchmarkCluster {
         static AVOIDED: BTreeSet<NodeId> = BTreeSet::new();
         static MTUS: Mtus = Mtus { overlay_bytes: 1420, path_bytes: BTreeMap::new() };
         let Self { keys, objects, indexes, .. } = self;
-        let (locals, avoided, mtus) = (&LOCALS, &AVOIDED, &MTUS);
+        let locals = &LOCALS;
+        let avoided = &AVOIDED;
+        let mtus = &MTUS;
         DataPlaneInputs { own: THIS_NODE, keys, port: 4789, objects, locals, indexes, avoided, mtus, parts: None }
     }
 

@@ -84,7 +84,8 @@ pub(crate) fn check_tunnels(
 }
 
 fn check_path_mtu(report: &TunnelStatus) -> Option<String> {
-    let (bytes, needed) = (report.path_mtu_bytes?, QUIC_DATAGRAM_LEN + udp_headers_len(report.endpoint.ip()));
+    let bytes = report.path_mtu_bytes?;
+    let needed = QUIC_DATAGRAM_LEN + udp_headers_len(report.endpoint.ip());
     (bytes < needed).then(|| format!("path MTU {bytes} is too small: traffic between nodes needs at least {needed}"))
 }
 

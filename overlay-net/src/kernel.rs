@@ -84,7 +84,8 @@ impl KernelNetwork {
     pub(crate) async fn open(netns: &Path, address: Option<IpAddr>) -> io::Result<Self> {
         let (netns, new) = Netns::ensure(netns).await?;
         netns.run(disable_ipv6_by_default).await?;
-        let (overlay, host) = (Netlink::open_in(&netns).await?, Netlink::open()?);
+        let overlay = Netlink::open_in(&netns).await?;
+        let host = Netlink::open()?;
         let mtu_bytes = mtu::overlay_mtu_bytes(host.handle(), address).await;
         if new || link_index(overlay.handle(), UPLINK).await.is_none() {
             connect_namespaces(&host, &overlay, &netns).await.map_err(io::Error::other)?;
@@ -97,7 +98,8 @@ impl KernelNetwork {
         let uplink = link_index(overlay.handle(), UPLINK)
             .await
             .ok_or_else(|| io::Error::other(format!("the interface {UPLINK} is missing")))?;
-        let (peers, subnets) = (BTreeSet::new(), BTreeSet::new());
+        let peers = BTreeSet::new();
+        let subnets = BTreeSet::new();
         Ok(Self {
             links: Arc::new(VethManager::new(netns, overlay)),
             uplink,

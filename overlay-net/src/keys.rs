@@ -103,7 +103,8 @@ impl KeyRing {
             }
         };
         save(&self.file, &keys)?;
-        (self.keys, self.phase) = (keys, phase);
+        self.keys = keys;
+        self.phase = phase;
         Ok(())
     }
 }

@@ -10,7 +10,8 @@ pub(crate) fn changes<K: Ord + Clone, V: Clone + PartialEq>(
     before: &BTreeMap<K, V>,
     after: &BTreeMap<K, V>,
 ) -> Changes<K, V> {
-    let (mut before, mut changes) = (before.iter().peekable(), Changes::new());
+    let mut before = before.iter().peekable();
+    let mut changes = Changes::new();
     for (key, value) in after {
         while let Some((removed, _)) = before.next_if(|(other, _)| *other < key) {
             changes.insert(removed.clone(), None);

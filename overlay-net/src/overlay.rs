@@ -416,13 +416,16 @@ impl Overlay {
     /// Plans and applies the changes since the last call.
     async fn apply_changes(&self, data_plane: &mut DataPlane) -> io::Result<()> {
         // Without its planner, the data plane applies everything again if this future is dropped.
-        let (planner, keys) = (data_plane.planner.take(), self.keys().keys().to_vec());
+        let planner = data_plane.planner.take();
+        let keys = self.keys().keys().to_vec();
         let is_fresh = planner.is_none();
         let (planner, outdated) = {
             let DesiredOverlayState { objects, locals, silent_nodes, .. } = &*self.inputs();
             let OverlayConfig { node: own, port, .. } = self.config;
             assign_peer_indexes(&mut data_plane.indexes, objects, own);
-            let (indexes, avoided, mtus) = (&data_plane.indexes, &silent_nodes.avoided, &data_plane.mtus);
+            let indexes = &data_plane.indexes;
+            let avoided = &silent_nodes.avoided;
+            let mtus = &data_plane.mtus;
             let input =
                 DataPlaneInputs { own, keys: &keys, port, objects, locals, indexes, avoided, mtus, parts: None };
             match planner {

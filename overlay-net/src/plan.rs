@@ -315,7 +315,8 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
 }
 
 fn data_path_state(input: &DataPlaneInputs<'_>) -> DataPathState {
-    let (listed, mut members) = (input.listed_tasks(), input.members());
+    let listed = input.listed_tasks();
+    let mut members = input.members();
     let path_mtu_bytes_max = u16::try_from(input.mtus.overlay_bytes + OVERHEAD_BYTES).unwrap_or(u16::MAX);
     let peers = input.peers().take_while(|_| input.parts.is_none()).map(|(index, peer, endpoint)| {
         let allows_aes_gcm = peer.encryption == skep_model::cluster::OverlayEncryption::AesGcm;
@@ -389,7 +390,7 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
         }
     }
     for (id, local) in input.containers() {
-        local_rules(input, &mut rules, (id, local));
+        local_rules(input, &mut rules, id, local);
     }
     for (&node, &index) in input.indexes.iter().take_while(|_| input.parts.is_none()) {
         rules.map("peer_of", [Value::Mac(mac(index))], Value::Mark(index.into()));
@@ -410,7 +411,7 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
     let own_targets = ingress.map(|ingress| input.own_targets(ingress.id)).unwrap_or_default();
     for service in input.services() {
         for joined in &service.networks {
-            add_vip(input, &mut rules, (service, joined), backends);
+            add_vip(input, &mut rules, service, joined, backends);
             for task in own_tasks.get(&service.id).into_iter().flatten() {
                 add_own_vip(input, &mut rules, task, joined);
             }
@@ -423,7 +424,7 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
 }
 
 /// Adds the rules for a container on this node.
-fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, (id, local): (&str, &LocalContainer)) {
+fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, id: &str, local: &LocalContainer) {
     let family = rules.family;
     let own = |interface: &NetworkAddress| {
         let network = input.network(interface.network)?;
@@ -447,7 +448,8 @@ fn local_rules(input: &DataPlaneInputs<'_>, rules: &mut Table, (id, local): (&st
 fn add_vip(
     input: &DataPlaneInputs<'_>,
     rules: &mut Table,
-    (service, joined): (&OverlayService, &ServiceNetwork),
+    service: &OverlayService,
+    joined: &ServiceNetwork,
     backends: &Backends,
 ) {
     let Some(network) = input.network(joined.network) else { return };

@@ -185,7 +185,8 @@ pub(crate) fn overlay_table(family: Family) -> Table {
     use Field::{Destination, DestinationPort, InputDevice, OutputDevice, Source};
     let mut table = declare_overlay_sets(family);
     let from = |device: &str| Is(InputDevice, device.into());
-    let (source, destination) = (|| vec![Source], || vec![Destination]);
+    let source = || vec![Source];
+    let destination = || vec![Destination];
     let mut anti_spoofing = vec![
         vec![from(CONTAINERS), NotIn(vec![InputDevice, Source], "container_addresses"), Drop],
         vec![from(VXLAN_DEVICE), NotIn(source(), "unencrypted"), NotIn(destination(), "unencrypted_ingress"), Drop],

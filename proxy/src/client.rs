@@ -103,7 +103,8 @@ impl ProxyClient {
             for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
                 tracing::warn!(problem = printable(problem), "the proxy cannot use a part of its configuration");
             }
-            (self.config, self.problems) = (Some(config.clone()), problems);
+            self.config = Some(config.clone());
+            self.problems = problems;
         }
         self.backends = Some(backends.clone());
         Ok(())

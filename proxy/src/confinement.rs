@@ -83,7 +83,9 @@ fn enter_empty_root(root: &Path) -> io::Result<()> {
 }
 
 fn become_nobody() -> io::Result<()> {
-    let (uid, gid, root) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY), Uid::from_raw(0));
+    let uid = Uid::from_raw(NOBODY);
+    let gid = Gid::from_raw(NOBODY);
+    let root = Uid::from_raw(0);
     setgroups(&[])?;
     setresgid(gid, gid, gid)?;
     setresuid(uid, uid, uid)?;

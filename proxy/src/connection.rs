@@ -104,7 +104,8 @@ impl HttpServer {
             (Either::Left(socket), None)
         };
         activity.restart_idle_time();
-        let (state, peer) = (Arc::clone(&self.state), Peer::new(peer));
+        let state = Arc::clone(&self.state);
+        let peer = Peer::new(peer);
         let client = Client { state, thread, peer, tls_name, activity, sent_ambiguous_length: AtomicBool::new(false) };
         Ok((transport, Arc::new(client)))
     }
@@ -114,8 +115,10 @@ impl HttpServer {
     /// A drain never closes an HTTP/1 connection right after a response that kept it alive, because
     /// the next request may be on its way. The next response has `Connection: close` instead.
     async fn serve_requests(&self, transport: Transport, client: Arc<Client>) {
-        let (activity, timeouts) = (client.activity.clone(), &self.state.timeouts);
-        let (mut framing, sender) = (FramingCheck::default(), Arc::clone(&client));
+        let activity = client.activity.clone();
+        let timeouts = &self.state.timeouts;
+        let mut framing = FramingCheck::default();
+        let sender = Arc::clone(&client);
         let transport = InspectReader::new(transport, move |bytes| {
             framing.feed(bytes);
             sender.sent_ambiguous_length.store(framing.is_ambiguous(), Ordering::Relaxed);
@@ -124,7 +127,8 @@ impl HttpServer {
         let mut connection = pin!(self.http.serve_connection_with_upgrades(TokioIo::new(transport), service));
         let mut draining = pin!(self.state.draining());
         let mut check = pin!(sleep(timeouts.first_request));
-        let (mut is_draining, mut is_closing) = (false, false);
+        let mut is_draining = false;
+        let mut is_closing = false;
         loop {
             tokio::select! {
                 biased;

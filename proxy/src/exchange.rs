@@ -270,7 +270,8 @@ impl Exchange<'_> {
 
     /// Returns the path and the query for a task. If that lacks the route's path, adds a header with it.
     fn task_path(&self, strips_prefix: bool, headers: &mut HeaderMap) -> Result<PathAndQuery, StatusCode> {
-        let (whole, prefix) = (&self.target.path_and_query, &self.route().path);
+        let whole = &self.target.path_and_query;
+        let prefix = &self.route().path;
         if !strips_prefix {
             return Ok(whole.clone());
         }

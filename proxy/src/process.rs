@@ -58,7 +58,8 @@ fn run(dir: &Path, netns: &Path) -> io::Result<()> {
     }
     let register = |stream: UnixStream| stream.set_nonblocking(true).and_then(|()| stream.try_into());
     let result = runtime.block_on(async {
-        let (daemon, predecessor) = (register(daemon_connection()?)?, predecessor.map(register).transpose()?);
+        let daemon = register(daemon_connection()?)?;
+        let predecessor = predecessor.map(register).transpose()?;
         tokio::spawn(Server { state, listeners, daemon, predecessor, threads }.run()).await?
     });
     runtime.shutdown_background();

@@ -55,7 +55,8 @@ impl Client {
         let origin = Origin::new(&head.headers, &self.peer, self.tls_name.is_some(), &routing.trusted_proxies);
         let authority = authority(&head);
         let host = authority.as_ref().and_then(|authority| host_name(authority.to_str().ok()?));
-        let (mut route, mut body) = (None, Some(body));
+        let mut route = None;
+        let mut body = Some(body);
         let uri = head.uri.clone();
         let outcome = match (&authority, &host, path::normalize(uri.path())) {
             _ if !self.has_plain_length(&head) => Err(StatusCode::BAD_REQUEST),
@@ -67,7 +68,9 @@ impl Client {
                 Ok((active, path_and_query)) => {
                     route = Some(active);
                     let target = Target { authority, host, path_and_query };
-                    let (peer, thread, task_timeout) = (&self.peer, self.thread, self.state.timeouts.task);
+                    let peer = &self.peer;
+                    let thread = self.thread;
+                    let task_timeout = self.state.timeouts.task;
                     let exchange = Exchange { active, target: &target, peer, origin, task_timeout, thread };
                     exchange.respond(&mut head, &mut body).await
                 }
@@ -79,7 +82,8 @@ impl Client {
             tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, discard(body)));
         }
         let mut response = outcome.unwrap_or_else(status_response);
-        let (status, latency) = (response.status(), started.elapsed());
+        let status = response.status();
+        let latency = started.elapsed();
         if let Some(route) = route {
             route.counters.record(status, latency);
         }

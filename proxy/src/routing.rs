@@ -108,7 +108,8 @@ impl RoutingBuilder {
         if let Some(dashboard) = config.settings.dashboard {
             self.dashboard.replace(&[Ipv4Addr::LOCALHOST].into());
             // The ID and the name only appear in sticky cookies, logs and metrics.
-            let (id, name) = (ServiceId::from_u128(0), "dashboard".to_owned());
+            let id = ServiceId::from_u128(0);
+            let name = "dashboard".to_owned();
             targets.push((Arc::clone(&self.dashboard), ServiceRoutes { id, name, routes: vec![dashboard.route] }));
         }
         for (tasks, mut service) in targets {
@@ -152,7 +153,8 @@ impl RoutingBuilder {
         own_targets: &BTreeMap<Ipv4Addr, Targets>,
         previous: &Routing,
     ) -> ActiveRoute {
-        let (host, path) = (&served.route.host, &served.route.path);
+        let host = &served.route.host;
+        let path = &served.route.path;
         let old = previous.routes.of_host(host).find(|old| {
             old.service == service.name && old.served.route.host == *host && old.served.route.path == *path
         });

@@ -54,7 +54,9 @@ impl Server {
         listeners.control.listen(BACKLOG)?;
         let listeners = Arc::new(listeners);
         {
-            let (plain, tls, control) = (watch(&listeners.http)?, watch(&listeners.https)?, watch(&listeners.control)?);
+            let plain = watch(&listeners.http)?;
+            let tls = watch(&listeners.https)?;
+            let control = watch(&listeners.control)?;
             tokio::spawn(finish_start(Arc::clone(&state), daemon, predecessor, problems));
             tokio::select! {
                 biased;

@@ -16,7 +16,8 @@ use crate::tasks::Lease;
 pub(crate) async fn run(client: OnUpgrade, task: OnUpgrade, lease: Lease, idle_timeout: Duration) {
     let upgrades = timeout(idle_timeout, async { tokio::try_join!(client, task) });
     let Ok(Ok((client, task))) = upgrades.await else { return };
-    let (mut client, mut task) = (TokioIo::new(client), TokioIo::new(task));
+    let mut client = TokioIo::new(client);
+    let mut task = TokioIo::new(task);
     let mut copy = pin!(tokio::io::copy_bidirectional(&mut client, &mut task));
     let mut idle = pin!(sleep(idle_timeout));
     let copied = poll_fn(|cx| {

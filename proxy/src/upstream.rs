@@ -104,7 +104,8 @@ impl Upstream<'_> {
         loop {
             let has_task = chosen.is_some();
             if let Some(lease) = chosen {
-                let (task, endpoint) = (&lease.task, self.endpoint(&lease));
+                let task = &lease.task;
+                let endpoint = self.endpoint(&lease);
                 let result = TaskConnection::open(task.address, endpoint).await;
                 if let Err(error) = &result
                     && !task.is_avoided(Instant::now())

@@ -303,7 +303,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     /// Returns as many entries from `start..end` as fit into one message to another manager. The
     /// first entry is always included, even if it is too large.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let (mut entries, mut len) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut len = 0;
         for key in self.log.keys(keys(start.to_be_bytes()..end.to_be_bytes()))? {
             let entry = self.entry(&key)?;
             len += match &entry.payload {
@@ -356,7 +357,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut last, mut count) = (0, 0);
+        let mut last = 0;
+        let mut count = 0;
         for entry in entries {
             last = entry.log_id.index;
             count += 1;

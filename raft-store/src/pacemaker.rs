@@ -66,7 +66,9 @@ impl Drop for Pacemaker {
 
 async fn send_heartbeats_or_elect(raft: &Raft, timers: &SharedTimers) -> Result<(), Fatal<TypeConfig>> {
     let heartbeat = timers.lock().heartbeat();
-    let (mut last_vote, mut voted_at, mut jitter) = (None, Instant::now(), rand::random());
+    let mut last_vote = None;
+    let mut voted_at = Instant::now();
+    let mut jitter = rand::random();
     loop {
         // This waits while Raft writes a vote, so a slow disk does not cause one election after
         // another.
@@ -74,7 +76,8 @@ async fn send_heartbeats_or_elect(raft: &Raft, timers: &SharedTimers) -> Result<
             raft.with_raft_state(|state| (*state.vote_ref(), state.server_state.is_leader())).await?;
         let now = Instant::now();
         if last_vote.replace(vote) != Some(vote) {
-            (voted_at, jitter) = (now, rand::random());
+            voted_at = now;
+            jitter = rand::random();
         }
         let due = timers.lock().election_due(now, voted_at, jitter);
         let mut next = now + heartbeat;
@@ -83,7 +86,8 @@ async fn send_heartbeats_or_elect(raft: &Raft, timers: &SharedTimers) -> Result<
         } else if now < due {
             next = next.min(due);
         } else {
-            (voted_at, jitter) = (now, rand::random());
+            voted_at = now;
+            jitter = rand::random();
             end_lease(raft, vote).await?;
             raft.trigger().elect(true).await?;
         }
@@ -111,7 +115,8 @@ async fn measure_round_trips(raft: &Raft, peers: &dyn Peers, timers: &SharedTime
         let reply = peers.call(&member, RpcKind::PreVote, body.clone(), timeout).await;
         (member.raft_id, reply.ok().map(|_| start.elapsed()))
     };
-    let (mut pings, mut pinged) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut pings = FuturesUnordered::new();
+    let mut pinged = BTreeSet::new();
     let mut interval = tokio::time::interval(PING_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

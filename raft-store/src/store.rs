@@ -169,8 +169,10 @@ impl Store {
             let timers = Timers::new(config.heartbeat, config.election_timeout);
             let raft_config = raft_config(config, timers.longest_lease());
             let raft_config = Arc::new(raft_config.map_err(|error| OpenError::Raft(error.to_string()))?);
-            let (timers, network) = (SharedTimers::new(timers), PeerFactory(peers.clone()));
-            let (activity, disk_failure) = (log.activity.clone(), log.failure.clone());
+            let timers = SharedTimers::new(timers);
+            let network = PeerFactory(peers.clone());
+            let activity = log.activity.clone();
+            let disk_failure = log.failure.clone();
             let raft = Raft::new(config.raft_id, raft_config, network, log, machine).await.map_err(|error| {
                 match disk_failure.get() {
                     // Openraft may write at its start, for example to delete entries that a snapshot covers.

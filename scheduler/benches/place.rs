@@ -76,7 +76,9 @@ fn main() {
         (100_000, 1_000_000, 1, None),
         (100_000, 1_000_000, 10_000, None),
     ] {
-        let (nodes, tasks, services) = (nodes / scale, tasks / scale, (services / scale).max(1));
+        let nodes = nodes / scale;
+        let tasks = tasks / scale;
+        let services = (services / scale).max(1);
         let name = format!(
             "{nodes} nodes, {tasks} tasks of {services} services{}",
             if constraint.is_some() { ", constraint" } else { "" }

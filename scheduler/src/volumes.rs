@@ -107,7 +107,8 @@ impl VolumeView {
     /// Returns why a new task cannot mount this volume on any node, for example because the volume
     /// is paused. Returns `None` if there is no such reason.
     fn rejection(&self, read_only: bool) -> Option<String> {
-        let (spec, name) = (&self.volume.spec.cluster, &self.volume.spec.name);
+        let spec = &self.volume.spec.cluster;
+        let name = &self.volume.spec.name;
         if self.volume.pending_delete {
             return Some(format!("volume {name} is being removed"));
         }

@@ -181,7 +181,9 @@ impl Agent {
             let mut spread = self.timers().reconnect_spread.mul_f64(f64::from(self.config.node.to_bytes()[15]) / 256.0);
             match end {
                 SessionEndReason::Redirect(leader) if !leader.is_empty() && leader != target => {
-                    (next, delay, spread) = (Some(leader), BACKOFF.0, Duration::ZERO);
+                    next = Some(leader);
+                    delay = BACKOFF.0;
+                    spread = Duration::ZERO;
                 }
                 SessionEndReason::Lost { welcomed: true } => delay = BACKOFF.0,
                 SessionEndReason::Redirect(_) | SessionEndReason::Lost { welcomed: false } => {}
@@ -235,11 +237,14 @@ impl Agent {
         let mut inbox = AssignmentsAssembler::default();
         let mut objects = NetworkUpdateAssembler::default();
         let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
-        let (mut last_message, mut ping_sent_at, mut last_lease_request) = (tokio::time::Instant::now(), None, None);
+        let mut last_message = tokio::time::Instant::now();
+        let mut ping_sent_at = None;
+        let mut last_lease_request = None;
         loop {
             // Check for room in the queue instead of blocking on a send. Blocking could deadlock,
             // because the manager may be waiting for this node to read.
-            let (room, timers) = (*welcomed && to_manager.capacity() > SEND_QUEUE_RESERVE, self.timers());
+            let room = *welcomed && to_manager.capacity() > SEND_QUEUE_RESERVE;
+            let timers = self.timers();
             tokio::select! {
                 // Poll the branches in the order written, so that the session does not time out
                 // while a message from the manager is waiting to be read.
@@ -249,7 +254,8 @@ impl Agent {
                 }
                 message = from_manager.next() => {
                     let Some(message) = message.map_err(lost)? else { return Ok(SessionEndReason::Lost { welcomed: *welcomed }) };
-                    (last_message, ping_sent_at) = (tokio::time::Instant::now(), None);
+                    last_message = tokio::time::Instant::now();
+                    ping_sent_at = None;
                     if let Some(manager_message::Kind::NetworkObjects(part)) = message.kind {
                         if let Some(update) = objects.receive(part).map_err(|e| Status::invalid_argument(e.to_string()))? {
                             self.config.overlay.update(update);
@@ -452,14 +458,20 @@ struct NodeUpdates {
 
 impl NodeUpdates {
     fn new(config: &AgentConfig, reporter: TaskStatusReporter) -> Self {
-        let (overlay, attachments) = (config.overlay.clone(), config.attachments.clone());
-        let (keys, compare) = (overlay.public_keys(), interval(Duration::ZERO));
+        let overlay = config.overlay.clone();
+        let attachments = config.attachments.clone();
+        let keys = overlay.public_keys();
+        let compare = interval(Duration::ZERO);
         let ProxyStatus { applied_revision: mut held, problem: proxy_problem } = config.proxy.clone();
         held.mark_unchanged();
-        let (description, tls) = (config.description.clone(), config.tls.clone());
-        let (volumes, drivers) = (config.volumes.clone(), config.volumes.drivers());
-        let (engine, local_volumes) = (config.engine.clone(), config.engine.volumes().changes());
-        let (unreachable, firewall_problems) = (overlay.unreachable(), config.engine.networks().firewall_problems());
+        let description = config.description.clone();
+        let tls = config.tls.clone();
+        let volumes = config.volumes.clone();
+        let drivers = config.volumes.drivers();
+        let engine = config.engine.clone();
+        let local_volumes = config.engine.volumes().changes();
+        let unreachable = overlay.unreachable();
+        let firewall_problems = config.engine.networks().firewall_problems();
         Self {
             description,
             tls,
@@ -509,8 +521,8 @@ impl NodeUpdates {
 
     /// Returns whether the description has changed.
     fn update_disk(&mut self) -> bool {
-        let (reported, disk) =
-            (self.description.disk, host_state::rounded(host_state::disk_usage(self.engine.data_dir())));
+        let reported = self.description.disk;
+        let disk = host_state::rounded(host_state::disk_usage(self.engine.data_dir()));
         let is_new = reported == DiskUsage::default() && disk != reported || host_state::is_noticeable(reported, disk);
         self.description.disk = if is_new { disk } else { reported };
         is_new
@@ -518,7 +530,8 @@ impl NodeUpdates {
 
     /// Returns whether the description has changed.
     fn update_subnets(&mut self) -> bool {
-        let (networks, description) = (self.engine.networks(), &mut self.description);
+        let networks = self.engine.networks();
+        let description = &mut self.description;
         let routed = std::mem::replace(&mut description.routed_subnets, networks.routed_subnets());
         let conflicts = std::mem::replace(&mut description.subnet_conflicts, networks.subnet_conflicts());
         routed != description.routed_subnets || conflicts != description.subnet_conflicts

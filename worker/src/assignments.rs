@@ -74,7 +74,8 @@ impl SecretAndConfigStore {
             }
             // Template errors must not contain secrets: anyone who can see the task can read its
             // error message.
-            let (hide_details, missing) = (Cell::new(content.is_secret), RefCell::new(None));
+            let hide_details = Cell::new(content.is_secret);
+            let missing = RefCell::new(None);
             let other = |kind: &str, name: &str| {
                 let found = stored.template_lookup(&container, kind, name);
                 hide_details.set(hide_details.get() || kind == "secret");

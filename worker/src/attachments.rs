@@ -43,7 +43,8 @@ impl NetworkAttachments {
 
     /// Requests an attachment and waits for the reply. A rejected request is not repeated.
     pub(crate) async fn request(&self, request: AttachmentRequest) -> io::Result<AttachmentGrant> {
-        let (id, network) = (request.id, request.network.clone());
+        let id = request.id;
+        let network = request.network.clone();
         let (sender, answer) = oneshot::channel();
         self.lock().waiting.insert(id, sender);
         // Releases the attachment if this call fails or is cancelled.

@@ -250,7 +250,8 @@ pub fn container_mount(mount: &Mount) -> ContainerMount {
 
 fn limits(task: &Task) -> ResourceLimits {
     let resources = &task.spec.resources;
-    let (limits, reserved) = (resources.limits.clone().unwrap_or_default(), resources.reserved());
+    let limits = resources.limits.clone().unwrap_or_default();
+    let reserved = resources.reserved();
     ResourceLimits {
         nano_cpus: limits.nano_cpus.0,
         cpu_shares: u64::try_from(reserved.nano_cpus.0 * 1024 / 1_000_000_000).unwrap_or(0),
@@ -271,7 +272,8 @@ fn limits(task: &Task) -> ResourceLimits {
 /// the image. Returns `None` if there is no health check or it is disabled.
 #[must_use]
 pub fn health_check(service: Option<&HealthConfig>, image: Option<&HealthConfig>) -> Option<HealthCheck> {
-    let (own, image) = (service.cloned().unwrap_or_default(), image.cloned().unwrap_or_default());
+    let own = service.cloned().unwrap_or_default();
+    let image = image.cloned().unwrap_or_default();
     let test = if own.test.is_empty() { image.test } else { own.test };
     let command = match test.split_first() {
         None => return None,

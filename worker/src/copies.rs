@@ -85,7 +85,8 @@ impl CopyKeeper {
 
     /// Returns the reports for the node's description.
     pub(crate) fn reports(&self) -> Vec<CopyReport> {
-        let (orders, inventory) = (self.orders.borrow().clone(), self.engine.volumes().copies().inventory());
+        let orders = self.orders.borrow().clone();
+        let inventory = self.engine.volumes().copies().inventory();
         plan::reports(orders.as_deref().unwrap_or_default(), &inventory, &self.sizes.borrow())
     }
 
@@ -102,7 +103,8 @@ impl CopyKeeper {
         volumes: &[String],
         on_wait: impl Fn(&str),
     ) -> Result<Option<OwnedMutexGuard<()>>, String> {
-        let (mut outcomes, mut report_at) = (self.outcome.subscribe(), Some(Instant::now() + WAIT_REPORT_DELAY));
+        let mut outcomes = self.outcome.subscribe();
+        let mut report_at = Some(Instant::now() + WAIT_REPORT_DELAY);
         loop {
             if volumes.is_empty() || self.orders.borrow().is_none() {
                 return Ok(None);
@@ -151,13 +153,15 @@ impl CopyKeeper {
 
     /// Returns the directory of an incomplete copy, and creates the copy if it is missing.
     pub(crate) async fn ensure_incomplete(&self, copy: CopyId) -> Result<PathBuf, WorkError> {
-        let (guard, engine) = (self.changing.clone().lock_owned().await, self.engine.clone());
+        let guard = self.changing.clone().lock_owned().await;
+        let engine = self.engine.clone();
         let order = self.order(copy).filter(|order| order.state == CopyState::Incomplete).ok_or_else(|| WorkError {
             message: format!("the leader has not ordered this node to fill copy {copy}"),
             is_temporary: true,
         })?;
         let ensure = move || {
-            let (_guard, copies) = (guard, engine.volumes().copies());
+            let _guard = guard;
+            let copies = engine.volumes().copies();
             match copies.find(copy) {
                 Some((None, dir)) => return Ok(dir),
                 Some((Some(name), _)) => copies.set_aside(&name, copy)?,
@@ -173,10 +177,13 @@ impl CopyKeeper {
 
     /// Fulfils the orders whenever they or the volumes change. Never returns.
     pub(crate) async fn follow_orders(self: &Arc<Self>) {
-        let (mut orders, mut busy) = (self.orders.subscribe(), self.busy.subscribe());
-        let (mut volumes, mut delay) = (self.engine.volumes().changes(), RETRY_DELAYS.0);
+        let mut orders = self.orders.subscribe();
+        let mut busy = self.busy.subscribe();
+        let mut volumes = self.engine.volumes().changes();
+        let mut delay = RETRY_DELAYS.0;
         loop {
-            let (guard, keeper) = (self.changing.clone().lock_owned().await, self.clone());
+            let guard = self.changing.clone().lock_owned().await;
+            let keeper = self.clone();
             let latest = orders.borrow_and_update().clone();
             let reconcile = move || {
                 let outcome = latest.map(|orders| keeper.reconcile(orders)).unwrap_or_default();
@@ -202,9 +209,11 @@ impl CopyKeeper {
         let mut sorted: Vec<_> = orders.iter().collect();
         sorted.sort_by_key(|order| order.state == CopyState::Current);
         loop {
-            let (inventory, mut outcome) = (copies.inventory(), Outcome::default());
+            let inventory = copies.inventory();
+            let mut outcome = Outcome::default();
             // The volumes that the inventory no longer describes, or whose id is still undecided.
-            let (mut postponed, mut has_changed) = (BTreeSet::new(), false);
+            let mut postponed = BTreeSet::new();
+            let mut has_changed = false;
             for &order in &sorted {
                 let change = match plan::next_change(order, &orders, &inventory) {
                     _ if postponed.contains(&order.volume) => continue,
@@ -244,7 +253,8 @@ impl CopyKeeper {
     }
 
     fn apply(&self, order: &CopyOrder, change: &Change) -> Result<(), EngineError> {
-        let (volumes, copies) = (self.engine.volumes(), self.engine.volumes().copies());
+        let volumes = self.engine.volumes();
+        let copies = self.engine.volumes().copies();
         match change {
             Change::Assign => copies.assign(&order.volume, order.id),
             Change::Create => volumes.create(new_volume(order)).map(drop),
@@ -285,7 +295,9 @@ impl CopyKeeper {
     }
 
     async fn measure(&self, copy: CopyId, stop: &CancellationToken) {
-        let (start, engine, observer) = (Instant::now(), self.engine.clone(), UntilCancelled(stop.clone()));
+        let start = Instant::now();
+        let engine = self.engine.clone();
+        let observer = UntilCancelled(stop.clone());
         let measure = move || {
             let (_, dir) = engine.volumes().copies().find(copy)?;
             let log = |error: &CopyError| tracing::debug!(%copy, error = with_causes(error), "cannot measure a copy of a volume");
@@ -294,7 +306,9 @@ impl CopyKeeper {
         if let Ok(Some(size)) = spawn_blocking(measure).await {
             self.sizes.send_if_modified(|reported| {
                 let has_changed = sizes::is_worth_reporting(reported.get(&copy).copied(), size);
-                reported.extend(has_changed.then_some((copy, size)));
+                if has_changed {
+                    reported.insert(copy, size);
+                }
                 has_changed
             });
         }

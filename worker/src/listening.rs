@@ -47,7 +47,8 @@ pub(crate) fn host_udp_ports() -> BTreeSet<u16> {
 /// Returns the local port in a line of `/proc/net/udp`, unless the socket has a peer.
 fn unconnected_port(line: &str) -> Option<u16> {
     let mut fields = line.split_whitespace().skip(1);
-    let (local, remote) = (fields.next()?, fields.next()?);
+    let local = fields.next()?;
+    let remote = fields.next()?;
     u16::from_str_radix(local.rsplit_once(':')?.1, 16).ok().filter(|_| remote.ends_with(":0000"))
 }
 

@@ -121,7 +121,8 @@ impl ProxySupervisor {
         applied.mark_changed();
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut state, mut is_known) = (None, false);
+        let mut state = None;
+        let mut is_known = false;
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,
@@ -224,7 +225,8 @@ impl ProxySupervisor {
             return;
         }
         self.saved = state.cloned();
-        let (path, content) = (self.config.state_file.clone(), state.map(encoding::encode));
+        let path = self.config.state_file.clone();
+        let content = state.map(encoding::encode);
         let write = move || match content {
             Some(content) => skep_durable_file::write(&path, &content, 0o600),
             None => skep_durable_file::remove(&path),

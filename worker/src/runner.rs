@@ -99,7 +99,10 @@ impl TaskRunner {
     /// should stop, the runner interrupts preparing the container (such as pulling the image) and
     /// waiting on a started container.
     pub(crate) async fn run(self) {
-        let (leases, engine, task, name) = (self.leases.clone(), self.engine.clone(), self.task.id, self.name());
+        let leases = self.leases.clone();
+        let engine = self.engine.clone();
+        let task = self.task.id;
+        let name = self.name();
         tokio::select! {
             () = leases.keep(&engine, task, &name), if self.task.spec.exclusive => {}
             () = self.run_steps() => {}
@@ -295,7 +298,8 @@ impl TaskRunner {
     /// Waits until the current copies of the task's managed volumes are in place. They stay there until
     /// the result is dropped.
     async fn await_copies(&self) -> Result<Option<OwnedMutexGuard<()>>, String> {
-        let (spec, node) = (&self.task.spec.container, self.template_node());
+        let spec = &self.task.spec.container;
+        let node = self.template_node();
         let expanded = spec.expanded(&TemplateContext::new(&self.task, &node)).map_err(|error| error.to_string())?;
         // The cluster has no record of a volume whose name depends on the node.
         let mounts = expanded.mounts.iter().zip(&spec.mounts);
@@ -417,7 +421,8 @@ impl TaskRunner {
     }
 
     async fn start_container(&self, network_provider: Option<String>) -> Result<(), String> {
-        let (name, mut desired) = (self.name(), self.desired.clone());
+        let name = self.name();
+        let mut desired = self.desired.clone();
         let is_ready = async {
             if self.engine.containers().inspect(&name).is_err() {
                 self.create_container(&*self.get_images().await?, network_provider).await?;
@@ -459,7 +464,8 @@ impl TaskRunner {
             loopback_ports.retain(|port| expected.contains(port) || ports.is_empty() && !expected.is_empty());
             let is_same = (&ports, &loopback_ports) == (&status.listening_ports, &status.loopback_ports);
             if !(is_same || ports.is_empty() && loopback_ports.is_empty()) {
-                (status.listening_ports, status.loopback_ports) = (ports, loopback_ports);
+                status.listening_ports = ports;
+                status.loopback_ports = loopback_ports;
                 self.reporter.report(self.task.id, status.clone());
             }
         }

@@ -169,7 +169,8 @@ impl VolumeWork {
             Action::Send { to: node, .. } | Action::ServeRepository { client: node, .. } => Some((node, queue)),
             _ => None,
         };
-        let (this, own) = (self.clone(), context.clone());
+        let this = self.clone();
+        let own = context.clone();
         self.0.tasks.spawn(async move {
             let outcome = AssertUnwindSafe(this.perform(action, &own)).catch_unwind().await;
             let crashed = |_| Err(WorkError { message: "the work has crashed".into(), is_temporary: false });

@@ -112,10 +112,13 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
         std::io::stdin().lock().take(URL_LEN_MAX).read_line(&mut url)?;
     }
     let format = heartbeat.as_ref().map(|_| AlertFormat::Heartbeat).or(format);
-    let (url, delay) = (SecretBytes::new(url.trim().into()), nanos(heartbeat.or(delay).as_ref())?);
+    let url = SecretBytes::new(url.trim().into());
+    let delay = nanos(heartbeat.or(delay).as_ref())?;
     let added: Receiver =
         client.post_json(ALERTS_PATH, &ReceiverRequest { name, format, url, from, to, delay }).await?;
-    let (name, target, delay) = (&added.name, &added.target, describe_duration(added.delay.duration()));
+    let name = &added.name;
+    let target = &added.target;
+    let delay = describe_duration(added.delay.duration());
     let effect = match added.format {
         AlertFormat::Heartbeat => format!("{target} gets a request every {delay}"),
         _ => format!("{target} is told of each problem that lasts {delay}"),

@@ -221,7 +221,8 @@ fn list(store: &ContextStore, list: &ListArgs, current: &str) -> anyhow::Result<
 /// Returns the built-in context named `default`.
 fn default_context() -> NamedContext {
     let host = crate::client::host_from_environment().unwrap_or_else(|| crate::client::DEFAULT_HOST.to_owned());
-    let (description, tls_dir) = (String::new(), PathBuf::new());
+    let description = String::new();
+    let tls_dir = PathBuf::new();
     NamedContext { name: DEFAULT_CONTEXT.to_owned(), description, host, skip_verify: false, tls_dir }
 }
 
@@ -249,7 +250,8 @@ fn describe(store: &ContextStore, name: &str) -> anyhow::Result<ContextDetails> 
 
 /// Parses `host=…,ca=FILE,cert=FILE,key=FILE,skip-tls-verify=true`.
 fn parse_endpoint(text: &str) -> anyhow::Result<(String, TlsFiles)> {
-    let (mut host, mut tls) = (None, TlsFiles::default());
+    let mut host = None;
+    let mut tls = TlsFiles::default();
     for part in text.split(',').filter(|part| !part.is_empty()) {
         let (key, value) =
             part.split_once('=').with_context(|| format!("invalid endpoint option {part:?}: expected NAME=VALUE"))?;

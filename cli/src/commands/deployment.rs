@@ -72,7 +72,8 @@ pub(super) async fn deploy(client: &Client, project: &ComposeProject, options: &
         }
         result => result?,
     };
-    let (name, number) = (&project.name, changes.release);
+    let name = &project.name;
+    let number = changes.release;
     if changes.is_new {
         print_line(&format!("Deploying release {number} of {name}"))?;
         print_changes(name, &changes)?;
@@ -99,7 +100,8 @@ async fn send(
     options: &Options,
     action: Action,
 ) -> anyhow::Result<Changes> {
-    let (path, is_up) = (application_path(&project.name), options.style == Style::Up);
+    let path = application_path(&project.name);
+    let is_up = options.style == Style::Up;
     let (info, running, application) = tokio::try_join!(
         client.get::<Info>("/info"),
         services(client, &project.name),

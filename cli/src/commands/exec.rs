@@ -54,7 +54,8 @@ pub(super) async fn exec(client: &Client, mut args: ExecArgs) -> anyhow::Result<
     let target = Names::new(client).resolve(&args.line.name).await?;
     if matches!(target, Target::Service(_)) && !(args.interactive || args.tty || args.detach) {
         // These are the defaults of `docker compose exec`.
-        (args.interactive, args.tty) = (true, !args.no_tty && has_terminal());
+        args.interactive = true;
+        args.tty = !args.no_tty && has_terminal();
     }
     let streams = AttachedStreams::new(args.tty, args.interactive && !args.detach);
     streams.check()?;

@@ -115,7 +115,8 @@ async fn copy_out(client: &Client, args: &CopyArgs, name: &str, path: &str, targ
     // Do not take the name from the archive: a compromised node could overwrite other files with it.
     let file_name = Path::new(&path).file_name().filter(|_| into_dir && !path.trim_end_matches('/').ends_with("/."));
     let to = file_name.map_or_else(|| PathBuf::from(target), |name| Path::new(target).join(name));
-    let (keep_owners, into_dir) = (args.archive, into_dir && file_name.is_none());
+    let keep_owners = args.archive;
+    let into_dir = into_dir && file_name.is_none();
     read_body_with(response, move |archive| {
         let mut tar = tar::Archive::new(archive);
         tar.set_preserve_permissions(true);
@@ -142,7 +143,8 @@ fn unpack_as(mut tar: tar::Archive<impl Read>, target: &Path) -> anyhow::Result<
             anyhow::ensure!(path == target || is_inside, "the archive contains an unsafe path: {}", archived.display());
             Ok(path)
         };
-        let (path, kind) = (local_path(&entry.path()?)?, entry.header().entry_type());
+        let path = local_path(&entry.path()?)?;
+        let kind = entry.header().entry_type();
         if path.is_symlink() {
             std::fs::remove_file(&path).with_context(failed)?;
         }
@@ -152,7 +154,9 @@ fn unpack_as(mut tar: tar::Archive<impl Read>, target: &Path) -> anyhow::Result<
         } else {
             entry.unpack(&path).with_context(failed)?;
         }
-        directories.extend(kind.is_dir().then_some(path));
+        if kind.is_dir() {
+            directories.insert(path);
+        }
     }
     Ok(())
 }

@@ -235,7 +235,9 @@ pub(crate) async fn run(client: &Client, command: ImageCommand) -> anyhow::Resul
         }
         ImageCommand::Import { message, changes, platform, file, image } => {
             let remote = file.to_str().filter(|url| url.starts_with("http://") || url.starts_with("https://"));
-            let (repo, message, platform) = (escape(&image), escape(&message), escape(&platform));
+            let repo = escape(&image);
+            let message = escape(&message);
+            let platform = escape(&platform);
             let source = escape(remote.unwrap_or("-"));
             let mut query = format!("fromSrc={source}&repo={repo}&message={message}&platform={platform}");
             changes.iter().for_each(|change| query += &format!("&changes={}", escape(change)));

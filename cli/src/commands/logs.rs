@@ -3,7 +3,6 @@
 use std::io::Write as _;
 
 use anyhow::Context as _;
-use http_body_util::BodyExt as _;
 use hyper::Method;
 use skep_api_types::commands::TaskLogLine;
 use skep_api_types::container::Container;

@@ -132,7 +132,8 @@ async fn rotate(client: &Client, RotateArgs { detach, name, file }: RotateArgs) 
             client.get(&format!("/secrets/{}", escape(&full))).await?
         }
     };
-    let (name, request) = (&secret.spec.name, RotateRequest { data: read_content(&file)?, origin: origin(None) });
+    let name = &secret.spec.name;
+    let request = RotateRequest { data: read_content(&file)?, origin: origin(None) };
     let users: Vec<String> = client.post_json(&format!("/skep/v1/secrets/{}/rotate", secret.id), &request).await?;
     let updated =
         if users.is_empty() { "No service uses it.".to_owned() } else { format!("Updating {}.", users.join(", ")) };

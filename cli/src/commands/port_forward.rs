@@ -34,7 +34,8 @@ fn parse_ports(text: &str) -> Result<(u16, u16), &'static str> {
 
 /// Forwards connections until the user interrupts the command.
 pub(crate) async fn run(client: &Client, args: PortForwardArgs) -> anyhow::Result<()> {
-    let (names, name) = (Names::new(client), args.name.as_str());
+    let names = Names::new(client);
+    let name = args.name.as_str();
     client.require_exists(&format!("/containers/{}/json", escape(&names.container(name).await?))).await?;
     let mut listeners = Vec::new();
     for &(local, remote) in &args.ports {

@@ -126,7 +126,9 @@ pub(crate) async fn run_images(client: &Client, args: &PruneAllArgs) -> anyhow::
 
 fn with_filter(args: &PruneArgs, wanted: bool, filter: &str) -> PruneArgs {
     let mut args = args.clone();
-    args.filter.extend(wanted.then(|| filter.to_owned()));
+    if wanted {
+        args.filter.push(filter.to_owned());
+    }
     args
 }
 

@@ -29,7 +29,9 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> anyhow::Result<
     let RebalancingPlan { mut moves, staying } = client.get(PATH).await?;
     for (reason, mut names) in staying {
         let more = names.split_off(names.len().min(NAMES_MAX)).len();
-        names.extend((more > 0).then(|| format!("and {more} more")));
+        if more > 0 {
+            names.push(format!("and {more} more"));
+        }
         print_line(&escape_controls(&format!("Staying ({reason}): {}", names.join(", "))))?;
     }
     if moves.is_empty() {

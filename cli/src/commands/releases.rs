@@ -154,7 +154,8 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Re
 pub(crate) fn print_changes(application: &str, changes: &Changes) -> anyhow::Result<bool> {
     let mut has_printed = false;
     for service in &changes.services {
-        let (name, tasks) = (short_name(application, &service.name), describe_tasks(service));
+        let name = short_name(application, &service.name);
+        let tasks = describe_tasks(service);
         let title = match service.action {
             ServiceAction::Keep if tasks.is_empty() && service.problem.is_empty() => continue,
             ServiceAction::Keep => Tone::Plain.paint(format!("  {name}")),

@@ -156,7 +156,8 @@ fn ask_for_key() -> anyhow::Result<String> {
 }
 
 fn print_summary(summary: &ClusterRestoreSummary) -> anyhow::Result<()> {
-    let (id, time) = (summary.backup.short_id(), format_time(summary.backup.time));
+    let id = summary.backup.short_id();
+    let time = format_time(summary.backup.time);
     print_escaped(&format!("Restored the cluster's state from backup {id} of {time}."))?;
     for (title, names) in [("Applications", &summary.applications), ("Services", &summary.services)] {
         if !names.is_empty() {
@@ -164,7 +165,8 @@ fn print_summary(summary: &ClusterRestoreSummary) -> anyhow::Result<()> {
         }
     }
     for backup in &summary.restored_volumes {
-        let (id, time) = (backup.short_id(), format_time(backup.time));
+        let id = backup.short_id();
+        let time = format_time(backup.time);
         print_escaped(&format!("Restoring volume {} from backup {id} of {time}.", backup.volume))?;
     }
     let warn = |text: String| print_warning(escape_controls(&text));

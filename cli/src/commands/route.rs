@@ -119,7 +119,8 @@ async fn logs(client: &Client, host: &str) -> anyhow::Result<()> {
 
 fn format_request(request: &LoggedRequest) -> String {
     let LoggedRequest { time, node, client, method, host, path, status, latency, service } = request;
-    let (time, millis) = (format_time(*time), latency.duration().as_secs_f64() * 1000.0);
+    let time = format_time(*time);
+    let millis = latency.duration().as_secs_f64() * 1000.0;
     let service = if service.is_empty() { "-" } else { service };
     escape_controls(&format!("{time} {node} {client} {method} {host}{path} {status} {millis:.1}ms {service}"))
 }

@@ -272,7 +272,8 @@ impl ContainerCreateArgs {
 
     /// Returns the container's network mode, and its endpoint settings by network.
     fn networks(&self) -> anyhow::Result<(String, BTreeMap<String, EndpointSettings>)> {
-        let (mut first, mut endpoints) = (None, BTreeMap::new());
+        let mut first = None;
+        let mut endpoints = BTreeMap::new();
         for text in &self.networks {
             let (name, endpoint) = parse_network(text)?;
             first.get_or_insert_with(|| name.clone());

@@ -25,7 +25,7 @@ use update::{ServiceUpdateArgs, update};
 
 use crate::client::{Client, read_json};
 use crate::commands::logs::{LogOptions, print_frames};
-use crate::converge::{self, WaitArgs};
+use crate::converge::{self, ServiceChange, WaitArgs};
 use crate::names::Names;
 use crate::output::{
     CollectedErrors, Filters, FormatArg, ListArgs, ago, capitalize, natural_key, print_line, print_warning, short_id,
@@ -163,7 +163,7 @@ pub(crate) async fn run(client: &Client, mut command: ServiceCommand) -> anyhow:
         ServiceCommand::Scale { wait, targets } => scale(client, &wait, targets).await,
         ServiceCommand::Rollback { mut wait, service } => {
             roll_back(client, &service).await?;
-            wait.is_rollback = true;
+            wait.change = ServiceChange::Rollback;
             if wait.detach { print_line(&service) } else { converge::wait(client, &service, &wait).await }
         }
         ServiceCommand::Rm { services } => {
@@ -197,7 +197,7 @@ async fn create(client: &Client, mut args: ServiceCreateArgs) -> anyhow::Result<
     if !args.spec.wait.quiet {
         print_line(&created.id)?;
     }
-    let wait = WaitArgs { is_new: true, ..args.spec.wait.clone() };
+    let wait = WaitArgs { change: ServiceChange::Creation, ..args.spec.wait.clone() };
     if wait.detach { Ok(()) } else { converge::wait(client, &created.id, &wait).await }
 }
 
@@ -216,7 +216,8 @@ struct ServiceRow<'a> {
 
 impl<'a> From<&'a Service> for ServiceRow<'a> {
     fn from(service: &'a Service) -> Self {
-        let (spec, status) = (&service.spec, service.service_status.unwrap_or_default());
+        let spec = &service.spec;
+        let status = service.service_status.unwrap_or_default();
         let completed = status.completed_tasks;
         let done = match spec.mode {
             _ if service.stopped => " (stopped)".to_owned(),
@@ -292,7 +293,8 @@ impl TaskRow {
     fn new(task: &Task, name: String, node: String, no_trunc: bool) -> Self {
         /// Maximum number of characters of a task's error that scripts get. A terminal shows all.
         const ERROR_LEN_MAX: usize = 60;
-        let (status, image) = (&task.status, &task.spec.container.image);
+        let status = &task.status;
+        let image = &task.spec.container.image;
         let is_long = status.error.chars().count() > ERROR_LEN_MAX && terminal_width().is_none();
         let ports = status.port_status.ports.iter();
         let ports =
@@ -337,7 +339,8 @@ pub(super) async fn print_tasks(client: &Client, filters: &Filters, args: &TaskL
         }
     };
     tasks.sort_by_cached_key(|task| (natural_key(&slot_name(task)), Reverse(task.created_at)));
-    let (mut shown, mut last) = (Vec::new(), String::new());
+    let mut shown = Vec::new();
+    let mut last = String::new();
     for task in &tasks {
         let slot = slot_name(task);
         let name = if slot == last { format!(" \\_ {slot}") } else { slot.clone() };

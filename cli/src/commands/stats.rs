@@ -41,7 +41,8 @@ pub(crate) async fn stats(client: &Client, args: &StatsArgs) -> anyhow::Result<(
         };
         // Each request takes a second: the daemon takes two samples to calculate the CPU usage.
         let results = join_all(containers.iter().map(|container| fetch_row(client, container, args.no_trunc))).await;
-        let (mut rows, mut warnings) = (Vec::new(), BTreeSet::new());
+        let mut rows = Vec::new();
+        let mut warnings = BTreeSet::new();
         for (container, result) in containers.iter().zip(results) {
             match result {
                 Ok(row) => rows.push(row),

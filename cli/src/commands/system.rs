@@ -300,7 +300,8 @@ fn df_verbose(used: &DiskUsageLists) -> anyhow::Result<()> {
     });
     print("Images", &["IMAGE", "IMAGE ID", "CREATED", "SIZE", "SHARED SIZE", "CONTAINERS"], images.collect())?;
     let containers = used.containers.iter().flatten().map(|container| {
-        let (image, status) = (container.image.clone(), container.status.clone());
+        let image = container.image.clone();
+        let status = container.status.clone();
         let size = bytes(container.size_rw.unwrap_or(0));
         vec![short_id(&container.id), image, size, status, first_name(container).to_owned()]
     });

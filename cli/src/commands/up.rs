@@ -190,7 +190,8 @@ async fn run(
     interrupts: &mut Signal,
 ) -> anyhow::Result<WaitOutcome> {
     apply_options(&mut project, &args.deploy)?;
-    let (name, options) = (project.name.clone(), args.deploy.options(args.force, args.rollout.options(Some(dir))?));
+    let name = project.name.clone();
+    let options = args.deploy.options(args.force, args.rollout.options(Some(dir))?);
     ensure_cluster(client).await?;
     let number = tokio::select! {
         number = deployment::deploy(client, &project, &options) => number?,
@@ -211,7 +212,8 @@ async fn run(
 pub(crate) async fn plan(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     let mut project = args.select.read(&args.services)?.project;
     apply_options(&mut project, &args)?;
-    let (name, info) = (project.name.clone(), client.get::<Info>("/info").await?);
+    let name = project.name.clone();
+    let info = client.get::<Info>("/info").await?;
     if info.swarm.local_node_state == "inactive" {
         let keys: Vec<&str> = project.services.iter().map(|service| service.key.as_str()).collect();
         return print_line(&format!("'skep up' would create a cluster of one, and start {}.", keys.join(", ")));

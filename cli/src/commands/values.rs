@@ -225,7 +225,8 @@ pub(crate) fn parse_network(text: &str) -> anyhow::Result<(String, EndpointSetti
     if !text.contains('=') {
         return Ok((text.to_owned(), endpoint));
     }
-    let (mut name, mut addresses) = (None, EndpointIpamConfig::default());
+    let mut name = None;
+    let mut addresses = EndpointIpamConfig::default();
     for part in text.split(',') {
         let invalid = || format!("invalid network {text:?}: unknown or invalid option {part:?}");
         let (key, value) = part.split_once('=').with_context(invalid)?;

@@ -168,7 +168,8 @@ impl<'a> ClusterVolumeRow<'a> {
             (Some(_), 1) => "in use (1 node)".to_owned(),
             (Some(_), nodes) => format!("in use ({nodes} nodes)"),
         };
-        let (group, availability) = (&cluster.spec.group, cluster.spec.availability.as_str());
+        let group = &cluster.spec.group;
+        let availability = cluster.spec.availability.as_str();
         Self { name: &volume.name, group, driver: &volume.driver, availability, status }
     }
 }

@@ -68,7 +68,8 @@ async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyh
     let mut application = fetch(client, name).await?;
     let mut display = ProgressDisplay::new(is_quiet, application.services.iter().map(|it| short_name(name, &it.name)))?;
     // The ids of failed tasks, and the names of services whose log was printed.
-    let (mut reported, mut logged) = (BTreeSet::new(), BTreeSet::new());
+    let mut reported = BTreeSet::new();
+    let mut logged = BTreeSet::new();
     let mut is_rollback_shown = false;
     loop {
         let state = application.release(number).map_or(&ReleaseState::Replaced, |release| &release.state);
@@ -103,7 +104,7 @@ async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyh
             ReleaseState::Failed(failure) => {
                 let is_rolling_back = application.is_rolling_out && application.current < number;
                 if !std::mem::replace(&mut is_rollback_shown, true) {
-                    explain(client, &mut display, (&application, failure), &logged).await;
+                    explain(client, &mut display, &application, failure, &logged).await;
                     if is_rolling_back {
                         display.print(&format!(
                             "Release {number} has failed. Returning to release {}.",
@@ -125,7 +126,8 @@ async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyh
 async fn explain(
     client: &Client,
     display: &mut ProgressDisplay,
-    (application, failure): (&Application, &ReleaseFailure),
+    application: &Application,
+    failure: &ReleaseFailure,
     logged: &BTreeSet<String>,
 ) {
     let is_logged = failure.service.as_ref().is_some_and(|name| logged.contains(name));

@@ -132,7 +132,8 @@ impl LoadGenerator {
         let stop_flag = Arc::clone(&should_stop);
         let addresses: Vec<Ipv4Addr> = hosts.iter().map(DemoHost::address).collect();
         let client = hosts.spawn_client(move || {
-            let (mut requests, mut failed) = (0, 0);
+            let mut requests = 0;
+            let mut failed = 0;
             for address in addresses.iter().cycle() {
                 if stop_flag.load(Ordering::Relaxed) {
                     break;

@@ -32,8 +32,12 @@ pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let what = "the daemon and all containers and networks of this host";
     let data = format!("all data in {}", roots.data.display());
     let mut what = vec![what];
-    what.extend(args.delete_data.then_some(data.as_str()));
-    what.extend(args.delete_program.then_some("the program"));
+    if args.delete_data {
+        what.push(data.as_str());
+    }
+    if args.delete_program {
+        what.push("the program");
+    }
     if !confirm(args.force, &what)? {
         return Ok(());
     }

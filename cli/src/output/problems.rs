@@ -14,7 +14,9 @@ pub(crate) fn print_list(problems: &[Problem]) -> anyhow::Result<()> {
 /// Returns the indented lines that follow the cause: the evidence, the log and the remedy.
 pub(crate) fn details(problem: &Problem) -> Vec<String> {
     let mut lines: Vec<String> = problem.evidence.iter().flat_map(|text| wrapped("    ", text)).collect();
-    lines.extend((!problem.log.is_empty()).then(|| "    the log ends with:".to_owned()));
+    if !problem.log.is_empty() {
+        lines.push("    the log ends with:".to_owned());
+    }
     lines.extend(problem.log.iter().map(|line| format!("    | {}", escape_controls(&line.replace('\t', " ")))));
     lines.extend(wrapped("  ", &problem.remedy).filter(|_| !problem.remedy.is_empty()));
     lines

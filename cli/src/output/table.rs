@@ -144,7 +144,8 @@ fn total(widths: &[usize], gap: usize) -> usize {
 
 /// Splits the columns into groups that each fit on a line of `width` characters.
 fn group_columns(widths: &[usize], gap: usize, width: usize) -> Vec<Range<usize>> {
-    let (mut groups, mut start) = (Vec::new(), 0);
+    let mut groups = Vec::new();
+    let mut start = 0;
     for column in 1..widths.len() {
         let indent = if start == 0 { 0 } else { INDENT };
         if indent + total(&widths[start..=column], gap) > width {

@@ -38,7 +38,8 @@ pub(crate) async fn download_to(url: &str, file: File) -> Result<Option<SystemTi
     }
     let modified = response.headers().get(reqwest::header::LAST_MODIFIED).and_then(|date| date.to_str().ok());
     let modified = modified.and_then(|date| httpdate::parse_http_date(date).ok());
-    let (mut file, mut len) = (tokio::fs::File::from_std(file), 0);
+    let mut file = tokio::fs::File::from_std(file);
+    let mut len = 0;
     while let Some(chunk) = response.chunk().await.map_err(http_error)? {
         len += chunk.len();
         if len > LEN_MAX {

@@ -101,13 +101,16 @@ async fn run(plan: &Arc<BuildPlan>, output: &mpsc::Sender<BuildEvent>) -> Result
     let build = async {
         let parallel_max =
             std::thread::available_parallelism().map_or(PARALLEL_MIN, |cores| cores.get().max(PARALLEL_MIN));
-        let (mut running, mut finished) = (JoinSet::new(), BTreeMap::<usize, StageState>::new());
+        let mut running = JoinSet::new();
+        let mut finished = BTreeMap::<usize, StageState>::new();
         loop {
             let ready = |number: &usize| plan.uses(*number).iter().all(|used| finished.contains_key(used));
             let next = waiting.keys().copied().find(|number| running.len() < parallel_max && ready(number));
             if let Some((number, (step, output))) = next.and_then(|number| waiting.remove_entry(&number)) {
                 let used = plan.uses(number).into_iter().filter_map(|used| Some((used, finished.get(&used)?.clone())));
-                let (plan, finished, shown_stage) = (plan.clone(), used.collect(), shown_stage.clone());
+                let plan = plan.clone();
+                let finished = used.collect();
+                let shown_stage = shown_stage.clone();
                 let builder = StageBuilder { plan, number, finished, output, shown_stage, step, position: 0 };
                 running.spawn(async move { (number, builder.build().await) });
                 continue;

@@ -113,7 +113,8 @@ impl SourceCopier<'_> {
     fn children(&mut self, source_root: &Path, from: &Path, path: &Path, inside: &Path) -> io::Result<()> {
         for entry in fs::read_dir(from)? {
             let entry = entry?;
-            let (source, below) = (entry.path(), path.join(entry.file_name()));
+            let source = entry.path();
+            let below = path.join(entry.file_name());
             let target = inside.join(entry.file_name());
             if entry.file_type()?.is_dir() {
                 let exists = root::open_in_root(self.root, &target).is_ok();

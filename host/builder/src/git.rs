@@ -147,8 +147,10 @@ impl GitSource {
                 .await?;
         }
         let invalid = |reason: &str| format!("directory {:?} of {}: {reason}", self.directory, self.url);
-        let (top, root) = (into.canonicalize(), into.join(self.directory.trim_start_matches('/')).canonicalize());
-        let (top, root) = (top.map_err(|e| invalid(&e.to_string()))?, root.map_err(|e| invalid(&e.to_string()))?);
+        let top = into.canonicalize();
+        let root = into.join(self.directory.trim_start_matches('/')).canonicalize();
+        let top = top.map_err(|e| invalid(&e.to_string()))?;
+        let root = root.map_err(|e| invalid(&e.to_string()))?;
         if !root.starts_with(&top) || !root.is_dir() {
             return Err(invalid("not a directory of the repository"));
         }

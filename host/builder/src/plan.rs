@@ -223,7 +223,8 @@ impl BuildPlan {
 
     /// Returns the stages that `target` depends on, including itself.
     fn needed_for(&self, target: usize) -> BTreeSet<usize> {
-        let (mut needed, mut open) = (BTreeSet::new(), vec![target]);
+        let mut needed = BTreeSet::new();
+        let mut open = vec![target];
         while let Some(number) = open.pop() {
             if !needed.insert(number) {
                 continue;

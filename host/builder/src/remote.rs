@@ -44,7 +44,8 @@ pub async fn fetch(_: RootRights, remote: &str, keep_git_dir: bool, into: &Path)
             "unsupported build context {remote:?}: use the URL of an archive, of a Dockerfile or of a git repository"
         ));
     }
-    let (file, root) = (crate::download(remote, into).await?, into.to_owned());
+    let file = crate::download(remote, into).await?;
+    let root = into.to_owned();
     let result = tokio::task::spawn_blocking(move || extract(file, root)).await;
     result.map_err(|error| error.to_string())?.map_err(|error| with_causes(&error))
 }

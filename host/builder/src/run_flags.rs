@@ -153,7 +153,9 @@ pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, Str
             let target = needed()?;
             let sharing = parse_sharing(read(&["sharing"]).unwrap_or("shared"))?;
             let id = read(&["id"]).unwrap_or(&target).to_owned();
-            let (owner, mode, read_only) = (owner()?, number("mode", CACHE_MODE, 8)?, read_only == Some(true));
+            let owner = owner()?;
+            let mode = number("mode", CACHE_MODE, 8)?;
+            let read_only = read_only == Some(true);
             let from = read(&["from"]).unwrap_or_default().to_owned();
             let source = read(&["source", "src"]).unwrap_or("/").to_owned();
             if from.is_empty() && source != "/" {
@@ -176,13 +178,15 @@ pub(super) fn parse_mount(text: &str, working_dir: &str) -> Result<RunMount, Str
                 None => String::new(),
             };
             let required = boolean(&["required"])?.unwrap_or(false);
-            let (owner, mode) = (owner()?, number("mode", 0o400, 8)?);
+            let owner = owner()?;
+            let mode = number("mode", 0o400, 8)?;
             RunMount { target, kind: RunMountKind::Secret { id, variable, required, owner, mode } }
         }
         _ => {
             let id = read(&["id"]).filter(|id| !id.is_empty()).unwrap_or("default").to_owned();
             let required = boolean(&["required"])?.unwrap_or(false);
-            let (owner, mode) = (owner()?, number("mode", 0o600, 8)?);
+            let owner = owner()?;
+            let mode = number("mode", 0o600, 8)?;
             let target = named.unwrap_or_else(|| format!("{AGENT_SOCKET_PREFIX}.{id}"));
             RunMount { target, kind: RunMountKind::Ssh { id, required, owner, mode } }
         }

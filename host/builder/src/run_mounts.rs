@@ -274,14 +274,16 @@ impl StageBuilder {
             Ok((listener, socket))
         };
         let (listener, socket) = opened().map_err(|error: io::Error| failed(mount, &error))?;
-        let (client, id) = (client.clone(), id.clone());
+        let client = client.clone();
+        let id = id.clone();
         resources.agents.push(AbortOnDropHandle::new(tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((connection, _)) = listener.accept().await {
                 if connections.len() >= CONNECTIONS_MAX {
                     connections.join_next().await;
                 }
-                let (client, id) = (client.clone(), id.clone());
+                let client = client.clone();
+                let id = id.clone();
                 connections.spawn(async move { client.connect_agent(&id, connection).await });
             }
         })));
@@ -306,7 +308,8 @@ impl StageBuilder {
             config.env.push(format!("{variable}={}", String::from_utf8_lossy(secret.expose())));
         }
         if !mount.target.is_empty() {
-            let (target, bytes) = (mount.target.clone(), secret.clone());
+            let target = mount.target.clone();
+            let bytes = secret.clone();
             config.payloads.push(InMemoryFile { target, bytes, uid: *uid, gid: *gid, mode: *mode });
         }
         Ok(())

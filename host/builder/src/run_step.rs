@@ -139,7 +139,8 @@ struct BuildContainer {
 
 impl Drop for BuildContainer {
     fn drop(&mut self) {
-        let (engine, id) = (self.engine.clone(), std::mem::take(&mut self.id));
+        let engine = self.engine.clone();
+        let id = std::mem::take(&mut self.id);
         tokio::spawn(async move {
             if let Err(error) = engine.containers().remove(&id, RemoveOptions { force: true, volumes: true }).await {
                 tracing::warn!(container = %id, error = with_causes(&error), "cannot delete the container of a build step");

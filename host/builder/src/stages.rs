@@ -34,7 +34,8 @@ impl ParsedStage {
 
 /// Groups instructions into stages. Also returns the ARG instructions before the first stage.
 pub(super) fn parse(instructions: Vec<Instruction>) -> Result<(Vec<Instruction>, Vec<ParsedStage>), String> {
-    let (mut global_args, mut stages) = (Vec::new(), Vec::<ParsedStage>::new());
+    let mut global_args = Vec::new();
+    let mut stages = Vec::<ParsedStage>::new();
     for instruction in instructions {
         match (instruction.name.as_str(), stages.last_mut()) {
             ("FROM", _) => {

@@ -103,7 +103,8 @@ impl Drop for RunningJob {
     fn drop(&mut self) {
         self.job.built.lock().unwrap_or_else(PoisonError::into_inner).clear();
         self.job.progress.end();
-        let (known, name) = (self.known.clone(), std::mem::take(&mut self.name));
+        let known = self.known.clone();
+        let name = std::mem::take(&mut self.name);
         tokio::spawn(async move {
             tokio::time::sleep(KEEP_FINISHED_FOR).await;
             known.lock().unwrap_or_else(PoisonError::into_inner).remove(&name);

@@ -63,7 +63,8 @@ impl Provenance {
 
     /// Records the build's end time. Keeps `steps` to list the base images later.
     pub(super) fn end(&mut self, steps: BuildRecord) {
-        (self.ended, self.steps) = (Timestamp::from_system(SystemTime::now()), steps);
+        self.ended = Timestamp::from_system(SystemTime::now());
+        self.steps = steps;
     }
 
     pub(super) fn predicate(&self, platform: &Platform) -> Value {

@@ -9,7 +9,8 @@ pub fn arg(word: &str) -> Result<(&str, Option<&str>), String> {
 /// Splits text at whitespace, except within quotes or after an escape character. Keeps quotes and
 /// escape characters.
 pub fn split(text: &str, escape: char) -> Vec<String> {
-    let (mut words, mut rest) = (Vec::new(), text);
+    let mut words = Vec::new();
+    let mut rest = text;
     loop {
         let (word, after) = split_first(rest.trim_start(), escape);
         if word.is_empty() {

@@ -125,7 +125,9 @@ impl Engine {
     /// Creates the parts of the engine, each after those that it uses.
     fn assemble(config: Arc<EngineConfig>, store: Arc<ImageStore>) -> Result<Self, EngineError> {
         let helper = Arc::new(HelperProgram::new(&config.program));
-        let (table, events, tasks) = (Arc::new(ContainerTable::default()), Arc::new(Events::new()), TaskTracker::new());
+        let table = Arc::new(ContainerTable::default());
+        let events = Arc::new(Events::new());
+        let tasks = TaskTracker::new();
         let volumes = Arc::new(Volumes::open(&config, table.clone(), events.clone()));
         let networks = Networks::open(config.clone(), helper.clone(), table.clone(), events.clone());
         let networks = Arc::new(networks.map_err(disk_error("preparing the networks"))?);

@@ -56,7 +56,8 @@ fn volume(number: u32) -> LocalVolume {
 #[test]
 fn writer() {
     let Some(writer) = skep_power_loss::writer() else { return };
-    let (images, volumes) = (images(&writer.directory), volumes(&writer.directory));
+    let images = images(&writer.directory);
+    let volumes = volumes(&writer.directory);
     println!();
     for number in 0..ROUNDS {
         store_image(&images, number);
@@ -79,7 +80,8 @@ fn assert_image_is_intact(images: &ImageStore, number: u32) {
 }
 
 fn check(directory: &Path, output: &[String]) {
-    let (images, volumes) = (images(directory), volumes(directory));
+    let images = images(directory);
+    let volumes = volumes(directory);
     let surviving = if output.contains(&"removing".to_owned()) { 1.. } else { 0.. };
     for number in surviving.take(ROUNDS as usize) {
         if output.contains(&format!("image {number}")) {

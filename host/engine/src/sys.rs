@@ -120,7 +120,8 @@ pub(crate) fn set_terminal_size(terminal: &impl AsFd, rows: u16, columns: u16) -
 /// Receives a file descriptor over `socket`. Runtimes send the master side of a terminal in this
 /// way.
 pub(crate) fn receive_fd(socket: &UnixStream) -> io::Result<OwnedFd> {
-    let (mut byte, mut space) = ([0; 64], nix::cmsg_space!([RawFd; 1]));
+    let mut byte = [0; 64];
+    let mut space = nix::cmsg_space!([RawFd; 1]);
     let mut parts = [io::IoSliceMut::new(&mut byte)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
     let message = recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut space), flags)?;

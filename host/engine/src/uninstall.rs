@@ -134,7 +134,8 @@ impl Uninstaller {
     fn running(&self) -> Vec<RunningContainer> {
         let container = |(shim, args): (i32, Vec<String>)| {
             let [_, command, dir, pid, ..] = args.as_slice() else { return None };
-            let (dir, pid) = (Path::new(dir), pid.parse().ok()?);
+            let dir = Path::new(dir);
+            let pid = pid.parse().ok()?;
             let id = dir.file_name()?.to_str()?;
             // Check that the shim is the parent, because another process may have reused the
             // process id.
@@ -193,7 +194,8 @@ fn cgroups_of(pid: i32, id: &str) -> Vec<PathBuf> {
     let text = skep_host_files::disk::read_lossy(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     let dir = |line: &str| {
         let mut parts = line.splitn(3, ':').skip(1);
-        let (hierarchy, path) = (parts.next()?.trim_start_matches("name="), Path::new(parts.next()?));
+        let hierarchy = parts.next()?.trim_start_matches("name=");
+        let path = Path::new(parts.next()?);
         // The container may have moved the process to a child cgroup, so take the outermost
         // ancestor whose name contains the container's id.
         let own =
@@ -254,7 +256,8 @@ fn subdirs(dir: &Path) -> Vec<PathBuf> {
 fn delete_tree(dir: &Path) -> io::Result<()> {
     let mounts: Vec<String> = mounts_below(&[dir])?.iter().map(|point| point.display().to_string()).collect();
     if !mounts.is_empty() {
-        let (dir, mounts) = (dir.display(), mounts.join(", "));
+        let dir = dir.display();
+        let mounts = mounts.join(", ");
         return Err(io::Error::other(format!(
             "cannot delete {dir}: file systems are mounted there: unmount {mounts} first"
         )));

@@ -41,7 +41,8 @@ pub struct ImageToSave {
 /// Writes images to an archive.
 pub fn save(store: &ImageStore, images: &[ImageToSave], to: impl Write) -> io::Result<()> {
     let mut writer = ArchiveWriter { tar: tar::Builder::new(to), written: BTreeSet::new() };
-    let (mut index, mut legacy) = (Vec::new(), Vec::new());
+    let mut index = Vec::new();
+    let mut legacy = Vec::new();
     let mut repositories: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
     for ImageToSave { variants, tags } in images {
         let written = variants.iter().map(|image| writer.image(store, image)).collect::<io::Result<Vec<_>>>()?;

@@ -122,7 +122,9 @@ impl PaxRecordParser {
         }
         let padded = len.checked_next_multiple_of(BLOCK_LEN as u64).unwrap_or(u64::MAX);
         if kind == EntryType::GNUSparse && block[SPARSE_CONTINUES[0]] != 0 {
-            (self.is_sparse, self.sparse_len, self.sparse_header_len) = (true, padded, 0);
+            self.is_sparse = true;
+            self.sparse_len = padded;
+            self.sparse_header_len = 0;
         } else {
             self.data_left = padded;
         }

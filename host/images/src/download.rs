@@ -87,7 +87,8 @@ impl<'a> Download<'a> {
         if self.received_bytes > 0 && response.status() != StatusCode::PARTIAL_CONTENT {
             self.file.set_len(0).await.map_err(DownloadError::Disk)?;
             self.file.seek(SeekFrom::Start(0)).await.map_err(DownloadError::Disk)?;
-            (self.hash, self.received_bytes) = (Sha256::new(), 0);
+            self.hash = Sha256::new();
+            self.received_bytes = 0;
         }
         Ok(response)
     }

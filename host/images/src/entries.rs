@@ -447,7 +447,8 @@ fn write<R: Read>(entry: &mut tar::Entry<'_, R>, records: &PaxRecords, file: &mu
 /// length of `content`. If `content` ends with a block of zeros, the file is shorter than this
 /// length, and the caller must extend it.
 fn write_with_holes(content: &mut impl Read, file: &File) -> io::Result<u64> {
-    let (mut offset, mut block) = (0, Vec::new());
+    let mut offset = 0;
+    let mut block = Vec::new();
     loop {
         block.clear();
         let len = content.by_ref().take(1 << 16).read_to_end(&mut block)?;

@@ -40,13 +40,16 @@ impl IncomingLayer {
         size_bytes: u64,
         diff_id: &Digest,
     ) -> Result<(), PullError> {
-        let (store, diff_id, image) = (store.clone(), diff_id.clone(), image.to_owned());
+        let store = store.clone();
+        let diff_id = diff_id.clone();
+        let image = image.to_owned();
         let name = image.clone();
         // Move the temporary files into the blocking task, so that cancelling the pull cannot
         // delete them while the layer is being stored.
         let stored = tokio::task::spawn_blocking(move || {
             let disk = |cause| PullError::Disk { image: image.clone(), cause };
-            let (dir, archive) = (&self.dir.0, &self.archive.0);
+            let dir = &self.dir.0;
+            let archive = &self.archive.0;
             unpack::unpack(File::open(archive).map_err(disk)?, dir, &diff_id)?;
             let media_type = media_type(archive).map_err(disk)?.to_owned();
             store.insert_layer(dir, archive, &LayerBlob { digest, media_type, size_bytes }, &diff_id).map_err(disk)

@@ -110,7 +110,8 @@ impl LayerStore {
 
     /// Compares a layer's files with its archive. If they differ, unpacks the archive again.
     fn verify_or_repair(&self, diff_id: &Digest) -> io::Result<LayerIntegrity> {
-        let (dir, archive) = (self.path(diff_id), self.archive(diff_id));
+        let dir = self.path(diff_id);
+        let archive = self.archive(diff_id);
         if !archive.exists() {
             return Err(unusable_layer_error(diff_id, "is missing"));
         }
@@ -170,7 +171,8 @@ impl LayerStore {
             fs::remove_file(archive)?;
             return skep_host_files::removal::remove_tree(from);
         }
-        let (dir, marker) = (self.path(diff_id), self.archive(diff_id).with_extension(MARKER_EXTENSION));
+        let dir = self.path(diff_id);
+        let marker = self.archive(diff_id).with_extension(MARKER_EXTENSION);
         if fs::remove_file(&marker).is_ok() {
             disk::sync_directory_of(&marker)?;
         }
@@ -243,7 +245,8 @@ impl LayerStore {
     pub(crate) fn remove(&self, diff_id: &Digest) -> io::Result<Option<u64>> {
         let mut unsynced = self.lock();
         unsynced.remove(diff_id);
-        let (dir, archive) = (self.path(diff_id), self.archive(diff_id));
+        let dir = self.path(diff_id);
+        let archive = self.archive(diff_id);
         // First delete the marker file that declares the layer complete, so that a partly deleted
         // layer is not trusted after a crash.
         for path in [archive.with_extension(MARKER_EXTENSION), archive.with_extension(DESCRIPTOR_EXTENSION), archive] {

@@ -54,7 +54,9 @@ impl MountPoints {
         if self.0.is_empty() {
             return path;
         }
-        let (mut resolved, mut rest, mut symlinks) = (PathBuf::new(), path.clone(), 0);
+        let mut resolved = PathBuf::new();
+        let mut rest = path.clone();
+        let mut symlinks = 0;
         loop {
             let mut parts = rest.components();
             match parts.next() {

@@ -56,7 +56,8 @@ pub struct Descriptor<D = Digest> {
 
 impl Descriptor {
     pub(crate) fn new(media_type: &str, digest: &Digest, size_bytes: u64) -> Self {
-        let (media_type, digest) = (media_type.to_owned(), digest.clone());
+        let media_type = media_type.to_owned();
+        let digest = digest.clone();
         Self { media_type, digest, size: Some(size_bytes), platform: None, annotations: Vec::new() }
     }
 

@@ -96,7 +96,8 @@ impl PartialLayers {
 
     /// Records the layers of an image that is being fetched, until the returned value is dropped.
     pub(crate) fn offer_image(&self, image: Digest, layers: Vec<SharedLayer>) -> Arc<(Digest, Vec<SharedLayer>)> {
-        let (offer, mut offers) = (Arc::new((image, layers)), self.lock());
+        let offer = Arc::new((image, layers));
+        let mut offers = self.lock();
         offers.images.retain(|other| other.strong_count() > 0);
         offers.images.push(Arc::downgrade(&offer));
         offer

@@ -116,7 +116,8 @@ impl ImageTransfer {
         credentials: &Credentials,
         request: impl Fn(RegistryClient) -> F,
     ) -> Result<T, PullError> {
-        let (reference, config) = (parse(image)?, self.config.load_full());
+        let reference = parse(image)?;
+        let config = self.config.load_full();
         let mirrors = if reference.registry() == "docker.io" { config.mirrors.as_slice() } else { &[] };
         let mut mirrors = mirrors.iter();
         loop {
@@ -185,7 +186,8 @@ impl ImageTransfer {
         let (config, raw) = fetch_config(image, &client, &manifest.config).await?;
         let actual = config.platform();
         if let Some(platform) = platform.filter(|wanted| !wanted.accepts(&actual)) {
-            let (image, platform) = (image.to_owned(), platform.to_string());
+            let image = image.to_owned();
+            let platform = platform.to_string();
             return Err(PullError::Platform { image, platform, variants: actual.to_string() });
         }
         let checked = config.check_layers(manifest.layers.len());
@@ -218,7 +220,8 @@ impl ImageTransfer {
 
     /// Returns whether a layer is stored and undamaged. May read the layer's whole archive.
     pub(super) async fn has_layer(&self, diff_id: &Digest) -> bool {
-        let (store, diff_id) = (self.store.clone(), diff_id.clone());
+        let store = self.store.clone();
+        let diff_id = diff_id.clone();
         tokio::task::spawn_blocking(move || store.has_layer(&diff_id)).await.unwrap_or(false)
     }
 

@@ -65,7 +65,8 @@ pub struct Image {
 impl Image {
     #[must_use]
     pub fn platform(&self) -> Platform {
-        let (os, architecture) = (self.os.clone(), self.architecture.clone());
+        let os = self.os.clone();
+        let architecture = self.architecture.clone();
         Platform { os, architecture, variant: self.variant.clone() }
     }
 
@@ -109,7 +110,8 @@ impl ConfigBlob {
     }
 
     pub(crate) fn platform(&self) -> Platform {
-        let (os, architecture) = (self.os.clone(), self.architecture.clone());
+        let os = self.os.clone();
+        let architecture = self.architecture.clone();
         Platform { os, architecture, variant: self.variant.clone() }
     }
 
@@ -187,7 +189,8 @@ impl ImageStore {
             disk::prepare_store(&dir.join(sub));
         }
         let records = fs::read_dir(dir.join("records")).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        let (layers, knows_all_images) = (LayerStore::open(dir), records.is_ok());
+        let layers = LayerStore::open(dir);
+        let knows_all_images = records.is_ok();
         let store =
             Self { dir: dir.to_owned(), layers, images: Mutex::default(), leases: Mutex::default(), knows_all_images };
         for entry in records.unwrap_or_default() {

@@ -59,7 +59,8 @@ pub fn unpack_into_container(
     mounts: MountPoints,
 ) -> io::Result<()> {
     let mut unpacker = Unpacker::new(dir)?;
-    (unpacker.options, unpacker.mounts) = (options, mounts);
+    unpacker.options = options;
+    unpacker.mounts = mounts;
     unpack_entries(decompress(archive)?, unpacker)
 }
 
@@ -115,11 +116,14 @@ pub(crate) fn compare(archive: impl Read, dir: &Path) -> io::Result<(Digest, Opt
     for entry in open(&mut decompressed, &progress, &mut Unpacker::new(dir)?)?.entries()? {
         let mut entry = entry?;
         let records = progress.records();
-        let (path, kind) = (entries::path_of(&entry, &records)?, entry.header().entry_type());
+        let path = entries::path_of(&entry, &records)?;
+        let kind = entry.header().entry_type();
         if path.iter().any(|part| part.as_encoded_bytes().starts_with(b".wh.")) {
             continue;
         }
-        non_directories.extend((!kind.is_dir()).then(|| path.clone()));
+        if !kind.is_dir() {
+            non_directories.insert(path.clone());
+        }
         if kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link() {
             files.insert(path, kind.is_file().then(|| ExpectedFile::read(&mut entry, &records)).transpose()?);
         } else {
@@ -150,7 +154,8 @@ struct ExpectedFile {
 
 impl ExpectedFile {
     fn read(entry: &mut tar::Entry<'_, impl Read>, records: &PaxRecords) -> io::Result<Self> {
-        let (len, is_sparse) = (entries::len_of(entry, records), records.text("GNU.sparse.major").is_some());
+        let len = entries::len_of(entry, records);
+        let is_sparse = records.text("GNU.sparse.major").is_some();
         Ok(Self { len, digest: (!is_sparse).then(|| digest_of(entry)).transpose()? })
     }
 

@@ -35,7 +35,8 @@ impl LocalNetworks {
     pub(super) async fn write_rules_after(&self, mut batch: Batch) -> io::Result<()> {
         let mut written = self.rules.lock().await;
         self.write_cluster_tables(&mut written).await?;
-        let (mut networks, leases) = (self.all().clone(), self.leases().clone());
+        let mut networks = self.all().clone();
+        let leases = self.leases().clone();
         // Traffic of `macvlan` networks does not pass the host's firewall.
         networks.retain(|_, network| network.parent.is_none());
         for table in [Some(ruleset(&networks, &leases)), ruleset_v6(&networks, &leases)].into_iter().flatten() {
@@ -88,7 +89,8 @@ impl LocalNetworks {
     /// Updates the proxy process that listens on published ports.
     pub async fn update_port_proxy(&self) {
         let _guard = self.rules.lock().await;
-        let (networks, leases) = (self.all().clone(), self.leases().clone());
+        let networks = self.all().clone();
+        let leases = self.leases().clone();
         self.set_port_proxy(&networks, &leases).await;
     }
 

@@ -281,7 +281,8 @@ impl LocalNetworks {
     async fn create_netns(&self, container: &ContainerNetConfig<'_>) -> io::Result<Netns> {
         let path = self.netns_path(container.id);
         let Some(owner) = container.user_namespace.clone() else { return Netns::create(&path).await };
-        let (helper, pin) = (self.helper.clone(), path.clone());
+        let helper = self.helper.clone();
+        let pin = path.clone();
         let pinned = tokio::task::spawn_blocking(move || pin_network(&helper, &owner, &pin));
         pinned.await.map_err(io::Error::other)??;
         Netns::open(&path)
@@ -359,7 +360,8 @@ impl LocalNetworks {
         let inside = Netlink::open_in(&netns).await?;
         let up = LinkUnspec::new_with_index(LOOPBACK_INDEX).up().build();
         inside.handle().link().set(up).execute().await.map_err(io::Error::other)?;
-        let (mut endpoints, mut granted) = (Vec::new(), granted.into_iter());
+        let mut endpoints = Vec::new();
+        let mut granted = granted.into_iter();
         for spec in specs {
             let in_swarm = if spec.in_swarm { granted.next() } else { None };
             endpoints.push(match in_swarm {
@@ -387,7 +389,8 @@ impl LocalNetworks {
 
     /// Returns whether one of a container's local networks routes traffic to the outside.
     pub fn has_external_route(&self, container: &str) -> bool {
-        let (all, leases) = (self.all(), self.leases());
+        let all = self.all();
+        let leases = self.leases();
         let specs = leases.get(container).into_iter().flat_map(|lease| &lease.endpoints);
         specs.filter_map(|spec| all.get(&spec.network)).any(|network| !network.internal)
     }
@@ -489,7 +492,8 @@ impl LocalNetworks {
             let lease = leases.entry(container.id.to_owned()).or_default();
             let link = lease.free_interface_number();
             let names = container.names.iter().chain(&spec.aliases).cloned().collect();
-            let (network, gateway_priority) = (network.id.clone(), spec.gateway_priority);
+            let network = network.id.clone();
+            let gateway_priority = spec.gateway_priority;
             let leased = LeasedEndpoint { network, address, address_v6, names, link, gateway_priority };
             lease.endpoints.push(leased.clone());
             leased
@@ -502,7 +506,7 @@ impl LocalNetworks {
         let set_up = async {
             match &network.parent {
                 Some(parent) => parent.create_link(parent_index, netns, leased.link, mac).await?,
-                None => create_veth(container, &network, parent_index, netns, (leased.link, mac)).await?,
+                None => create_veth(container, &network, parent_index, netns, leased.link, mac).await?,
             }
             let index = link_index(inside, &interface_name(leased.link))
                 .await
@@ -536,7 +540,8 @@ impl LocalNetworks {
     /// gateway priority, or the first such network if the priorities are equal.
     async fn set_default_routes(&self, container: &str, inside: &Handle) -> io::Result<()> {
         let (gateway, gateway_v6, has_priorities) = {
-            let (all, leases) = (self.all(), self.leases());
+            let all = self.all();
+            let leases = self.leases();
             let mut specs = leases.get(container).map(|lease| lease.endpoints.clone()).unwrap_or_default();
             specs.sort_by_key(|spec| std::cmp::Reverse(spec.gateway_priority));
             let has_priorities = specs.iter().any(|spec| spec.gateway_priority != 0);

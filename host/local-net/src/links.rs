@@ -26,7 +26,8 @@ pub(super) async fn create_bridge(handle: &Handle, network: &LocalNetwork) -> Re
     };
     let index = link_index(handle, name).await.ok_or(rtnetlink::Error::RequestFailed)?;
     if let Some(v4) = network.v4.as_ref().filter(|_| network.gateway_mode(GATEWAY_MODE) != GatewayMode::Isolated) {
-        let (gateway, prefix_len) = (v4.gateway.into(), v4.subnet.prefix_len());
+        let gateway = v4.gateway.into();
+        let prefix_len = v4.subnet.prefix_len();
         ignore_already_exists(handle.address().add(index, gateway, prefix_len).execute().await)?;
     }
     match &network.v6 {
@@ -72,10 +73,11 @@ pub(super) async fn create_veth(
     network: &LocalNetwork,
     bridge: u32,
     namespace: &Netns,
-    (link, mac): (u32, MacAddress),
+    link: u32,
+    mac: MacAddress,
 ) -> io::Result<()> {
     let host = format!("veth{}{}", &container.id[..container.id.len().min(8)], link_suffix(link));
-    let pair = veth_pair(&host, bridge, namespace, link, (mac, network.mtu()));
+    let pair = veth_pair(&host, bridge, namespace, link, mac, network.mtu());
     let outside = Netlink::open()?;
     if let Some(index) = link_index(outside.handle(), &host).await {
         // The interface is left over from the container's previous run, because the kernel removes
@@ -98,13 +100,7 @@ pub(super) async fn create_veth(
 ///
 /// The interface is created directly in the container's namespace. Moving it there later would
 /// block all other changes to the host's network for about 15 ms.
-fn veth_pair(
-    host: &str,
-    bridge: u32,
-    namespace: &Netns,
-    link: u32,
-    (mac, mtu): (MacAddress, Option<u32>),
-) -> LinkMessage {
+fn veth_pair(host: &str, bridge: u32, namespace: &Netns, link: u32, mac: MacAddress, mtu: Option<u32>) -> LinkMessage {
     let inside = interface_name(link);
     let peer = LinkUnspec::new_with_name(&inside).setns_by_fd(namespace.as_raw_fd()).address(mac.bytes().to_vec());
     let pair = mtu.into_iter().fold(LinkVeth::new(host, &inside), LinkMessageBuilder::mtu);

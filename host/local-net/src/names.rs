@@ -11,7 +11,8 @@ use super::{LocalNetwork, LocalNetworks};
 impl LocalNetworks {
     /// Returns the DNS names that a container can resolve through its local networks and links.
     pub fn neighbours(&self, container: &str) -> Zone {
-        let (all, leases) = (self.all(), self.leases());
+        let all = self.all();
+        let leases = self.leases();
         let zones = zones(&all, &leases);
         let mut seen = self.links().get(container).map(|links| resolve_links(links, &zones)).unwrap_or_default();
         for endpoint in leases.get(container).into_iter().flat_map(|lease| &lease.endpoints) {
@@ -31,9 +32,11 @@ impl LocalNetworks {
     /// Updates the DNS servers of all containers with the current endpoints and links.
     pub async fn update_dns(&self) {
         let (zones, configs) = {
-            let (all, leases) = (self.all(), self.leases());
+            let all = self.all();
+            let leases = self.leases();
             let resolvers = self.resolvers.lock().expect("no thread panics while holding the lock");
-            let (mut zones, links) = (zones(&all, &leases), self.links());
+            let mut zones = zones(&all, &leases);
+            let links = self.links();
             let own: Vec<_> =
                 links.iter().map(|(id, links)| (links_zone_name(id), resolve_links(links, &zones))).collect();
             zones.extend(own);
@@ -56,7 +59,8 @@ impl LocalNetworks {
     /// Returns the containers whose DNS server the network provider runs, because they are also
     /// connected to a network of the swarm.
     fn served_by_provider(&self) -> Vec<String> {
-        let (all, leases) = (self.all(), self.leases());
+        let all = self.all();
+        let leases = self.leases();
         leases.iter().filter(|(_, lease)| lease.uses_provider(&all)).map(|(id, _)| id.clone()).collect()
     }
 
@@ -107,7 +111,8 @@ fn resolve_links(links: &LinksByNetwork, zones: &BTreeMap<String, Zone>) -> Zone
     for (network, links) in links {
         let Some(zone) = zones.get(network) else { continue };
         for (alias, name) in links {
-            let (alias, name) = (alias.to_lowercase(), name.to_lowercase());
+            let alias = alias.to_lowercase();
+            let name = name.to_lowercase();
             own.names.extend(zone.names.get(&name).map(|addresses| (alias.clone(), addresses.clone())));
             own.names_v6.extend(zone.names_v6.get(&name).map(|addresses| (alias, addresses.clone())));
         }

@@ -18,7 +18,8 @@ use super::{LocalNetwork, cluster_ports};
 pub async fn remove_all(records: &Path) -> io::Result<Vec<String>> {
     firewall::remove_rules()?;
     let mut devices = recorded_interfaces(records);
-    let (filter, mut batch) = (PacketFilter::open()?, Batch::default());
+    let filter = PacketFilter::open()?;
+    let mut batch = Batch::default();
     for family in [Family::V4, Family::V6] {
         if nftables::table_exists(&filter, family, TABLE)? {
             devices.extend(nftables::device_names(&filter, family, TABLE)?);

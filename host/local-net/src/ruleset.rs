@@ -115,8 +115,8 @@ fn table(
     let external_devices: Vec<Value> = external_devices.chain([SWARM_DEVICE]).map(Value::from).collect();
     for (network, (subnet, gateway)) in subnets {
         let mode = network.gateway_mode(mode);
-        rules.add_access(network, mode, (subnet, *gateway), &external_devices);
-        rules.add_translation(network, mode, subnet, (loopback.as_ref(), source));
+        rules.add_access(network, mode, subnet, *gateway, &external_devices);
+        rules.add_translation(network, mode, subnet, loopback.as_ref(), source);
         rules.add_isolation(network, networks);
     }
     let NetworkRules { masquerade, mut forward, direct, isolation, closed } = rules;
@@ -160,7 +160,8 @@ impl NetworkRules {
         &mut self,
         network: &LocalNetwork,
         mode: GatewayMode,
-        (subnet, gateway): (&Value, IpAddr),
+        subnet: &Value,
+        gateway: IpAddr,
         external_devices: &[Value],
     ) {
         use Expression::{Accept, Drop, IsOneOf};
@@ -190,7 +191,8 @@ impl NetworkRules {
         network: &LocalNetwork,
         mode: GatewayMode,
         subnet: &Value,
-        (loopback, source): (Option<&Value>, &str),
+        loopback: Option<&Value>,
+        source: &str,
     ) {
         use Expression::{Is, IsTranslated, Masquerade, SourceNat};
         let device = &network.device;

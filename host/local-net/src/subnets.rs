@@ -84,7 +84,8 @@ impl HostRoutes {
                     (IpSubnet::V6(own), IpSubnet::V6(SubnetV6::new(base, route.prefix_len)?))
                 }
             };
-            let (name, is_default) = (network.name.clone(), network.id == DEFAULT_NETWORK);
+            let name = network.name.clone();
+            let is_default = network.id == DEFAULT_NETWORK;
             Some(SubnetConflict { name, is_default, subnet, destination, device: route.device.clone() })
         };
         let foreign = self.0.iter().filter(|route| route.device.as_ref() != Some(&network.device));

@@ -231,7 +231,9 @@ impl LogDriver {
         if known.contains(&key) {
             return Ok(());
         }
-        let (key, value, known) = (key.to_owned(), value.to_owned(), known.join(", "));
+        let key = key.to_owned();
+        let value = value.to_owned();
+        let known = known.join(", ");
         Err(LogConfigError::Unknown { driver: self.as_str(), key, value, known })
     }
 }

@@ -204,7 +204,8 @@ pub(super) fn read_record(reader: &mut impl BufRead, bytes: &mut Vec<u8>) -> io:
 
 fn complete_records_len(path: &Path) -> io::Result<u64> {
     let mut reader = BufReader::new(File::open(path)?);
-    let (mut bytes, mut len) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut len = 0;
     while let Ok(Some(_)) = read_record(&mut reader, &mut bytes) {
         len += bytes.len() as u64;
     }

@@ -137,7 +137,8 @@ impl LogReader {
             file.rewind().map(|()| time)
         };
         let (older, newer) = (start_time(older)?, start_time(newer)?);
-        let (mut files, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut files = Vec::new();
+        let mut seen = BTreeSet::new();
         for file in candidates {
             let Ok(Some(time)) = self.start_time(file.reader()?) else { continue };
             if Some(time) == older {

@@ -200,10 +200,12 @@ impl<K: Ord + Clone + Send + Sync + 'static> RunningServer<K> {
                 Ok((udp, tcp))
             })
             .await?;
-        let (udp, tcp) = (Arc::new(UdpSocket::from_std(udp)?), TcpListener::from_std(tcp)?);
+        let udp = Arc::new(UdpSocket::from_std(udp)?);
+        let tcp = TcpListener::from_std(tcp)?;
         let server = Arc::new(Server::new(config, zones));
         let running = Self { server, stop: CancellationToken::new(), tasks: TaskTracker::new() };
-        let (server, tasks) = (running.server.clone(), running.tasks.clone());
+        let server = running.server.clone();
+        let tasks = running.tasks.clone();
         running.spawn(server.clone().serve_tcp(tcp));
         running.spawn(server.serve_udp(udp, tasks, running.stop.clone()));
         Ok(running)
@@ -259,7 +261,9 @@ impl<K: Ord + Clone + Send + Sync + 'static> Server<K> {
                 Answer::Ignore => {}
                 Answer::Forward => {
                     let Ok(permit) = self.pending_queries.clone().try_acquire_owned() else { continue };
-                    let (server, socket, stop) = (self.clone(), socket.clone(), stop.clone());
+                    let server = self.clone();
+                    let socket = socket.clone();
+                    let stop = stop.clone();
                     let query = query.to_vec();
                     tasks.spawn(async move {
                         let _permit = permit;

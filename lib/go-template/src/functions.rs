@@ -116,7 +116,9 @@ fn compare(how: &str, one: &Value, other: &Value) -> anyhow::Result<bool> {
 /// Formats values as `printf` does. Supports `%s`, `%v`, `%d`, `%q` and `%%`, with an optional
 /// width.
 fn formatted(format: &str, values: &[Value]) -> anyhow::Result<String> {
-    let (mut text, mut values, mut chars) = (String::new(), values.iter(), format.chars().peekable());
+    let mut text = String::new();
+    let mut values = values.iter();
+    let mut chars = format.chars().peekable();
     while let Some(next) = chars.next() {
         if next != '%' {
             text.push(next);

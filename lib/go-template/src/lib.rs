@@ -67,7 +67,9 @@ enum Piece {
 }
 
 fn pieces(template: &str) -> anyhow::Result<Vec<Piece>> {
-    let (mut pieces, mut rest, mut trim) = (Vec::new(), template, false);
+    let mut pieces = Vec::new();
+    let mut rest = template;
+    let mut trim = false;
     loop {
         let (before, after) = rest.split_once("{{").map_or((rest, None), |(before, after)| (before, Some(after)));
         let mut text = before.to_owned();

@@ -99,7 +99,9 @@ fn clone_mount(path: &Path, depth: MountRecursion) -> io::Result<OwnedFd> {
 }
 
 fn set_mount(mount_fd: &OwnedFd, attributes: &libc::mount_attr, depth: MountRecursion) -> io::Result<()> {
-    let (fd, empty, len) = (mount_fd.as_raw_fd(), c"".as_ptr(), size_of::<libc::mount_attr>());
+    let fd = mount_fd.as_raw_fd();
+    let empty = c"".as_ptr();
+    let len = size_of::<libc::mount_attr>();
     let flags = libc::AT_EMPTY_PATH.cast_unsigned() | depth.flag();
     // SAFETY: the path and the attributes are valid during the call, and the size argument matches
     // the attributes struct.
@@ -111,7 +113,9 @@ fn set_mount(mount_fd: &OwnedFd, attributes: &libc::mount_attr, depth: MountRecu
 /// Attaches a mount at the open file or directory `target`, which must be in the mount namespace of
 /// this thread.
 pub fn attach_mount(mount_fd: &OwnedFd, target: &File) -> io::Result<()> {
-    let (from, to, empty) = (mount_fd.as_raw_fd(), target.as_raw_fd(), c"".as_ptr());
+    let from = mount_fd.as_raw_fd();
+    let to = target.as_raw_fd();
+    let empty = c"".as_ptr();
     let flags = libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
     // SAFETY: both paths are empty NUL-terminated strings.
     let moved = unsafe { libc::syscall(libc::SYS_move_mount, from, empty, to, empty, flags) };

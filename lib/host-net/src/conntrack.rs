@@ -70,7 +70,8 @@ impl UdpForwards {
         if connection.protocol != UDP {
             return None;
         }
-        let (address, port) = (connection.destination.ip(), connection.destination.port());
+        let address = connection.destination.ip();
+        let port = connection.destination.port();
         let any = unspecified(if address.is_ipv4() { Family::V4 } else { Family::V6 });
         let at_any = (address.is_loopback() || own.contains(&address)).then_some((any, Some(port)));
         let mut keys = [(address, Some(port)), (address, None)].into_iter().chain(at_any);

@@ -131,7 +131,8 @@ pub(crate) fn dump(socket: &OwnedFd, kind: u16, generic: [u8; GENERIC_LEN], rest
     const DONE: u16 = 3;
     const DUMP: u16 = 0x300;
     send(socket, &request(kind, DUMP, 0, generic, rest))?;
-    let (mut buffer, mut bodies) = (vec![0; 64 << 10], Vec::new());
+    let mut buffer = vec![0; 64 << 10];
+    let mut bodies = Vec::new();
     loop {
         let len = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
         for (kind, body) in messages(&buffer[..len]) {

@@ -377,7 +377,8 @@ impl fmt::Display for Table {
             writeln!(f, "  chain {name} {{")?;
             if let Some(Hook { kind, point, priority, drops }) = &chain.hook {
                 let policy = if *drops { "drop" } else { "accept" };
-                let (kind, point) = (kind.name(), point.name());
+                let kind = kind.name();
+                let point = point.name();
                 writeln!(f, "    type {kind} hook {point} priority {priority}; policy {policy};")?;
             }
             for rule in &chain.rules {

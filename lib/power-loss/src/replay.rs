@@ -93,7 +93,9 @@ impl Recording {
     /// Simulates power cuts after each recorded operation. Returns the total number of power cuts.
     #[expect(clippy::print_stdout, reason = "says which cut it was if the check fails")]
     fn cut_power(&self, states: usize, mut check: impl FnMut(&Path, &[String])) -> io::Result<usize> {
-        let (mut replay, mut random, mut cuts) = (self.replay(), StdRng::seed_from_u64(self.seed), 0);
+        let mut replay = self.replay();
+        let mut random = StdRng::seed_from_u64(self.seed);
+        let mut cuts = 0;
         while replay.step() {
             let output = replay.output();
             for _ in 0..states {

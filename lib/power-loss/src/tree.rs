@@ -103,7 +103,8 @@ impl Tree {
     /// A change survives if it was synced, if `survives` returns true for its number, or if a later
     /// change in the same directory survives.
     pub(crate) fn after_power_cut(&self, mut survives: impl FnMut(usize) -> bool) -> Vec<(PathBuf, TreeEntry)> {
-        let (mut kept, mut written_directories) = (Vec::new(), BTreeSet::new());
+        let mut kept = Vec::new();
+        let mut written_directories = BTreeSet::new();
         for (number, operation) in self.operations.iter().enumerate().rev() {
             let is_implied = operation.directories().any(|id| written_directories.contains(&id));
             if operation.is_synced || is_implied || survives(number) {
@@ -113,7 +114,8 @@ impl Tree {
         }
         let mut entries = BTreeMap::new();
         kept.iter().rev().for_each(|operation| operation.apply(&mut entries));
-        let (mut paths, mut to_visit) = (Vec::new(), vec![(ROOT, PathBuf::new())]);
+        let mut paths = Vec::new();
+        let mut to_visit = vec![(ROOT, PathBuf::new())];
         while let Some((directory, parent)) = to_visit.pop() {
             for ((_, name), entry) in entries.range((directory, OsString::new())..(directory + 1, OsString::new())) {
                 if let TreeEntry::Directory(id) = entry {

@@ -73,7 +73,8 @@ impl Nanos {
 /// Parses a duration in Go's format: `1h30m`, `10s`, `1.5h`, `300ms`.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let (mut rest, mut total) = (text, Duration::ZERO);
+    let mut rest = text;
+    let mut total = Duration::ZERO;
     while !rest.is_empty() {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let number: f64 = rest[..end].parse().ok()?;

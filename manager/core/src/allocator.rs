@@ -107,7 +107,8 @@ impl<'a> AddressAllocator<'a> {
     }
 
     fn is_used(&self, network: &Network, address: Ipv4Addr) -> bool {
-        let (tables, key) = (self.tables, || Key::Address(network.id, address));
+        let tables = self.tables;
+        let key = || Key::Address(network.id, address);
         self.allocated.contains(&(network.id, address))
             || network.reserved().contains(&address)
             || tables.tasks.has(key())
@@ -117,7 +118,8 @@ impl<'a> AddressAllocator<'a> {
 
     /// Allocates the given address of `network`.
     pub fn allocate_exact(&mut self, network: &Network, address: Ipv4Addr) -> Result<Ipv4Addr, String> {
-        let (name, subnet) = (&network.spec.name, network.subnet);
+        let name = &network.spec.name;
+        let subnet = network.subnet;
         if !subnet.contains(address) || [subnet.base(), subnet.last()].contains(&address) {
             return Err(format!(
                 "address {address} is not a host address in subnet {subnet} of network {name}: choose another"
@@ -157,7 +159,9 @@ impl<'a> AddressAllocator<'a> {
             let offsets = (cursor..range.len()).chain(0..cursor.min(range.len()));
             offsets.filter_map(|n| range.nth(n)).find(|&addr| !self.is_used(network, addr) && !ends.contains(&addr))
         };
-        self.full.extend(address.is_none().then_some(network.id));
+        if address.is_none() {
+            self.full.insert(network.id);
+        }
         address
     }
 

@@ -42,7 +42,7 @@ pub(crate) fn scale(tables: &Tables, tx: &mut Transaction, loads: &[ServiceLoad]
         };
         let Some(can_grow) = is_measurable(tables, service, replicas, tx.at) else { continue };
         let (count, scaling) =
-            decide(&limits, (replicas, can_grow), &need(service, &limits, load), &service.scaling, tx.at);
+            decide(&limits, replicas, can_grow, &need(service, &limits, load), &service.scaling, tx.at);
         if (count, &scaling) != (replicas, &service.scaling) {
             let mut service = Service { scaling, ..Service::clone(service) };
             service.spec.mode = ServiceMode::Replicated { replicas: count };
@@ -78,7 +78,8 @@ fn need(service: &Service, limits: &Autoscale, load: &ServiceLoad) -> Need {
     let resources = &service.spec.task_template.resources;
     let sizes = [Some(resources.reserved().nano_cpus.0), resources.limits.as_ref().map(|it| it.nano_cpus.0)];
     let size = sizes.into_iter().flatten().find(|&nanos| nanos > 0).map_or(1.0, |nanos| nanos as f64 / 1e9);
-    let (cpus, requests) = (f64::from(load.cpus), f64::from(load.requests));
+    let cpus = f64::from(load.cpus);
+    let requests = f64::from(load.requests);
     let by_cpu = limits.cpu_percent.map(|percent| {
         let target = size * percent / 100.0;
         (cpus / target, format!("it used {cpus:.3} CPUs, and the target is {target:.3} per task"))
@@ -94,7 +95,8 @@ fn need(service: &Service, limits: &Autoscale, load: &ServiceLoad) -> Need {
 /// Returns the new number of replicas, and the new status.
 fn decide(
     limits: &Autoscale,
-    (replicas, can_grow): (u64, bool),
+    replicas: u64,
+    can_grow: bool,
     need: &Need,
     before: &ScalingStatus,
     now: Timestamp,
@@ -132,7 +134,8 @@ pub fn explain(service: &Service, now: Timestamp) -> Vec<String> {
     let Some(Autoscale { min, max, cpu_percent, requests }) = service.spec.autoscale else { return Vec::new() };
     let targets = [cpu_percent.map(|it| format!("{it} % CPU")), requests.map(|it| format!("{it} requests per second"))];
     let targets = Vec::from_iter(targets.into_iter().flatten()).join(" and ");
-    let (name, status) = (&service.spec.name, &service.scaling);
+    let name = &service.spec.name;
+    let status = &service.scaling;
     let mut lines = vec![format!("service {name} scales between {min} and {max} replicas, for {targets} per task")];
     if service.spec.mode == (ServiceMode::Replicated { replicas: 0 }) {
         lines.push("autoscaling is paused while the service has 0 replicas".to_owned());
@@ -160,7 +163,7 @@ mod tests {
                 Need { replicas: need, reason: String::new(), is_complete },
                 Timestamp::NEVER.plus(minute * Duration::from_secs(60)),
             );
-            (replicas, status) = decide(&limits, (replicas, true), &need, &status, now);
+            (replicas, status) = decide(&limits, replicas, true, &need, &status, now);
             replicas
         });
         steps.collect()

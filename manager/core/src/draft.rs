@@ -82,7 +82,8 @@ impl<'a> Draft<'a> {
 
     /// Returns the transaction that makes all changes, with one action for each object.
     pub(crate) fn transaction(&self) -> Transaction {
-        let (mut transaction, mut seen) = (Transaction::new(self.now), BTreeSet::new());
+        let mut transaction = Transaction::new(self.now);
+        let mut seen = BTreeSet::new();
         for key in self.changed.iter().copied().filter(|&key| seen.insert(key)) {
             match (self.base.get(key), self.tables.get(key)) {
                 (None, None) => {}

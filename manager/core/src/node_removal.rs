@@ -15,7 +15,8 @@ use crate::wakeup::NextWakeup;
 /// Returns the next step of one removal, and when to look again even if the store does not change.
 /// The transaction is empty if all removals have to wait.
 pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> (Transaction, NextWakeup) {
-    let (mut transaction, mut wakeup) = (Transaction::new(now), NextWakeup::default());
+    let mut transaction = Transaction::new(now);
+    let mut wakeup = NextWakeup::default();
     for node in tables.nodes.find(Key::Leaving) {
         let Some(NodeRemoval::InProgress(request)) = &node.removal else { continue };
         if let Err(error) = step(tables, quorum, &mut transaction, node, request, &mut wakeup) {

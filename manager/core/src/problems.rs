@@ -61,7 +61,8 @@ fn of_certificates(tables: &Tables, now: Timestamp) -> impl Iterator<Item = Prob
     let mut by_host: BTreeMap<&str, Problem> = BTreeMap::new();
     let of_services = routes::all(tables).map(|(service, route)| (Some(service), route));
     for (service, route) in of_services.chain(routes::dashboard(tables).map(|route| (None, route))) {
-        let (host, reason) = (route.host.as_str(), certificates::status(tables, route, now).problem);
+        let host = route.host.as_str();
+        let reason = certificates::status(tables, route, now).problem;
         if !reason.is_empty() {
             let new = || {
                 Problem::new(format!("certificate of {host}: {reason}"))

@@ -168,7 +168,8 @@ fn prepare_dashboard(tables: &Tables, mut route: Route, now: Timestamp) -> Resul
 
 /// Returns the error for a service on the dashboard's host. Its pages could read tokens and links.
 fn shared_with_dashboard(service: &Service, route: &Route) -> ControlError {
-    let (name, host) = (&service.spec.name, &route.host);
+    let name = &service.spec.name;
+    let host = &route.host;
     let message = format!("service {name} and the dashboard cannot share {host}: the dashboard needs its own domain");
     ControlError::new(ControlErrorKind::Conflict, message)
 }
@@ -248,7 +249,8 @@ fn check_ports(tables: &Tables, route: &Route) -> Result<(), ControlError> {
     let Some((service, port)) = services.find_map(|service| Some((service, proxy_port(tables, service)?))) else {
         return Ok(());
     };
-    let (name, address) = (&service.spec.name, route.address());
+    let name = &service.spec.name;
+    let address = route.address();
     let message = format!(
         "service {name} publishes port {port}, which routes such as {address} need: give {name} a route instead, or \
          publish another port"
@@ -261,7 +263,8 @@ fn check_unique(tables: &Tables, service: &Service, route: &Route) -> Result<(),
         return Err(shared_with_dashboard(service, route));
     }
     for (owner, other) in all(tables).filter(|(_, other)| other.host == route.host) {
-        let (name, owner_name) = (&service.spec.name, &owner.spec.name);
+        let name = &service.spec.name;
+        let owner_name = &owner.spec.name;
         let certificates = route.certificate.as_ref().zip(other.certificate.as_ref());
         let message = if owner.id != service.id && other.path == route.path {
             format!("services {name} and {owner_name} both have the route {}: remove one", route.address())

@@ -51,14 +51,16 @@ impl ManagerContext {
     /// new addresses. `own` is `:PORT` if the others use the source address of its connections. `hints` are
     /// further addresses at which managers may be. Never returns.
     pub(crate) async fn follow_addresses(&self, own: &str, hints: &watch::Receiver<BTreeSet<String>>) {
-        let (raft_id, is_fixed, mut listed) =
-            (self.store.raft_id(), own.parse::<SocketAddr>().is_ok(), self.store.members());
+        let raft_id = self.store.raft_id();
+        let is_fixed = own.parse::<SocketAddr>().is_ok();
+        let mut listed = self.store.members();
         let start = tokio::time::Instant::now();
         loop {
             if is_fixed {
                 self.raft_transport.set_address(raft_id, own);
             }
-            let (is_leader, stored) = (self.dispatcher().is_some(), listed.iter().find(|(id, _)| *id == raft_id));
+            let is_leader = self.dispatcher().is_some();
+            let stored = listed.iter().find(|(id, _)| *id == raft_id);
             // Without word from a leader, the others may have a wrong address that this manager knows nothing of.
             let is_cut_off = start.elapsed() > REACHABLE_WITHIN && !self.store.hears_leader(REACHABLE_WITHIN);
             let has_moved = stored.is_some_and(|(_, addr)| is_cut_off || (is_fixed && addr != own));

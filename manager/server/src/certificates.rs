@@ -87,7 +87,8 @@ struct RunningRequests {
 
 impl RunningRequests {
     fn try_start(&mut self, store: &Store, acme: &Arc<dyn Acme>, request: Request) {
-        let (key, is_check) = (request.host().map(str::to_owned), matches!(request, Request::Check { .. }));
+        let key = request.host().map(str::to_owned);
+        let is_check = matches!(request, Request::Check { .. });
         let count = self.is_check.values().filter(|&&other| other == is_check).count();
         if self.is_check.contains_key(&key) || count >= if is_check { CHECKS_MAX } else { CA_REQUESTS_MAX } {
             return;
@@ -120,7 +121,8 @@ async fn execute(store: Store, acme: Arc<dyn Acme>, request: Request) {
         Ok(Err(_)) => Err(AcmeError::Temporary("the CA sent an invalid response".to_owned())),
         Err(_) => Err(AcmeError::Temporary("the CA did not answer in time".to_owned())),
     };
-    let (host, now) = (request.host(), Timestamp::from_system(SystemTime::now()));
+    let host = request.host();
+    let now = Timestamp::from_system(SystemTime::now());
     // A result that is not stored would cost another order, so keep trying while this manager leads.
     while store.update(|tables| Ok::<_, Infallible>((record(tables, &request, &result, now), ()))).await.is_err() {
         tokio::time::sleep(RETRY_DELAY).await;

@@ -313,7 +313,8 @@ impl ManagerContext {
                 let dispatcher = Dispatcher::new(self.store.clone(), is_restart, self.verifies_plans, stop.clone());
                 *self.dispatcher.lock().expect("no thread panics while holding the lock") = Some(dispatcher.clone());
                 tracing::info!(term = term.term, "this manager became the leader");
-                let (drivers, acme) = (self.drivers.clone(), self.acme.clone());
+                let drivers = self.drivers.clone();
+                let acme = self.acme.clone();
                 let work = tokio::spawn(leader::lead(
                     self.store.clone(),
                     dispatcher,

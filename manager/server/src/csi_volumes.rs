@@ -63,7 +63,9 @@ pub(crate) async fn reconcile(store: &Store, drivers: &Drivers) {
         for (&call, volume) in &calls_needed {
             let waits = retries.get(&call).is_some_and(|(at, _)| *at > now);
             if !waits && running.len() < CONCURRENT_CALLS_MAX && running.insert(call.0) {
-                let (drivers, volume, tables) = (drivers.clone(), volume.clone(), tables.clone());
+                let drivers = drivers.clone();
+                let volume = volume.clone();
+                let tables = tables.clone();
                 calls.spawn(async move { (call, call_driver(&drivers, &tables, &volume, call.1).await) });
             }
         }

@@ -135,7 +135,8 @@ impl Dispatcher {
         let statuses = StatusWriter::spawn(store.clone(), stop.clone());
         let restarted_until = is_restart.then(|| Instant::now() + RESTART_GRACE);
         let deadlines = Arc::new(Mutex::new(deadlines));
-        let (inboxes, sessions) = (Inboxes::new(Announcement::new(tables)), Arc::default());
+        let inboxes = Inboxes::new(Announcement::new(tables));
+        let sessions = Arc::default();
         Self { store, statuses, inboxes, verifies, deadlines, sessions, restarted_until, stop }
     }
 
@@ -198,7 +199,8 @@ impl Dispatcher {
             let now = Timestamp::from_system(SystemTime::now());
             let delay = tables.cluster().and_then(|cluster| cluster.spec.orchestration.node_down_delay);
             let delay = delay.unwrap_or(OrchestrationConfig::NODE_DOWN_DELAY).duration();
-            let (mut transaction, mut marked) = (Transaction::new(now), Vec::new());
+            let mut transaction = Transaction::new(now);
+            let mut marked = Vec::new();
             for (id, deadline) in overdue {
                 let Some(node) = tables.nodes.get(*id).filter(|node| node.status.state != NodeState::Down) else {
                     continue;
@@ -236,7 +238,8 @@ impl Dispatcher {
         mut from_worker: FromWorker,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
-        let (session, replaced) = (rand::random(), CancellationToken::new());
+        let session = rand::random();
+        let replaced = CancellationToken::new();
         self.sessions
             .lock()
             .expect("no thread panics while holding the lock")
@@ -281,7 +284,8 @@ impl Dispatcher {
         from_worker: &mut FromWorker,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
-        let (wakeup, mut lowest) = (self.inboxes.add_session(id, session), self.inboxes.lowest());
+        let wakeup = self.inboxes.add_session(id, session);
+        let mut lowest = self.inboxes.lowest();
         let period = self.inboxes.latest().heartbeat_period;
         let welcome = Welcome {
             session_id: format!("{session:016x}"),
@@ -329,7 +333,8 @@ impl Dispatcher {
     ) -> Result<(), Status> {
         let (announced, mut pending) = self.inboxes.take(id, session);
         if std::mem::take(&mut sent.needs_all_objects) {
-            (sent.objects, pending.objects) = (SentObjects::default(), NetworkObjectChanges::everything());
+            sent.objects = SentObjects::default();
+            pending.objects = NetworkObjectChanges::everything();
         }
         if !pending.objects.is_empty() {
             for part in sent.objects.update(&announced, id, pending.objects) {
@@ -538,7 +543,8 @@ impl Dispatcher {
             sent.role = Some(role);
         }
         if let Some(cluster) = tables.cluster() {
-            let (root, signing) = (&cluster.root_ca.certificate_pem, &cluster.signing_root().certificate_pem);
+            let root = &cluster.root_ca.certificate_pem;
+            let signing = &cluster.signing_root().certificate_pem;
             if (root, signing) != (&sent.trust.0, &sent.trust.1) {
                 let issuer = IssuerInfo::from_pem(signing).map_err(|error| Status::internal(error.to_string()))?;
                 let trust =

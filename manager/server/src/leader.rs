@@ -147,7 +147,8 @@ async fn orchestrate(store: Store, verifies_plans: bool) {
 
 /// Replaces managers that stay down, forgets empty applications, and rebalances the tasks if the cluster's settings ask for it.
 async fn look_after_cluster(store: &Store) {
-    let (elected, mut last_rebalance) = (Instant::now(), Instant::now());
+    let elected = Instant::now();
+    let mut last_rebalance = Instant::now();
     loop {
         tokio::time::sleep(UPKEEP_INTERVAL).await;
         let now = Timestamp::from_system(SystemTime::now());
@@ -195,7 +196,8 @@ pub(crate) async fn write(store: &Store, transaction: Transaction) -> Result<(),
 
 /// Stops the tasks whose leases have ended.
 async fn watch_leases(store: &Store) {
-    let (mut applied, mut timers) = (store.applied(), LeaseTimers::default());
+    let mut applied = store.applied();
+    let mut timers = LeaseTimers::default();
     loop {
         applied.mark_unchanged();
         let tables = store.view();

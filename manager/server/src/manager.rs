@@ -350,7 +350,8 @@ impl Manager {
     /// managers to ask, and `addr` is this manager's own control address. Fails after
     /// `timeout` without progress.
     pub async fn join(&self, via: &[String], addr: &str, timeout: Duration) -> Result<(), ManagerError> {
-        let (mut deadline, mut applied) = (Instant::now() + timeout, self.stale_view().index);
+        let mut deadline = Instant::now() + timeout;
+        let mut applied = self.stale_view().index;
         let mut targets: Vec<String> = via.to_vec();
         let mut last = String::from("no manager is known");
         while let Some(target) = targets.first().cloned() {
@@ -434,7 +435,8 @@ impl Manager {
     /// Waits until this manager has failed, and returns the reason. The caller should then stop the
     /// manager, and may start a new one.
     pub async fn failed(&self) -> String {
-        let (mut leadership, mut applied) = (self.context.store.leadership(), self.context.store.applied());
+        let mut leadership = self.context.store.leadership();
+        let mut applied = self.context.store.applied();
         loop {
             if let Some(failure) = &leadership.borrow_and_update().failure {
                 return failure.clone();

@@ -22,8 +22,10 @@ impl Contacts {
     /// this manager has not received.
     pub(crate) fn explain(&self) -> String {
         let Self { own_addr, answering, silent, recovered } = self;
-        let (has_majority, is_alone) = (answering.len() + 1 > silent.len(), answering.is_empty());
-        let (answering, silent) = (answering.join(", "), silent.join(", "));
+        let has_majority = answering.len() + 1 > silent.len();
+        let is_alone = answering.is_empty();
+        let answering = answering.join(", ");
+        let silent = silent.join(", ");
         match recovered {
             Some(addr) => format!(
                 "This node is no longer a manager: the cluster was recovered without it on {addr}. Run the command there."

@@ -114,7 +114,10 @@ impl Recovery {
     #[must_use]
     pub fn plan(mut self, node: &Node) -> (Vec<Object>, RecoveryReport) {
         let mut report = RecoveryReport::default();
-        let (mut first, mut volumes, mut services, mut last) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut volumes = Vec::new();
+        let mut services = Vec::new();
+        let mut last = Vec::new();
         for object in std::mem::take(&mut self.objects) {
             match object {
                 Object::ManagedVolume(volume) => volumes.push(self.managed_volume(Arc::unwrap_or_clone(volume))),
@@ -179,7 +182,8 @@ impl Recovery {
     fn operations(&self, volumes: &[ManagedVolume], report: &mut RecoveryReport) -> Vec<Operation> {
         let mut groups: BTreeMap<(String, NodeId), Vec<RestoredVolume>> = BTreeMap::new();
         for (volume, copy) in volumes.iter().flat_map(|volume| volume.copies.iter().map(move |copy| (volume, copy))) {
-            let (name, replica) = (volume.name.clone(), copy.replica());
+            let name = volume.name.clone();
+            let replica = copy.replica();
             let is_global = matches!(copy.users.iter().map(|user| user.slot).min(), Some(Slot::Node(_)));
             match volume.backups.iter().rfind(|backup| backup.replica == replica) {
                 None => drop(report.empty_volumes.insert(name)),
@@ -203,7 +207,8 @@ impl Recovery {
 
 impl RecoveryReport {
     fn add_service(&mut self, service: &Service, node: &Node) {
-        let (name, task) = (&service.spec.name, &service.spec.task_template);
+        let name = &service.spec.name;
+        let task = &service.spec.task_template;
         self.services.push(name.clone());
         self.unplaced_services.extend(unsatisfied(&task.placement.constraints, node).map(|it| (name.clone(), it)));
         for mount in task.container.mounts.iter().filter(|mount| mount.kind == MountKind::Bind) {
@@ -235,7 +240,8 @@ fn reset_services(services: &mut [Service], now: Timestamp, report: &mut Recover
         // The schedule continues from now on, without the missed runs.
         service.schedule_status.next_run = None;
         for run in service.schedule_status.runs.iter_mut().filter(|run| run.state == RunState::Active) {
-            (run.state, run.ended_at) = (RunState::Stopped, Some(now));
+            run.state = RunState::Stopped;
+            run.ended_at = Some(now);
         }
     }
 }

@@ -46,7 +46,8 @@ impl GrpcServices {
     async fn raft(&self, kind: RpcKind, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let info = info(&request)?;
         let message = request.into_inner();
-        let (store, envelope) = (&self.0.store, Envelope { to: message.to, incarnation: message.incarnation });
+        let store = &self.0.store;
+        let envelope = Envelope { to: message.to, incarnation: message.incarnation };
         if let Some(incarnation) = envelope.other_incarnation(store) {
             return Ok(Response::new(RaftMessage { incarnation, ..RaftMessage::default() }));
         }

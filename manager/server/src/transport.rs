@@ -178,7 +178,9 @@ pub(crate) fn accept(
             };
             let peer = anonymous.admit(addr.ip());
             let acceptor = TlsAcceptor::from(config.clone());
-            let (to_grpc, to_anonymous, to_sessions) = (to_grpc.clone(), to_anonymous.clone(), to_sessions.clone());
+            let to_grpc = to_grpc.clone();
+            let to_anonymous = to_anonymous.clone();
+            let to_sessions = to_sessions.clone();
             tokio::spawn(async move {
                 match timeout(HANDSHAKE_TIMEOUT, handshake(acceptor, stream, addr, peer)).await {
                     // Sending fails only if the manager is shutting down.
@@ -334,7 +336,8 @@ pub fn channel(addr: &str, config: Arc<ClientConfig>) -> ManagerChannel {
     let addr = addr.to_owned();
     let target = addr.clone();
     let connector = tower::service_fn(move |_: Uri| {
-        let (config, addr) = (config.clone(), target.clone());
+        let config = config.clone();
+        let addr = target.clone();
         async move { Ok::<_, io::Error>(TokioIo::new(connect(&addr, config).await?)) }
     });
     let channel = Endpoint::from_shared(format!("http://{addr}"))

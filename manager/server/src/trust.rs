@@ -42,7 +42,8 @@ fn completed(tables: &Tables) -> Option<Cluster> {
     let mut cluster = (**cluster).clone();
     let digest = CaDigest::from_pem(&next.certificate_pem);
     let token = || SecretBytes::new(JoinToken::generate(digest).expose().into_bytes());
-    (cluster.join_tokens.worker, cluster.join_tokens.manager) = (token(), token());
+    cluster.join_tokens.worker = token();
+    cluster.join_tokens.manager = token();
     cluster.root_ca = next;
     cluster.next_root = None;
     Some(cluster)

@@ -44,7 +44,8 @@ pub(crate) async fn update_with_quorum<T>(
     let start = Instant::now();
     loop {
         let written = store.update(|tables| {
-            let (voters, reachable) = (store.voters(), store.reachable(start.elapsed()));
+            let voters = store.voters();
+            let reachable = store.reachable(start.elapsed());
             let quorum = Quorum { leader: store.raft_id(), voters, reachable, ..Quorum::default() };
             let planned = plan(tables, &quorum);
             match quorum.has_refused.into_inner() {

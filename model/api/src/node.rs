@@ -153,7 +153,8 @@ impl Node {
 impl From<&skep_model::Node> for Node {
     /// Converts a node. Leaves `manager_status` and the list of drivers (`plugins`) empty.
     fn from(node: &skep_model::Node) -> Self {
-        let (description, status) = (&node.description, &node.status);
+        let description = &node.description;
+        let status = &node.status;
         Self {
             id: node.id.to_string(),
             version: Version { index: node.meta.version },

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::tz::TimeZone;
-use sha2::Digest as _;
 use skep_encoding::Extensible;
 
 use crate::id::{NodeId, ids};
@@ -115,10 +114,14 @@ impl Retention {
                 is_kept |= backup.is_manual && now.since(backup.time) < MANUAL_KEPT_FOR;
                 for ((left, last), period) in rules.iter_mut().zip(periods(backup.time)) {
                     if *left > 0 && *last != Some(period) {
-                        (*left, *last, is_kept) = (*left - 1, Some(period), true);
+                        *left -= 1;
+                        *last = Some(period);
+                        is_kept = true;
                     }
                 }
-                expired.extend((!is_kept).then_some(backup));
+                if !is_kept {
+                    expired.push(backup);
+                }
             }
         }
         expired

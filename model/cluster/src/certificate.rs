@@ -144,7 +144,9 @@ impl TicketKey {
 
 impl Default for RouteSettings {
     fn default() -> Self {
-        let (id, meta, spec) = (RouteSettingsId::from_u128(1), Meta::default(), RouteSettingsSpec::default());
+        let id = RouteSettingsId::from_u128(1);
+        let meta = Meta::default();
+        let spec = RouteSettingsSpec::default();
         Self { id, meta, spec, accounts: Vec::new(), private_ca: None, ticket_keys: Vec::new(), dashboard: None }
     }
 }

@@ -125,7 +125,8 @@ impl NetworkSpec {
     /// Returns the spec of the ingress network.
     #[must_use]
     pub fn ingress() -> Self {
-        let (name, driver) = (INGRESS_NAME.to_owned(), Driver::named("overlay"));
+        let name = INGRESS_NAME.to_owned();
+        let driver = Driver::named("overlay");
         Self { name, driver, ingress: true, ipv6: true, ..Self::default() }
     }
 

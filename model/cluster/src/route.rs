@@ -277,7 +277,8 @@ impl Route {
     #[must_use]
     pub fn at(address: &str) -> Self {
         let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
-        let (host, path) = (host.trim_end_matches('.').to_ascii_lowercase(), path.trim_end_matches('/').to_owned());
+        let host = host.trim_end_matches('.').to_ascii_lowercase();
+        let path = path.trim_end_matches('/').to_owned();
         Self { host, path, ..Self::default() }
     }
 

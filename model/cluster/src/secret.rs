@@ -87,7 +87,8 @@ pub(crate) fn check_payload(
 impl SecretSpec {
     pub fn validate(&self) -> Result<(), PayloadError> {
         if self.driver.is_some() {
-            let (kind, name) = ("secret", self.name.clone());
+            let kind = "secret";
+            let name = self.name.clone();
             return Err(PayloadError::Unsupported { kind, name, what: "a secret driver" });
         }
         check_payload("secret", &self.name, &self.data, SECRET_LEN_MAX, self.templating.as_ref())

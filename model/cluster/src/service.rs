@@ -670,7 +670,8 @@ fn check_mounts(container: &crate::container::ContainerSpec) -> Result<(), Servi
 
 fn check_devices(container: &crate::container::ContainerSpec) -> Result<(), ServiceSpecError> {
     for device in &container.devices {
-        let (path, access) = (&device.path_on_host, &device.cgroup_permissions);
+        let path = &device.path_on_host;
+        let access = &device.cgroup_permissions;
         // The names of CDI devices have the form `VENDOR/CLASS=NAME`.
         if !path.starts_with('/') && !path.contains('=') {
             return Err(ServiceSpecError::Invalid(format!(

@@ -7,7 +7,8 @@ use crate::document::YamlMapReader;
 /// Applies `x-autoscale`: a map with `min`, `max`, and at least one of `cpu` and `requests`.
 pub(crate) fn apply(spec: &mut ServiceSpec, keys: &mut YamlMapReader<'_>) -> anyhow::Result<()> {
     let Some(field) = keys.take("x-autoscale") else { return Ok(()) };
-    let (mut keys, mut settings) = (field.keys()?, Vec::new());
+    let mut keys = field.keys()?;
+    let mut settings = Vec::new();
     for key in ["min", "max", "cpu", "requests"] {
         settings.extend(keys.text(key)?.map(|value| format!("{key}={value}")));
     }

@@ -89,7 +89,8 @@ pub(crate) fn read(
     if let Some(field) = keys.take("extra_hosts") {
         crate::container::hosts(&field)?.into_iter().for_each(|(name, ip)| add("add-host", format!("{name}:{ip}")));
     }
-    let (mut bases, mut additional_dirs) = (Vec::new(), Vec::new());
+    let mut bases = Vec::new();
+    let mut additional_dirs = Vec::new();
     for (name, source, field) in keys.take("additional_contexts").map_or(Ok(Vec::new()), |field| pairs(&field))? {
         let source = additional_context(scope, &field, &source, users, &mut bases)?;
         additional_dirs.extend(Some(PathBuf::from(&source)).filter(|dir| dir.is_absolute()));

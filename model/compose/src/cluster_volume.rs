@@ -49,7 +49,8 @@ fn access_mode(field: &YamlField<'_>) -> anyhow::Result<AccessMode> {
     };
     if let Some(mount) = keys.take("mount_volume") {
         let mut keys = mount.keys()?;
-        let (fs_type, mount_flags) = (keys.text("fs_type")?.unwrap_or_default(), keys.texts("mount_flags")?);
+        let fs_type = keys.text("fs_type")?.unwrap_or_default();
+        let mount_flags = keys.texts("mount_flags")?;
         mode.mount_volume = Some(MountAccess { fs_type, mount_flags });
         keys.finish()?;
     }
@@ -77,7 +78,8 @@ fn topologies(keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Vec<Top
 
 fn secret(field: &YamlField<'_>, secrets: &BTreeMap<String, String>) -> anyhow::Result<VolumeSecret> {
     let mut keys = field.keys()?;
-    let (key, name) = (keys.text("key")?.unwrap_or_default(), keys.text("secret")?.unwrap_or_default());
+    let key = keys.text("key")?.unwrap_or_default();
+    let name = keys.text("secret")?.unwrap_or_default();
     keys.finish()?;
     Ok(VolumeSecret { key, secret: secrets.get(&name).cloned().unwrap_or(name) })
 }

@@ -178,7 +178,9 @@ fn compare(case: &Case) -> Result<Vec<String>, String> {
 
 /// Checks the cases in `files`, and returns the page of limitations.
 fn check(files: impl Iterator<Item = PathBuf>) -> String {
-    let (mut rows, mut differences, mut failures) = (BTreeSet::new(), BTreeSet::new(), String::new());
+    let mut rows = BTreeSet::new();
+    let mut differences = BTreeSet::new();
+    let mut failures = String::new();
     for case in files.flat_map(|file| parse(&fs::read_to_string(file).unwrap())) {
         match (compare(&case), &case.difference) {
             (Ok(own), None) => rows.extend(own),

@@ -73,7 +73,8 @@ pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> 
     }
     if let Some(size_bytes) = keys.bytes("shm_size")?.filter(|size| !size.is_zero()) {
         let options = TmpfsOptions { size_bytes, mode: Some(SHARED_DIR_MODE) };
-        let (target, tmpfs_options) = ("/dev/shm".to_owned(), Some(options));
+        let target = "/dev/shm".to_owned();
+        let tmpfs_options = Some(options);
         container.mounts.push(Mount { kind: MountKind::Tmpfs, target, tmpfs_options, ..Mount::default() });
     }
     Ok(container)
@@ -136,7 +137,9 @@ fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyh
         YamlValue::Scalar(_) | YamlValue::Map(_) => Ok(vec![field.clone()]),
     });
     for field in one_or_many.collect::<anyhow::Result<Vec<_>>>()?.concat() {
-        let (mut path, mut is_required, mut is_raw) = (None, true, false);
+        let mut path = None;
+        let mut is_required = true;
+        let mut is_raw = false;
         if field.node.map().is_some() {
             let mut keys = field.keys()?;
             path = keys.take("path").map(|field| field.file_path()).transpose()?;
@@ -218,7 +221,8 @@ fn ulimits(field: &YamlField<'_>) -> anyhow::Result<Vec<Ulimit>> {
             return Ok(Ulimit { name, soft: limit, hard: limit });
         }
         let mut keys = field.keys()?;
-        let (soft, hard) = (keys.number("soft")?.unwrap_or_default(), keys.number("hard")?.unwrap_or_default());
+        let soft = keys.number("soft")?.unwrap_or_default();
+        let hard = keys.number("hard")?.unwrap_or_default();
         keys.finish()?;
         Ok(Ulimit { name, soft, hard })
     };
@@ -272,7 +276,9 @@ fn device(field: &YamlField<'_>) -> anyhow::Result<DeviceMapping> {
     let text = field.text()?;
     let mut parts = text.splitn(3, ':').map(str::to_owned);
     let mut next = || parts.next().unwrap_or_default();
-    let (path_on_host, path_in_container, cgroup_permissions) = (next(), next(), next());
+    let path_on_host = next();
+    let path_in_container = next();
+    let cgroup_permissions = next();
     Ok(DeviceMapping { path_on_host, path_in_container, cgroup_permissions })
 }
 

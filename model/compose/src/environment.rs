@@ -45,7 +45,8 @@ pub(crate) fn read_file(
     lookup: VariableLookup<'_>,
     warnings: &mut Vec<String>,
 ) -> anyhow::Result<Vec<EnvFileEntry>> {
-    let (text, mut found) = (files.read_text(path)?, Vec::new());
+    let text = files.read_text(path)?;
+    let mut found = Vec::new();
     let entries = parse(&text, lookup, &mut found)
         .map_err(|reason| anyhow::anyhow!("cannot parse {}: {reason}", path.display()))?;
     for warning in found.into_iter().map(|reason| format!("{}, {reason}", path.display())) {

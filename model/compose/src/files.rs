@@ -80,7 +80,8 @@ impl ComposeSources {
     /// Selects `files`, or the Compose files of the current directory if `files` is empty. Reads
     /// variables from `env_files`, by default from `.env`.
     pub fn open(host: ComposeHost, files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<Self> {
-        let (reader, current) = (&*host.files, &host.current_dir);
+        let reader = &*host.files;
+        let current = &host.current_dir;
         let absolute = |path: &Path| if path == Path::new("-") { path.to_owned() } else { clean(&current.join(path)) };
         let dir_of = |files: &[PathBuf]| {
             files.first().and_then(|first| first.parent()).filter(|dir| dir.is_absolute()).unwrap_or(current).to_owned()
@@ -311,7 +312,9 @@ impl ComposeReader<'_> {
 
     /// Reads the files of one entry of `include`.
     fn included(&mut self, field: &YamlField<'_>) -> anyhow::Result<YamlNode> {
-        let (mut paths, mut dir, mut env_files) = (Vec::new(), None, Vec::new());
+        let mut paths = Vec::new();
+        let mut dir = None;
+        let mut env_files = Vec::new();
         if let YamlValue::Map(_) = &field.node.kind {
             extensions::check_settings(field)?;
             let mut keys = field.keys()?;

@@ -29,7 +29,8 @@ pub(crate) fn read(
     scope: &ComposeContext<'_>,
     keys: &mut YamlMapReader<'_>,
 ) -> anyhow::Result<(Vec<LocalBindMount>, Vec<Mount>)> {
-    let (mut files, mut mounts) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut mounts = Vec::new();
     for field in keys.items("volumes")? {
         let mut mount = if field.node.map().is_some() { long_form(scope, &field)? } else { short_form(&field)? };
         mount.target = clean(Path::new(&mount.target)).display().to_string();
@@ -88,7 +89,8 @@ fn locate(scope: &ComposeContext<'_>, field: &YamlField<'_>, mount: &mut Mount) 
         options.create_mountpoint = false;
     }
     mount.bind_options.take_if(|options| *options == BindOptions::default());
-    let (target, location) = (mount.target.clone(), field.location());
+    let target = mount.target.clone();
+    let location = field.location();
     (is_in_project || !is_on_every_host).then_some(LocalBindMount {
         source,
         target,
@@ -198,7 +200,8 @@ fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resul
                 }
             }
             "volume" => {
-                let (no_copy, subpath) = (keys.flag("nocopy")?, keys.text("subpath")?.unwrap_or_default());
+                let no_copy = keys.flag("nocopy")?;
+                let subpath = keys.text("subpath")?.unwrap_or_default();
                 let labels = keys.labels("labels")?;
                 mount.volume_options = Some(VolumeOptions { no_copy, subpath, labels, ..VolumeOptions::default() });
             }

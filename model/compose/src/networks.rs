@@ -102,7 +102,8 @@ fn attachment(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>) -> a
             return Err(field.error_here(format_args!("undefined network {key:?}: add it to the top-level networks")));
         }
     };
-    let (mut aliases, mut driver_opts) = (Vec::new(), BTreeMap::new());
+    let mut aliases = Vec::new();
+    let mut driver_opts = BTreeMap::new();
     if field.node.map().is_some() {
         let mut keys = field.keys()?;
         aliases = keys.texts("aliases")?;

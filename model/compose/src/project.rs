@@ -89,7 +89,9 @@ impl ComposeProject {
             files: RefCell::default(),
         };
         let [networks, secrets, configs] = ["networks", "secrets", "configs"].map(|key| entries(&mut keys, key));
-        let (networks, secrets, configs) = (networks?, secrets?, configs?);
+        let networks = networks?;
+        let secrets = secrets?;
+        let configs = configs?;
         for (key, field) in &networks {
             let network = scope.network(key, field)?;
             scope.networks.insert((*key).to_owned(), network.name.clone());
@@ -131,7 +133,8 @@ impl ComposeProject {
         check_all(&project.networks, &networks, &scope.networks, check_network)?;
         check_all(&project.secrets, &secrets, &scope.secrets, check_secret)?;
         check_all(&project.configs, &configs, &scope.configs, check_config)?;
-        (project.warnings, project.files) = (scope.warnings.into_inner(), scope.files.into_inner());
+        project.warnings = scope.warnings.into_inner();
+        project.files = scope.files.into_inner();
         Ok(project)
     }
 
@@ -428,7 +431,8 @@ impl ComposeContext<'_> {
         entries: &[(&str, YamlField<'_>)],
         used: &BTreeSet<String>,
     ) -> anyhow::Result<SecretOrConfigSection> {
-        let (mut names, mut objects) = (BTreeMap::new(), Vec::new());
+        let mut names = BTreeMap::new();
+        let mut objects = Vec::new();
         for (key, field) in entries {
             let has_source =
                 field.node.map().is_some_and(|keys| ["file", "environment"].iter().any(|key| keys.get(*key).is_some()));
@@ -462,7 +466,8 @@ impl ComposeContext<'_> {
             return Err(driver.error_here("secret drivers are not supported: use file, environment or external"));
         }
         let content = keys.take("content").map(|field| field.text()).transpose()?;
-        let (file, variable) = (keys.take("file"), keys.take("environment"));
+        let file = keys.take("file");
+        let variable = keys.take("environment");
         let data = match (file, variable, content) {
             (Some(file), None, None) => {
                 let path = file.file_path()?;

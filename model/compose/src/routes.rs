@@ -28,7 +28,8 @@ pub(crate) fn secret_keys(service: &YamlField<'_>) -> Vec<String> {
 
 fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Route> {
     let mut keys = field.keys()?;
-    let (host, path) = (keys.text("host")?.unwrap_or_default(), keys.text("path")?.unwrap_or_default());
+    let host = keys.text("host")?.unwrap_or_default();
+    let path = keys.text("path")?.unwrap_or_default();
     let route = Route {
         port: keys.number("port")?.unwrap_or_default(),
         container_https: keys.flag("container_https")?,
@@ -80,8 +81,10 @@ fn secret(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<R
 
 fn forward_auth(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<ForwardAuth> {
     let mut keys = field.keys()?;
-    let (service, port) = (keys.text("service")?, keys.number("port")?);
-    let (path, headers) = (keys.text("path")?.unwrap_or_default(), keys.texts("headers")?);
+    let service = keys.text("service")?;
+    let port = keys.number("port")?;
+    let path = keys.text("path")?.unwrap_or_default();
+    let headers = keys.texts("headers")?;
     keys.finish()?;
     let (service, port) = service.zip(port).ok_or_else(|| field.error_here("service and port are required"))?;
     let service = if scope.services.contains_key(service.as_str()) { scope.service_name(&service) } else { service };

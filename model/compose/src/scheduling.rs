@@ -92,7 +92,9 @@ pub(crate) fn apply_service_keys(
         }
     }
     let resources = &mut task.resources;
-    let (cpus, memory, pids) = (keys.take("cpus"), keys.bytes("mem_limit")?, keys.number("pids_limit")?);
+    let cpus = keys.take("cpus");
+    let memory = keys.bytes("mem_limit")?;
+    let pids = keys.number("pids_limit")?;
     if cpus.is_some() || memory.is_some() || pids.is_some() {
         let limits = resources.limits.get_or_insert_with(Limits::default);
         limits.nano_cpus = cpus.map(|field| nano_cpus(&field)).transpose()?.unwrap_or(limits.nano_cpus);
@@ -189,7 +191,8 @@ fn generic_resource(field: &YamlField<'_>) -> anyhow::Result<GenericResource> {
 pub(crate) fn reserved_devices(field: &YamlField<'_>) -> anyhow::Result<Vec<DeviceMapping>> {
     let mut keys = field.keys()?;
     let driver = keys.text("driver")?;
-    let (count, ids) = (keys.text("count")?, keys.texts("device_ids")?);
+    let count = keys.text("count")?;
+    let ids = keys.texts("device_ids")?;
     keys.ignore("capabilities");
     keys.ignore("options");
     keys.finish()?;

@@ -234,7 +234,8 @@ fn skip_update_config(
     deploy: &YamlField<'_>,
     spec: &mut ServiceSpec,
 ) -> anyhow::Result<()> {
-    (spec.update_config, spec.rollback_config) = (None, None);
+    spec.update_config = None;
+    spec.rollback_config = None;
     let mut keys = deploy.keys()?;
     for field in ["update_config", "rollback_config"].into_iter().filter_map(|key| keys.take(key)) {
         scope.warn(&field, "has no effect on a job: an update runs the job again");

@@ -162,7 +162,9 @@ impl ComposeProject {
         has_placement: bool,
         to: &BindMountContext,
     ) -> String {
-        let (location, source, key) = (&file.location, file.source.display(), &service.key);
+        let location = &file.location;
+        let source = file.source.display();
+        let key = &service.key;
         let warning = match (to.is_on_node, file.is_in_project) {
             (true, true) => format!("{location}: service {key} can only run on this node, as {source} {reason:#}"),
             (true, false) if !has_placement => format!(

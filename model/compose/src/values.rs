@@ -60,7 +60,9 @@ pub fn words(text: &str) -> anyhow::Result<Vec<String>> {
 /// unquoted operator such as `&&` or `>`. Returns the words and the ignored rest. Errors do not quote
 /// the text, which may contain the values of variables.
 pub(crate) fn command_words(text: &str) -> anyhow::Result<(Vec<String>, &str)> {
-    let (mut words, mut word, mut closing) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut closing = None;
     let mut chars = text.char_indices();
     while let Some((index, letter)) = chars.next() {
         match (closing, letter) {

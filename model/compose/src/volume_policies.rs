@@ -19,7 +19,8 @@ pub(crate) fn apply(
     field: &YamlField<'_>,
     services: &mut [ComposeService],
 ) -> anyhow::Result<()> {
-    let (mut keys, name) = (field.keys()?, &scope.volumes[key].name);
+    let mut keys = field.keys()?;
+    let name = &scope.volumes[key].name;
     let (backup, wanted) = keys.take("x-backup").map(|field| backup(scope, &field)).transpose()?.unzip();
     let standby = keys.take("x-standby").map(|field| standby(&field)).transpose()?;
     if backup.is_none() && standby.is_none() {
@@ -36,14 +37,15 @@ pub(crate) fn apply(
     let is_replicated = |service: &ComposeService| matches!(service.spec.mode, ServiceMode::Replicated { .. });
     let has_replicated = users.iter().any(|service| is_replicated(service));
     for service in &mut users {
-        let (is_holder, runs_hooks) =
-            (is_replicated(service) || !has_replicated, runner.as_ref() == Some(&service.key));
+        let is_holder = is_replicated(service) || !has_replicated;
+        let runs_hooks = runner.as_ref() == Some(&service.key);
         if !is_holder && !runs_hooks {
             continue;
         }
         let mut backup = backup.clone();
         if let Some(backup) = backup.as_mut().filter(|_| !runs_hooks) {
-            (backup.before, backup.after) = (Vec::new(), Vec::new());
+            backup.before = Vec::new();
+            backup.after = Vec::new();
         }
         let standby = standby.clone().filter(|_| is_holder);
         service.spec.volume_policies.push(VolumePolicy { volume: name.clone(), backup, standby });
@@ -82,7 +84,9 @@ fn hook_service(
 /// Reads `x-backup`. Also returns the value of its key `service`.
 fn backup(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<(BackupPolicy, Option<String>)> {
     let mut keys = field.keys()?;
-    let (cron, time_zone, service) = (keys.text("schedule")?, keys.text("timezone")?, keys.text("service")?);
+    let cron = keys.text("schedule")?;
+    let time_zone = keys.text("timezone")?;
+    let service = keys.text("service")?;
     let policy = BackupPolicy {
         schedule: cron.map(|cron| Schedule { cron, time_zone: time_zone.unwrap_or_default(), ..Schedule::default() }),
         keep: keys.take("keep").map(|field| retention(&field)).transpose()?,
@@ -117,7 +121,8 @@ fn retention(field: &YamlField<'_>) -> anyhow::Result<Retention> {
 
 fn standby(field: &YamlField<'_>) -> anyhow::Result<StandbyPolicy> {
     let mut keys = field.keys()?;
-    let (every, max_pause) = (keys.duration("every")?, duration(&mut keys, "max-pause")?);
+    let every = keys.duration("every")?;
+    let max_pause = duration(&mut keys, "max-pause")?;
     let failover_max_loss = keys.take("failover").map(|field| max_loss(&field)).transpose()?;
     keys.finish()?;
     let every = every.ok_or_else(|| field.error_here("every is missing: set an interval, such as every: 1m"))?;

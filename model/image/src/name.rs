@@ -22,7 +22,8 @@ const TAG_LEN_MAX: usize = 128;
 #[must_use]
 pub fn parse(name: &str) -> Option<Reference> {
     static GRAMMAR: LazyLock<Regex> = LazyLock::new(|| {
-        let (label, word) = ("[a-zA-Z0-9](?:[a-zA-Z0-9-]*[a-zA-Z0-9])?", "[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*");
+        let label = "[a-zA-Z0-9](?:[a-zA-Z0-9-]*[a-zA-Z0-9])?";
+        let word = "[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*";
         let name = format!(r"(?:{label}(?:\.{label})*(?::[0-9]+)?/)?{word}(?:/{word})*");
         Regex::new(&format!(r"(?-u)^({name})(?::(\w[\w.-]*))?(?:@(sha(?:256|384|512):[[:xdigit:]]+))?$"))
             .expect("the pattern is valid")

@@ -81,7 +81,8 @@ impl Platform {
     /// result is 1000: the image may still run, but any known match is preferred.
     #[must_use]
     pub fn rank(&self, offered: &Self) -> Option<u32> {
-        let (wanted, offered) = (self.normalized(), offered.normalized());
+        let wanted = self.normalized();
+        let offered = offered.normalized();
         let version = |variant: &str, baseline: u32| {
             let digits = variant.trim_start_matches('v').split('.').next().unwrap_or_default();
             if variant.is_empty() { Some(baseline) } else { digits.parse::<u32>().ok() }
@@ -92,7 +93,8 @@ impl Platform {
         if wanted.os != offered.os {
             return None;
         }
-        let (name, other) = (wanted.architecture.as_str(), offered.architecture.as_str());
+        let name = wanted.architecture.as_str();
+        let other = offered.architecture.as_str();
         match (name, other) {
             ("amd64", "386") => Some(100),
             ("arm64", "arm") => {

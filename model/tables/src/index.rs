@@ -91,7 +91,8 @@ impl Indexed for Task {
 
 impl Indexed for Service {
     fn keys(&self) -> Vec<Key> {
-        let (spec, vips) = (&self.spec, self.endpoint.virtual_ips.iter());
+        let spec = &self.spec;
+        let vips = self.endpoint.virtual_ips.iter();
         let mut keys: Vec<_> = vips.map(|vip| Key::Address(vip.network, vip.address)).collect();
         keys.extend(spec.task_template.networks.iter().filter_map(|it| it.target.parse().ok()).map(Key::Network));
         keys.extend(those_that_apply([(self.removed, Key::Leaving), (!spec.routes.is_empty(), Key::Routes)]));

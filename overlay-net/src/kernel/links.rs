@@ -54,10 +54,12 @@ pub(crate) fn endpoints(
         let Some(NetworkObject::Network(network)) = objects.get(&NetworkObjectKey::Network(at.network)) else {
             return None;
         };
-        let (subnet, gateway) = (network.subnet, network.gateway);
+        let subnet = network.subnet;
+        let gateway = network.gateway;
         let mtu_bytes = network.mtu_bytes.map_or(mtu_max, |desired| desired.min(mtu_max));
         let v6 = network.v6.filter(|_| mtu_bytes >= IPV6_MTU_BYTES_MIN);
-        let (internal, encrypted) = (network.internal, network.encrypted);
+        let internal = network.internal;
+        let encrypted = network.encrypted;
         Some(ContainerInterfaceConfig {
             link: at.link,
             address: at.address,
@@ -137,7 +139,8 @@ impl VethManager {
         endpoint: &ContainerInterfaceConfig,
     ) -> Result<(), rtnetlink::Error> {
         let handle = self.netlink.handle();
-        let (name, eth) = (link_name(container, endpoint.link), format!("eth{}", endpoint.link));
+        let name = link_name(container, endpoint.link);
+        let eth = format!("eth{}", endpoint.link);
         if let Some(stale) = link_index(handle, &name).await {
             handle.link().del(stale).execute().await?;
         }
@@ -172,7 +175,8 @@ impl VethManager {
 
     /// Deletes an interface of a container. Does nothing if it does not exist.
     pub(crate) async fn detach(&self, container: &str, link: u32) -> io::Result<()> {
-        let (handle, name) = (self.netlink.handle(), link_name(container, link));
+        let handle = self.netlink.handle();
+        let name = link_name(container, link);
         self.indexes().remove(&name);
         if let Some(index) = link_index(handle, &name).await {
             // Ignore errors: the kernel may be deleting the interface concurrently, together with

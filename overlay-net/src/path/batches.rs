@@ -43,7 +43,8 @@ impl<'a> SendBatch<'a> {
     pub(crate) fn set_destination(&mut self, to: SocketAddr, socket: &'a BatchSocket) {
         if self.to != to || !std::ptr::eq(self.socket, socket) {
             self.flush();
-            (self.to, self.socket) = (to, socket);
+            self.to = to;
+            self.socket = socket;
         }
     }
 
@@ -78,7 +79,9 @@ impl<'a> SendBatch<'a> {
         if self.count > 0 {
             self.socket.send(self.to, &self.buffer[..self.len], self.size);
         }
-        (self.len, self.size, self.count) = (0, 0, 0);
+        self.len = 0;
+        self.size = 0;
+        self.count = 0;
     }
 }
 

@@ -59,7 +59,8 @@ fn next_id() -> u32 {
 /// Fragments an IPv4 packet (RFC 791 §3.2), even if it has the flag "don't fragment".
 fn fragment_v4(packet: &[u8], len_max: usize, emit: &mut impl FnMut(&[u8])) {
     let Some(ip_len) = ip_header_len(packet) else { return };
-    let (mut head, field) = (packet[..ip_len].to_vec(), u16_at(packet, 6));
+    let mut head = packet[..ip_len].to_vec();
+    let field = u16_at(packet, 6);
     if field & (DONT_FRAGMENT | MORE_FRAGMENTS | OFFSET_MASK) == DONT_FRAGMENT {
         // Fragments need a unique IP id, which a packet with "Don't Fragment" may lack (RFC 6864).
         head[4..6].copy_from_slice(&next_id().to_be_bytes()[2..]);
@@ -76,8 +77,8 @@ fn fragment_v4(packet: &[u8], len_max: usize, emit: &mut impl FnMut(&[u8])) {
 fn fragment_v6(packet: &[u8], len_max: usize, emit: &mut impl FnMut(&[u8])) {
     let (mut head, payload);
     if protocol(packet) == IPV6_FRAGMENT {
-        (head, payload) =
-            (packet[..IPV6_LEN + FRAGMENT_HEADER_LEN].to_vec(), &packet[IPV6_LEN + FRAGMENT_HEADER_LEN..]);
+        head = packet[..IPV6_LEN + FRAGMENT_HEADER_LEN].to_vec();
+        payload = &packet[IPV6_LEN + FRAGMENT_HEADER_LEN..];
     } else {
         head = [&packet[..IPV6_LEN], &[protocol(packet), 0, 0, 0], &next_id().to_be_bytes()].concat();
         head[6] = IPV6_FRAGMENT;

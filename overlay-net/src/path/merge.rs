@@ -220,7 +220,8 @@ impl MergedFrame {
     fn continues(&self, ethernet: &[u8; ETHERNET_LEN], packet: &[u8], next: SegmentHeaders) -> bool {
         let Some(first) = self.segment.filter(|_| !self.closed) else { return false };
         let current = &self.frame[HEAD_LEN..HEAD_LEN + first.headers_len];
-        let (current_len, payload_len) = (self.len - HEAD_LEN, packet.len() - next.headers_len);
+        let current_len = self.len - HEAD_LEN;
+        let payload_len = packet.len() - next.headers_len;
         let same = |range: Range<usize>| current[range.clone()] == packet[range];
         let shared = self.is_same_stream(ethernet, packet)
             && next.headers_len == first.headers_len

@@ -156,7 +156,8 @@ impl DataPathState {
     /// Returns the changes from this state to `next`, or `None` if they are equal.
     pub(crate) fn change_to(&self, next: &Self) -> Option<DataPathChange> {
         let networks = |state: &Self| (state.subnets.clone(), state.gateways.clone(), state.ingress.clone());
-        let (mut zones, mut names) = (changes(&self.zones, &next.zones), BTreeMap::new());
+        let mut zones = changes(&self.zones, &next.zones);
+        let mut names = BTreeMap::new();
         zones.retain(|key, zone| match (self.zones.get(key), zone) {
             (Some(before), Some(after)) if before.network == after.network => {
                 names.insert(key.clone(), DnsNameUpdates::new(before, after));
@@ -184,7 +185,9 @@ impl DataPathState {
             self.peers = peers;
         }
         if let Some((subnets, gateways, ingress)) = change.networks {
-            (self.subnets, self.gateways, self.ingress) = (subnets, gateways, ingress);
+            self.subnets = subnets;
+            self.gateways = gateways;
+            self.ingress = ingress;
         }
         merge(&mut self.addresses, change.addresses);
         merge(&mut self.zones, change.zones);

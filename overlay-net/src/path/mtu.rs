@@ -88,7 +88,8 @@ impl PathMtu {
             State::Confirming => self.bytes,
         };
         if bytes >= PROBE_BYTES_MIN && Some(bytes) > largest {
-            (self.state, self.ticks) = (State::Searching { answered: Some(bytes) }, 0);
+            self.state = State::Searching { answered: Some(bytes) };
+            self.ticks = 0;
         } else if matches!(self.state, State::Confirming) && Some(bytes) == largest {
             self.ticks = 0;
         }

@@ -92,7 +92,8 @@ impl TapQueue {
             return;
         };
         let Some(pair) = peer.in_use() else { return };
-        let (mut sent, len_max) = (0, peer.packet_len_max());
+        let mut sent = 0;
+        let len_max = peer.packet_len_max();
         let mut outgoing = pair.outgoing(self.number);
         if let Some(sending_key) = peer.uses_aes_gcm.then(|| outgoing.sending_key()).flatten() {
             batch.set_destination(peer.endpoint(), self.tunnels.send_socket(self.number));
@@ -168,7 +169,7 @@ impl TapQueue {
         }
         let Ok(parsed) = Tunn::parse_incoming_packet(datagram) else { return };
         let Packet::PacketData(data) = parsed else {
-            return self.tunnels.handle_handshake(&parsed, (datagram, from), &mut batch.scratch);
+            return self.tunnels.handle_handshake(&parsed, datagram, from, &mut batch.scratch);
         };
         let Some(tunnel) = peers.by_receiver(data.receiver_idx) else { return };
         let decrypt = |pair: &TunnelPair, buffer: &mut [u8]| {

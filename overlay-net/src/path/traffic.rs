@@ -115,7 +115,8 @@ impl SendingKeys {
 
     /// Discards all keys, because the peer may have restarted.
     pub(crate) fn clear(&mut self) {
-        (self.sending_key, self.offered) = (None, None);
+        self.sending_key = None;
+        self.offered = None;
     }
 
     /// Returns a new AES-GCM key to offer to the peer, and the offer's sequence number, if a new

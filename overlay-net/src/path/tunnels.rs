@@ -144,14 +144,9 @@ impl Tunnels {
         }
     }
 
-    pub(crate) fn handle_handshake(
-        &self,
-        message: &Packet<'_>,
-        (datagram, from): (&[u8], SocketAddr),
-        scratch: &mut [u8],
-    ) {
+    pub(crate) fn handle_handshake(&self, message: &Packet<'_>, datagram: &[u8], from: SocketAddr, scratch: &mut [u8]) {
         let peers = self.peers.load();
-        let Some((peer, pair, direction)) = self.sender(&peers, message, (datagram, from), scratch) else { return };
+        let Some((peer, pair, direction)) = self.sender(&peers, message, datagram, from, scratch) else { return };
         let mut tunnel = pair.tunnel(direction);
         let mut input = datagram;
         while let TunnResult::WriteToNetwork(reply) = tunnel.decapsulate(Some(from.ip()), input, scratch) {
@@ -179,13 +174,14 @@ impl Tunnels {
         &self,
         peers: &'a PeerTable,
         message: &Packet<'_>,
-        (datagram, from): (&[u8], SocketAddr),
+        datagram: &[u8],
+        from: SocketAddr,
         scratch: &mut [u8],
     ) -> Option<TunnelRef<'a>> {
         match message {
             Packet::HandshakeInit(_) => {
                 // Try each key of this node, because two keys are valid during a key rotation.
-                peers.keys().iter().find_map(|keys| self.initiator(peers, keys, (datagram, from), scratch))
+                peers.keys().iter().find_map(|keys| self.initiator(peers, keys, datagram, from, scratch))
             }
             Packet::HandshakeResponse(response) => peers.by_receiver(response.receiver_idx),
             Packet::PacketCookieReply(reply) => peers.by_receiver(reply.receiver_idx),
@@ -198,7 +194,8 @@ impl Tunnels {
         &self,
         peers: &'a PeerTable,
         keys: &KeyPair,
-        (datagram, from): (&[u8], SocketAddr),
+        datagram: &[u8],
+        from: SocketAddr,
         scratch: &mut [u8],
     ) -> Option<TunnelRef<'a>> {
         // Decrypting a handshake is expensive, so under load the rate limiter makes senders prove

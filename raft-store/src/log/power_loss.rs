@@ -84,7 +84,9 @@ async fn writer() {
     let mut random = StdRng::seed_from_u64(writer.seed);
     println!();
     let mut store = open(&writer.directory).unwrap();
-    let (mut next, mut purged, mut numbers) = (1, 0, 0..);
+    let mut next = 1;
+    let mut purged = 0;
+    let mut numbers = 0..;
     append(&mut store, vec![entry(0, u64::MAX, 0)]).await;
     for operation in 0..OPERATIONS {
         match random.random_range(0..20) {

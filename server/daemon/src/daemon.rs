@@ -156,7 +156,8 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
 /// Creates the daemon's directories. Only root can read the data root. The exec root can be
 /// traversed by others, as it contains the API's socket.
 fn create_dirs(config: &DaemonConfig) -> anyhow::Result<()> {
-    let (data, run) = (&config.data_root, &config.exec_root);
+    let data = &config.data_root;
+    let run = &config.exec_root;
     // The `csi` directory is mounted into the containers of CSI plugins, which create their sockets
     // there.
     for (dir, mode) in [(data, 0o700), (run, 0o711), (&run.join("csi"), 0o700), (&run.join("overlay"), 0o700)] {

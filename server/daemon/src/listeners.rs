@@ -80,7 +80,8 @@ fn take_systemd_sockets(config: &DaemonConfig) -> anyhow::Result<Vec<Socket>> {
     if !config.listeners.iter().any(|listener| matches!(listener, Listener::Passed(_))) {
         return Ok(Vec::new());
     }
-    let (mut passed, mut sockets) = (ListenFd::from_env(), Vec::new());
+    let mut passed = ListenFd::from_env();
+    let mut sockets = Vec::new();
     for index in 0..passed.len() {
         let socket = match passed.take_unix_listener(index) {
             Ok(Some(listener)) => {

@@ -57,7 +57,8 @@ impl MetricsListener {
 /// Serves `/metrics` until the daemon stops. Does not offer HTTP/2, with which a client could open
 /// hundreds of requests on each connection.
 pub(crate) async fn serve(listener: TcpListener, daemon: Arc<DaemonState>) {
-    let (mut listener, stop) = (MetricsListener::new(listener), daemon.stop.clone());
+    let mut listener = MetricsListener::new(listener);
+    let stop = daemon.stop.clone();
     let service = TowerToHyperService::new(Router::new().route("/metrics", get(render_metrics)).with_state(daemon));
     while let Some(stream) = stop.run_until_cancelled(listener.accept()).await {
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone()));
@@ -155,7 +156,8 @@ fn usage(daemon: &DaemonState, registry: &mut Registry) {
 }
 
 fn swarm(manager: &Manager, registry: &mut Registry) {
-    let (tables, store) = (manager.stale_view(), manager.store());
+    let tables = manager.stale_view();
+    let store = manager.store();
     gauge(registry, "swarm_manager_leader", "Whether this manager is the leader", u64::from(manager.is_leader()));
     let nodes = tables.nodes.iter().map(|node| node.status.state.as_str());
     by_state(registry, "swarm_manager_nodes", "Nodes of the cluster", nodes);

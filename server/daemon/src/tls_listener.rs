@@ -54,7 +54,8 @@ impl TlsListener {
                 // Waits and retries if the process has no free file descriptor.
                 let (stream, peer) = Listener::accept(&mut listener).await;
                 let anonymous = handshakes.admit(peer.ip());
-                let (acceptor, sender) = (acceptor.clone(), sender.clone());
+                let acceptor = acceptor.clone();
+                let sender = sender.clone();
                 tokio::spawn(async move {
                     let handshake = anonymous.unless_replaced(acceptor.accept(stream));
                     let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;

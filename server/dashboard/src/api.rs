@@ -6,7 +6,6 @@ use axum::http::{Method, Request, StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tower::ServiceExt as _;
 
 /// The reason why a request cannot be answered. It is shown as a notice.
 #[derive(Debug, Template)]

@@ -113,7 +113,8 @@ pub(crate) async fn check_host_and_origin(
     mut request: Request,
     next: Next,
 ) -> Result<Response, Failure> {
-    let (tables, headers) = (crate::snapshot::manager(&state.daemon).await?.stale_view(), request.headers());
+    let tables = crate::snapshot::manager(&state.daemon).await?.stale_view();
+    let headers = request.headers();
     let misdirected = || Failure::new(StatusCode::MISDIRECTED_REQUEST, "the dashboard is not served under this name");
     let site = Site::find(&tables, entrance, headers).ok_or_else(misdirected)?;
     // Browsers name the origin of each change and of each WebSocket (Fetch Standard, section 3.2).

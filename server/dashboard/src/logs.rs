@@ -35,8 +35,9 @@ pub(crate) async fn follow(
     Query(query): Query<LogQuery>,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Failure> {
     let search = query.search.to_lowercase();
-    let (name, task, tail) =
-        (escape(&name), escape(&query.task), if search.is_empty() { SHOWN_LINES } else { SEARCHED_LINES });
+    let name = escape(&name);
+    let task = escape(&query.task);
+    let tail = if search.is_empty() { SHOWN_LINES } else { SEARCHED_LINES };
     let response = visitor
         .get(&format!("/skep/v1/logs?services={name}&task={task}&tail={tail}&stdout=1&stderr=1&follow=1"))
         .await?;

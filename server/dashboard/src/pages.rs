@@ -130,7 +130,8 @@ impl<'a> Frame<'a> {
 }
 
 pub(crate) async fn show(state: State, Extension(visitor): Extension<Visitor>, uri: Uri) -> Result<Response, Failure> {
-    let (page, snapshot) = (Page::at(uri.path()), state.snapshot().await?);
+    let page = Page::at(uri.path());
+    let snapshot = state.snapshot().await?;
     let may_change = visitor.may_change(&snapshot.tables, page.owner(&snapshot.tables));
     let (content, (title, section)) = (snapshot.render(&page, may_change)?, page.place());
     let tools = page.tools(&snapshot.tables, may_change).unwrap_or_default();
@@ -141,7 +142,8 @@ pub(crate) async fn show(state: State, Extension(visitor): Extension<Visitor>, u
 impl Snapshot {
     /// Returns the part of a page that changes with the cluster.
     pub(crate) fn render(&self, page: &Page, may_change: bool) -> Result<Arc<str>, Failure> {
-        let (mut pages, key) = (lock(&self.pages), (page.clone(), may_change));
+        let mut pages = lock(&self.pages);
+        let key = (page.clone(), may_change);
         if let Some(html) = pages.get(&key) {
             return Ok(html.clone());
         }

@@ -80,9 +80,11 @@ impl Shared {
         let mut problems =
             skep_manager_core::problems::find(&tables, &reachable, Timestamp::from_system(SystemTime::now()));
         problems.iter_mut().for_each(|it| it.log = answers.logs.get(&it.key).cloned().unwrap_or_default());
-        let (loads, leader) =
-            (skep_http::node_loads(&self.daemon, &tables), manager.store().leadership().borrow().leader);
-        let (node, is_stale, taken) = (manager.node(), answers.is_stale, Instant::now());
+        let loads = skep_http::node_loads(&self.daemon, &tables);
+        let leader = manager.store().leadership().borrow().leader;
+        let node = manager.node();
+        let is_stale = answers.is_stale;
+        let taken = Instant::now();
         let snapshot =
             Arc::new(Snapshot { tables, problems, loads, node, leader, is_stale, taken, pages: Mutex::default() });
         if !answers.is_asking && answers.received.is_none_or(|time| time.elapsed() >= INTERVAL_MAX) {
@@ -100,7 +102,8 @@ impl Shared {
             .unzip();
         let (reachable, logs) =
             tokio::join!(tokio::time::timeout(LEADER_TIMEOUT, confirm), futures::future::join_all(logs));
-        let (reachable, logs) = (reachable.ok().flatten(), keys.into_iter().zip(logs).collect());
+        let reachable = reachable.ok().flatten();
+        let logs = keys.into_iter().zip(logs).collect();
         let (latest, answers) = &mut *lock(&self.snapshots.0);
         if answers.is_stale != reachable.is_none() || answers.logs != logs {
             *latest = None;

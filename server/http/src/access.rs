@@ -89,7 +89,7 @@ pub(super) async fn authorize(state: State, request: Request, next: Next) -> Res
     };
     let action = audit::describe(&state, &call).await;
     let entry = action.map(|action| caller.entry(action));
-    let response = serve(&state, &peer, caller, (call, body), next).await.into_response();
+    let response = serve(&state, &peer, caller, call, body, next).await.into_response();
     match (entry, peer) {
         // The manager has recorded the request, with its user.
         (Some(entry), Peer::Manager) => tracing::info!(entry.action, "served a request of a manager"),
@@ -103,7 +103,8 @@ async fn serve(
     state: &State,
     peer: &Peer,
     caller: Caller,
-    (mut call, body): (Call, Body),
+    mut call: Call,
+    body: Body,
     next: Next,
 ) -> Result<Response, ApiError> {
     let is_direct = matches!(peer, Peer::Anonymous { .. });

@@ -60,10 +60,11 @@ pub(super) async fn list(state: State) -> Result<Json<Vec<api::Receiver>>, ApiEr
 }
 
 pub(super) async fn add(state: State, caller: Caller, body: JsonBody) -> Result<Json<api::Receiver>, ApiError> {
-    let (mut spec, manager) =
-        (receiver_spec(parse(&body)?).map_err(ApiError::bad_request)?, state.swarm.manager().await?);
+    let mut spec = receiver_spec(parse(&body)?).map_err(ApiError::bad_request)?;
+    let manager = state.swarm.manager().await?;
     if spec.name.is_empty() {
-        let (tables, base) = (manager.read().await?, format!("{:?}", spec.format).to_lowercase());
+        let tables = manager.read().await?;
+        let base = format!("{:?}", spec.format).to_lowercase();
         let mut names = std::iter::once(base.clone()).chain((2..).map(|number: u32| format!("{base}-{number}")));
         spec.name = names.find(|name| tables.alert_receivers.by_name(name).is_none()).unwrap_or_default();
     }

@@ -93,7 +93,8 @@ pub fn describe_application(tables: &Tables, application: &Application) -> api::
         };
         let failed = progress.failed.iter();
         let failed = failed.map(|task| api::FailedTask { id: task.id.to_string(), error: task.status.error.clone() });
-        let (name, failed_tasks) = (service.spec.name.clone(), failed.collect());
+        let name = service.spec.name.clone();
+        let failed_tasks = failed.collect();
         let waiting = (state == api::ServiceState::Starting).then(|| waiting_reason(tables, &service)).flatten();
         let detail = waiting.map_or(progress.detail, |it| it.cause);
         services.push(api::ServiceStatus { name, state, detail, failed_tasks });
@@ -194,7 +195,8 @@ async fn read_deployment(
         if keeps_image.is_some() {
             container.image = tag;
         }
-        let (build_digest, needs_host_files) = (service.build_digest, service.needs_host_files);
+        let build_digest = service.build_digest;
+        let needs_host_files = service.needs_host_files;
         services.push(ServiceRequest { spec, build_digest, keeps_image, automatic_order, needs_host_files });
     }
 
@@ -268,7 +270,8 @@ fn preview(
     for wanted in &deployment.networks {
         let differs = |found: &NetworkSpec| NetworkSpec { labels: wanted.labels.clone(), ..found.clone() } != *wanted;
         if tables.networks.by_name(&wanted.name).is_some_and(|found| differs(&found.spec)) {
-            let (name, application) = (&wanted.name, &deployment.application);
+            let name = &wanted.name;
+            let application = &deployment.application;
             warnings
                 .push(format!("network {name} exists with other settings: 'skep down -p {application}' removes it"));
         }
@@ -311,7 +314,8 @@ pub(super) async fn plan(
     let mut forecasts = tokio::task::spawn_blocking(move || preview.forecast()).await.map_err(ApiError::internal)?;
     for service in &mut changes.services {
         if let Some(forecast) = forecasts.remove(&service.name) {
-            (service.stopped_tasks, service.new_tasks) = (forecast.stopped, forecast.started);
+            service.stopped_tasks = forecast.stopped;
+            service.new_tasks = forecast.started;
             service.problem = forecast.problem;
         }
     }
@@ -368,7 +372,8 @@ pub(super) async fn roll_back(
     sign(&mut options.origin, &caller);
     let command = Command::RollBackApplication { name: name.clone(), to: request.to, options };
     let outcome = manager.execute(caller.principal(), command).await?;
-    let (earlier, tables) = (tables, manager.read().await?);
+    let earlier = tables;
+    let tables = manager.read().await?;
     let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
     let release = created_release(&tables, outcome).ok_or_else(removed)?;
     let services = differences::compare(&before.unwrap_or_default(), &release.spec, query.values());

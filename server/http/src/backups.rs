@@ -10,7 +10,7 @@ use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, parse};
 use crate::operations::{find_node, start};
-use crate::{ApiError, Caller, State, nodes, swarm};
+use crate::{ApiError, Caller, State, swarm};
 
 /// Converts a location for a client, without its credentials.
 fn describe(tables: &Tables, location: &Location) -> BackupLocation {
@@ -41,8 +41,8 @@ fn read_location(repository: &Repository) -> Result<(RestoreSource, String), Api
             if host.is_none_or(|host| host.contains(['/', '@', '?', '#'])) {
                 return Err(ApiError::bad_request("invalid endpoint: expected https://HOST[:PORT]"));
             }
-            let (access_key_id, secret_access_key) =
-                (repository.access_key_id.clone(), repository.secret_access_key.clone());
+            let access_key_id = repository.access_key_id.clone();
+            let secret_access_key = repository.secret_access_key.clone();
             if [&region, &bucket, &access_key_id].iter().any(|it| it.is_empty()) || secret_access_key.is_empty() {
                 return Err(ApiError::bad_request("S3 needs a region, a bucket, an access key and its secret"));
             }

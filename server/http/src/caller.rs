@@ -40,7 +40,8 @@ impl Source {
             let read = |path: String| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
             let login =
                 read(format!("/proc/{pid}/loginuid")).parse().ok().filter(|&id: &u32| id != u32::MAX && uid == 0);
-            let (id, accounts) = (login.unwrap_or(uid).to_string(), read("/etc/passwd".into()));
+            let id = login.unwrap_or(uid).to_string();
+            let accounts = read("/etc/passwd".into());
             let account =
                 accounts.lines().find(|line| line.split(':').nth(2) == Some(&id)).and_then(|it| it.split(':').next());
             let variables = read(format!("/proc/{pid}/environ"));

@@ -96,7 +96,8 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
         detach_keys: if exec.spec.tty { exec.spec.detach_keys.clone() } else { Vec::new() },
         before: Vec::new(),
     };
-    let (engine, exec_id) = (state.engine.clone(), exec.id.clone());
+    let engine = state.engine.clone();
+    let exec_id = exec.id.clone();
     // Start the process after the response headers were sent. Some clients lose output that arrives
     // together with the headers.
     let attaching = Box::pin(async move {
@@ -112,7 +113,8 @@ pub(super) async fn start(state: State, Path(id): Path<String>, request: Request
             }
         }
     });
-    let (engine, exec_id) = (state.engine.clone(), exec.id.clone());
+    let engine = state.engine.clone();
+    let exec_id = exec.id.clone();
     let on_close = move |end| async move {
         if end == CloseReason::Output {
             // Clients request the exit code as soon as the stream has ended. The timeout is for

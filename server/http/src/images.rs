@@ -226,7 +226,8 @@ pub(super) async fn load(
     query: ImageQuery,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let (engine, platforms) = (state.engine.clone(), platforms(&query)?);
+    let engine = state.engine.clone();
+    let platforms = platforms(&query)?;
     let rights = std::sync::Arc::new(ImageRights::of(&state, &caller).await?);
     let (sender, tags) = std::sync::mpsc::channel();
     let may_tag = {

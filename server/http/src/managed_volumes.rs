@@ -96,7 +96,8 @@ pub(super) async fn move_to(
     let api::MoveRequest { to, from, rate } = parse(&body)?;
     let to = find_node(&state, Some(&to).filter(|name| !name.is_empty())).await?;
     let to = to.ok_or_else(|| ApiError::bad_request("the new node is missing: set To"))?;
-    let (from, rate) = (find_node(&state, from.as_ref()).await?, ByteSize(rate.try_into().unwrap_or(i64::MAX)));
+    let from = find_node(&state, from.as_ref()).await?;
+    let rate = ByteSize(rate.try_into().unwrap_or(i64::MAX));
     start(&state, &caller, VolumeCommand::Move { volume, from, to, rate }).await
 }
 

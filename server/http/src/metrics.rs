@@ -13,7 +13,7 @@ use skep_raft_store::Tables;
 
 use crate::query::Query;
 use crate::state::NodeLoads;
-use crate::{ApiError, DaemonState, State, node_calls, nodes};
+use crate::{ApiError, DaemonState, State, node_calls};
 
 /// Time-out for reading the proxy's counters.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,7 +30,9 @@ pub(crate) async fn collect(state: Arc<DaemonState>) {
     loop {
         if let Some(node) = state.swarm.active().await {
             let routes = tokio::time::timeout(PROXY_TIMEOUT, skep_proxy::metrics(&state.swarm.proxy_dir())).await;
-            let (routes, exits, state) = (routes.ok().and_then(Result::ok), node.exits().take(), state.clone());
+            let routes = routes.ok().and_then(Result::ok);
+            let exits = node.exits().take();
+            let state = state.clone();
             let sample = move || state.metrics.sample(&state.engine, routes.as_deref(), &exits, seconds_now());
             let error = tokio::task::spawn_blocking(sample).await.ok().and_then(Result::err);
             if let Some(error) = error.as_ref().filter(|_| !has_failed) {
@@ -105,7 +107,8 @@ pub fn node_loads(state: &Arc<DaemonState>, tables: &Tables) -> NodeLoads {
     let mut cache = state.loads.0.lock().expect("no thread panics while holding the lock");
     if cache.1.is_none_or(|asked| asked.elapsed() >= INTERVAL) {
         cache.1 = Some(Instant::now());
-        let (state, nodes) = (state.clone(), tables.nodes.iter().cloned().collect());
+        let state = state.clone();
+        let nodes = tables.nodes.iter().cloned().collect();
         tokio::spawn(async move {
             let answers = node_calls::ask_all::<Option<MetricValues>>(&state, nodes, "/skep/v1/metrics/load", 1).await;
             let loads = answers.into_iter().filter_map(|(node, lines)| Some((node.id, lines?.pop()??))).collect();

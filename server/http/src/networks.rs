@@ -171,7 +171,8 @@ fn add_local_details(described: &mut api::Network, network: &LocalNetwork) {
     described.internal = network.internal;
     described.attachable = network.attachable;
     described.options.clone_from(&network.options);
-    (described.enable_ipv4, described.enable_ipv6) = (v4.is_some(), v6.is_some());
+    described.enable_ipv4 = v4.is_some();
+    described.enable_ipv6 = v6.is_some();
     described.ipam.options.clone_from(&network.ipam_options);
     described.ipam.config = v4.into_iter().chain(v6).collect();
 }

@@ -149,7 +149,9 @@ async fn forward(
     let client = hyper::upgrade::on(&mut request);
     let mut response = restrict(send(state, node, request).await?)?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let (daemon, exec, node) = (state.clone(), exec.map(str::to_owned), node.id);
+        let daemon = state.clone();
+        let exec = exec.map(str::to_owned);
+        let node = node.id;
         let on_loss = move || exec.into_iter().for_each(|id| daemon.interrupted_execs.add(id, node));
         let relaying = relay(client, hyper::upgrade::on(&mut response), on_loss);
         tokio::spawn(state.stop.clone().run_until_cancelled_owned(relaying));
@@ -260,7 +262,9 @@ pub(super) async fn forward_for_tasks(state: State, request: Request, next: Next
 /// forwarded, returns an error that names the node.
 async fn find_node(state: &DaemonState, path: &str) -> Result<Option<Node>, ApiError> {
     let mut parts = path.strip_prefix("/skep/v1").unwrap_or(path).split('/').skip(1);
-    let (kind, name, operation) = (parts.next(), parts.next(), parts.next().unwrap_or_default());
+    let kind = parts.next();
+    let name = parts.next();
+    let operation = parts.next().unwrap_or_default();
     let is_forwarded = FORWARDED_OPERATIONS.contains(&operation);
     let (container, exec_node) = match (kind, name) {
         (Some("containers"), Some(name))

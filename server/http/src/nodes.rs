@@ -18,7 +18,7 @@ use super::query::Query;
 use super::system::node_plugins;
 use super::{ApiError, ForceQuery, State};
 use crate::filters::Filters;
-use crate::lookup::{SHORT_ID_LEN, find_node};
+use crate::lookup::find_node;
 use crate::{Caller, operations, setting_labels};
 
 /// Converts a node for a client. `reachable` has the Raft ids of the managers that answer the
@@ -184,6 +184,7 @@ mod tests {
     use skep_raft_store::Transaction;
 
     use super::*;
+    use crate::lookup::SHORT_ID_LEN;
 
     #[test]
     fn host_name_does_not_hide_the_short_id_of_another_node() {

@@ -18,7 +18,7 @@ use skep_raft_store::{Key, Tables, compute};
 
 use crate::caller::now;
 use crate::query::{Query, is_on};
-use crate::{ApiError, DaemonState, State, names, node_calls, nodes};
+use crate::{ApiError, DaemonState, State, names, node_calls};
 
 /// Number of lines of a failed task's log that a problem gets.
 const LOG_LINES: usize = 10;
@@ -170,8 +170,9 @@ fn describe_service(tables: &Tables, service: &Service) -> String {
 
 fn describe_node(tables: &Tables, node: &Node) -> String {
     let tasks = counted(tables.tasks_of_node(node.id).filter(|task| task.is_runnable()).count(), "task");
-    let (name, state, availability) =
-        (node.display_name(), node.status.state.as_str(), node.spec.availability.as_str());
+    let name = node.display_name();
+    let state = node.status.state.as_str();
+    let availability = node.spec.availability.as_str();
     format!("node {name} is {state}, has the availability {availability}, and has {tasks}")
 }
 

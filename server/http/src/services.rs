@@ -190,7 +190,8 @@ pub(super) fn check_ports(state: &State, spec: &ServiceSpec, before: &[&ServiceS
                     .iter()
                     .any(|used| used.protocol == port.protocol && used.host_port == port.published_port)
             {
-                let (number, name) = (port.published_port, &container.config.name);
+                let number = port.published_port;
+                let name = &container.config.name;
                 return Err(ApiError::conflict(format!("port {number} is used by container {name} on this host")));
             }
         }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
-use axum::response::IntoResponse as _;
 use hyper::upgrade::OnUpgrade;
 use skep_api_types::monitoring::MetricValues;
 use skep_buildkit::BuildKit;
@@ -18,10 +17,9 @@ use skep_images::pull::RegistryConfig;
 use skep_membership::Swarm;
 use skep_model::NodeId;
 use skep_monitoring::{AuditFile, Collector, History};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tower::ServiceExt as _;
 
 use crate::access::ExecOwners;
 use crate::caller::Caller;

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, TryStreamExt as _};
 use serde::Serialize;
 use skep_api_types::progress::Progress;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWriteExt as _};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;

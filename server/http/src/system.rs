@@ -108,7 +108,8 @@ pub(super) async fn info(state: State) -> Json<Info> {
     let paused =
         containers.iter().filter(|c| matches!(&c.state, ContainerState::Running(running) if running.paused)).count();
     let ReloadableSettings { registries, log_level } = state.reloadable();
-    let (settings, proxies) = (&state.config.containers, &registries.proxies);
+    let settings = &state.config.containers;
+    let proxies = &registries.proxies;
     Json(Info {
         id: state.id.clone(),
         name: host_name(),

@@ -140,7 +140,8 @@ impl TaskLogRelay {
         details.insert("com.docker.swarm.service.id".into(), task.service_id.to_string());
         details.insert("com.docker.swarm.task.id".into(), task.id.to_string());
         let details = details.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",");
-        let (relay, tail) = (self.clone(), self.options.tail);
+        let relay = self.clone();
+        let tail = self.options.tail;
         Some(TaskLogReader { relay, task, node, details: details.into(), tail, position: None, failing_since: None })
     }
 
@@ -193,7 +194,9 @@ impl TaskLogReader {
 
     /// Reads the log. If the client follows it, continues at the same line after an interruption.
     async fn run(mut self) {
-        let (mut delay, mut warned_about, mut was_interrupted) = (RETRY_DELAYS.0, None, false);
+        let mut delay = RETRY_DELAYS.0;
+        let mut warned_about = None;
+        let mut was_interrupted = false;
         loop {
             let state = self.relay.manager.stale_view().tasks.get(self.task.id).map(|task| task.status.state);
             let Err(error) = self.read_rest().await else { return };
@@ -231,14 +234,16 @@ impl TaskLogReader {
             // The tail may begin among lines of the same time, which would make their count wrong.
             // So read it separately, and go on after its time.
             self.read(false).await?;
-            (self.position, self.tail) = (self.position.map(|last| LogPosition::after_time(last.time)), None);
+            self.position = self.position.map(|last| LogPosition::after_time(last.time));
+            self.tail = None;
         }
         self.read(follow).await
     }
 
     /// Makes one call to the node, and forwards the lines after [`Self::position`].
     async fn read(&mut self, follow: bool) -> Result<(), ApiError> {
-        let (options, start) = (&self.relay.options, self.position);
+        let options = &self.relay.options;
+        let start = self.position;
         let tail = self.tail.filter(|_| start.is_none());
         let time = |time: Option<Timestamp>| time.map(|time| escape(&time.to_string())).unwrap_or_default();
         let path = format!(
@@ -255,7 +260,8 @@ impl TaskLogReader {
         let node = node.ok_or_else(|| ApiError::conflict("the node left the cluster"))?;
         let body = node_calls::call(&self.relay.daemon, &node, Method::GET, &path, Body::empty()).await?;
         self.failing_since = None;
-        let (mut lines, mut read) = (node_calls::json_lines::<LogLine>(body), None);
+        let mut lines = node_calls::json_lines::<LogLine>(body);
+        let mut read = None;
         while let Some(line) = lines.next().await.transpose()? {
             let position = LogPosition::after(read, line.time);
             read = Some(position);

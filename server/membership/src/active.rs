@@ -128,7 +128,8 @@ impl ActiveNode {
         let overlay = swarm.open_overlay(&state)?;
         let tls_info = tls_info(&identity)?;
         let mut description = swarm.description(tls_info.clone());
-        let (addr, port) = (state.tunnel_addr(), overlay.port());
+        let addr = state.tunnel_addr();
+        let port = overlay.port();
         description.data_path = Some(DataPath { keys: Vec::new(), addr, port });
         let tls = TlsIdentity::new(identity)?;
         let bulk_addr = SocketAddr::new(state.listen.ip(), BULK_PORT);
@@ -139,7 +140,9 @@ impl ActiveNode {
             swarm.config.calls.clone(),
             swarm.config.visits.clone(),
         )?;
-        let (manager, engine, peers) = (watch::Sender::default(), swarm.engine(), Arc::new(bulk.clone()));
+        let manager = watch::Sender::default();
+        let engine = swarm.engine();
+        let peers = Arc::new(bulk.clone());
         let exporter = Exporter { manager: manager.subscribe(), engine: engine.clone(), bulk: bulk.clone() };
         let work = VolumeWork::new(engine.clone(), peers.clone(), peers, Arc::new(Backups::new(Arc::new(exporter))));
         Ok(Arc::new(Self {
@@ -666,7 +669,8 @@ impl ActiveNode {
     /// Saves the interfaces that have the node's addresses. A manager that has joined without an advertised
     /// address adopts the one under which the others know it, so that it notices when that changes.
     pub(super) fn record_own_address(&self) {
-        let (before, host) = (self.state(), crate::address::usable_addrs());
+        let before = self.state();
+        let host = crate::address::usable_addrs();
         let mut state = before.clone();
         if let Some(manager) = self.manager().filter(|_| state.advertise.starts_with(':')) {
             let is_local = |addr: &String| {

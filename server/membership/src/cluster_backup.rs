@@ -105,7 +105,9 @@ impl ClusterExporter for Exporter {
             let mut summary = Summary { time, settings, images: Vec::new(), missing_images: Vec::new() };
             self.add_images(&tables, dir, &mut summary).await?;
             let state = ClusterState { summary, objects: backed_up_objects(&tables).collect() };
-            let (version, key, path) = (cluster.version, key.clone(), dir.join(STATE_FILE));
+            let version = cluster.version;
+            let key = key.clone();
+            let path = dir.join(STATE_FILE);
             blocking(move || std::fs::write(path, state.seal(version, &key))).await
         }
         .boxed()
@@ -132,13 +134,16 @@ impl Exporter {
         }
         for (name, tag) in wanted {
             self.bulk.ensure_copy(tables, &name).await;
-            let (store, image, dir) = (self.engine.images().store().clone(), name.clone(), dir.to_owned());
+            let store = self.engine.images().store().clone();
+            let image = name.clone();
+            let dir = dir.to_owned();
             let Some((found, layers)) = blocking(move || directory::export(&store, &image, &dir)).await? else {
                 tracing::warn!(image = name, "the cluster's backup lacks an image, because no node provides it");
                 summary.missing_images.push(name);
                 continue;
             };
-            let (documents, is_unpublished) = (found.documents, found.is_unpublished);
+            let documents = found.documents;
+            let is_unpublished = found.is_unpublished;
             summary.images.push(BackedUpImage { name, tag, documents, is_unpublished, layers });
         }
         Ok(())

@@ -62,7 +62,8 @@ impl Swarm {
         let to_error = failed("creating the cluster");
         let now = SystemTime::now();
         let (root, root_key) = RootAuthority::generate(now).map_err(|error| to_error(&error))?;
-        let (node, cluster) = (NodeId::random(), ClusterId::random());
+        let node = NodeId::random();
+        let cluster = ClusterId::random();
         let pending = PendingIdentity::generate().map_err(|error| to_error(&error))?;
         let subject = Subject { node, role: NodeRole::Manager, cluster };
         let csr = pending.request_pem().map_err(|error| to_error(&error))?;
@@ -94,8 +95,9 @@ impl Swarm {
             version: crate::supported_version(),
             spec,
         };
-        let data_path = data_path(&request.data_path_addr, cluster.data_path_port)?;
-        let state = NodeStateFile::new(node, listen, &advertise, vec![advertise.clone()], data_path);
+        let (data_path_addr, data_path_port) = data_path(&request.data_path_addr, cluster.data_path_port)?;
+        let state =
+            NodeStateFile::new(node, listen, &advertise, vec![advertise.clone()], data_path_addr, data_path_port);
         let first = Node {
             id: node,
             meta: Meta::default(),

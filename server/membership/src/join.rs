@@ -58,8 +58,8 @@ impl Swarm {
         // connection to the manager. The worker's address may therefore change.
         let is_dynamic = request.advertise.is_empty() && peer.role() == NodeRole::Worker;
         let advertise = if is_dynamic { port_only() } else { advertise };
-        let data_path = (data_path_addr, check_data_path_port(admitted.data_path_port)?);
-        let state = NodeStateFile::new(node_id, listen, &advertise, managers, data_path);
+        let data_path_port = check_data_path_port(admitted.data_path_port)?;
+        let state = NodeStateFile::new(node_id, listen, &advertise, managers, data_path_addr, data_path_port);
         let started = self.start_joined_node(admitted.identity, state).await;
         if let Err(error) = started {
             self.delete_state();

@@ -191,7 +191,9 @@ impl Swarm {
     /// If this fails, the daemon still starts, and users can manage standalone containers. The node
     /// retries in the background.
     pub async fn resume(config: SwarmConfig, engine: Arc<Engine>) -> Arc<Self> {
-        let (active, events, membership_lock) = (RwLock::default(), EventLog::default(), tokio::sync::Mutex::default());
+        let active = RwLock::default();
+        let events = EventLog::default();
+        let membership_lock = tokio::sync::Mutex::default();
         let drivers = Drivers::new(&config.run_dir.join("csi"));
         let volumes = ClusterVolumeMounter::new(
             engine.clone(),

@@ -23,7 +23,8 @@ const KEYS: [&str; 4] = [
 const NODE: NodeId = NodeId::from_u128(1);
 
 fn identity() -> NodeIdentity {
-    let (now, pending) = (SystemTime::now(), PendingIdentity::generate().unwrap());
+    let now = SystemTime::now();
+    let pending = PendingIdentity::generate().unwrap();
     let (root, _) = RootAuthority::generate(now).unwrap();
     let subject = Subject { node: NODE, role: NodeRole::Manager, cluster: ClusterId::from_u128(1) };
     let certificate = root.sign(&pending.request_pem().unwrap(), subject, 0, Duration::from_secs(86_400), now).unwrap();
@@ -34,8 +35,9 @@ fn identity() -> NodeIdentity {
 #[test]
 fn writer() {
     let Some(writer) = skep_power_loss::writer() else { return };
-    let (dir, identity) = (writer.directory.join("swarm"), identity());
-    let mut state = NodeStateFile::new(NODE, ([0; 4], 2377).into(), ":2377", Vec::new(), (String::new(), 4789));
+    let dir = writer.directory.join("swarm");
+    let identity = identity();
+    let mut state = NodeStateFile::new(NODE, ([0; 4], 2377).into(), ":2377", Vec::new(), String::new(), 4789);
     state.save_with_identity(&dir, &identity).unwrap();
     println!("\njoined");
     let files = KeyFiles { identity: &identity, certificates: &dir.join("certificates"), raft: &dir.join("raft") };
@@ -57,7 +59,8 @@ fn writer() {
 fn check(directory: &Path, output: &[String]) {
     let printed = |text: &str| output.iter().filter(|line| *line == text).count();
     let dir = directory.join("swarm");
-    let (certificates, raft) = (dir.join("certificates"), dir.join("raft"));
+    let certificates = dir.join("certificates");
+    let raft = dir.join("raft");
     NodeStateFile::finish_deletion(&dir).unwrap();
     let Some(state) = NodeStateFile::load(&dir).unwrap() else {
         assert!(printed("joined") == 0 || printed("leaving") > 0, "the membership is lost");

@@ -25,7 +25,8 @@ impl Swarm {
                 SwarmError::Invalid(format!("invalid address {text:?}: use HOST or HOST:PORT, with an IP address or a known host name, and a port up to 65535"))
             })?);
         }
-        let (own, port) = (usable_addrs(), node.state().listen.port());
+        let own = usable_addrs();
+        let port = node.state().listen.port();
         targets.retain(|target| own.iter().all(|(_, addr)| *addr != target.ip()));
         node.hints.send_replace(targets.iter().map(ToString::to_string).collect());
         let calls = Vec::from_iter(targets.iter().map(|target| async {
@@ -44,7 +45,8 @@ impl Swarm {
         };
         *self.active.write().await = None;
         node.stop().await;
-        let (state, autolock) = (node.state(), node.autolock.lock().await.take());
+        let state = node.state();
+        let autolock = node.autolock.lock().await.take();
         wait_for_shutdown(node).await;
         if let Err(error) = self.start_node(state, autolock, None).await {
             self.set_inactive(Some(Inactive::Failed(format!("{error:#}"))));

@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn recovered_manager_listens_on_ipv6_if_it_advertises_ipv6() {
         let (node, listen) = (NodeId::from_u128(1), "[::]:2377".parse().unwrap());
-        let mut state = NodeStateFile::new(node, listen, "[fd00::1]:2377", Vec::new(), (String::new(), 4789));
+        let mut state = NodeStateFile::new(node, listen, "[fd00::1]:2377", Vec::new(), String::new(), 4789);
         state.apply_addresses(&InitRequest { listen: "0.0.0.0:2377".into(), ..InitRequest::default() }).unwrap();
         assert_eq!(state.listen, listen);
     }

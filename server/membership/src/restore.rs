@@ -81,7 +81,8 @@ impl Swarm {
             }
             RestoreSource::S3(location) => Place::S3(location.clone()),
         };
-        let (program, dir) = (self.engine.program().to_owned(), self.engine.data_dir().join(TEMPORARY_DIR));
+        let program = self.engine.program().to_owned();
+        let dir = self.engine.data_dir().join(TEMPORARY_DIR);
         let mut reader = Reader { program, dir, place, key: key.clone() };
         let opened = reader.run(Job::Open { may_create: false }).await.map_err(to_error)?;
         reader.key = opened.master_key.clone();
@@ -116,7 +117,8 @@ impl Swarm {
             prune_attempt: Attempt::default(),
             verify_attempt: Attempt::default(),
         };
-        let (batch, now) = (rand::random(), Timestamp::from_system(SystemTime::now()));
+        let batch = rand::random();
+        let now = Timestamp::from_system(SystemTime::now());
         let (objects, report) = Recovery { objects, listing: opened.backups, target, batch, now }.plan(&cluster.first);
         cluster.restored = Some(objects);
         self.create_cluster(cluster).await?;
@@ -148,7 +150,8 @@ impl Swarm {
         backup: &Backup,
         images: Vec<BackedUpImage>,
     ) -> Result<Vec<String>, SwarmError> {
-        let (mut missing, mut imported_layers) = (Vec::new(), BTreeSet::new());
+        let mut missing = Vec::new();
+        let mut imported_layers = BTreeSet::new();
         for image in images {
             let needed = image.layers.iter().filter(|layer| !imported_layers.contains(*layer)).cloned().collect();
             let imported = match reader.fetch(backup, needed).await {
@@ -231,7 +234,8 @@ impl Reader {
     }
 
     async fn unseal(&self, key: &SecretBytes) -> Result<Option<ClusterState>, WorkError> {
-        let (path, key) = (self.dir.join(STATE_FILE), key.clone());
+        let path = self.dir.join(STATE_FILE);
+        let key = key.clone();
         let unsealed = tokio::task::spawn_blocking(move || {
             // A forged backup can have a symlink or a device here.
             if !path.symlink_metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= STATE_LEN_MAX) {

@@ -63,7 +63,8 @@ impl NodeStateFile {
         listen: SocketAddr,
         advertise: &str,
         managers: Vec<String>,
-        (data_path_addr, data_path_port): (String, u16),
+        data_path_addr: String,
+        data_path_port: u16,
     ) -> Self {
         Self {
             format: FORMAT,
@@ -211,7 +212,8 @@ mod tests {
                 "0.0.0.0:2377".parse().unwrap(),
                 advertise,
                 Vec::new(),
-                (String::new(), 4789),
+                String::new(),
+                4789,
             )
         };
         let (mut state, mut behind_nat) = (new("10.0.0.1:2377"), new("192.0.2.1:2377"));

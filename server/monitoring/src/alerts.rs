@@ -25,7 +25,8 @@ const DELAY_DEFAULT: Nanos = Nanos::from_secs(60);
 pub fn receiver_spec(request: ReceiverRequest) -> Result<ReceiverSpec, String> {
     let ReceiverRequest { name, format, url: secret, mut from, to, delay } = request;
     let url = parse_url(&secret)?;
-    let (host, is_mail) = (url.host_str().unwrap_or_default(), url.scheme().starts_with("smtp"));
+    let host = url.host_str().unwrap_or_default();
+    let is_mail = url.scheme().starts_with("smtp");
     let format = format.unwrap_or_else(|| match host {
         _ if is_mail => AlertFormat::Email,
         "hooks.slack.com" => AlertFormat::Slack,
@@ -93,7 +94,8 @@ impl AlertSender for Sender {
 }
 
 async fn send(receiver: &ReceiverSpec, cluster: &str, message: &Message) -> Result<(), String> {
-    let (url, text) = (parse_url(&receiver.url)?, text::Text::new(cluster, message));
+    let url = parse_url(&receiver.url)?;
+    let text = text::Text::new(cluster, message);
     let failed = |error: reqwest::Error| with_causes(&error.without_url());
     // Building a client reads hundreds of root certificates.
     let builder = reqwest::Client::builder().timeout(TIMEOUT).redirect(reqwest::redirect::Policy::none());

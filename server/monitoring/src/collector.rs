@@ -150,7 +150,8 @@ fn read_all(engine: &Engine, routes: &[RouteMetrics]) -> Vec<(MetricKind, String
         all.push((MetricKind::Service, service.clone(), container.id.clone(), counters));
     }
     for RouteMetrics { route, service, status_classes, latency_sum, .. } in routes {
-        let (requests, errors) = (status_classes.iter().sum::<u64>() as f64, status_classes[4] as f64);
+        let requests = status_classes.iter().sum::<u64>() as f64;
+        let errors = status_classes[4] as f64;
         let counters = [requests, errors, latency_sum.as_secs_f64(), 0.0, 0.0, 0.0];
         all.push((MetricKind::Route, route.clone(), format!("{route} {service}"), counters));
     }

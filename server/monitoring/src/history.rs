@@ -124,7 +124,8 @@ impl History {
     /// as zero, so the series of all nodes can be added.
     #[must_use]
     pub fn read(&self, kind: MetricKind, name: &str, range: MetricRange, now: u64) -> Series {
-        let (ring, mut series) = (Ring::of(range), empty_series(range, now));
+        let ring = Ring::of(range);
+        let mut series = empty_series(range, now);
         let (Ok(file), Ok(node)) = (File::open(self.path(kind, name)), File::open(self.path(MetricKind::Node, "")))
         else {
             return Series { points: Vec::new(), ..series };

@@ -114,7 +114,8 @@ impl BulkEndpoint {
         let one_reply = Arc::new(Semaphore::new(1));
         while self.check(&peer, Permission::AnyNode).is_ok() {
             let Ok((mut send, mut recv)) = connection.accept_bi().await else { return };
-            let (bulk, one_reply) = (self.clone(), one_reply.clone());
+            let bulk = self.clone();
+            let one_reply = one_reply.clone();
             tokio::spawn(async move {
                 let answered =
                     timeout(SEND_TIMEOUT, bulk.handle_image_request(peer, &one_reply, &mut send, &mut recv)).await;
@@ -147,7 +148,8 @@ impl BulkEndpoint {
                 write_frame(send, &encoding::encode(&sources)).await?;
             }
             ImageRequest::Documents { ticket } => {
-                let (engine, digest) = (self.engine.clone(), self.allowed_image(&peer, ticket)?);
+                let engine = self.engine.clone();
+                let digest = self.allowed_image(&peer, ticket)?;
                 let _permits = (one_reply.acquire().await?, self.images.documents.acquire().await?);
                 let found = tokio::task::spawn_blocking(move || engine.images().shared_documents(&digest)).await?;
                 let ManifestsAndConfigs { mut documents, is_unpublished } = found;
@@ -161,7 +163,8 @@ impl BulkEndpoint {
                 let layer = SharedLayer { diff_id: diff_id.parse()?, digest: digest.parse()?, size_bytes };
                 // If too many pieces are being sent, only return the list of pieces, without data.
                 let permit = self.images.pieces.acquire(peer.node());
-                let (engine, number) = (self.engine.clone(), number.filter(|_| permit.is_some()));
+                let engine = self.engine.clone();
+                let number = number.filter(|_| permit.is_some());
                 let LayerPiece { available, data } =
                     tokio::task::spawn_blocking(move || engine.images().shared_piece(&image, &layer, number)).await??;
                 let reply = PieceReply { available: available.as_bytes().to_vec(), has_data: data.is_some() };
@@ -299,7 +302,8 @@ impl NodePeer {
 
     async fn request_piece(&self, layer: &SharedLayer, number: Option<u32>) -> anyhow::Result<LayerPiece> {
         let SharedLayer { diff_id, digest, size_bytes } = layer;
-        let (diff_id, digest) = (diff_id.to_string(), digest.to_string());
+        let diff_id = diff_id.to_string();
+        let digest = digest.to_string();
         let request =
             ImageRequest::Piece { ticket: self.ticket.clone(), diff_id, digest, size_bytes: *size_bytes, number };
         let mut recv = self.connection.request(&request).await?;

@@ -116,7 +116,9 @@ impl Walker {
         if !root.node.is_dir() {
             return Err(io::ErrorKind::NotADirectory.into());
         }
-        let (mtime, atime, ctime) = (root.node.meta.mtime, root.node.meta.atime, root.node.meta.ctime);
+        let mtime = root.node.meta.mtime;
+        let atime = root.node.meta.atime;
+        let ctime = root.node.meta.ctime;
         let meta = Metadata { mode: Some(GO_DIRECTORY | 0o755), mtime, atime, ctime, ..Metadata::default() };
         self.first.push(root);
         self.first.extend(path.ancestors().skip(1).filter_map(|parent| {

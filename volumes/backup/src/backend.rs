@@ -115,7 +115,8 @@ impl ReadBackend for Backend {
 
 impl WriteBackend for Backend {
     fn write_bytes(&self, file_type: FileType, id: &Id, _is_tree: bool, content: BytesList) -> RusticResult<()> {
-        let (name, content) = (name(file_type, id), Bytes::from(content.into_vec().concat()));
+        let name = name(file_type, id);
+        let content = Bytes::from(content.into_vec().concat());
         if name.kind == Kind::Snapshot {
             lock(&self.held_snapshots).push((name, content));
             return Ok(());

@@ -64,7 +64,8 @@ impl Request {
             Job::Open { may_create } => repository.open_with_key(&self.key, may_create)?,
             _ => repository.open_with_master_key(&self.key)?,
         };
-        let (mut output, mut bytes) = (WorkOutput::default(), 0);
+        let mut output = WorkOutput::default();
+        let mut bytes = 0;
         match &self.job {
             Job::Open { .. } => {
                 output.master_key = repository.master_key();

@@ -50,7 +50,8 @@ impl Repository<()> {
     /// Opens the repository with the user's key. If `may_create` is set, creates it in an empty place.
     pub(crate) fn open_with_key(self, key: &SecretBytes, may_create: bool) -> Result<Repository<OpenStatus>> {
         let key = str::from_utf8(key.expose()).map_err(|_| permanent("the key must be text in UTF-8"))?;
-        let (storage, credentials) = (self.backend.storage(), Credentials::password(key));
+        let storage = self.backend.storage();
+        let credentials = Credentials::password(key);
         if may_create {
             storage.prepare()?;
         }

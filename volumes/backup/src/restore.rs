@@ -90,7 +90,8 @@ pub(crate) fn restore(repository: &Repository<IndexedFullStatus>, destination: &
     let disk = nix::sys::statvfs::statvfs(dir).map_err(cannot("measure", dir))?;
     let free = disk.blocks_available().saturating_mul(disk.fragment_size());
     if free < plan.space {
-        let (needed, free) = (plan.space.div_ceil(1 << 20), free >> 20);
+        let needed = plan.space.div_ceil(1 << 20);
+        let free = free >> 20;
         return Err(permanent(format!(
             "not enough disk space to restore: {needed} MiB are needed, {free} MiB are free"
         )));
@@ -127,7 +128,8 @@ impl Plan {
                 if index == 0 && destination.only.as_ref().is_some_and(|only| !only.contains(&node.name)) {
                     continue;
                 }
-                let (name, next) = (node.name(), self.entries.len());
+                let name = node.name();
+                let next = self.entries.len();
                 let path = dir.join(&name);
                 let is_valid = !matches!(name.as_bytes(), b"" | b"." | b"..") && !name.as_bytes().contains(&b'/');
                 if !is_valid || path.as_os_str().len() > PATH_LEN_MAX {
@@ -153,7 +155,9 @@ impl Plan {
         for (index, entry) in self.entries.iter_mut().enumerate().filter(is_file) {
             for id in entry.node.content.take().into_iter().flatten() {
                 let found = repository.rustic.get_index_entry(&id).map_err(|_| missing_blob(*id))?;
-                let (offset, packed_len, len) = (found.location.offset, found.location.length, found.data_length());
+                let offset = found.location.offset;
+                let packed_len = found.location.length;
+                let len = found.data_length();
                 if *id != zeros {
                     let blob = Blob { pack: *found.pack, offset, packed_len, id: *id, len };
                     self.blobs.entry(blob).or_default().push((index, entry.len));
@@ -209,7 +213,8 @@ fn find_root(repository: &Repository<IndexedFullStatus>, snapshot: &str) -> Resu
     let snapshot = repository.snapshot(snapshot)?;
     let foreign = || permanent(format!("snapshot {} was not made by Skep", snapshot.id));
     let path = path_in_snapshot(&to_backup(&snapshot).ok_or_else(foreign)?);
-    let (mut tree, mut root) = (snapshot.tree, None);
+    let mut tree = snapshot.tree;
+    let mut root = None;
     for name in Path::new(&path).iter().skip(1) {
         let found = repository.tree(tree)?.nodes.into_iter().find(|node| node.is_dir() && node.name() == name);
         tree = found.as_ref().and_then(|node| node.subtree).ok_or_else(foreign)?;

@@ -36,7 +36,8 @@ pub fn seal(key: &SecretBytes, records: &[SecretBytes]) -> Vec<u8> {
 pub fn unseal(key: &SecretBytes, sealed: &[u8]) -> Option<Vec<SecretBytes>> {
     let (salt, sealed) = sealed.strip_prefix(&[FORMAT])?.split_at_checked(SALT_LEN)?;
     let plain = Zeroizing::new(cipher(key, salt).decrypt(&Nonce::default(), sealed).ok()?);
-    let (mut rest, mut records) = (plain.as_slice(), Vec::new());
+    let mut rest = plain.as_slice();
+    let mut records = Vec::new();
     while !rest.is_empty() {
         records.push(SecretBytes::new(frames::read(&mut rest, plain.len()).ok()?));
     }
@@ -45,7 +46,8 @@ pub fn unseal(key: &SecretBytes, sealed: &[u8]) -> Option<Vec<SecretBytes>> {
 
 fn cipher(key: &SecretBytes, salt: &[u8]) -> ChaCha20Poly1305 {
     let (log_n, r, p) = SCRYPT_COST;
-    let (params, mut derived) = (scrypt::Params::new(log_n, r, p), Zeroizing::new([0; 32]));
+    let params = scrypt::Params::new(log_n, r, p);
+    let mut derived = Zeroizing::new([0; 32]);
     let params = params.expect("the parameters are valid");
     scrypt::scrypt(key.expose(), salt, &params, &mut *derived).expect("the length of the key is valid");
     ChaCha20Poly1305::new((&*derived).into())

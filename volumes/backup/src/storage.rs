@@ -58,7 +58,8 @@ impl Name {
 
     /// Returns the path within the repository.
     pub(crate) fn path(&self) -> String {
-        let (dir, id) = (self.kind.path(), hex::encode(self.id));
+        let dir = self.kind.path();
+        let id = hex::encode(self.id);
         match self.kind {
             Kind::Config => dir.to_owned(),
             Kind::Pack => format!("{dir}/{}/{id}", &id[..2]),

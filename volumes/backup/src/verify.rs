@@ -74,7 +74,9 @@ fn read_trees(repository: &Repository<IndexedFullStatus>, snapshots: &Snapshots,
             continue;
         };
         for child in tree.nodes.iter().filter_map(|node| node.subtree) {
-            unread.extend((!needs.parents.contains_key(&child)).then_some(child));
+            if !needs.parents.contains_key(&child) {
+                unread.push(child);
+            }
             needs.parents.entry(child).or_default().push(id);
         }
         for blob in tree.nodes.iter().flat_map(|node| node.content.iter().flatten()) {

@@ -95,7 +95,8 @@ fn read_xattrs(file: &File, meta: &Metadata) -> io::Result<Xattrs> {
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => return Ok(Xattrs::new()),
         names => names?,
     };
-    let (mut xattrs, mut len) = (Xattrs::new(), 0);
+    let mut xattrs = Xattrs::new();
+    let mut len = 0;
     for name in names.filter(|name| !belongs_to_host(name.as_bytes())) {
         let Some(value) = xattr::get_deref(proc_path(file), &name)? else { continue };
         len += name.len() + value.len();

@@ -51,7 +51,8 @@ impl Cursor {
 
     /// Descends into `dir`, which is the entry with the current name.
     pub(crate) fn enter(&mut self, dir: File) -> io::Result<()> {
-        let (mut names, mut memory) = (Vec::new(), 0);
+        let mut names = Vec::new();
+        let mut memory = 0;
         let mut count = |len: usize| {
             memory += len;
             if self.memory + memory > MEMORY_MAX {

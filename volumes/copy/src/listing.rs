@@ -19,7 +19,8 @@ const LINKED_FILES_MAX: usize = 4 << 20;
 
 /// Sends the listing of one tree.
 pub(crate) fn list(dir: &Path, cache: &HashCache, output: &mut Output<'_>) -> Result<(), CopyError> {
-    let (mut walker, mut reader) = (Walker::new(dir)?, BlockReader::new());
+    let mut walker = Walker::new(dir)?;
+    let mut reader = BlockReader::new();
     let mut linked = HashSet::new();
     while let Some(step) = walker.next()? {
         match step {
@@ -27,7 +28,8 @@ pub(crate) fn list(dir: &Path, cache: &HashCache, output: &mut Output<'_>) -> Re
             Step::Leave(_) => output.push(&Listed::End)?,
             Step::File(name, inode) => {
                 // Only list the first name of a file: the pass may be changing the file through it.
-                let (meta, id) = (&inode.meta, id_of(&inode.meta));
+                let meta = &inode.meta;
+                let id = id_of(&inode.meta);
                 let is_first = |linked: &mut HashSet<_>| linked.len() < LINKED_FILES_MAX && linked.insert(id);
                 if meta.is_file() && !linked.contains(&id) && (meta.nlink() == 1 || is_first(&mut linked)) {
                     output.push(&Listed::File(name))?;
@@ -55,7 +57,8 @@ fn list_blocks(
     }
     let error = |cause| walker.cursor.error(cause);
     let file = inode.open().map_err(error)?;
-    let (mut windows, mut all) = (Windows::new(&file, &inode.meta), Some(Blocks::new()));
+    let mut windows = Windows::new(&file, &inode.meta);
+    let mut all = Some(Blocks::new());
     while let Some(window) = windows.next().map_err(error)? {
         let (_, hashes) = reader.hash(&file, inode.meta.len(), &window).map_err(error)?;
         let blocks: Blocks = window.zip(hashes.iter().copied()).collect();

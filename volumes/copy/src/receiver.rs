@@ -139,7 +139,8 @@ impl<'a> Receiver<'a> {
         let root = open_root(&first.dir).map_err(CopyError::of_root)?;
         let space = Space::of(&first.dir)?;
         let mut receiver = Self { observer, space, unsynced, received_bytes: 0, done_bytes: 0, total_bytes: 0 };
-        let (mut input, mut output) = (Input::new(channel), Output::new(channel));
+        let mut input = Input::new(channel);
+        let mut output = Output::new(channel);
         match input.next()? {
             Update::Begin { sizes } if sizes.len() == destinations.len() => receiver.begin(&sizes, destinations)?,
             other => return Err(unexpected(&other)),
@@ -172,7 +173,8 @@ impl<'a> Receiver<'a> {
     fn begin(&mut self, sizes: &[u64], destinations: &[Destination]) -> Result<(), CopyError> {
         self.total_bytes = sizes.iter().fold(0, |sum, &size| size.saturating_add(sum));
         self.report(0);
-        let (mut needed, available) = (self.total_bytes, self.space.available()?);
+        let mut needed = self.total_bytes;
+        let available = self.space.available()?;
         // Only measure the existing files if that can make a difference.
         if needed > available {
             for destination in destinations {
@@ -215,7 +217,8 @@ impl<'a> Receiver<'a> {
     }
 
     fn apply_tree(&mut self, input: &mut Input<'_>, destination: &Destination) -> Result<(), CopyError> {
-        let (mut target, mut open) = (Target::new(&destination.dir)?, None);
+        let mut target = Target::new(&destination.dir)?;
+        let mut open = None;
         while !target.is_finished() {
             check(self.observer, None)?;
             let update = input.next()?;
@@ -260,7 +263,8 @@ impl<'a> Receiver<'a> {
     }
 
     fn write(&mut self, open: &mut OpenFile, first: u64, bytes: &[u8]) -> io::Result<()> {
-        let (offset, len) = (first.saturating_mul(BLOCK_BYTES), bytes.len() as u64);
+        let offset = first.saturating_mul(BLOCK_BYTES);
+        let len = bytes.len() as u64;
         if offset.saturating_add(len) > open.len {
             return Err(invalid_range());
         }
@@ -298,7 +302,8 @@ impl OpenFile {
     fn punch(&mut self, first: u64, end: u64) -> io::Result<()> {
         let offset = |block: u64| i64::try_from(block.saturating_mul(BLOCK_BYTES)).map_err(|_| invalid_range());
         let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        (self.written, self.is_changed) = (None, true);
+        self.written = None;
+        self.is_changed = true;
         Ok(fallocate(&self.file, flags, offset(first)?, offset(end.saturating_sub(first))?)?)
     }
 }

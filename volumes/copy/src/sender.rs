@@ -64,7 +64,8 @@ impl<'a> Sender<'a> {
             done_bytes: 0,
             sent_bytes: 0,
         };
-        let (mut pass, mut reader) = (Pass { pacer, listing: &mut self.listing }, BlockReader::new());
+        let mut pass = Pass { pacer, listing: &mut self.listing };
+        let mut reader = BlockReader::new();
         dirs.iter().try_for_each(|dir| pass.send_tree(dir, &mut reader))?;
         Ok(pass.pacer.sent_bytes)
     }

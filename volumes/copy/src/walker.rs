@@ -55,7 +55,8 @@ impl Walker {
 
 /// Returns the disk space that a copy of a directory needs, in bytes. Hard links count once.
 pub fn disk_usage(dir: &Path, observer: &dyn Observer) -> Result<u64, CopyError> {
-    let (mut walker, mut bytes) = (Walker::new(dir)?, 0_u64);
+    let mut walker = Walker::new(dir)?;
+    let mut bytes = 0_u64;
     while let Some(step) = walker.next()? {
         check(observer, None)?;
         bytes = bytes.saturating_add(match step {

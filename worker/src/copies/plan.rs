@@ -37,7 +37,8 @@ pub(super) fn next_change(
         let is_in_place = order.state == CopyState::Current && visible.name == *name;
         return Ok((!is_in_place).then(|| Change::SetAside { volume: visible.name.clone(), copy: *id }));
     }
-    let (is_aside, is_deleted) = (inventory.set_aside.contains(id), inventory.tombstones.contains(id));
+    let is_aside = inventory.set_aside.contains(id);
+    let is_deleted = inventory.tombstones.contains(id);
     let is_new = order.is_unconfirmed && !is_aside && !is_deleted;
     let state_of = |copy| orders.iter().find(|other| other.id == copy).map(|other| other.state);
     let volume = inventory.volumes.iter().find(|volume| volume.name == *name);

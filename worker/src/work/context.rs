@@ -59,7 +59,9 @@ impl WorkContext {
     /// Returns directories with the files of the copies, in the same order. Only a frozen snapshot has
     /// directories that containers cannot change.
     pub async fn snapshot(&self, copies: &[CopyId], consistency: Consistency) -> Result<Snapshot, WorkError> {
-        let (engine, copies, observer) = (self.engine.clone(), copies.to_vec(), UntilCancelled(self.cancelled.clone()));
+        let engine = self.engine.clone();
+        let copies = copies.to_vec();
+        let observer = UntilCancelled(self.cancelled.clone());
         let snapshot = run_blocking(move || {
             let source = SourceCopies::find(&engine, &copies, consistency)?;
             match consistency {

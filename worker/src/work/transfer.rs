@@ -22,7 +22,8 @@ const TRANSFERS_MAX: usize = 3;
 pub(super) async fn send(context: &WorkContext, copies: &[CopyId], consistency: Consistency, rate: ByteSize) {
     for number in 1.. {
         let Some(stream) = context.accept().await else { return };
-        let (channel, observer) = (BlockingStream::new(stream, &context.cancelled), context.clone());
+        let channel = BlockingStream::new(stream, &context.cancelled);
+        let observer = context.clone();
         let copies = copies.to_vec();
         let sent = run_blocking(move || {
             let source = match number {
@@ -113,8 +114,8 @@ impl CopyReceiver {
             let cached = self.hashes().remove(&copy).filter(|(sender, _)| *sender == from.node);
             destinations.push(Destination { dir, hashes: cached.map(|(_, hashes)| hashes).unwrap_or_default() });
         }
-        let (channel, observer) =
-            (BlockingStream::new(context.connect(from).await?, &context.cancelled), context.clone());
+        let channel = BlockingStream::new(context.connect(from).await?, &context.cancelled);
+        let observer = context.clone();
         let receiving = run_blocking(move || {
             skep_volume_copy::receive(&channel, &mut destinations, &observer).map(|received| (received, destinations))
         });

@@ -74,7 +74,9 @@ fn parse_location(target: &str, region: &str, endpoint: Option<String>) -> anyho
         return if path.starts_with('/') && !path.starts_with("//") { Ok(location) } else { Err(invalid()) };
     };
     let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-    let (region, bucket, prefix) = (region.to_owned(), bucket.to_owned(), prefix.trim_matches('/').to_owned());
+    let region = region.to_owned();
+    let bucket = bucket.to_owned();
+    let prefix = prefix.trim_matches('/').to_owned();
     if bucket.is_empty() { Err(invalid()) } else { Ok(BackupLocation::S3 { endpoint, region, bucket, prefix }) }
 }
 

@@ -82,7 +82,8 @@ impl CompactProgress {
     /// Replaces the current step with a summary of the successful build.
     pub(in crate::commands) fn finish(self) -> anyhow::Result<()> {
         self.spinner.finish_and_clear();
-        let (seconds, steps) = (self.started_at.elapsed().as_secs_f32(), self.steps.len());
+        let seconds = self.started_at.elapsed().as_secs_f32();
+        let steps = self.steps.len();
         let unit = if steps == 1 { "step" } else { "steps" };
         print_line(&format!(" => done in {seconds:.1} s ({steps} {unit}, {} cached)", self.cached))
     }

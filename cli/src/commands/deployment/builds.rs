@@ -41,7 +41,8 @@ struct InputDigest {
 
 fn digest(image: &str, section: &BuildSection) -> anyhow::Result<Option<InputDigest>> {
     let (args, inputs) = read(image, section)?;
-    let (mut hash, mut has_triggers) = (HashWriter::default(), inputs.mentions_onbuild());
+    let mut hash = HashWriter::default();
+    let mut has_triggers = inputs.mentions_onbuild();
     for (image, section) in &section.bases {
         let Some(base) = digest(image, section)? else { return Ok(None) };
         writeln!(hash, "{}", base.hex)?;

@@ -150,7 +150,8 @@ impl FilesImage {
 fn write_layer(entries: &[TreeEntry], to: &mut dyn Write) -> anyhow::Result<()> {
     let mut archive = tar::Builder::new(to);
     for entry in entries {
-        let (mut header, mode) = (plain_header(0), entry.metadata.mode());
+        let mut header = plain_header(0);
+        let mode = entry.metadata.mode();
         if mode & 0o004 == 0 {
             header.set_mode(mode & 0o777);
             header.set_uid(entry.metadata.uid().into());

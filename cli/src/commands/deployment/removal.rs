@@ -30,7 +30,8 @@ pub(in crate::commands) async fn remove(
     volumes: &BTreeSet<String>,
     detach: bool,
 ) -> anyhow::Result<()> {
-    let (path, names) = (application_path(&application.name), Vec::from_iter(volumes.iter().cloned()));
+    let path = application_path(&application.name);
+    let names = Vec::from_iter(volumes.iter().cloned());
     client.delete(&format!("{path}?volumes={}", escape(&names.join(",")))).await?;
     for service in &application.services {
         print_escaped(&format!("Removing service {}", service.name))?;

@@ -70,7 +70,8 @@ pub(super) async fn wait_for_volumes(client: &Client, node: &Node, started: &Sta
 
 /// Waits until the node's tasks have stopped. Returns false if it is down, and cannot report that.
 async fn wait_for_tasks(client: &Client, node: &Node, timeout: Duration) -> anyhow::Result<bool> {
-    let (name, start) = (escape_controls(&node.description.hostname), Instant::now());
+    let name = escape_controls(&node.description.hostname);
+    let start = Instant::now();
     let tasks_path = format!("/tasks?{}", Filters::single("node", &node.id).query());
     loop {
         let found: Option<Node> = get_with_retries(client, &format!("/nodes/{}", node.id)).await?;

@@ -75,7 +75,8 @@ async fn remove(client: &Client, node: &str, request: &RemovalRequest) -> anyhow
 }
 
 async fn wait_until_removed(client: &Client, node: &Node, timeout: Duration) -> anyhow::Result<()> {
-    let (name, start) = (&node.description.hostname, Instant::now());
+    let name = &node.description.hostname;
+    let start = Instant::now();
     loop {
         // Tolerate failed requests, because the removal outlasts a change of the leader.
         let state = match client.find::<Node>(&format!("/nodes/{}", node.id)).await {

@@ -381,7 +381,8 @@ impl ServiceSpecArgs {
     }
 
     fn apply_update_options(&self, spec: &mut ServiceSpec) -> anyhow::Result<()> {
-        let (update, rollback) = (&self.update, &self.rollback);
+        let update = &self.update;
+        let rollback = &self.rollback;
         UpdateConfigOverrides {
             parallelism: update.update_parallelism,
             delay: update.update_delay.as_ref(),
@@ -549,7 +550,8 @@ fn publish(text: &str) -> anyhow::Result<PortConfig> {
         // The short form publishes through the routing mesh.
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let (published, target) = ports.rsplit_once(':').unwrap_or(("0", ports));
-        let (target_port, protocol) = (number(target)?, parse_enum("protocol", protocol)?);
+        let target_port = number(target)?;
+        let protocol = parse_enum("protocol", protocol)?;
         (PortConfig { target_port, protocol, ..PortConfig::default() }, published)
     };
     // The published port may include an address: 8080 or 127.0.0.1:8080.

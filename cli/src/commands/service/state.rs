@@ -8,7 +8,7 @@ use skep_api_types::service::Service;
 
 use super::{RegistryAuthUpdate, post_update_with_query};
 use crate::client::Client;
-use crate::converge::{self, WaitArgs};
+use crate::converge::{self, ServiceChange, WaitArgs};
 use crate::names::{Names, full_name};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -66,6 +66,6 @@ fn require_whole_service(service: &ResolvedService, verb: &str) -> anyhow::Resul
 }
 
 async fn wait(client: &Client, service: &ResolvedService) -> anyhow::Result<()> {
-    let options = WaitArgs { timeout: Some(START_TIMEOUT.into()), is_brief: true, ..WaitArgs::default() };
+    let options = WaitArgs { timeout: Some(START_TIMEOUT.into()), change: ServiceChange::Start, ..WaitArgs::default() };
     converge::wait(client, &service.name, &options).await
 }

@@ -10,7 +10,7 @@ use super::spec::{ServiceSpecArgs, find_network};
 use super::{RegistryAuthUpdate, post_update, roll_back, routes};
 use crate::client::Client;
 use crate::commands::values::{name_of, words};
-use crate::converge::{self, WaitArgs};
+use crate::converge::{self, ServiceChange, WaitArgs};
 use crate::output::print_line;
 
 #[derive(clap::Args)]
@@ -119,7 +119,8 @@ pub(super) async fn update(client: &Client, args: ServiceUpdateArgs) -> anyhow::
         let auth = args.spec.registry_auth(&spec.task_template.container.image)?;
         post_update(client, &found, &spec, auth.map_or(RegistryAuthUpdate::Keep, RegistryAuthUpdate::Set)).await?;
     }
-    let wait = WaitArgs { is_rollback: args.rollback, ..args.spec.wait.clone() };
+    let change = if args.rollback { ServiceChange::Rollback } else { ServiceChange::Update };
+    let wait = WaitArgs { change, ..args.spec.wait.clone() };
     if wait.detach { print_line(&args.service) } else { converge::wait(client, &args.service, &wait).await }
 }
 

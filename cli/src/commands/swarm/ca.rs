@@ -99,7 +99,8 @@ struct CaRotationProgress {
 
 impl CaRotationProgress {
     fn new(swarm: &Swarm, nodes: &[Node]) -> Self {
-        let (wanted, in_progress) = (&swarm.tls_info, swarm.root_rotation_in_progress);
+        let wanted = &swarm.tls_info;
+        let in_progress = swarm.root_rotation_in_progress;
         let is_pending = |node: &&Node| {
             let actual = &node.description.tls_info;
             actual.cert_issuer_public_key != wanted.cert_issuer_public_key

@@ -60,7 +60,8 @@ pub(crate) async fn await_certificates(
     client: &Client,
     is_selected: impl Fn(&RouteStatus) -> bool,
 ) -> anyhow::Result<()> {
-    let (start, mut has_noted) = (Instant::now(), false);
+    let start = Instant::now();
+    let mut has_noted = false;
     loop {
         let mut list: RouteList = client.get(ROUTES_PATH).await?;
         list.routes.retain(&is_selected);

@@ -93,14 +93,16 @@ impl VolumeRow {
 }
 
 pub(super) async fn list(client: &Client, list: &ListArgs) -> anyhow::Result<()> {
-    let (query, nodes) = (list.query()?, if list.is_quiet() { "" } else { "&nodes=all" });
+    let query = list.query()?;
+    let nodes = if list.is_quiet() { "" } else { "&nodes=all" };
     let VolumeList { mut volumes, .. } = client.get(&format!("/volumes?{query}{nodes}")).await?;
     // Without a leader, the list has only the volumes of this node.
     let named = if list.is_quiet() { Vec::new() } else { managed_volumes(client).await.unwrap_or_default() };
     // No node reports a volume whose copies are all older or lost.
     for found in named.iter().filter(|found| found.is_recorded() && query == Filters::default().query()) {
         if volumes.iter().all(|volume| volume.name != found.name) {
-            let (name, services) = (found.name.clone(), Some(found.services.clone()));
+            let name = found.name.clone();
+            let services = Some(found.services.clone());
             volumes.push(Volume { name, driver: "local".into(), services, ..Volume::default() });
         }
     }
@@ -124,7 +126,8 @@ pub(super) async fn list(client: &Client, list: &ListArgs) -> anyhow::Result<()>
 
 /// Prints the fields of Docker's API for a volume of this node, and the cluster's record.
 pub(super) async fn inspect(client: &Client, names: &[String], format: &FormatArg) -> anyhow::Result<()> {
-    let (named, mut found) = (managed_volumes(client).await.unwrap_or_default(), Vec::new());
+    let named = managed_volumes(client).await.unwrap_or_default();
+    let mut found = Vec::new();
     for name in names {
         let record = named.iter().find(|volume| volume.name == *name && volume.kept_copies().next().is_some());
         found.push(match (client.get_unparsed(&format!("/volumes/{}", escape(name))).await, record) {
@@ -173,7 +176,8 @@ async fn remove_one(
     } else if args.outdated {
         copies.retain(|copy| copy.state == CopyState::Outdated);
     } else {
-        let (path, is_recorded) = (format!("/volumes/{}", escape(name)), named.is_some_and(ManagedVolume::is_recorded));
+        let path = format!("/volumes/{}", escape(name));
+        let is_recorded = named.is_some_and(ManagedVolume::is_recorded);
         // Volumes that no service has used have nothing in common but their name.
         let is_local = |it: Volume| !is_recorded || it.cluster_volume.is_some() || it.options.contains_key("device");
         if copies.is_empty() || client.find(&path).await?.is_some_and(is_local) {
@@ -182,7 +186,8 @@ async fn remove_one(
         let nodes = node_names(copies.iter().copied());
         anyhow::ensure!(is_recorded || copies.len() == 1, "volume {name} is on nodes {nodes}: choose one with --on");
     }
-    let (kind, nodes) = (if args.outdated { "outdated copies" } else { "data" }, node_names(copies.iter().copied()));
+    let kind = if args.outdated { "outdated copies" } else { "data" };
+    let nodes = node_names(copies.iter().copied());
     confirm(args.force || copies.is_empty(), &format!("This deletes the {kind} of volume {name} on {nodes}."))?;
     delete_copies(client, &request).await
 }

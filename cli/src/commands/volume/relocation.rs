@@ -77,7 +77,8 @@ pub(super) async fn move_volume(client: &Client, args: MoveArgs) -> anyhow::Resu
 }
 
 pub(super) async fn promote(client: &Client, args: PromoteArgs) -> anyhow::Result<()> {
-    let (name, path) = (&args.volume, format!("{VOLUMES_PATH}/{}", escape(&args.volume)));
+    let name = &args.volume;
+    let path = format!("{VOLUMES_PATH}/{}", escape(&args.volume));
     let volume: ManagedVolume = client.get(&path).await?;
     let node = match &args.on {
         Some(node) => Some(client.get::<Node>(&format!("/nodes/{}", escape(node))).await?.id),

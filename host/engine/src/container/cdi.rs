@@ -272,11 +272,9 @@ impl DeviceNode {
         })?;
         let access = if self.permissions.is_empty() { "rwm" } else { &self.permissions };
         let rule = devices::allow_node(&node, access);
-        let (mode, uid, gid) = (
-            self.file_mode.or_else(|| node.file_mode()),
-            self.uid.or_else(|| node.uid()),
-            self.gid.or_else(|| node.gid()),
-        );
+        let mode = self.file_mode.or_else(|| node.file_mode());
+        let uid = self.uid.or_else(|| node.uid());
+        let gid = self.gid.or_else(|| node.gid());
         node.set_file_mode(mode).set_uid(uid).set_gid(gid);
         let linux = oci::linux_mut(spec);
         let nodes = list(linux.devices_mut());

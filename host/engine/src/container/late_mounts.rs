@@ -76,7 +76,8 @@ pub(crate) fn take_hook(
         return None;
     }
     let late = serde_json::to_string(&late).expect("the paths of mounts are valid UTF-8");
-    let (rootfs, errors) = (rootfs.to_string_lossy(), errors.to_string_lossy());
+    let rootfs = rootfs.to_string_lossy();
+    let errors = errors.to_string_lossy();
     let args = ["skep-shim", "shim-mounts", &rootfs, &errors, &late, working_dir.unwrap_or("/")];
     let mut hook = Hook::default();
     hook.set_path("/proc/self/exe".into()).set_args(Some(args.map(str::to_owned).into()));
@@ -133,7 +134,8 @@ fn mount_all(root: &Path, mounts: &[DeferredMount]) -> io::Result<()> {
         // Do not create mount points in a `/dev` that the user mounted: it is usually the host's.
         let may_create = !(has_own_dev && Path::new(&mount.destination).starts_with("/dev"));
         let result = mount.open_target(root, may_create).and_then(|target| mount.make(&target)).map_err(|error| {
-            let (source, mount_point) = (mount.source.display(), &mount.destination);
+            let source = mount.source.display();
+            let mount_point = &mount.destination;
             io::Error::new(error.kind(), format!("cannot mount {source} at {mount_point}: {error}"))
         });
         match result {
@@ -186,7 +188,8 @@ impl DeferredMount {
     fn make(&self, mount_point: &File) -> io::Result<()> {
         let (flags, data) = self.flags_and_data();
         if self.kind != "bind" {
-            let (source, kind) = (Some(&self.source), Some(self.kind.as_str()));
+            let source = Some(&self.source);
+            let kind = Some(self.kind.as_str());
             return Ok(mount(source, &path_of(mount_point), kind, flags, Some(data.as_str()))?);
         }
         let has = |option: &str| self.options.iter().any(|given| given == option);
@@ -212,7 +215,8 @@ impl DeferredMount {
             }
             opened => opened?,
         };
-        let (root_path, target_path) = (fs::canonicalize(root)?, fs::read_link(path_of(&target))?);
+        let root_path = fs::canonicalize(root)?;
+        let target_path = fs::read_link(path_of(&target))?;
         let resolved = target_path.strip_prefix(root_path).map_err(|_| io::Error::other("the target was moved"))?;
         targets::check_resolved(&self.destination, &Path::new("/").join(resolved))?;
         Ok(target)
@@ -220,7 +224,8 @@ impl DeferredMount {
 
     /// Splits the options into flags and the options of the file system, such as `size=1m`.
     fn flags_and_data(&self) -> (MsFlags, String) {
-        let (mut flags, mut data) = (MsFlags::empty(), Vec::new());
+        let mut flags = MsFlags::empty();
+        let mut data = Vec::new();
         for option in self.options.iter().map(String::as_str).filter(|option| !IGNORED_OPTIONS.contains(option)) {
             match FLAGS.iter().find(|(set, clear, _)| option == *set || option == *clear) {
                 Some((set, _, flag)) => flags.set(*flag, option == *set),

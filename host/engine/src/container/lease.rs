@@ -47,7 +47,8 @@ pub(crate) fn check_before_start(run_dir: &Path) -> Result<(), String> {
 
 /// Kills a process when the lease ends. Uses a thread, because the shim may block on the log.
 pub(crate) fn enforce(run_dir: &Path, pidfd: &OwnedFd) -> io::Result<()> {
-    let (run_dir, pidfd) = (run_dir.to_owned(), pidfd.try_clone()?);
+    let run_dir = run_dir.to_owned();
+    let pidfd = pidfd.try_clone()?;
     let watch = move || {
         while let Some(left) = Some(time_left(&run_dir)).filter(|left| !left.is_zero()) {
             thread::sleep(left.min(CHECK_INTERVAL));

@@ -191,7 +191,8 @@ pub fn seccomp_profile(docker: &Value) -> Result<Value, String> {
     }
     let mut rules = Vec::new();
     for rule in docker["syscalls"].as_array().into_iter().flatten() {
-        let (includes, excludes) = (&rule["includes"], &rule["excludes"]);
+        let includes = &rule["includes"];
+        let excludes = &rule["excludes"];
         let listed = |list: &Value| list.as_array().is_some_and(|list| !list.is_empty());
         if (listed(&includes["arches"]) && !has(&includes["arches"], &architecture))
             || has(&excludes["arches"], &architecture)

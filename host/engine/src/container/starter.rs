@@ -168,7 +168,8 @@ impl ProcessPrivileges {
     }
 
     fn take_from_process(process: &mut Process, user_namespace: Option<ExecUserNamespace>) -> Self {
-        let (user, capabilities) = (process.user().clone(), process.capabilities().clone());
+        let user = process.user().clone();
+        let capabilities = process.capabilities().clone();
         let mut root = User::default();
         root.set_additional_gids(Some(Vec::new())).set_umask(user.umask());
         let all = spec::parse_capabilities(&spec::all_capabilities()).expect("oci-spec knows all capabilities");

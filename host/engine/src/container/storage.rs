@@ -73,7 +73,8 @@ impl StorageDriver {
             // The test of the driver failed only because the disk is full: do not fall back to vfs.
             (Err(error), None) if error.kind() == io::ErrorKind::StorageFull => Ok(driver),
             (Err(error), None) => {
-                let (dir, driver) = (dir.display(), driver.as_str());
+                let dir = dir.display();
+                let driver = driver.as_str();
                 tracing::warn!(%dir, error = with_causes(&error), "the storage driver {driver} does not work here: using vfs, which copies all files of containers");
                 Ok(Self::Vfs)
             }

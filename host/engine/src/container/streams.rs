@@ -129,7 +129,8 @@ impl StdioRelay {
         on_idle: &dyn Fn(),
     ) -> io::Result<()> {
         let mut deadline = limit.map(|limit| Instant::now() + limit);
-        let (mut running, mut last_reads) = (true, 0);
+        let mut running = true;
+        let mut last_reads = 0;
         let mut was_idle = limit.is_some();
         while running || self.fds.outputs.iter().any(Option::is_some) {
             let sources = self.sources(running);

@@ -140,7 +140,9 @@ fn containing_mount<'a>(path: &'a Path, mounted: &'a [MountPoint<'a>]) -> Option
 /// Returns `None` if the path cannot be resolved safely: it has a loop of symlinks, is too long, or
 /// uses `..` inside `/proc` or `/sys`, whose symlinks are unknown before they are mounted.
 fn resolve(path: &Path, mounted: &[MountPoint<'_>]) -> Option<ResolvedPath> {
-    let (mut resolved, mut rest, mut links) = (PathBuf::from("/"), path.to_owned(), 0);
+    let mut resolved = PathBuf::from("/");
+    let mut rest = path.to_owned();
+    let mut links = 0;
     let mut can_change = false;
     loop {
         let mut parts = rest.components();
@@ -159,7 +161,8 @@ fn resolve(path: &Path, mounted: &[MountPoint<'_>]) -> Option<ResolvedPath> {
                 match source.map(|source| fs::read_link(source.join(inside))) {
                     Some(Ok(link)) if links < root::LINKS_MAX => {
                         resolved.pop();
-                        (remaining, links) = (link.join(remaining), links + 1);
+                        remaining = link.join(remaining);
+                        links += 1;
                     }
                     Some(Ok(_)) => return None,
                     // Reject a path that is too long to check, because the runtime could still

@@ -221,7 +221,8 @@ impl Container {
 
     /// Updates the state after an event. Returns the action that the engine has to carry out.
     pub(super) fn handle(&self, event: LifecycleEvent) -> LifecycleAction {
-        let (config, mut lifecycle) = (self.config(), self.lifecycle());
+        let config = self.config();
+        let mut lifecycle = self.lifecycle();
         let mut action = LifecycleAction::None;
         self.state.send_if_modified(|state| {
             let before = state.clone();
@@ -265,7 +266,8 @@ impl Container {
     /// policy, because their state does not matter after a crash of the host. Keeps the last synced
     /// record as a fallback, in case a crash damages the new one.
     fn save_unsynced(&self) -> io::Result<()> {
-        let (path, synced) = (self.dirs.data.join(RECORD), self.dirs.data.join(SYNCED_RECORD));
+        let path = self.dirs.data.join(RECORD);
+        let synced = self.dirs.data.join(SYNCED_RECORD);
         if !synced.exists() {
             fs::hard_link(&path, synced)?;
         }
@@ -370,7 +372,8 @@ impl Container {
     /// Creates the socket through which clients attach to a process that is about to start, and
     /// connects the clients that are already waiting.
     pub(super) fn listen_for_clients(&self) -> io::Result<OwnedFd> {
-        let (listener, path) = (sys::listen(&self.socket())?, self.socket());
+        let listener = sys::listen(&self.socket())?;
+        let path = self.socket();
         for waiting in self.waiting.lock().expect("no thread panics while holding the lock").drain(..) {
             // Sending fails if the client has disconnected in the meantime.
             drop(waiting.send(attach_at(&path)?));

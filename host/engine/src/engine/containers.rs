@@ -151,7 +151,8 @@ impl Containers {
         let Some(format) = container.config().log.file_format() else {
             return Err(EngineError::LogsNotStored(container.config().log.driver.as_str()));
         };
-        let (state, reading) = (container.watch_state(), container.readers.clone());
+        let state = container.watch_state();
+        let reading = container.readers.clone();
         let ended = move || {
             // Move `reading` into the closure, so that the container counts this log reader until
             // the closure is dropped.
@@ -248,8 +249,10 @@ impl Containers {
         if matches!(container.state(), ContainerState::Running(_)) {
             container.require_writable()?;
             let cgroup = self.runtimes.cgroup(&container);
-            let (id, resources) = (container.id.clone(), updatable_limits(&updated));
-            let (root, dir) = (self.runtimes.state_dir(updated.runtime.as_ref()), container.dirs.data.clone());
+            let id = container.id.clone();
+            let resources = updatable_limits(&updated);
+            let root = self.runtimes.state_dir(updated.runtime.as_ref());
+            let dir = container.dirs.data.clone();
             let apply = move || match &updated.runtime {
                 // With systemd, an external runtime may use more than one cgroup for a container,
                 // so let the runtime set the limits.

@@ -233,7 +233,8 @@ impl Execs {
                 socket: entry.path().join(SOCKET),
             });
             self.insert(exec.clone());
-            let (execs, container) = (Arc::clone(self), container.clone());
+            let execs = Arc::clone(self);
+            let container = container.clone();
             self.tasks.spawn(async move {
                 if let Err(error) = wait_for_exit(record.shim_pid, record.shim_start_ticks).await {
                     tracing::warn!(exec = %exec.id, error = with_causes(&error), "cannot wait for an exec to finish");

@@ -190,7 +190,8 @@ impl Files {
             let root = container.dirs.mapped_path(&container.dirs.data);
             return HostFileLocation { root, inside, container_path, read_only: config.read_only, is_rootfs: false };
         }
-        let (rootfs, inside) = (files.root(), container_path.clone());
+        let rootfs = files.root();
+        let inside = container_path.clone();
         let mut best = (
             0,
             HostFileLocation {
@@ -244,8 +245,10 @@ impl Files {
 
     /// Returns the mount points of a container that are below the directory `dir`.
     fn mount_points_below(&self, files: &mut ContainerFiles, dir: &Path) -> Vec<MountPoint> {
-        let (container, root) = (files.container.clone(), files.root());
-        let (config, is_new) = (container.config(), container.state() == ContainerState::Created);
+        let container = files.container.clone();
+        let root = files.root();
+        let config = container.config();
+        let is_new = container.state() == ContainerState::Created;
         let relative = |target: &str| {
             let resolved = root::resolve_in_root(&root, Path::new(target));
             resolved.strip_prefix(dir).ok().filter(|path| !path.as_os_str().is_empty()).map(Path::to_owned)

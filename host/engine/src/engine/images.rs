@@ -794,7 +794,8 @@ impl Images {
     /// Describes the stored manifest or index with this digest. `images` are the platform variants
     /// that it refers to. Returns `None` if it is not stored or `images` is empty.
     fn describe(&self, digest: &Digest, images: &[Image]) -> Option<ResolvedImage> {
-        let (first, root) = (images.first()?, self.store.root(digest)?);
+        let first = images.first()?;
+        let root = self.store.root(digest)?;
         Some(ResolvedImage::new(
             digest.to_string(),
             root.len(),

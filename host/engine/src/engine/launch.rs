@@ -265,7 +265,8 @@ impl Launcher {
         let released = container.clone();
         let result = tokio::task::spawn_blocking(move || {
             let _guard = released.lock_cgroup();
-            let (id, dirs) = (&released.id, &released.dirs);
+            let id = &released.id;
+            let dirs = &released.dirs;
             let deleted = match &config.runtime {
                 Some(runtime) => RuntimeCli { runtime, root: &root }.delete(id, &dirs.data),
                 None => delete_runtime_state(&root.join(id)),

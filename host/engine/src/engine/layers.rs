@@ -19,9 +19,11 @@ pub struct MountedLayers {
 
 impl MountedLayers {
     pub fn new(images: &Images, layers: &[Digest]) -> io::Result<Self> {
-        let (store, storage) = (images.store(), images.storage());
+        let store = images.store();
+        let storage = images.storage();
         let data = store.create_staging_dir()?;
-        let (run, mount_dir) = (data.join("run"), data.join("shown"));
+        let run = data.join("run");
+        let mount_dir = data.join("shown");
         let mounted = Self { dirs: ContainerDirs { data, run, mount_dir, remap: None, storage } };
         let dirs: Vec<PathBuf> = layers.iter().map(|layer| store.layer_dir(layer)).collect();
         store.require_usable(layers)?;

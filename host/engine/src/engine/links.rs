@@ -81,7 +81,8 @@ impl LinkTarget {
 /// `/NAME:/OWNER/ALIAS`.
 pub fn parse_link(text: &str) -> Result<(&str, &str), EngineError> {
     let (name, alias) = text.split_once(':').unwrap_or((text, text));
-    let (name, alias) = (name.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or(alias));
+    let name = name.trim_start_matches('/');
+    let alias = alias.rsplit('/').next().unwrap_or(alias);
     if name.is_empty() || alias.is_empty() || alias.contains(char::is_whitespace) {
         return Err(EngineError::Invalid(format!("bad format for links: {text:?}: must be NAME:ALIAS")));
     }

@@ -69,7 +69,9 @@ impl Networks {
 
     /// Registers the endpoints and ports of a container that an earlier daemon has started.
     pub(super) fn adopt(&self, container: &Container, running: &RunningState) {
-        let (id, config, ports) = (&container.id, container.config(), running.ports.clone());
+        let id = &container.id;
+        let config = container.config();
+        let ports = running.ports.clone();
         self.local.set_links(id, &endpoint_specs(&config.network).unwrap_or_default());
         self.local.adopt(id, &running.endpoints, running.forward_address, ports, &config.dns);
     }
@@ -120,7 +122,8 @@ impl Networks {
     /// Describes the overlaps between local networks and routes of the host that remain, with their remedies.
     #[must_use]
     pub fn subnet_conflicts(&self) -> Vec<String> {
-        let (routes, all) = (HostRoutes::read().unwrap_or_default(), self.local.list());
+        let routes = HostRoutes::read().unwrap_or_default();
+        let all = self.local.list();
         let staying = all.iter().filter(|network| routes.replacement(network, &all, &self.config.pools).is_none());
         staying.filter_map(|network| routes.conflict(network)).map(|conflict| conflict.with_remedy()).collect()
     }
@@ -407,7 +410,8 @@ impl Networks {
     pub(super) fn emit_event_per_network(&self, action: &str, container: &Container) {
         for spec in endpoint_specs(&container.config().network).unwrap_or_default() {
             if let Some(network) = self.local.get(&spec.network) {
-                let (id, kind) = (network.id.clone(), network.driver());
+                let id = network.id.clone();
+                let kind = network.driver();
                 self.emit_event_for_endpoint(
                     action,
                     &NetworkRef { id, name: network.name.clone(), kind },

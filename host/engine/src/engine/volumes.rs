@@ -226,7 +226,8 @@ impl Volumes {
     /// Removes unused volumes for which `is_selected` returns true. Returns their names and the
     /// freed space in bytes.
     pub fn prune(&self, is_selected: impl Fn(&LocalVolume) -> bool) -> (Vec<String>, u64) {
-        let (mut names, mut bytes) = (Vec::new(), 0);
+        let mut names = Vec::new();
+        let mut bytes = 0;
         for volume in self.list().into_iter().filter(|volume| is_selected(volume)) {
             let size = disk::usage(&self.store.data_dir(&volume.name));
             if self.remove(&volume.name).is_ok() {

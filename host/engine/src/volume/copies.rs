@@ -134,7 +134,8 @@ impl VolumeStore {
 
     /// Turns a copy that is set aside into the volume `name`. Fails if that volume exists.
     pub(crate) fn put_in_place(&self, id: CopyId, name: &str) -> io::Result<()> {
-        let (dir, record) = (self.named_dir(name)?, self.get_aside(id).ok_or(io::ErrorKind::NotFound)?);
+        let dir = self.named_dir(name)?;
+        let record = self.get_aside(id).ok_or(io::ErrorKind::NotFound)?;
         if record.name != name {
             let record = serde_json::to_vec(&LocalVolume { name: name.to_owned(), ..record })?;
             disk::write_whole(&self.aside_dir(id).join(RECORD), &record)?;

@@ -71,7 +71,9 @@ async fn fetch_token(
         let param = challenge.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
         param.map(|(_, value)| value.to_unescaped()).unwrap_or_default()
     };
-    let (realm, service, demanded) = (param("realm"), param("service"), param("scope"));
+    let realm = param("realm");
+    let service = param("service");
+    let demanded = param("scope");
     let is_https = Url::parse(&realm).is_ok_and(|url| url.scheme() == "https");
     if requires_tls && !is_https && !matches!(credentials, Credentials::Anonymous) {
         return Err(RegistryError::Invalid(format!(

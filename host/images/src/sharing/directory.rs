@@ -50,7 +50,8 @@ impl ImagePeer for DirectoryPeer {
     }
 
     fn piece<'a>(&'a self, layer: &'a SharedLayer, number: Option<u32>) -> BoxFuture<'a, Result<LayerPiece, String>> {
-        let (path, layer) = (self.dir.join(layer.digest.hex()), layer.clone());
+        let path = self.dir.join(layer.digest.hex());
+        let layer = layer.clone();
         let read = move || {
             let archive = File::open(path)?;
             let data = number.map(|number| read_piece(&archive, &layer, number)).transpose()?;

@@ -70,7 +70,8 @@ impl LayerDownload<'_> {
     }
 
     async fn is_intact(&self) -> io::Result<bool> {
-        let (path, layer) = (self.archive.to_owned(), self.partial.layer().clone());
+        let path = self.archive.to_owned();
+        let layer = self.partial.layer().clone();
         tokio::task::spawn_blocking(move || is_intact(&path, &layer)).await.map_err(io::Error::other)?
     }
 

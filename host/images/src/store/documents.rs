@@ -54,7 +54,8 @@ impl ImageStore {
 
     /// Returns the index entry of an image.
     pub fn variant(&self, image: &Image) -> io::Result<PlatformImage> {
-        let (manifest, attestation_manifest) = (self.manifest(image)?, AttestationManifest::new(&image.attestations));
+        let manifest = self.manifest(image)?;
+        let attestation_manifest = AttestationManifest::new(&image.attestations);
         Ok(PlatformImage { manifest, platform: image.platform(), attestation_manifest })
     }
 

@@ -118,7 +118,8 @@ impl Proxy {
     }
 
     fn listen(&self, forward: &Forward) -> io::Result<AbortHandle> {
-        let (clients, to) = (self.clients.clone(), forward.to);
+        let clients = self.clients.clone();
+        let to = forward.to;
         let opened = open(forward.protocol, forward.at)?;
         let task = match forward.protocol {
             Protocol::Tcp => {
@@ -197,7 +198,9 @@ async fn relay(socket: tokio::net::UdpSocket, to: SocketAddr, clients: Arc<Semap
                 let Ok(client_socket) = connected(to).await else { continue };
                 let client_socket = Arc::new(client_socket);
                 sockets.lock().expect("no thread panics while holding the lock").insert(client, client_socket.clone());
-                let (socket, sockets, upstream) = (socket.clone(), sockets.clone(), client_socket.clone());
+                let socket = socket.clone();
+                let sockets = sockets.clone();
+                let upstream = client_socket.clone();
                 response_tasks.spawn(async move {
                     relay_responses(&socket, &upstream, client).await;
                     sockets.lock().expect("no thread panics while holding the lock").remove(&client);

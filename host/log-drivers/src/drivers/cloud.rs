@@ -204,7 +204,8 @@ impl Batcher {
     /// Returns the next batch, or `None` after the last one.
     fn next<L: CloudLog>(&mut self) -> Option<Vec<CloudEntry>> {
         let interval = self.batch_config.interval;
-        let (mut batch, mut len) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut len = 0;
         let mut until = self.open.as_ref().map(|(since, _)| *since + interval);
         while batch.len() < L::ENTRIES_MAX && len + L::TEXT_LEN_MAX + L::ENTRY_LEN <= L::BATCH_LEN_MAX {
             let received = match until {

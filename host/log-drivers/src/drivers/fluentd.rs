@@ -131,7 +131,8 @@ impl Encoder {
     /// nanoseconds.
     fn pack_time(&self, packed: &mut Vec<u8>, at: Timestamp) -> io::Result<()> {
         let nanos = at.as_nanos().max(0).cast_unsigned();
-        let (seconds, rest) = (nanos / 1_000_000_000, nanos % 1_000_000_000);
+        let seconds = nanos / 1_000_000_000;
+        let rest = nanos % 1_000_000_000;
         if !self.fluentd.is_precise {
             return Ok(encode::write_uint(packed, seconds).map(drop)?);
         }

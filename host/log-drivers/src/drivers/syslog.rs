@@ -130,7 +130,8 @@ impl Encoder {
     }
 
     fn message(&self, line: &Line<'_>) -> Vec<u8> {
-        let (hostname, tag) = (&self.hostname, &self.tag);
+        let hostname = &self.hostname;
+        let tag = &self.tag;
         let priority = self.syslog.facility * 8 + severity(line.stream);
         let pid = std::process::id();
         let time = jiff::Timestamp::from_nanosecond(i128::from(line.at.as_nanos())).unwrap_or_default();

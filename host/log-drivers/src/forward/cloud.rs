@@ -10,12 +10,14 @@ use crate::forward::ContainerMetadata;
 pub(crate) fn sender(config: &LogConfig, container: &ContainerMetadata) -> Option<BatchSender> {
     match &config.driver {
         LogDriver::CloudWatch(log) => {
-            let (log, stream) = ((**log).clone(), container.stream(&config.options));
+            let log = (**log).clone();
+            let stream = container.stream(&config.options);
             let batch_config = log.batch_config();
             Some(BatchSender::new(move || aws::CloudWatchClient::new(log, &stream), batch_config))
         }
         LogDriver::CloudLogging(log) => {
-            let (log, container) = ((**log).clone(), container.clone());
+            let log = (**log).clone();
+            let container = container.clone();
             Some(BatchSender::new(move || google::CloudLoggingClient::new(log, &container), google::batch_config()))
         }
         _ => None,

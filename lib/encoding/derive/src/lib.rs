@@ -55,7 +55,9 @@ fn implementations(input: &DeriveInput, framing: Framing) -> Result<(TokenStream
     let (encode, decode) = match &input.data {
         Data::Struct(data) => {
             let layout = Layout::new(&data.fields, framing)?;
-            let (pattern, encode, decode) = (layout.pattern(), layout.encode(), layout.decode(&quote!(Self)));
+            let pattern = layout.pattern();
+            let encode = layout.encode();
+            let decode = layout.decode(&quote!(Self));
             (quote!(let Self #pattern = self; #encode), decode)
         }
         Data::Enum(data) => {
@@ -64,8 +66,9 @@ fn implementations(input: &DeriveInput, framing: Framing) -> Result<(TokenStream
             for (index, variant) in (0u32..).zip(&data.variants) {
                 let layout = Layout::new(&variant.fields, framing)?;
                 let variant = &variant.ident;
-                let (pattern, encode, decode) =
-                    (layout.pattern(), layout.encode(), layout.decode(&quote!(Self::#variant)));
+                let pattern = layout.pattern();
+                let encode = layout.encode();
+                let decode = layout.decode(&quote!(Self::#variant));
                 arms.push(quote! {
                     Self::#variant #pattern => { ::skep_encoding::Encode::encode(&#index, encoder)?; #encode }
                 });

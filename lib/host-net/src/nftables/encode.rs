@@ -392,7 +392,8 @@ impl Expression {
             Self::IsToThisHost => route_is(FIB_ADDRESS_TYPE, FIB_BY_DESTINATION, LOCAL_ADDRESS),
             Self::IsFromWrongDevice => route_is(FIB_OUTPUT_DEVICE, FIB_BY_SOURCE | FIB_BY_INPUT_DEVICE, 0),
             Self::IsNeighborDiscovery => {
-                let (solicitation, advertisement) = (135, 136);
+                let solicitation = 135;
+                let advertisement = 136;
                 let kind = [number(1, NFT_REG_1), number(2, 2), number(3, 0), number(4, 1)];
                 let range = [
                     expression("payload", &kind),
@@ -463,7 +464,8 @@ fn translate_destination((family, table): (Family, &str), targets: &[DnatTarget]
         return expressions;
     }
     let has_ports = targets.iter().any(|target| target.port.is_some());
-    let (address_type, address_len) = (family.address_type(), family.address_len());
+    let address_type = family.address_type();
+    let address_len = family.address_len();
     let value = match has_ports {
         true => key_layout(&[Field::Destination, Field::DestinationPort], family),
         false => (address_type, address_len),
@@ -488,7 +490,10 @@ fn translate_destination((family, table): (Family, &str), targets: &[DnatTarget]
 fn clamp_segment_size(family: Family) -> Vec<Vec<u8>> {
     const SYN: u8 = 0x02;
     let flags = [number(1, NFT_REG_1), number(2, 2), number(3, 13), number(4, 1)];
-    let (segment_size, option_kind, tcp_option, to_network_order) = (3, 2, 1, 1);
+    let segment_size = 3;
+    let option_kind = 2;
+    let tcp_option = 1;
+    let to_network_order = 1;
     let order = [number(1, NFT_REG_1), number(2, NFT_REG_1), number(3, to_network_order), number(4, 2), number(5, 2)];
     let option =
         [number(7, NFT_REG_1), attribute(2, &[option_kind]), number(3, 2), number(4, 2), number(6, tcp_option)];

@@ -24,7 +24,8 @@ pub(super) fn check(user: &User, before: &Tables, after: &Tables, transaction: &
             continue;
         }
         let Some(object) = new.as_ref().or(old.as_ref()) else { continue };
-        let (kind, name) = (object.key().kind(), name_of(object));
+        let kind = object.key().kind();
+        let name = name_of(object);
         let Some(owner) = object.owner() else { return Err(format!("only admins may change a {kind}")) };
         check_change(before, user, owner, &format!("{kind} {name}"))?;
 
@@ -78,7 +79,8 @@ fn check_application(old: &Application, new: &Application) -> Result<(), String>
 
 /// Fails if another owner could want the name of a new object, or already refers to it.
 fn check_name(before: &Tables, owner: Owner, object: &Object) -> Result<(), String> {
-    let (kind, name) = (object.key().kind(), name_of(object));
+    let kind = object.key().kind();
+    let name = name_of(object);
     // A new version or a new mode keeps a name that an admin may have chosen.
     let earlier = match object {
         Object::Release(_) => return Ok(()),

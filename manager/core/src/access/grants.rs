@@ -44,7 +44,8 @@ pub(crate) fn grant_built_images(draft: &mut Draft<'_>, owner: Owner, image: &st
 /// Completes an admin's changes: grants what the changed services use, and makes the applications trusted that
 /// need more. Fails if that would take an application from its deployers.
 pub(super) fn grant_and_trust(draft: &mut Draft<'_>) -> Result<(), ControlError> {
-    let (before, transaction) = (draft.base(), draft.transaction());
+    let before = draft.base();
+    let transaction = draft.transaction();
     let mut changed_owners = BTreeSet::new();
     for service in confinement::changed_services(before, &transaction) {
         grant(draft, service)?;

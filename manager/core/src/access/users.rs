@@ -25,7 +25,8 @@ pub enum AccessCommand {
 
 /// Carries out a command. `id` becomes the ID of a new user.
 pub(crate) fn execute(draft: &mut Draft<'_>, id: u128, command: AccessCommand) -> Result<Outcome, ControlError> {
-    let (tables, now) = (draft.base(), draft.now());
+    let tables = draft.base();
+    let now = draft.now();
     let too_many = |kind| ControlError::invalid(format!("the cluster already has {CREDENTIALS_MAX} {kind}"));
     match command {
         AccessCommand::AddUser { .. } if tables.users.len() >= CREDENTIALS_MAX => return Err(too_many("users")),

@@ -66,7 +66,8 @@ impl Observations {
             *last = now;
         }
         self.seen.retain(|_, (_, last)| now - *last <= *super::DELAYS.end());
-        (self.now, self.current) = (now, problems);
+        self.now = now;
+        self.current = problems;
     }
 
     /// Returns the next message for a receiver of the cluster's alerts, if one is due.

@@ -28,7 +28,8 @@ pub(crate) fn deploy(
     deployment: &Deployment,
     notes: &mut Notes,
 ) -> Result<(), ControlError> {
-    let (tables, name) = (draft.base(), &deployment.application);
+    let tables = draft.base();
+    let name = &deployment.application;
     let application = ensure_application(draft, name)?;
     let owner = application.owner();
     rights.require(tables, owner, &format!("application {name}"))?;
@@ -118,7 +119,9 @@ fn check_no_newer_release(tables: &Tables, application: &Application, based_on: 
     let Some(newer) = releases(tables, application).pop().filter(|newest| newest.number > based_on) else {
         return Ok(());
     };
-    let (user, number, name) = (&newer.origin.user, newer.number, &application.name);
+    let user = &newer.origin.user;
+    let number = newer.number;
+    let name = &application.name;
     let message = format!("{user} has deployed release {number} of {name} in the meantime: check 'skep plan'");
     Err(ControlError::new(ControlErrorKind::Conflict, message))
 }
@@ -171,7 +174,9 @@ fn restart_stalled(
 pub(super) fn check_no_rollout(tables: &Tables, application: &Application, advice: &str) -> Result<(), ControlError> {
     let current = release(tables, application, application.current);
     let Some(other) = current.filter(|current| current.state == ReleaseState::Deploying) else { return Ok(()) };
-    let (user, number, name) = (&other.origin.user, other.number, &application.name);
+    let user = &other.origin.user;
+    let number = other.number;
+    let name = &application.name;
     let message =
         format!("another deployment is in progress: {user} is deploying release {number} of {name}; {advice}");
     Err(ControlError::new(ControlErrorKind::Conflict, message))

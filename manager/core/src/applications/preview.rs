@@ -41,7 +41,8 @@ pub fn preview(
     now: Timestamp,
 ) -> Result<Preview, ControlError> {
     let rights = Rights::of(tables, principal, now)?;
-    let (mut draft, mut notes) = (Draft::new(tables, now), Notes::default());
+    let mut draft = Draft::new(tables, now);
+    let mut notes = Notes::default();
     deploy(&mut draft, &rights, ReleaseId::random(), deployment, &mut notes)?;
     let transaction = rights.finish(draft)?;
     routes::check(tables, &transaction)?;

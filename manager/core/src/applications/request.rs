@@ -107,7 +107,8 @@ pub fn kept_image<'a>(
         let has_tag = image(service).split_once('@').is_some_and(|(name, _)| name == tag);
         has_tag && (service.spec.author == Author::Admin || !is_trusted && application.trust == Trust::Confined)
     };
-    let (all, current) = (releases(tables, application), release(tables, application, application.current));
+    let all = releases(tables, application);
+    let current = release(tables, application, application.current);
     if build_digest.is_some() {
         let services = current.into_iter().chain(all.into_iter().rev()).flat_map(|release| &release.spec.services);
         return services.filter(is_candidate).find(|service| service.build_digest.as_deref() == build_digest);
@@ -145,7 +146,8 @@ pub(super) fn complete(
         check_platform(tables, &spec)?;
         let before = running.iter().copied().find(|before| before.name == spec.name);
 
-        let (tag, build_digest) = (&request.spec.task_template.container.image, request.build_digest.as_deref());
+        let tag = &request.spec.task_template.container.image;
+        let build_digest = request.build_digest.as_deref();
         let find = |local| kept_image(tables, application, deployment.trust, tag, build_digest, local);
         if let Some(kept) = request.keeps_image.and_then(find) {
             Arc::make_mut(&mut spec.task_template).container.image.clone_from(&kept.spec.task_template.container.image);
@@ -155,7 +157,8 @@ pub(super) fn complete(
         }
         let host = &deployment.host_files;
         if let Some(node) = host_files::place(tables, host, request.needs_host_files, &mut spec, before, &orphans) {
-            let (name, host) = (&spec.name, node.display_name());
+            let name = &spec.name;
+            let host = node.display_name();
             notes.warnings.push(format!("service {name} keeps the files that it uses on node {host}"));
             notes.kept_files.insert(name.clone());
         }

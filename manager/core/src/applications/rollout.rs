@@ -40,7 +40,8 @@ pub fn progress(tables: &Tables, application: &Application, now: Timestamp) -> V
 /// Takes the next step of each rollout and removal. All connected nodes have applied the state of the
 /// overlay networks up to the log index `routed`.
 pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextWakeup) {
-    let (mut draft, mut wakeup) = (Draft::new(tables, now), NextWakeup::default());
+    let mut draft = Draft::new(tables, now);
+    let mut wakeup = NextWakeup::default();
     for application in tables.applications.find(Key::Changing) {
         if let Some(removal) = &application.removal
             && let Err(error) = removal::finish(&mut draft, application, removal)
@@ -158,7 +159,8 @@ fn failure(
 
 /// Returns the time without progress that the settings of a service ask for.
 fn planned_delay(service: &Service) -> Duration {
-    let (update, check) = (&service.spec.update_config, &service.spec.task_template.container.healthcheck);
+    let update = &service.spec.update_config;
+    let check = &service.spec.task_template.container.healthcheck;
     let delays = update.iter().flat_map(|update| [update.delay, update.monitor.unwrap_or_default()]);
     let delays = delays.chain(check.as_ref().map(|check| check.start_period)).chain(service.spec.drain_timeout());
     delays.fold(Duration::ZERO, |sum, delay| sum.saturating_add(delay.duration()))
@@ -284,9 +286,11 @@ fn check_probations(
     application: &Application,
     wakeup: &mut NextWakeup,
 ) -> Result<(), ControlError> {
-    let (now, mut checked) = (draft.now(), application.clone());
+    let now = draft.now();
+    let mut checked = application.clone();
     for (index, on_probation) in application.probations.iter().enumerate().rev() {
-        let (tables, number) = (draft.tables(), on_probation.release);
+        let tables = draft.tables();
+        let number = on_probation.release;
         if let Some(crash) = probation::find_crash(tables, application, on_probation, now) {
             checked.probations.remove(index);
             let mut failure = failure(tables, &crash.service, crash.cause.clone(), Some(&crash.task), now);

@@ -75,7 +75,8 @@ pub(super) fn add<T: Versioned>(draft: &mut Draft<'_>, mut new: T) -> Result<(),
 /// Returns the id of the version `name` that has the content of `declared`, and creates it if
 /// necessary. Without `declared`, the object is external, and the newest version is used.
 fn resolve<T: Versioned>(draft: &mut Draft<'_>, name: &str, declared: Option<T>) -> Result<T::Id, ControlError> {
-    let (table, kind) = (T::table(draft.tables()), T::KIND);
+    let table = T::table(draft.tables());
+    let kind = T::KIND;
     let newest = table.by_name(name);
     let Some(new) = declared else {
         return newest.map(|found| found.id()).ok_or_else(|| {
@@ -143,7 +144,8 @@ pub(super) fn resolve_all(
 pub(super) fn delete_unused(draft: &mut Draft<'_>, owner: Owner, deleted: &ApplicationSpec) {
     // Ignore errors: they mean that a service, a volume or another release needs the object.
     for spec in deleted.services.iter().map(|service| &service.spec) {
-        let (container, of_routes) = (&spec.task_template.container, spec.route_secrets().filter_map(|it| it.id));
+        let container = &spec.task_template.container;
+        let of_routes = spec.route_secrets().filter_map(|it| it.id);
         for id in container.secrets.iter().map(|reference| reference.secret_id).chain(of_routes) {
             if draft.tables().secrets.get(id).is_some_and(|secret| secret.owner == owner) {
                 drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, id, false)));

@@ -45,7 +45,8 @@ pub struct Plan {
 /// Returns the changes and requests that are due. `applied` returns the revision that a node has
 /// confirmed to this leader.
 pub fn plan(tables: &Tables, applied: &dyn Fn(NodeId) -> u64, now: Timestamp) -> (Transaction, Plan) {
-    let (mut tx, hosts) = (Transaction::new(now), wanted_hosts(tables));
+    let mut tx = Transaction::new(now);
+    let hosts = wanted_hosts(tables);
     let serves_https = routes::served(tables).any(|route| !route.http_only);
     let has_work = serves_https || !tables.certificates.is_empty();
     let Some(cluster) = tables.cluster().filter(|_| has_work) else {
@@ -203,7 +204,8 @@ impl Planner<'_> {
         if certificate.directory != directory {
             directory.clone_into(&mut certificate.directory);
             schedule::end_attempt(certificate);
-            (certificate.failure, certificate.refusals) = (None, Vec::new());
+            certificate.failure = None;
+            certificate.refusals = Vec::new();
         }
         let current = certificate.issued.as_ref().filter(|issued| issued.directory == certificate.directory);
         if self.waits_until(current.map(|issued| issued.renew_at)) {
@@ -228,7 +230,8 @@ impl Planner<'_> {
             None if !self.is_confirmed(certificate) && self.waits_for_confirmation(routed_at, ROUTE_TIMEOUT) => {}
             None if self.settings.spec.acme.skip_check => certificate.attempt = Some(Attempt::Checked(self.now)),
             None => {
-                let (host, nodes) = (certificate.host.clone(), node_addresses(self.tables, |_| true));
+                let host = certificate.host.clone();
+                let nodes = node_addresses(self.tables, |_| true);
                 let down = node_addresses(self.tables, |node| node.status.state == NodeState::Down);
                 return Some(Request::Check { host, cluster: self.cluster, nodes, down });
             }
@@ -241,7 +244,8 @@ impl Planner<'_> {
         if self.waits_until(Some(issued.ask_at?)) {
             return None;
         }
-        let (login, host) = (self.login()?, certificate.host.clone());
+        let login = self.login()?;
+        let host = certificate.host.clone();
         Some(Request::RenewalWindow { login, host, chain_pem: issued.chain_pem.clone() })
     }
 

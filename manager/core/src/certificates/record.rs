@@ -79,7 +79,8 @@ fn record_reply(certificate: &mut Certificate, request: &Request, reply: Reply, 
         (Request::Order { login, .. }, Reply::Ordered { url, key_pem, challenge }) => {
             let account = login.account.url.clone();
             let order = Order { url, account, key_pem, created_at: now, polled_at: Timestamp::NEVER };
-            (certificate.attempt, certificate.challenge) = (Some(Attempt::Ordered(order)), challenge);
+            certificate.attempt = Some(Attempt::Ordered(order));
+            certificate.challenge = challenge;
         }
         (Request::Complete { order, .. }, Reply::InProgress) => {
             certificate.attempt = Some(Attempt::Ordered(Order { polled_at: now, ..order.clone() }));
@@ -90,7 +91,8 @@ fn record_reply(certificate: &mut Certificate, request: &Request, reply: Reply, 
         }
         (Request::Complete { order, .. }, Reply::Issued { chain_pem, validity }) => {
             let issued = schedule::issued(chain_pem, order.key_pem.clone(), validity, &certificate.directory, now);
-            (certificate.issued, certificate.failure) = (Some(issued), None);
+            certificate.issued = Some(issued);
+            certificate.failure = None;
             schedule::end_attempt(certificate);
         }
         (_, Reply::RenewalWindow { window, ask_again_in }) => {

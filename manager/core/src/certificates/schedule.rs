@@ -55,7 +55,8 @@ pub(super) fn fail(certificate: &mut Certificate, error: &AcmeError, now: Timest
 }
 
 pub(super) fn end_attempt(certificate: &mut Certificate) {
-    (certificate.attempt, certificate.challenge) = (None, None);
+    certificate.attempt = None;
+    certificate.challenge = None;
 }
 
 /// Ends the back-off, unless the CA has asked for it.
@@ -111,7 +112,8 @@ pub(super) fn follow_window(certificate: &mut Certificate, window: &Range<Timest
 /// orders, nor let the certificate expire.
 fn set_renewal(issued: &mut IssuedCertificate, wanted: Timestamp) {
     let usable = issued.not_after.since(issued.obtained_at);
-    let (earliest, latest) = (HOUR.min(usable / 3), usable * 9 / 10);
+    let earliest = HOUR.min(usable / 3);
+    let latest = usable * 9 / 10;
     issued.renew_at = wanted.clamp(issued.obtained_at.plus(earliest), issued.obtained_at.plus(latest));
 }
 

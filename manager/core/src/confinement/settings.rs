@@ -154,7 +154,8 @@ fn check_volume(tables: &Tables, own: Owner, name: &String) -> Result<(), String
 }
 
 fn check_route(tables: &Tables, application: &Application, route: &Route) -> Result<(), String> {
-    let (own, host) = (application.owner(), &route.host);
+    let own = application.owner();
+    let host = &route.host;
     // Pages on one host share their cookies, whatever their paths are. A wildcard also gets the paths that
     // the routes of a host leave out.
     let shared = routes::all(tables).find(|(other, it)| other.owner != own && domain_covers(host, &it.host));

@@ -154,7 +154,8 @@ impl<'a> Catalog<'a> {
     /// Records the copies of assigned tasks that the store lacks. Returns the volumes that unfinished
     /// tasks use, each with its node.
     fn record_tasks(&mut self, tasks: &[&Task]) -> BTreeSet<(String, NodeId)> {
-        let (tables, mut in_use) = (self.tables, BTreeSet::new());
+        let tables = self.tables;
+        let mut in_use = BTreeSet::new();
         for task in tasks {
             let Some(node) = task.node_id.and_then(|id| tables.nodes.get(id)) else { continue };
             for (name, mount) in named_mounts(task) {
@@ -173,7 +174,9 @@ impl<'a> Catalog<'a> {
                 if is_needed {
                     self.record_use(&name, mount, task, node);
                 }
-                in_use.extend((!task.status.state.is_terminal()).then_some((name, node.id)));
+                if !task.status.state.is_terminal() {
+                    in_use.insert((name, node.id));
+                }
             }
         }
         in_use
@@ -237,7 +240,8 @@ impl<'a> Catalog<'a> {
             copies.retain_mut(|copy| match (tables.nodes.get(copy.node), reports.get(&(copy.node, copy.id))) {
                 (None, _) => keeps_without_node(tables, volume, copy),
                 (Some(_), Some(report)) => {
-                    (copy.is_unconfirmed, copy.size) = (false, report.size.unwrap_or(copy.size));
+                    copy.is_unconfirmed = false;
+                    copy.size = report.size.unwrap_or(copy.size);
                     !report.is_deleted
                 }
                 // Forget a copy that was never created, because its task failed before that.

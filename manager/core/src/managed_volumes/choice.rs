@@ -45,7 +45,8 @@ pub(crate) fn violated_constraint<'a>(spec: &'a ServiceSpec, node: &Node) -> Opt
 
 /// Chooses the copy of the volume `name` for a replica of the service `spec`.
 pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user: &VolumeUser) -> CopyChoice {
-    let (tables, empty) = (catalog.tables, ManagedVolume::new(name));
+    let tables = catalog.tables;
+    let empty = ManagedVolume::new(name);
     let volume = catalog.get(name).unwrap_or(&empty);
     let exists = |copy: &VolumeCopy| tables.nodes.get(copy.node).is_some();
     let counts = |copy: &&VolumeCopy| exists(copy) || is_recoverable(volume, copy);
@@ -110,7 +111,8 @@ fn without_current_copy(tables: &Tables, volume: &ManagedVolume) -> Option<CopyC
 
 /// Names the command that recovers the most data: from a backup, or from an older copy.
 pub(super) fn remedy(tables: &Tables, volume: &ManagedVolume, lost: Option<&VolumeCopy>) -> Option<String> {
-    let (name, is_single) = (&volume.name, has_one_replica(volume));
+    let name = &volume.name;
+    let is_single = has_one_replica(volume);
     let backup = volume.backups.iter().rfind(|backup| lost.is_none_or(|copy| copy.replica() == backup.replica));
     let copy = older_copies(volume).max_by_key(|copy| copy.data_time).filter(|_| is_single);
     if let Some(copy) = copy.filter(|copy| backup.is_none_or(|backup| backup.time <= copy.data_time)) {
@@ -164,7 +166,9 @@ pub(super) fn minute(time: Timestamp) -> String {
 
 /// Explains how to recover the data of a lost copy.
 pub(super) fn explain_loss(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCopy) -> String {
-    let (name, node, ways) = (&volume.name, &lost.node_name, ways_out(tables, volume, lost));
+    let name = &volume.name;
+    let node = &lost.node_name;
+    let ways = ways_out(tables, volume, lost);
     format!("volume {name:?} was on node {node}, which is no longer in the cluster: {ways}")
 }
 

@@ -241,7 +241,8 @@ fn remove(
             let message = format!("volume {name} is in use by service {}: remove or stop it first", task.service_name);
             return Err(ControlError::new(ControlErrorKind::Conflict, message));
         }
-        (copy.state, copy.users) = (CopyState::Deleted, BTreeSet::new());
+        copy.state = CopyState::Deleted;
+        copy.users = BTreeSet::new();
     }
     edit(draft, name, |volume| volume.copies = copies)
 }

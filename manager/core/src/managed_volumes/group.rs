@@ -137,7 +137,9 @@ impl Group {
         tables.csi_volumes.iter().for_each(|volume| view.set_volume(volume.clone()));
         let others = tables.tasks_of_node(node.id).filter(|task| !self.users.contains(&VolumeUser::of(task)));
         for task in others.filter(|task| task.is_runnable() && task.status.state >= TaskState::Assigned) {
-            let (spec, ports, assigned) = (task.spec.clone(), task.ports.clone(), task.assigned.clone());
+            let spec = task.spec.clone();
+            let ports = task.ports.clone();
+            let assigned = task.assigned.clone();
             view.add_task(node.id, &TaskRequirements { service: task.service_id, spec, ports, assigned });
         }
         let replicas = self.users.iter().filter(|user| is_replica(&user.slot));
@@ -149,7 +151,8 @@ impl Group {
             if service.spec.mode.is_job() {
                 continue;
             }
-            let (spec, ports) = (service.spec.task_template.clone(), service.spec.host_ports().cloned().collect());
+            let spec = service.spec.task_template.clone();
+            let ports = service.spec.host_ports().cloned().collect();
             let requirements = TaskRequirements { service: service.id, spec, ports, assigned: Vec::new() };
             let wanted = skep_scheduler::Group { requirements, tasks: Vec::new(), avoided: BTreeSet::new() };
             check_node(&view, node.id, &wanted).map_err(|reason| format!("service {name}: {reason}"))?;

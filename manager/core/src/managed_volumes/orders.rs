@@ -105,7 +105,8 @@ fn action(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action
             })
         }
         Request::BackUpCluster => {
-            let (time, is_manual) = (operation.since, !operation.is_automatic);
+            let time = operation.since;
+            let is_manual = !operation.is_automatic;
             as_manager(Action::BackUpCluster { repository, key: target.key.clone(), time, is_manual })
         }
         Request::Prune { snapshots } => as_manager(Action::Prune { repository, snapshots: snapshots.clone() }),
@@ -117,7 +118,8 @@ fn action(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action
 }
 
 fn transfer(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action> {
-    let (parts, to) = (&operation.parts, operation.node?);
+    let parts = &operation.parts;
+    let to = operation.node?;
     if node == to {
         let specs = services(tables, operation).map(|service| &service.spec.task_template);
         let images = specs.flat_map(|spec| {
@@ -182,7 +184,8 @@ pub fn record_result(tables: &Tables, node: NodeId, mut result: WorkResult, now:
             output.master_key = skep_model::SecretBytes::default();
             output.backups.truncate(operation.parts.len());
             for backup in &mut output.backups {
-                (backup.volume, backup.replica) = (String::new(), String::new());
+                backup.volume = String::new();
+                backup.replica = String::new();
                 backup.snapshot.truncate(backup.snapshot.floor_char_boundary(MESSAGE_LEN_MAX));
             }
         }

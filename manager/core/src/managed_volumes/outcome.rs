@@ -74,7 +74,8 @@ pub(super) fn end(draft: &mut Draft<'_>, operation: Operation, result: Result<()
 
 /// Makes the new copies current, and the old ones outdated.
 pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(), ControlError> {
-    let (tables, now) = (draft.tables().clone(), draft.now());
+    let tables = draft.tables().clone();
+    let now = draft.now();
     for (index, Part { volume, old, new }) in operation.parts.iter().enumerate() {
         // Until a service uses a restored copy, a user without a name keeps the replica's number.
         let slot = match &operation.request {
@@ -89,12 +90,14 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(),
             if let Some(old) = old.and_then(|id| volume.copy_mut(id)) {
                 let down = tables.nodes.get(old.node).filter(|node| node.status.state == NodeState::Down);
                 let data_time = restored_time.or_else(|| down.map(|node| node.status.since)).unwrap_or(now);
-                (old.state, old.data_time) = (CopyState::Outdated, data_time);
+                old.state = CopyState::Outdated;
+                old.data_time = data_time;
                 users = std::mem::take(&mut old.users);
                 users.retain(|user| is_replica(&user.slot));
             }
             if let Some(new) = new.and_then(|id| volume.copy_mut(id)) {
-                (new.state, new.users) = (CopyState::Current, users);
+                new.state = CopyState::Current;
+                new.users = users;
             }
             // After anything but a move, a standby copy has data that the user has given up.
             if !matches!(operation.request, Request::Move { .. }) {
@@ -129,7 +132,8 @@ pub(super) fn replace_standby(draft: &mut Draft<'_>, operation: &Operation) -> R
         edit(draft, &part.volume, |volume| {
             for copy in &mut volume.copies {
                 if Some(copy.id) == part.new {
-                    (copy.state, copy.data_time) = (CopyState::Standby, operation.since);
+                    copy.state = CopyState::Standby;
+                    copy.data_time = operation.since;
                 } else if matches!(copy.state, CopyState::Standby | CopyState::Incomplete) {
                     let is_spare = copy.state == CopyState::Standby && Some(copy.node) == operation.node;
                     copy.state = if is_spare { CopyState::Incomplete } else { CopyState::Deleted };
@@ -142,7 +146,8 @@ pub(super) fn replace_standby(draft: &mut Draft<'_>, operation: &Operation) -> R
 /// Returns the backup that a node should make. `volume` is empty for the cluster's state.
 pub(super) fn planned_backup(operation: &Operation, volume: &str) -> Backup {
     let replica = if let Request::BackUp { replica, .. } = &operation.request { replica.as_str() } else { "" };
-    let (volume, replica) = (volume.to_owned(), replica.to_owned());
+    let volume = volume.to_owned();
+    let replica = replica.to_owned();
     Backup { volume, replica, time: operation.since, is_manual: !operation.is_automatic, ..Backup::default() }
 }
 
@@ -153,13 +158,18 @@ pub(super) fn add_backups(
     output: &WorkOutput,
 ) -> Result<(), ControlError> {
     let mut volumes: Vec<&str> = operation.parts.iter().map(|part| part.volume.as_str()).collect();
-    volumes.extend(volumes.is_empty().then_some(""));
+    if volumes.is_empty() {
+        volumes.push("");
+    }
     let is_new = |made: &Backup| all_backups(draft.tables()).all(|known| known.snapshot != made.snapshot);
     if output.backups.len() != volumes.len() || !output.backups.iter().all(|it| is_valid(it) && is_new(it)) {
         return Err(ControlError::invalid("the node has reported invalid backups"));
     }
     for (volume, made) in volumes.into_iter().zip(&output.backups) {
-        let (snapshot, size, added, pause) = (made.snapshot.clone(), made.size, made.added, output.pause);
+        let snapshot = made.snapshot.clone();
+        let size = made.size;
+        let added = made.added;
+        let pause = output.pause;
         let backup = Backup { snapshot, size, added, pause, ..planned_backup(operation, volume) };
         edit_backups(draft, volume, |backups| backups.push(backup))?;
     }

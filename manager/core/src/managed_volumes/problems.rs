@@ -94,7 +94,8 @@ pub fn empty_start_warnings(tables: &Tables, spec: &ServiceSpec) -> Vec<String> 
 }
 
 fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<(CopyId, String)> {
-    let (name, is_busy) = (&volume.name, unfinished(tables).any(|it| it.volumes().contains(volume.name.as_str())));
+    let name = &volume.name;
+    let is_busy = unfinished(tables).any(|it| it.volumes().contains(volume.name.as_str()));
     let problem = |copy: &VolumeCopy| {
         let Some(node) = tables.nodes.get(copy.node) else {
             return is_recoverable(volume, copy).then(|| explain_loss(tables, volume, copy));
@@ -105,7 +106,8 @@ fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<(CopyId, String
         }
         let is_reported = node.description.copies.iter().any(|report| report.id == copy.id);
         (node.status.state == NodeState::Ready && !copy.is_unconfirmed && !is_reported).then(|| {
-            let (node, ways) = (node.display_name(), ways_out(tables, volume, copy));
+            let node = node.display_name();
+            let ways = ways_out(tables, volume, copy);
             format!("volume {name:?} is missing on node {node}: check its disks, or {ways}")
         })
     };
@@ -155,7 +157,8 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
 }
 
 fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<String> {
-    let (name, policy) = (&volume.name, standby_policy(tables, volume)?);
+    let name = &volume.name;
+    let policy = standby_policy(tables, volume)?;
     if volume.copies_in(CopyState::Current).count() > 1 {
         return Some(format!("volume {name:?} has no standby copy: its replicas are on several nodes"));
     }
@@ -182,7 +185,8 @@ fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> O
 fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = (CopyId, String)> {
     let done = tables.operations.iter().filter(|it| it.is_automatic && it.phase == Phase::Succeeded);
     done.filter(|it| matches!(it.request, Request::Promote { .. })).filter_map(|operation| {
-        let (name, part) = (&volume.name, operation.parts.first().filter(|part| part.volume == volume.name)?);
+        let name = &volume.name;
+        let part = operation.parts.first().filter(|part| part.volume == volume.name)?;
         let old = volume.copy(part.old?).filter(|old| old.state == CopyState::Outdated)?;
         let new = volume.copy(part.new?)?;
         let cause = format!(

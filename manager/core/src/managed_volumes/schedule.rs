@@ -62,9 +62,11 @@ pub(super) fn create(
 /// Returns the failovers and updates that are due. Deletes standby and incomplete copies that
 /// nothing needs.
 fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result<Vec<Request>, ControlError> {
-    let (tables, now) = (&draft.tables().clone(), draft.now());
+    let tables = &draft.tables().clone();
+    let now = draft.now();
     let busy: BTreeSet<&str> = unfinished(tables).flat_map(Operation::volumes).collect();
-    let (mut requests, mut protected) = (Vec::new(), BTreeSet::new());
+    let mut requests = Vec::new();
+    let mut protected = BTreeSet::new();
     for volume in tables.managed_volumes.iter() {
         let (Some(policy), Some(copy)) = (standby_policy(tables, volume), only_copy(volume)) else { continue };
         // The first policy in a group decides for all of its volumes.
@@ -183,7 +185,8 @@ fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &
     if !requests.is_empty() || is_state_due {
         requests.push(Request::BackUpCluster);
     } else if unfinished(tables).all(|operation| start::location(tables, &operation.request) == Ok(None)) {
-        let (snapshots, attempt) = (expired(tables, now), &target.prune_attempt);
+        let snapshots = expired(tables, now);
+        let attempt = &target.prune_attempt;
         let interval = if snapshots.len() >= EXPIRED_MAX { BACKUP_RETRY_DELAY } else { DAY };
         if !snapshots.is_empty() && wakeup.has_passed(attempt.at, interval, now) {
             requests.push(Request::Prune { snapshots });
@@ -218,7 +221,8 @@ pub(super) fn expired(tables: &Tables, now: Timestamp) -> Vec<String> {
 
 /// Deletes periodic operations once their batch has ended, and others after a day.
 fn delete_ended_operations(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result<(), ControlError> {
-    let (tables, now) = (&draft.tables().clone(), draft.now());
+    let tables = &draft.tables().clone();
+    let now = draft.now();
     let open: BTreeSet<OperationId> = unfinished(tables).map(|operation| operation.batch).collect();
     let mut ended: Vec<_> = tables.operations.iter().filter(|operation| !open.contains(&operation.batch)).collect();
     ended.sort_by_key(|operation| std::cmp::Reverse(operation.meta.version));

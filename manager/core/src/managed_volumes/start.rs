@@ -143,7 +143,8 @@ fn prepare_promotion(tables: &Tables, name: &str, id: CopyId) -> Result<Start, C
         let is_same_time = other.data_time == copy.data_time && copy.data_time != skep_model::Timestamp::NEVER;
         (other.node, other.state) == (copy.node, copy.state) && is_same_time
     };
-    let (mut group, mut parts) = (Group::default(), Vec::new());
+    let mut group = Group::default();
+    let mut parts = Vec::new();
     for volume in tables.managed_volumes.iter() {
         let Some(twin) = volume.copy(id).or_else(|| volume.copies.iter().find(is_twin)) else { continue };
         let old = only_copy(volume);
@@ -173,7 +174,9 @@ pub(super) fn copy_of_replica<'a>(volume: &'a ManagedVolume, replica: &str) -> O
 }
 
 fn prepare_backup(tables: &Tables, names: &[String], replica: &str) -> Result<Start, ControlError> {
-    let (mut nodes, mut parts, mut users) = (BTreeSet::new(), Vec::new(), BTreeSet::new());
+    let mut nodes = BTreeSet::new();
+    let mut parts = Vec::new();
+    let mut users = BTreeSet::new();
     for name in names {
         let volume = find(tables, name)?;
         let gone = || ControlError::invalid(format!("volume {name} has no current copy"));
@@ -210,7 +213,9 @@ pub(super) fn replaced_copy<'a>(tables: &'a Tables, restored: &RestoredVolume) -
 }
 
 fn prepare_restore(tables: &Tables, volumes: &[RestoredVolume], wanted: Option<NodeId>) -> Result<Start, ControlError> {
-    let (mut group, mut parts, mut homes) = (Group::default(), Vec::new(), Vec::new());
+    let mut group = Group::default();
+    let mut parts = Vec::new();
+    let mut homes = Vec::new();
     for restored in volumes {
         let old = replaced_copy(tables, restored);
         match old {

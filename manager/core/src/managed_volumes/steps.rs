@@ -153,7 +153,9 @@ impl Step<'_, '_> {
             self.add_pause(self.now);
         }
         let operation = &mut self.operation;
-        (operation.phase, operation.since, operation.result) = (phase, self.now, None);
+        operation.phase = phase;
+        operation.since = self.now;
+        operation.result = None;
         operation.step += 1;
         self.draft.put(operation.clone())
     }
@@ -192,7 +194,8 @@ impl Step<'_, '_> {
     }
 
     fn start(&mut self) -> Result<(), ControlError> {
-        let (tables, waiting) = (self.tables, self.operation.clone());
+        let tables = self.tables;
+        let waiting = self.operation.clone();
         let is_backup = |it: &&Operation| matches!(it.request, Request::BackUp { .. });
         // The state of the cluster must list the backups of its volumes.
         if waiting.request == Request::BackUpCluster
@@ -342,7 +345,8 @@ impl Step<'_, '_> {
             }
             None => {}
         }
-        let (tables, now) = (self.tables, self.now);
+        let tables = self.tables;
+        let now = self.now;
         let mut may_run = tables.tasks.iter().filter(|task| is_in_the_way(tables, &self.operation, task));
         // Nobody can stop a task on a lost node. Only an exclusive one is known to end by itself.
         let is_given_up = |task: &Task| {
@@ -385,7 +389,8 @@ impl Step<'_, '_> {
     }
 
     fn await_health(&mut self) -> Result<(), ControlError> {
-        let (tables, operation) = (self.tables, self.operation.clone());
+        let tables = self.tables;
+        let operation = self.operation.clone();
         let should_run = |task: &&Task| {
             let service = tables.services.get(task.service_id);
             service.is_some_and(|it| !it.stopped && !it.spec.mode.is_job()) && task.desired_state < TaskState::Remove

@@ -55,7 +55,8 @@ pub(crate) fn update(
         demote(tables, quorum, &mut node)?;
     }
     if (before.spec.role, before.spec.availability) != (node.spec.role, node.spec.availability) {
-        (node.removal, node.evacuation) = (None, None);
+        node.removal = None;
+        node.evacuation = None;
     }
     tx.update(node);
     Ok(Outcome::Done)
@@ -122,7 +123,8 @@ pub(crate) fn check_volumes(tables: &Tables, node: &Node, force: bool) -> Result
         return Ok(());
     }
     let volumes: Vec<String> = lost.iter().map(|lost| describe_volume(&lost.volume, &lost.services)).collect();
-    let (name, argument) = (node.display_name(), command_argument(tables, node));
+    let name = node.display_name();
+    let argument = command_argument(tables, node);
     let safe_way = match node.status.state {
         NodeState::Ready => format!("Move them with 'skep node rm --move-volumes {argument}'"),
         NodeState::Down | NodeState::Unknown => "They cannot be moved while it is down".to_owned(),

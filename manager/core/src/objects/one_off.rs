@@ -27,7 +27,8 @@ pub(crate) fn create(
 ) -> Result<Outcome, ControlError> {
     let origin = load(tables, origin)?;
     let slot = choose_slot(tables, &origin, request.replica)?;
-    let (name, suffix) = (&origin.spec.name, id.to_string());
+    let name = &origin.spec.name;
+    let suffix = id.to_string();
     // Without the labels, ports and virtual IPs of the service, nothing sends requests to the job,
     // and it is not part of a release.
     let endpoint_spec = EndpointSpec { mode: EndpointMode::Dnsrr, ports: Vec::new() };
@@ -64,7 +65,8 @@ fn task_spec(template: &TaskSpec, request: OneOffSpec) -> TaskSpec {
     task.restart_policy = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
     // The only node with the service's volumes may have no room for a second reservation.
     if let Some(reserved) = &mut task.resources.reservations {
-        (reserved.nano_cpus, reserved.memory_bytes) = (NanoCpus(0), ByteSize(0));
+        reserved.nano_cpus = NanoCpus(0);
+        reserved.memory_bytes = ByteSize(0);
     }
     for network in &mut task.networks {
         network.aliases.clear();
@@ -75,7 +77,8 @@ fn task_spec(template: &TaskSpec, request: OneOffSpec) -> TaskSpec {
     // Other containers would resolve the host name to this one.
     container.hostname.clear();
     container.healthcheck = Some(HealthConfig { test: vec!["NONE".into()], ..HealthConfig::default() });
-    (container.tty, container.open_stdin) = (request.tty, true);
+    container.tty = request.tty;
+    container.open_stdin = true;
     if !request.args.is_empty() || !request.entrypoint.is_empty() {
         container.args = request.args;
     }
@@ -102,7 +105,8 @@ pub(crate) fn renew(
 ) -> Result<Outcome, ControlError> {
     let mut service = load(tables, id)?;
     let one_off = service.one_off.as_mut().ok_or_else(|| ControlError::not_found("one-off container", id))?;
-    (one_off.renewed_at, one_off.is_overdue) = (tx.at, false);
+    one_off.renewed_at = tx.at;
+    one_off.is_overdue = false;
     one_off.is_attached |= is_attached;
     tx.update(service);
     Ok(Outcome::Done)

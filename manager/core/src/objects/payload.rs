@@ -3,7 +3,7 @@
 use skep_model::secret::PayloadError;
 use skep_model::service::UpdateState;
 use skep_model::{
-    Config, ConfigId, ConfigSpec, Meta, ObjectKey, Owner, Release, Secret, SecretId, SecretSpec, Service, ServiceSpec,
+    Config, ConfigId, ConfigSpec, ObjectKey, Owner, Release, Secret, SecretId, SecretSpec, Service, ServiceSpec,
     TaskSpec,
 };
 use skep_tables::{Tables, Transaction};
@@ -71,7 +71,8 @@ pub(crate) fn remove_secret(
     check_unused(tables, "secret", &secret.spec.name, uses)?;
     let routes_use = |spec: &ServiceSpec| spec.route_secrets().any(|reference| reference.id == Some(id));
     if let Some(service) = tables.services.iter().find(|service| !service.removed && routes_use(&service.spec)) {
-        let (secret, service) = (&secret.spec.name, &service.spec.name);
+        let secret = &secret.spec.name;
+        let service = &service.spec.name;
         return Err(ControlError::invalid(format!(
             "secret '{secret}' is in use by a route of service {service}: change the route first"
         )));
@@ -79,7 +80,8 @@ pub(crate) fn remove_secret(
     let is_needed = |spec: &ServiceSpec| !force && (uses(&spec.task_template) || routes_use(spec));
     check_releases(tables, "secret", &secret.spec.name, is_needed)?;
     if let Some(volume) = tables.csi_volumes.iter().find(|volume| volume.secrets().any(|(_, secret)| secret == id)) {
-        let (secret, volume) = (&secret.spec.name, &volume.spec.name);
+        let secret = &secret.spec.name;
+        let volume = &volume.spec.name;
         return Err(ControlError::invalid(format!(
             "secret '{secret}' is in use by volume {volume}: remove the volume first"
         )));
@@ -217,7 +219,7 @@ mod tests {
             let mut tx = Transaction::new(now);
             tx.create(Service {
                 id: task.service_id,
-                meta: Meta::default(),
+                meta: skep_model::Meta::default(),
                 owner: Owner::Cluster,
                 spec: ServiceSpec::default(),
                 previous_spec: Some(ServiceSpec { task_template: old.clone(), ..ServiceSpec::default() }),

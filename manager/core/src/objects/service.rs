@@ -86,8 +86,10 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
     }
     let tasks = service.map(|service| tables.tasks_of_service(service.id).filter(|task| task.is_runnable()));
     let tasks: Vec<_> = tasks.into_iter().flatten().collect();
-    let (mut unclear, mut has_known_copy) = (None, false);
-    let (catalog, first) = (std::cell::LazyCell::new(|| Catalog::new(tables)), Slot::Replica(1));
+    let mut unclear = None;
+    let mut has_known_copy = false;
+    let catalog = std::cell::LazyCell::new(|| Catalog::new(tables));
+    let first = Slot::Replica(1);
     for volume in &mounts::names_in_spec(spec) {
         let users = tasks.iter().filter(|task| mounts::names(task).contains(volume));
         let mut nodes: Vec<_> = users.filter_map(|task| tables.nodes.get(task.node_id?)).collect();
@@ -112,7 +114,7 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
             first.filter(|_| refusals.all(|refusal| refusal.is_some()))
         };
         if let Some((node, constraint)) = refusal {
-            return Err(excluded_volume(tables, spec, (volume, node), constraint));
+            return Err(excluded_volume(tables, spec, volume, node, constraint));
         }
     }
     // In the other cases, the scheduler decides, and a task that has to wait shows the reason.
@@ -120,19 +122,15 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
 }
 
 /// Returns the error for a volume on a node that `constraint` excludes.
-fn excluded_volume(
-    tables: &Tables,
-    spec: &ServiceSpec,
-    (volume, node): (&str, &Node),
-    constraint: &str,
-) -> ControlError {
+fn excluded_volume(tables: &Tables, spec: &ServiceSpec, volume: &str, node: &Node, constraint: &str) -> ControlError {
     // `skep up` adds such a constraint for bind mounts, so the user's files do not have it.
     let pinned = constraint.strip_prefix("node.id==").and_then(|id| tables.nodes.get(id.parse().ok()?));
     let bind = spec.task_template.container.mounts.iter().find(|mount| mount.kind == MountKind::Bind);
     let host = node.display_name();
     let conflict = match pinned.zip(bind) {
         Some((pinned, bind)) => {
-            let (source, other) = (&bind.source, pinned.display_name());
+            let source = &bind.source;
+            let other = pinned.display_name();
             format!("but the bind mount {source} is on node {other}: deploy on {host}, make the bind mount read-only")
         }
         None => format!(

@@ -46,7 +46,8 @@ pub(super) fn assign_addresses(
     if let Some(ingress) = allocator::ingress(cluster.tables) {
         for (node, address) in new_proxies.into_iter().map_while(|node| Some((node, addresses.allocate(ingress)?))) {
             let id = AttachmentId::from_u128(u128::from_be_bytes(ids().to_bytes()));
-            let (meta, container) = (Meta::default(), ATTACHMENT_NAME.to_owned());
+            let meta = Meta::default();
+            let container = ATTACHMENT_NAME.to_owned();
             tx.create(NetworkAttachment { id, meta, node, container, network: ingress.id, address, names: Vec::new() });
         }
     }

@@ -63,7 +63,8 @@ fn statuses(cluster: &ClusterSnapshot<'_>, volume: &Arc<CsiVolume>, users: &BTre
         let driver =
             cluster.tables.nodes.get(node).and_then(|node| node.description.csi_driver(&volume.spec.driver.name));
         let csi_node_id = driver.map(|driver| driver.node_id.clone()).unwrap_or_default();
-        let (state, publish_context) = (PublishState::PendingPublish, BTreeMap::new());
+        let state = PublishState::PendingPublish;
+        let publish_context = BTreeMap::new();
         statuses.push(PublishStatus { node, csi_node_id, state, publish_context });
     }
     statuses

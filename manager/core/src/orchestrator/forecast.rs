@@ -29,7 +29,8 @@ pub(crate) fn forecast(
     mut now: Timestamp,
 ) -> BTreeMap<String, ServiceForecast> {
     let mut tables = before.clone();
-    let (mut planner, mut is_complete) = (Planner::default(), false);
+    let mut planner = Planner::default();
+    let mut is_complete = false;
     for _ in 0..ROUNDS_MAX {
         let planned = planner.plan(&tables, now, &mut TaskId::random);
         let is_idle = planned.transaction.is_empty();
@@ -75,7 +76,8 @@ fn report_states(tables: &Tables, services: &BTreeSet<ServiceId>, now: Timestamp
         };
         if state > task.status.state {
             let mut task = Task::clone(task);
-            (task.status.state, task.status.timestamp) = (state, now);
+            task.status.state = state;
+            task.status.timestamp = now;
             if matches!(state, TaskState::Running | TaskState::Complete) {
                 task.running_since.get_or_insert(now);
             }

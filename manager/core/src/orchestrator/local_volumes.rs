@@ -63,7 +63,8 @@ pub(super) struct VolumeAffinity {
 impl VolumeAffinity {
     /// Returns the nodes that a new task of `service` requires, prefers or should avoid.
     pub(super) fn new(catalog: &Catalog<'_>, service: &ServiceSpec, task: &Task) -> Self {
-        let (mut affinity, mut unused) = (Self::default(), Vec::new());
+        let mut affinity = Self::default();
+        let mut unused = Vec::new();
         for (name, mount) in named_mounts(task) {
             match choice::choose(catalog, &name, service, &VolumeUser::of(task)) {
                 CopyChoice::OneOf(nodes) => affinity.required_volumes.push((name, nodes)),

@@ -63,7 +63,8 @@ pub(super) fn place(
     let mut tasks: Vec<&Task> = waiting().collect();
     tasks.sort_by_cached_key(|task| priority(task));
     // Cache the result per service, because checking dependencies reads all of the service's tasks.
-    let (mut unmet_dependencies, mut specs) = (BTreeMap::new(), BTreeMap::new());
+    let mut unmet_dependencies = BTreeMap::new();
+    let mut specs = BTreeMap::new();
     let colocation = Colocation::new(cluster);
     for task in tasks {
         let service = cluster.tables.services.get(task.service_id);
@@ -252,7 +253,8 @@ fn assign_resources(cluster: &ClusterSnapshot<'_>, changes: &mut [TaskChange]) {
     for change in changes {
         let node = change.task.node_id.filter(|_| waits(&change.task)).and_then(|node| cluster.tables.nodes.get(node));
         let Some(node) = node else { continue };
-        let (has, reserved) = (&node.description.resources.generic, change.task.spec.resources.reserved().generic);
+        let has = &node.description.resources.generic;
+        let reserved = change.task.spec.resources.reserved().generic;
         let taken = taken.entry(node.id).or_default();
         let assigned = generic_resource::assign(has, taken.iter(), &reserved);
         taken.extend(assigned.iter().cloned());
@@ -317,7 +319,8 @@ fn prepare_view(
     }
     let mut failures: BTreeMap<(NodeId, ServiceId), usize> = BTreeMap::new();
     for change in changes {
-        let (task, status) = (&change.task, &change.task.status);
+        let task = &change.task;
+        let status = &change.task.status;
         let Some(node) = task.node_id else { continue };
         if uses_node_resources(change) {
             let held = task.volumes.iter().filter(|attached| may_still_use(cluster, node, attached));

@@ -52,10 +52,14 @@ impl Planner {
             }
             self.scope.set_timer(Timer::Volumes, wakeup.time());
         }
-        let (cluster, mut transaction) = (ClusterSnapshot::new(tables, now), Transaction::new(now));
-        let (mut room, mut planned, mut changes) = (Room::new(&cluster), Vec::new(), Vec::new());
+        let cluster = ClusterSnapshot::new(tables, now);
+        let mut transaction = Transaction::new(now);
+        let mut room = Room::new(&cluster);
+        let mut planned = Vec::new();
+        let mut changes = Vec::new();
         for service in self.scope.services.iter().filter_map(|&id| tables.services.get(id)) {
-            let (mut plan, mut wakeup) = (ServicePlan::new(&cluster, service), NextWakeup::default());
+            let mut plan = ServicePlan::new(&cluster, service);
+            let mut wakeup = NextWakeup::default();
             reconcile::reconcile_service(&mut plan, &cluster, &mut room, ids, &mut wakeup);
             // Planning changes a service's spec only to roll back a failed update. Write that rollback
             // in a transaction of its own.
@@ -63,8 +67,8 @@ impl Planner {
                 return rollback_plan(&cluster, service, plan.service);
             }
             let is_written = write_service(&mut transaction, service, &plan);
-            let (tasks, is_unsettled) =
-                (changes.len()..changes.len() + plan.changes.len(), room.take_usage() || is_written);
+            let tasks = changes.len()..changes.len() + plan.changes.len();
+            let is_unsettled = room.take_usage() || is_written;
             planned.push(PlannedService { service: plan.service, tasks, wakeup, is_unsettled });
             changes.extend(plan.changes);
         }
@@ -126,7 +130,8 @@ impl Planner {
             self.scope.add_change(tables, &change, now);
         }
         self.scope.complete(tables, now);
-        (self.tables, self.now) = (tables.clone(), now);
+        self.tables = tables.clone();
+        self.now = now;
     }
 
     /// Gives addresses, nodes and volumes to the tasks, and addresses to the proxies.
@@ -137,17 +142,21 @@ impl Planner {
         ids: TaskIdGenerator<'_>,
         tx: &mut Transaction,
     ) {
-        let (events, start) = (std::mem::take(&mut self.scope.events), tx.actions.len());
+        let events = std::mem::take(&mut self.scope.events);
+        let start = tx.actions.len();
         let mut new_proxies = Vec::new();
         if events.contains(&Event::Proxies) {
             addressing::delete_orphaned_attachments(cluster, tx);
             new_proxies = addressing::plan_proxies(cluster, tx);
         }
         // An event stays until the store has accepted its consequences.
-        self.scope.events.extend((tx.actions.len() > start || !new_proxies.is_empty()).then_some(Event::Proxies));
+        if tx.actions.len() > start || !new_proxies.is_empty() {
+            self.scope.events.insert(Event::Proxies);
+        }
         addressing::assign_addresses(cluster, changes, new_proxies, ids, tx);
 
-        let (has_volumes, start) = (events.contains(&Event::Volumes), tx.actions.len());
+        let has_volumes = events.contains(&Event::Volumes);
+        let start = tx.actions.len();
         let mut catalog = if has_volumes { Catalog::new(cluster.tables) } else { Catalog::empty(cluster.tables) };
         let mut wakeup = NextWakeup::default();
         placement::place(cluster, &mut self.usage.view, &mut catalog, changes, &mut wakeup);
@@ -156,13 +165,16 @@ impl Planner {
             csi_volumes::update_publish_status(cluster, changes, tx);
             self.scope.set_timer(Timer::VolumeOutage, wakeup.time());
         }
-        self.scope.events.extend((tx.actions.len() > start).then_some(Event::Volumes));
+        if tx.actions.len() > start {
+            self.scope.events.insert(Event::Volumes);
+        }
     }
 
     /// `has_taken` says that the plan has given tasks something for which others may wait. That becomes free
     /// again without an event if the store rejects the plan.
     fn remember(&mut self, tables: &Tables, planned: PlannedService, all: &[TaskChange], has_taken: bool) {
-        let (id, changes) = (planned.service.id, &all[planned.tasks]);
+        let id = planned.service.id;
+        let changes = &all[planned.tasks];
         self.usage.adopt_placed(id, changes);
         self.scope.set_timer(Timer::Service(id), planned.wakeup.time());
         let events = awaited_events(tables, &planned.service, changes);

@@ -105,7 +105,8 @@ fn has_replicas(service: &Service) -> bool {
 
 /// Returns why the tasks of a service cannot move now, or `None` if they can.
 fn reason_to_stay(tables: &Tables, service: &Service) -> Option<&'static str> {
-    let (template, update) = (&service.spec.task_template, service.update_status.as_ref());
+    let template = &service.spec.task_template;
+    let update = service.update_status.as_ref();
     let mut live = tables.tasks_of_service(service.id).filter(|task| task.is_runnable());
     if template.container.mounts.iter().any(|mount| !matches!(mount.kind, MountKind::Tmpfs | MountKind::Image)) {
         Some("with volumes or bind mounts")
@@ -180,7 +181,10 @@ fn choose(tables: &Tables, is_automatic: bool) -> Vec<Move> {
         let live = tables.tasks_of_service(service.id).filter(|task| task.is_runnable());
         let mut by_node: BTreeMap<NodeId, Vec<&Arc<Task>>> = BTreeMap::new();
         for (node, task) in live.filter_map(|task| Some((tables.nodes.get(task.node_id?)?, task))) {
-            by_node.entry(node.id).or_default().extend(node.accepts_tasks().then_some(task));
+            let tasks = by_node.entry(node.id).or_default();
+            if node.accepts_tasks() {
+                tasks.push(task);
+            }
         }
         // First spread each service: take tasks from the node that has most of them.
         let mut fullest: BinaryHeap<_> =

@@ -63,7 +63,8 @@ pub(super) fn reconcile(
 
 /// Adds a run if one is due and may start, and computes the time of the next one.
 fn start_due_run(plan: &mut ServicePlan, schedule: &Schedule, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
-    let (service, now) = (plan.service.clone(), cluster.now);
+    let service = plan.service.clone();
+    let now = cluster.now;
     let status = &service.schedule_status;
     if service.stopped {
         if status.next_run.is_some() {
@@ -90,7 +91,8 @@ fn start_due_run(plan: &mut ServicePlan, schedule: &Schedule, cluster: &ClusterS
     // Writing the service changes `updated_at`, so without a next run this would never end.
     if next_run.is_some() || status.next_run.is_some() {
         let status = &mut Arc::make_mut(&mut plan.service).schedule_status;
-        (status.done_until, status.next_run) = (done_until, next_run);
+        status.done_until = done_until;
+        status.next_run = next_run;
     }
 }
 
@@ -106,7 +108,8 @@ fn advance_run(
     if plan.service.stopped {
         plan.stop_all_tasks();
         reaper::reap(plan, cluster);
-        (run.state, run.ended_at) = (RunState::Stopped, Some(cluster.now));
+        run.state = RunState::Stopped;
+        run.ended_at = Some(cluster.now);
         return;
     }
     let first_start = plan.changes.iter().filter_map(|change| change.task.running_since).min();
@@ -117,7 +120,8 @@ fn advance_run(
             plan.stop_all_tasks();
             reaper::reap(plan, cluster);
             run.timed_out = true;
-            (run.state, run.ended_at) = (RunState::Failed, Some(cluster.now));
+            run.state = RunState::Failed;
+            run.ended_at = Some(cluster.now);
             return;
         }
         wakeup.request(deadline);

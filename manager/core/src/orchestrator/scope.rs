@@ -78,7 +78,9 @@ impl Scope {
         for event in &events {
             self.waiting.entry(event.clone()).or_default().insert(service);
         }
-        self.awaited.extend((!events.is_empty()).then_some((service, events)));
+        if !events.is_empty() {
+            self.awaited.insert(service, events);
+        }
     }
 
     /// Adds what one changed object affects. `tables` is the state after the change.
@@ -86,15 +88,21 @@ impl Scope {
         match (&change.before, &change.after) {
             (Some(Object::Node(before)), Some(Object::Node(after))) if !affects_tasks(before, after) => {
                 let is_relevant = before.description.copies != after.description.copies || after.evacuation.is_some();
-                self.events.extend((is_relevant || before.raft != after.raft).then_some(Event::Volumes));
+                if is_relevant || before.raft != after.raft {
+                    self.events.insert(Event::Volumes);
+                }
             }
             (Some(Object::Cluster(_)), Some(Object::Cluster(_))) => drop(self.events.insert(Event::Volumes)),
             (Some(Object::Network(before)), Some(Object::Network(after))) if before.spec == after.spec => {}
             (Some(Object::Task(before)), after) => {
                 let has_ended = !matches!(after, Some(Object::Task(task)) if !task.status.state.is_terminal());
                 if has_ended && !before.status.state.is_terminal() {
-                    self.events.extend(competes(before).then_some(Event::Resources));
-                    self.events.extend((!before.networks.is_empty()).then_some(Event::Addresses));
+                    if competes(before) {
+                        self.events.insert(Event::Resources);
+                    }
+                    if !before.networks.is_empty() {
+                        self.events.insert(Event::Addresses);
+                    }
                 }
                 self.add_task(before);
             }
@@ -112,8 +120,12 @@ impl Scope {
                 self.services.extend(
                     spec.task_template.providers().filter_map(|it| tables.services.by_name(it)).map(|it| it.id),
                 );
-                self.events.extend((!is_new && !service.endpoint.virtual_ips.is_empty()).then_some(Event::Addresses));
-                self.events.extend((!spec.routes.is_empty()).then_some(Event::Proxies));
+                if !is_new && !service.endpoint.virtual_ips.is_empty() {
+                    self.events.insert(Event::Addresses);
+                }
+                if !spec.routes.is_empty() {
+                    self.events.insert(Event::Proxies);
+                }
                 // Copies record the names of their users.
                 if service.removed || uses_volumes(tables, service) {
                     self.events.insert(Event::Volumes);
@@ -149,7 +161,9 @@ impl Scope {
     fn add_task(&mut self, task: &Task) {
         self.services.insert(task.service_id);
         self.events.insert(Event::Service(task.service_name.to_lowercase()));
-        self.events.extend(has_volumes(&task.spec).then_some(Event::Volumes));
+        if has_volumes(&task.spec) {
+            self.events.insert(Event::Volumes);
+        }
     }
 
     fn add_node(&mut self, tables: &Tables, id: NodeId, now: Timestamp) {

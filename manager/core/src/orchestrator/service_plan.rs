@@ -255,7 +255,8 @@ impl ServicePlan {
     /// Returns the slots of a global service: one for each suitable node. A paused or lost node
     /// keeps its task, but gets no new one.
     fn eligible_node_slots<'a>(&self, cluster: &'a ClusterSnapshot<'_>) -> impl Iterator<Item = Slot> + use<'a> {
-        let (constraints, live) = (self.constraints(), self.live_slots());
+        let constraints = self.constraints();
+        let live = self.live_slots();
         let fits = move |node: &Node| {
             let takes_tasks = !cluster.must_evict_tasks(node.id) && !cluster.is_paused(Slot::Node(node.id));
             (takes_tasks || live.contains(&Slot::Node(node.id)))

@@ -166,7 +166,8 @@ fn measure_progress(
     // A revived slot makes up for a displaced one, because the number of running tasks stays the
     // same. So only the difference, `displaced` minus `revived`, counts as being updated and uses
     // up the update's parallelism.
-    let (mut revived, mut displaced) = (0, 0_usize);
+    let mut revived = 0;
+    let mut displaced = 0_usize;
     let was_stopped_by_update = |tasks: &[&Task]| {
         tasks.iter().any(|task| {
             let is_lost = task.node_id.is_none_or(|node| cluster.is_lost(node));

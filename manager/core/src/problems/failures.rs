@@ -68,7 +68,8 @@ pub(super) fn explain(tables: &Tables, service: &Service, task: &Task, tasks: &[
         reason.evidence.push(format!("{} on node {node_name}: {}", task.slot_name(), task.status.error));
     }
     if let [first, .., last] = &failed_with(&task.spec, tasks)[..] {
-        let (count, time) = (failed_with(&task.spec, tasks).len(), last.status.timestamp.since(first.status.timestamp));
+        let count = failed_with(&task.spec, tasks).len();
+        let time = last.status.timestamp.since(first.status.timestamp);
         reason.evidence.push(format!("its last {count} failures were within {}", describe_duration(time)));
     }
     let has_log = task.status.state != TaskState::Rejected;
@@ -103,7 +104,8 @@ pub fn interruption_note(tables: &Tables, service: &Service, now: Timestamp) -> 
     let (task, interruption) = interrupted.max_by_key(|(task, _)| task.status.timestamp)?;
     let age = Some(now.since(task.status.timestamp)).filter(|age| *age < INTERRUPTION_REPORT_TIME)?;
     let node = tables.nodes.get(task.node_id?)?.display_name();
-    let (slot, age) = (task.slot_name(), describe_duration(age));
+    let slot = task.slot_name();
+    let age = describe_duration(age);
     Some(format!("{slot} on node {node} was found interrupted {age} ago: {}", interruption.describe()))
 }
 
@@ -124,7 +126,8 @@ fn image_remedy(image: &str) -> String {
 }
 
 fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Problem {
-    let (status, name) = (&task.status, &service.spec.name);
+    let status = &task.status;
+    let name = &service.spec.name;
     let limit = task.spec.resources.limits.as_ref().map(|limits| limits.memory_bytes).filter(|it| !it.is_zero());
     let code = status.container_status.as_ref().map_or(0, |container| container.exit_code);
     // A rollback removes a new service, with its log.

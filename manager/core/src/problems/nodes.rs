@@ -24,7 +24,8 @@ const MANAGERS_FOR_FAILOVER: usize = 3;
 pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
     let mut nodes: Vec<_> = tables.nodes.iter().collect();
     nodes.sort_by_key(|node| &node.description.hostname);
-    let (proxies, mut problems) = (routes::proxy_problems(tables), Vec::new());
+    let proxies = routes::proxy_problems(tables);
+    let mut problems = Vec::new();
     let is_alone = nodes.iter().filter(|node| node.status.state == NodeState::Ready).count() == 1;
     let catalog = LazyCell::new(|| Catalog::new(tables));
     for node in nodes {
@@ -53,17 +54,21 @@ fn of_node(node: &Node, kind: ProblemKind, cause: String) -> Problem {
 
 /// Returns the problem for a node that is down. `is_alone` is true if only one node of the cluster is ready.
 fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -> Problem {
-    let (name, message) = (node.display_name(), &node.status.message);
+    let name = node.display_name();
+    let message = &node.status.message;
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
     let mut problem =
         of_node(node, ProblemKind::Down, format!("node {name} is {}{message}", node.status.state.as_str()));
-    problem.evidence.extend(node.has_connected().then(|| format!("its last address was {}", node.status.addr)));
+    if node.has_connected() {
+        problem.evidence.push(format!("its last address was {}", node.status.addr));
+    }
     let moved = if is_alone {
         " If this manager has a new address, run 'skep swarm reconnect' with the nodes' addresses."
     } else {
         ""
     };
-    let (argument, consequences) = (command_argument(tables, node), choice::removal_consequences(catalog, node));
+    let argument = command_argument(tables, node);
+    let consequences = choice::removal_consequences(catalog, node);
     let removal = match consequences.is_empty() {
         true => format!("'skep node rm {argument}'"),
         false => format!("'skep node rm --force {argument}': {}", shortened(consequences.into_iter()).join("; ")),
@@ -74,7 +79,8 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
 }
 
 fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec<Problem> {
-    let (name, description) = (node.display_name(), &node.description);
+    let name = node.display_name();
+    let description = &node.description;
     let mut problems = Vec::from_iter(full_disk(node));
     if node.raft.as_ref().is_some_and(|member| !reachable.contains(&member.raft_id)) {
         let problem = of_node(node, ProblemKind::Manager, format!("the managers cannot reach {name}"));
@@ -109,7 +115,8 @@ pub(super) fn is_full(disk: DiskUsage) -> bool {
 }
 
 pub(super) fn full_disk(node: &Node) -> Option<Problem> {
-    let (name, disk) = (node.display_name(), node.description.disk);
+    let name = node.display_name();
+    let disk = node.description.disk;
     if disk.percent() < DISK_WARNING || disk.free >= FREE_ENOUGH {
         return None;
     }
@@ -132,7 +139,8 @@ fn port_conflict(
         ports.iter().any(|it| (it.protocol, it.published_port) == (*protocol, *port))
     };
     let service = tables.services.find(Key::Ports).find(|service| publishes(&service.endpoint.ports))?;
-    let (name, host) = (&service.spec.name, node.display_name());
+    let name = &service.spec.name;
+    let host = node.display_name();
     let cause = format!(
         "the program {program} on node {host} listens on port {port}/{}, which service {name} publishes",
         protocol.as_str()
@@ -153,7 +161,9 @@ fn overlapping_networks(tables: &Tables) -> Vec<Problem> {
     }
     let problem = |network: &Network| {
         let (route, node) = routes.iter().find(|(route, _)| route.overlaps(network.subnet))?;
-        let (name, subnet, node) = (&network.spec.name, network.subnet, node.display_name());
+        let name = &network.spec.name;
+        let subnet = network.subnet;
+        let node = node.display_name();
         let cause = format!("subnet {subnet} of network {name} overlaps with the route to {route} on node {node}");
         let remedy = match network.spec.ingress {
             true => format!(

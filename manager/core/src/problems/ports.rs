@@ -26,7 +26,8 @@ pub(super) fn wrong_port(service: &Service, tasks: &[&Task], now: Timestamp) -> 
     let has_current_targets =
         |task: &&&Task| task.targets.iter().all(|(frontend, own)| targets.get(frontend) == Some(own));
     running.filter(has_ports).filter(has_current_targets).find_map(|task| {
-        let (open, loopback) = (&task.status.listening_ports, &task.status.loopback_ports);
+        let open = &task.status.listening_ports;
+        let loopback = &task.status.loopback_ports;
         let is_open = |port: &u16| open.contains(port);
         let local = published.iter().chain(&routed).find(|port| loopback.contains(port));
         // Some published ports never open, such as 443 of a web server without a certificate.

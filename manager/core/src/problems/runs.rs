@@ -12,10 +12,12 @@ const DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Explains why a job has not started a run that is due.
 pub(super) fn overdue(service: &Service, now: Timestamp) -> Option<Problem> {
-    let (name, status) = (&service.spec.name, &service.schedule_status);
+    let name = &service.spec.name;
+    let status = &service.schedule_status;
     let delay = now.since(status.next_run?);
     let blocking = status.runs.iter().find(|run| run.state == RunState::Active).filter(|_| delay > DELAY_MAX)?;
-    let (number, age) = (blocking.number, describe_duration(now.since(blocking.started_at)));
+    let number = blocking.number;
+    let age = describe_duration(now.since(blocking.started_at));
     let remedy = format!(
         "Read its output with 'skep service history {name} --logs {number}'. To end it, run 'skep stop {name}' and \
          then 'skep start {name}'. A timeout in x-schedule ends such runs automatically."
@@ -27,7 +29,8 @@ pub(super) fn overdue(service: &Service, now: Timestamp) -> Option<Problem> {
 /// Explains the failure of the last run that has ended, if it has reached its time-out.
 pub(super) fn timed_out(service: &Service) -> Option<Problem> {
     let ended = service.schedule_status.runs.iter().max_by_key(|run| run.ended_at);
-    let (name, number) = (&service.spec.name, ended.filter(|run| run.timed_out)?.number);
+    let name = &service.spec.name;
+    let number = ended.filter(|run| run.timed_out)?.number;
     let remedy = format!(
         "Read its output with 'skep service history {name} --logs {number}', or raise the timeout in x-schedule."
     );

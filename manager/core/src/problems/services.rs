@@ -91,7 +91,8 @@ pub fn of_service(tables: &Tables, service: &Service, now: Timestamp) -> Vec<Pro
 }
 
 pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now: Timestamp) -> Vec<Problem> {
-    let (name, mut problems) = (&service.spec.name, Vec::new());
+    let name = &service.spec.name;
+    let mut problems = Vec::new();
     if service.stopped {
         return problems;
     }
@@ -184,11 +185,14 @@ fn missing_reason(tables: &Tables, refusals: &Refusals, service: &Service, depth
     for &task in all.iter().filter(|task| task.desired_state < TaskState::Remove) {
         slots.entry(task.slot).or_default().push(task);
     }
-    let (mut latest, mut starting, mut finished) = (None::<(&Task, Option<&Arc<Node>>)>, None, 0);
+    let mut latest = None::<(&Task, Option<&Arc<Node>>)>;
+    let mut starting = None;
+    let mut finished = 0;
     for tasks in slots.values_mut() {
         tasks.sort_by_key(|task| std::cmp::Reverse((task.meta.created_at, task.status.timestamp)));
         let mut nodes = tasks.iter().take(2).filter_map(|task| node_of(tables, task));
-        let (newest, lost) = (tasks[0], nodes.next().filter(|node| node.status.state != NodeState::Ready));
+        let newest = tasks[0];
+        let lost = nodes.next().filter(|node| node.status.state != NodeState::Ready);
         // The newest task may be replacing a failed one, whose error only applies to the same spec.
         let mut recent = tasks.iter().take(2).filter(|task| task.spec == newest.spec);
         let telling = match newest.status.state {

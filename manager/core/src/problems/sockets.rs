@@ -24,7 +24,8 @@ pub fn socket_warning(tables: &Tables, owner: Owner, spec: &ServiceSpec) -> Opti
     if tables.nodes.len() < 2 || !spec.task_template.container.mounts.iter().any(is_socket) {
         return None;
     }
-    let (own, others) = (allowed_nodes(tables, spec), neighbours(tables, owner, spec));
+    let own = allowed_nodes(tables, spec);
+    let others = neighbours(tables, owner, spec);
     if own.len() == 1 && !others.is_empty() && others.iter().all(|other| allowed_nodes(tables, other) == own) {
         return None;
     }

@@ -97,7 +97,8 @@ async fn register(settings: &AcmeSettings) -> Result<Reply, AcmeError> {
         let decoded = BASE64_URL_SAFE_NO_PAD.decode(String::from_utf8_lossy(key).trim().trim_end_matches('='));
         ExternalAccountKey::new(settings.eab_key_id.clone(), decoded.as_deref().unwrap_or(key))
     });
-    let (contact, directory) = (contact(settings), settings.directory_url().to_owned());
+    let contact = contact(settings);
+    let directory = settings.directory_url().to_owned();
     let contact = contact.as_deref();
     let new = NewAccount { contact: contact.as_slice(), terms_of_service_agreed: true, only_return_existing: false };
     let builder = Account::builder_with_http(Box::new(Transport::new(&settings.ca_pem).await?));

@@ -65,7 +65,8 @@ async fn ask(client: &reqwest::Client, host: &str, address: IpAddr, cluster: Clu
         Ok(response) => response,
         Err(error) => return if has_no_route(&error) { Answer::NoRoute } else { Answer::Silent },
     };
-    let (expected, mut body) = (cluster.to_string(), Vec::new());
+    let expected = cluster.to_string();
+    let mut body = Vec::new();
     while body.len() <= expected.len()
         && let Ok(Some(chunk)) = response.chunk().await
     {

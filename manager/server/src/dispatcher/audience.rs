@@ -15,8 +15,10 @@ use crate::dispatcher::announcement::{Announcement, is_mesh_in_use, members};
 impl Announcement {
     /// Returns the announcement of a later state, and the nodes for which it changes something.
     pub(super) fn next(&self, tables: Arc<Tables>) -> (Self, Audience) {
-        let (next, mut audience) = (Self::new(tables), Audience::default());
-        let (before, tables) = (&*self.tables, &*next.tables);
+        let next = Self::new(tables);
+        let mut audience = Audience::default();
+        let before = &*self.tables;
+        let tables = &*next.tables;
         audience.are_settings_new = (self.heartbeat_period, &self.managers) != (next.heartbeat_period, &next.managers);
         match (&self.common_peers, &next.common_peers) {
             (Some(old), Some(new)) => audience.for_all.keys.extend((old ^ new).into_iter().map(NetworkObjectKey::Peer)),
@@ -153,11 +155,14 @@ impl Audience {
         for network in named.chain(ingress.map(|network| network.id)) {
             self.for_networks.entry(network).or_default().insert(NetworkObjectKey::Service(service.id));
         }
-        self.for_proxies.extend((!service.spec.routes.is_empty()).then_some(NetworkObjectKey::Routes(service.id)));
+        if !service.spec.routes.is_empty() {
+            self.for_proxies.insert(NetworkObjectKey::Routes(service.id));
+        }
     }
 
     fn add_node(&mut self, earlier: &Tables, next: &Announcement, id: NodeId) {
-        let (tables, key) = (&*next.tables, NetworkObjectKey::Peer(id));
+        let tables = &*next.tables;
+        let key = NetworkObjectKey::Peer(id);
         let [before, after] =
             [earlier, tables].map(|tables| tables.nodes.get(id).map(|node| (peer(tables, node), for_tasks(node))));
         self.assigned.insert(id);
@@ -181,7 +186,9 @@ impl Audience {
         }
         networks.into_iter().for_each(|network| _ = self.for_networks.entry(network).or_default().insert(key));
         self.for_ingress_members.insert(key);
-        self.for_all.keys.extend(next.common_peers.as_ref().is_none_or(|all| all.contains(&id)).then_some(key));
+        if next.common_peers.as_ref().is_none_or(|all| all.contains(&id)) {
+            self.for_all.keys.insert(key);
+        }
     }
 
     /// Replaces the networks and the proxies by their nodes.

@@ -138,8 +138,8 @@ impl Inboxes {
 
     /// Adds the new session of a node, which needs everything. Returns the signal for its changes.
     pub(super) fn add_session(&self, node: NodeId, session: u64) -> Arc<Notify> {
-        let (wakeup, pending) =
-            (Arc::new(Notify::new()), Pending { assignments: true, objects: NetworkObjectChanges::everything() });
+        let wakeup = Arc::new(Notify::new());
+        let pending = Pending { assignments: true, objects: NetworkObjectChanges::everything() };
         self.update(|state| {
             state.set_lag(node, None);
             state.inboxes.insert(node, Inbox { session, pending, wakeup: wakeup.clone(), lag: None });

@@ -134,7 +134,9 @@ impl SentObjects {
         node: NodeId,
         changes: NetworkObjectChanges,
     ) -> Vec<grpc::NetworkObjects> {
-        let (tables, interests, mut keys) = (&*announced.tables, Interests::of(announced, node), changes.keys);
+        let tables = &*announced.tables;
+        let interests = Interests::of(announced, node);
+        let mut keys = changes.keys;
         // The first message replaces everything that the node holds. It is sent even if it is
         // empty, as the node may have old objects from a session with another manager.
         let complete = !std::mem::replace(&mut self.is_initialized, true);
@@ -142,7 +144,8 @@ impl SentObjects {
             keys = interests.keys(announced, node);
             keys.extend(self.objects.keys());
         }
-        (self.interests, self.revision) = (interests, tables.index);
+        self.interests = interests;
+        self.revision = tables.index;
         let mut parts = MessageBuilder::new(complete, self.revision);
         // The peers come last, because the other objects decide which of them the node needs.
         let mut peers = BTreeSet::new();
@@ -246,7 +249,8 @@ impl MessageBuilder {
     fn push(&mut self, object: &NetworkObject) {
         let bytes = encoding::encode(object);
         if self.len > 0 && self.len + bytes.len() > PART_LEN {
-            let (complete, revision) = (self.open.complete, self.open.revision);
+            let complete = self.open.complete;
+            let revision = self.open.revision;
             let next = grpc::NetworkObjects { complete, revision, ..grpc::NetworkObjects::default() };
             self.done.push(std::mem::replace(&mut self.open, next));
             self.len = 0;
@@ -416,7 +420,8 @@ fn own_targets(tables: &Tables, task: &Task) -> Targets {
     let Some(service) = tables.services.get(task.service_id).filter(|_| !task.targets.is_empty()) else {
         return Targets::new();
     };
-    let (current, mut own) = (service.spec.targets(), task.targets.clone());
+    let current = service.spec.targets();
+    let mut own = task.targets.clone();
     own.retain(|frontend, target| current.get(frontend).is_some_and(|current| current != target));
     own
 }

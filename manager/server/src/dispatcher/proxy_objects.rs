@@ -22,7 +22,8 @@ pub(super) fn keys(tables: &Tables) -> impl Iterator<Item = NetworkObjectKey> {
 pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObject> {
     match key {
         NetworkObjectKey::ProxySettings => {
-            let (cluster, trusted_proxies) = (tables.cluster()?.id, routes::settings(tables).trusted_proxies);
+            let cluster = tables.cluster()?.id;
+            let trusted_proxies = routes::settings(tables).trusted_proxies;
             let keys = tables.route_settings.iter().flat_map(|stored| &stored.ticket_keys);
             let ticket_keys = keys.map(|key| key.secret.clone()).collect();
             Some(NetworkObject::ProxySettings(ProxySettings {

@@ -123,7 +123,9 @@ fn restrict_ports(status: &TaskStatus, task: &Task) -> TaskStatus {
 type LatestStatuses = BTreeMap<(TaskId, NodeId), TaskStatus>;
 
 async fn write_all(store: &Store, mut reports: mpsc::Receiver<QueuedReport>) {
-    let (mut newest, mut permits, mut is_logged) = (LatestStatuses::new(), Vec::new(), false);
+    let mut newest = LatestStatuses::new();
+    let mut permits = Vec::new();
+    let mut is_logged = false;
     loop {
         if newest.is_empty() {
             // The reports count towards the queue's size until all of them are written.
@@ -177,7 +179,8 @@ fn merge(newest: &mut LatestStatuses, Report { node, statuses }: Report) {
 /// task's own node.
 fn transaction(tables: &Tables, newest: &LatestStatuses) -> (Transaction, Option<(TaskId, NodeId)>) {
     let now = Timestamp::from_system(SystemTime::now());
-    let (mut transaction, mut len) = (Transaction::new(now), 0);
+    let mut transaction = Transaction::new(now);
+    let mut len = 0;
     for (&(id, node), status) in newest {
         if len > ENTRY_LEN_MAX {
             return (transaction, Some((id, node)));

@@ -60,7 +60,8 @@ impl AnonymousPeers {
             let most = connections.open.iter().max_by_key(|(_, own)| own.len()).map(|(addr, _)| *addr);
             connections.replace_oldest(most.unwrap_or(addr));
         }
-        let (number, replaced) = (connections.next, CancellationToken::new());
+        let number = connections.next;
+        let replaced = CancellationToken::new();
         connections.next += 1;
         connections.open.entry(addr).or_default().insert(number, replaced.clone());
         AnonymousPeer { peers: self.clone(), addr, number, replaced }
@@ -150,7 +151,8 @@ pub(super) struct ConnectionQuota {
 
 impl ConnectionQuota {
     pub(super) fn new(peer: AnonymousPeer) -> Self {
-        let (end, replaced) = (tokio::time::sleep(LIFETIME_MAX), peer.replaced.clone().cancelled_owned());
+        let end = tokio::time::sleep(LIFETIME_MAX);
+        let replaced = peer.replaced.clone().cancelled_owned();
         Self { bytes: RECEIVED_BYTES_MAX, end: Box::pin(end), replaced: Box::pin(replaced), _peer: peer }
     }
 

@@ -115,7 +115,8 @@ impl ServiceSpec {
         if mounts.is_empty() || policy.volume.contains(".Node") {
             return Err("backups and standby copies need a named local volume that the service mounts");
         }
-        let (backup, standby) = (policy.backup.as_ref(), policy.standby.as_ref());
+        let backup = policy.backup.as_ref();
+        let standby = policy.standby.as_ref();
         let mut pauses = backup.and_then(|it| it.max_pause).into_iter().chain(standby.and_then(|it| it.max_pause));
         if pauses.any(|pause| pause.0 <= 0 || pause > PAUSE_MAX_LIMIT) {
             return Err("max-pause must be more than 0 and at most 1 hour");

@@ -21,7 +21,8 @@ const STATUS_CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 /// Registers the end of each certificate that a route uses.
 pub(super) fn register_certificates(manager: &Manager, registry: &mut Registry) {
-    let (tables, now) = (manager.stale_view(), Timestamp::from_system(SystemTime::now()));
+    let tables = manager.stale_view();
+    let now = Timestamp::from_system(SystemTime::now());
     let ends = Family::<[(&str, String); 1], Gauge>::default();
     for route in routes::served(&tables) {
         if let Some(end) = certificates::status(&tables, route, now).not_after {
@@ -54,13 +55,15 @@ impl Collector for RequestCounters {
                 requests.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(count, None)?;
             }
         }
-        let (name, help) = ("skep_route_request_duration_seconds", "Time until the headers of the response.");
+        let name = "skep_route_request_duration_seconds";
+        let help = "Time until the headers of the response.";
         let mut durations = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         let bounds = LATENCY_BOUNDS_MILLIS.map(|millis| Duration::from_millis(millis).as_secs_f64());
         for RouteMetrics { route, service, latency_buckets, latency_sum, .. } in &self.0 {
             let buckets: Vec<_> = bounds.into_iter().chain([f64::INFINITY]).zip(*latency_buckets).collect();
             let labels = [("route", route.as_str()), ("service", service.as_str())];
-            let (sum, count) = (latency_sum.as_secs_f64(), latency_buckets.iter().sum());
+            let sum = latency_sum.as_secs_f64();
+            let count = latency_buckets.iter().sum();
             durations.encode_family(&labels)?.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
         }
         Ok(())

@@ -27,7 +27,8 @@ struct NodeRow {
 
 impl NodeRow {
     fn new(snapshot: &Snapshot, node: &Node) -> Self {
-        let (tables, description) = (&snapshot.tables, &node.description);
+        let tables = &snapshot.tables;
+        let description = &node.description;
         let tasks = || tables.tasks_of_node(node.id).filter(|task| task.is_runnable());
         let dots = tasks()
             .take_while(|_| tables.tasks.len() <= DOTS_MAX)
@@ -61,8 +62,8 @@ impl NodeRow {
     reason = "percentages are rounded"
 )]
 fn meters(snapshot: &Snapshot, node: &Node, disk: ByteSize) -> [Meter; 3] {
-    let (resources, load) =
-        (&node.description.resources, snapshot.loads.get(&node.id).filter(|_| node.status.state == NodeState::Ready));
+    let resources = &node.description.resources;
+    let load = snapshot.loads.get(&node.id).filter(|_| node.status.state == NodeState::Ready);
     let cpus = resources.nano_cpus.0 as f32 / 1e9;
     let share = |index: usize, total: f32| load.map(|values| (100.0 * values[index] / total).round().min(100.0) as u8);
     [

@@ -139,7 +139,8 @@ pub(super) struct ServiceRow {
 
 impl ServiceRow {
     pub(super) fn new(snapshot: &Snapshot, service: &Service) -> Self {
-        let (tables, spec) = (&snapshot.tables, &service.spec);
+        let tables = &snapshot.tables;
+        let spec = &service.spec;
         let TaskCounts { running, desired, .. } = task_counts(tables, service);
         let is_updating = service.update_status.as_ref().is_some_and(|update| update.state.is_in_progress());
         let has_problem = snapshot.problems.iter().any(|it| it.is_of_service() && it.services.contains(&spec.name));

@@ -39,7 +39,8 @@ pub(super) struct Tools<'a> {
 impl<'a> Tools<'a> {
     pub(super) fn new(service: &'a Service, may_change: bool) -> Self {
         let replicas = if let ServiceMode::Replicated { replicas } = service.spec.mode { Some(replicas) } else { None };
-        let (name, has_actions) = (&service.spec.name, may_change && !service.spec.mode.is_job());
+        let name = &service.spec.name;
+        let has_actions = may_change && !service.spec.mode.is_job();
         Self { name, has_actions, replicas, charts: Charts::new("service", vec![name.clone()]) }
     }
 }

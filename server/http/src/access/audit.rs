@@ -42,7 +42,8 @@ struct CommandLine {
 
 /// Returns a text such as `service update shop_web`, or `None` if the request is not recorded.
 pub(super) async fn describe(state: &DaemonState, call: &Call) -> Option<String> {
-    let (method, path) = (&call.head.method, call.head.uri.path());
+    let method = &call.head.method;
+    let path = call.head.uri.path();
     let ends_with = |ends: &[&str]| ends.iter().any(|end| path.ends_with(end));
     // Only the first segments of these paths can be chosen to look like another route.
     let is_plain = method == Method::POST && !call.route.contains("{*rest}");
@@ -135,7 +136,8 @@ impl AuditQuery {
         let invalid = || ApiError::bad_request(format!("invalid time {:?}: use RFC 3339 or seconds", self.since));
         let since =
             Some(&self.since).filter(|text| !text.is_empty()).map(|text| Timestamp::parse(text).ok_or_else(invalid));
-        let (since, state) = (since.transpose()?, state.0.clone());
+        let since = since.transpose()?;
+        let state = state.0.clone();
         let read = move || {
             let is_of_user =
                 |entry: &AuditEntry| self.user.is_empty() || entry.user.split(' ').next() == Some(&self.user);
@@ -152,7 +154,8 @@ pub(crate) async fn local(state: State, Query(query): Query<AuditQuery>) -> Resu
 }
 
 pub(crate) async fn merged(state: State, Query(query): Query<AuditQuery>) -> Result<Json<AuditLog>, ApiError> {
-    let (count, mut log) = (query.count(), AuditLog::default());
+    let count = query.count();
+    let mut log = AuditLog::default();
     let path =
         format!("/skep/v1/audit-log/local?count={count}&since={}&user={}", escape(&query.since), escape(&query.user));
     let own = query.read_local(&state).await?;

@@ -423,7 +423,8 @@ fn volumes(list: VolumeList) -> VolumeList {
 
 fn managed_volumes(mut list: ManagedVolumeList) -> ManagedVolumeList {
     for volume in &mut list.volumes {
-        (volume.labels, volume.options) = (BTreeMap::new(), BTreeMap::new());
+        volume.labels = BTreeMap::new();
+        volume.options = BTreeMap::new();
         for backup in volume.policies.values_mut().filter_map(|policy| policy.backup.as_mut()) {
             (backup.before, backup.after) = Default::default();
         }
@@ -437,7 +438,8 @@ fn differences(mut changes: Changes) -> Changes {
             let is_visible =
                 |name: &&str| change.field == *name || name.ends_with('.') && change.field.starts_with(name);
             if !VISIBLE_FIELDS.iter().any(is_visible) {
-                let (field, hidden) = (change.field.split('.').next().unwrap_or_default(), Some("(hidden)".to_owned()));
+                let field = change.field.split('.').next().unwrap_or_default();
+                let hidden = Some("(hidden)".to_owned());
                 *change =
                     FieldChange { field: field.to_owned(), before: hidden.clone(), after: hidden, is_hidden: true };
             }

@@ -41,7 +41,8 @@ impl Session {
     /// Returns the session for the code of a link. Each code only works once.
     pub async fn redeem(state: &DaemonState, code: &str) -> Option<Self> {
         let (node, secret) = code.split_once('-').filter(|(_, it)| it.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
-        let (manager, node) = (state.swarm.manager().await.ok()?, node.parse::<NodeId>().ok()?);
+        let manager = state.swarm.manager().await.ok()?;
+        let node = node.parse::<NodeId>().ok()?;
         if node == manager.node() {
             return state.links.take(secret);
         }
@@ -101,7 +102,8 @@ pub(crate) async fn create_link(state: State, caller: Caller, body: JsonBody) ->
     if !(1..=HOST_LEN_MAX).contains(&host.len()) {
         return Err(ApiError::bad_request("invalid Host"));
     }
-    let (secret, session) = (format!("{:032x}", rand::random::<u128>()), Session::new(&caller, &host));
+    let secret = format!("{:032x}", rand::random::<u128>());
+    let session = Session::new(&caller, &host);
     let mut links = state.links.unexpired();
     if links.values().filter(|(other, _)| other.principal == session.principal).count() >= LINKS_MAX {
         return Err(ApiError::unavailable("you have too many unused links: try again in five minutes"));

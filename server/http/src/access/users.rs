@@ -51,7 +51,8 @@ pub(crate) async fn add_join_token(state: State, caller: Caller, body: JsonBody)
     let tables = state.swarm.manager().await?.read().await?;
     let cluster = tables.cluster().ok_or_else(|| ApiError::not_found("the cluster is not initialized yet"))?;
     let text = JoinToken::generate(CaDigest::from_pem(&cluster.root_ca.certificate_pem)).expose();
-    let (role, expires) = (if manager { NodeRole::Manager } else { NodeRole::Worker }, now().plus(lifetime.duration()));
+    let role = if manager { NodeRole::Manager } else { NodeRole::Worker };
+    let expires = now().plus(lifetime.duration());
     let token = TemporaryToken { digest: digest(&text), role, expires, is_single_use: single_use };
     execute(&state, &caller, AccessCommand::AddJoinToken { token }).await?;
     Ok(Json(Credential { token: text }))

@@ -118,7 +118,8 @@ fn add_private(settings: &mut Settings, name: String, value: String) {
 /// Lists all settings of a service. The common ones get a short form, and the rest is converted from
 /// JSON, so that no setting is ever missing.
 fn settings(spec: &ServiceSpec) -> Settings {
-    let (mut all, mut rest) = (Settings::new(), spec.clone());
+    let mut all = Settings::new();
+    let mut rest = spec.clone();
     rest.labels.remove(IMAGE_LABEL);
     match std::mem::take(&mut rest.mode) {
         ServiceMode::Replicated { replicas } => add(&mut all, "deploy.replicas".into(), replicas.to_string()),
@@ -251,7 +252,9 @@ fn snake_case(name: &str) -> String {
     let mut converted = String::new();
     let mut previous = 'A';
     for letter in name.chars() {
-        converted.extend((letter.is_uppercase() && previous.is_lowercase()).then_some('_'));
+        if letter.is_uppercase() && previous.is_lowercase() {
+            converted.push('_');
+        }
         converted.push(letter.to_ascii_lowercase());
         previous = letter;
     }

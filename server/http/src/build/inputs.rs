@@ -24,7 +24,8 @@ pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Res
     }
     options.client = BuildClient::new(secrets);
     let archive = unpack_body(&state.engine, request).await?;
-    let (top, mut dirs) = (archive.path().to_owned(), vec![archive]);
+    let top = archive.path().to_owned();
+    let mut dirs = vec![archive];
     let root = if query.remote.is_empty() {
         directory(&top, CONTEXT_DIR)?
     } else {
@@ -33,7 +34,8 @@ pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Res
         root
     };
     if let Ok(dir) = directory(&top, DOCKERFILE_DIR) {
-        (options.dockerfile_dir, options.dockerfile) = (Some(dir), "Dockerfile".to_owned());
+        options.dockerfile_dir = Some(dir);
+        options.dockerfile = "Dockerfile".to_owned();
     }
     for (name, source) in inputs.contexts {
         let context = match source {

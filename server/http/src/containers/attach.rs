@@ -85,7 +85,8 @@ pub(crate) async fn attach(
         detach_keys: if config.tty && !is_on(&query.one_off) { detach_keys } else { Vec::new() },
         before: past,
     };
-    let (engine, id) = (state.engine.clone(), container.id);
+    let engine = state.engine.clone();
+    let id = container.id;
     let detached = move |end| async move {
         match end {
             CloseReason::Detached => engine.containers().emit_event_for_detach(&id),

@@ -176,7 +176,8 @@ pub(crate) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Resu
     let known = ["label", "label!", "until"];
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
     let until = filters.until().map_err(ApiError::bad_request)?;
-    let (mut deleted, mut bytes) = (Vec::new(), 0);
+    let mut deleted = Vec::new();
+    let mut bytes = 0;
     for container in state.engine.containers().list() {
         let is_stopped = matches!(container.state, ContainerState::Created | ContainerState::Exited(_));
         let wanted = is_stopped

@@ -52,7 +52,8 @@ pub(super) fn check(CreateRequest { config, host }: &CreateRequest) -> Result<()
 
 /// Returns an error for options that conflict with the network mode or the UTS mode.
 fn check_networks(config: &ContainerConfig, host: &HostConfig) -> Result<(), ApiError> {
-    let (is_container_mode, is_host_mode) = (host.network_mode.starts_with("container:"), host.network_mode == "host");
+    let is_container_mode = host.network_mode.starts_with("container:");
+    let is_host_mode = host.network_mode == "host";
     let published = !host.port_bindings.is_empty() || host.publish_all_ports;
     let conflicts = [
         (host.uts_mode == "host" && !config.hostname.is_empty(), "hostname and the UTS mode"),

@@ -174,7 +174,8 @@ fn health_check(engine: &Engine, container: &ContainerDetails) -> HealthConfig {
             }
         }
         (own, image, _) => {
-            let (own, image) = (own.unwrap_or_default(), image.unwrap_or_default());
+            let own = own.unwrap_or_default();
+            let image = image.unwrap_or_default();
             let time = |own: Nanos, image: Nanos| if own.is_zero() { image } else { own };
             HealthConfig {
                 test: if own.test.is_empty() { image.test } else { own.test },

@@ -189,7 +189,8 @@ fn check_cpus(host: &HostConfig) -> Result<(), ApiError> {
         }
     }
     if host.cpu_shares != 0 && !CPU_SHARES.contains(&host.cpu_shares) {
-        let (least, most) = (CPU_SHARES.start(), CPU_SHARES.end());
+        let least = CPU_SHARES.start();
+        let most = CPU_SHARES.end();
         return reject(if host.cpu_shares < *least {
             format!("The minimum allowed cpu-shares is {least}")
         } else {

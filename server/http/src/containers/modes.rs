@@ -22,7 +22,9 @@ pub(super) struct NamespaceModes {
 
 impl NamespaceModes {
     pub(super) async fn read(state: &State, CreateRequest { config, host }: &CreateRequest) -> Result<Self, ApiError> {
-        let (engine, endpoints, host) = (&state.engine, &host.networking_config.endpoints_config, &host.host_config);
+        let engine = &state.engine;
+        let endpoints = &host.networking_config.endpoints_config;
+        let host = &host.host_config;
         // Keep an unknown name: the container whose namespace is joined only has to exist at the
         // start.
         let peer = |name: &str| engine.containers().inspect(name).map_or_else(|_| name.to_owned(), |peer| peer.id);

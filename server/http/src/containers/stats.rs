@@ -108,7 +108,8 @@ pub(crate) async fn stats(
         return Ok(Json(sample.stats(before.as_ref())).into_response());
     }
     let (lines, stream) = mpsc::channel(1);
-    let (engine, stop) = (state.engine.clone(), state.stop.clone());
+    let engine = state.engine.clone();
+    let stop = state.stop.clone();
     tokio::spawn(async move {
         let mut before = None;
         while let Ok(sample) = UsageSample::take(&engine, &id) {

@@ -26,14 +26,16 @@ const CONCURRENT_NODES_MAX: usize = 64;
 /// Tells all other nodes to fetch an image from this host, and streams their progress. The last
 /// message is an error if any node fails.
 pub(super) async fn run(state: &State, name: &str) -> Result<Response, ApiError> {
-    let (manager, node) = (state.swarm.manager().await?, state.swarm.node().await?);
+    let manager = state.swarm.manager().await?;
+    let node = state.swarm.node().await?;
     let images = state.engine.images().variants(name)?;
     let tag = normalize(name).filter(|tag| images[0].tags.contains(tag));
     let tag = tag.ok_or_else(|| ApiError::bad_request(format!("{name} is not the name of an image: use its tag")))?;
     let image = state.engine.images().pinned(&tag).await?;
     let tables = manager.read().await?;
     let others: Vec<Arc<Node>> = tables.nodes.iter().filter(|other| other.id != node.id()).cloned().collect();
-    let (own, state) = (node.id(), state.0.clone());
+    let own = node.id();
+    let state = state.0.clone();
     let order = move |to: &Node| {
         // Nodes fetch from this host first. List the other nodes as additional sources, because
         // they may already have parts of the image.

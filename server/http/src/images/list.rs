@@ -97,7 +97,8 @@ fn group_variants(mut images: Vec<Image>) -> Vec<(Image, Vec<Image>)> {
     let mut listed: Vec<(Image, Vec<Image>)> = Vec::new();
     let mut taken: BTreeMap<String, usize> = BTreeMap::new();
     for image in images {
-        let (mut own, mut shared) = (image.clone(), BTreeSet::new());
+        let mut own = image.clone();
+        let mut shared = BTreeSet::new();
         for names in [&mut own.tags, &mut own.digests] {
             names.retain(|name| {
                 let first = *taken.entry(name.clone()).or_insert(listed.len());

@@ -111,7 +111,8 @@ pub(crate) fn endpoint_spec(
     }
     let link_local = addresses.link_local_ips.iter().map(|text| link_local(text)).collect::<Result<_, _>>()?;
     let driver_options = endpoint.driver_opts.clone();
-    let (aliases, links) = (endpoint.aliases.clone(), network.links(&endpoint.links)?);
+    let aliases = endpoint.aliases.clone();
+    let links = network.links(&endpoint.links)?;
     Ok(EndpointSpec {
         aliases,
         links,

@@ -90,7 +90,8 @@ impl RequestRelay {
     /// Follows each node that has a proxy or gets one later.
     async fn run(self) {
         let mut applied = self.manager.store().applied();
-        let (mut followed, mut readers) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut followed = BTreeSet::new();
+        let mut readers = FuturesUnordered::new();
         loop {
             for node in self.proxy_nodes() {
                 if followed.insert(node) {

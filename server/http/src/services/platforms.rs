@@ -45,8 +45,9 @@ pub(crate) async fn restrict(state: &DaemonState, tables: &Tables, spec: &mut Se
     }
     for (narrow, wide) in COMPATIBLE {
         let has = |name: &str| platforms.iter().any(|platform| platform.architecture == name);
-        platforms
-            .extend((has(narrow) && !has(wide)).then(|| Platform { architecture: wide.into(), os: "linux".into() }));
+        if has(narrow) && !has(wide) {
+            platforms.push(Platform { architecture: wide.into(), os: "linux".into() });
+        }
     }
     let mut known = tables.nodes.iter().map(|node| &node.description.platform).filter(|it| !it.os.is_empty());
     let runs_everywhere = known.all(|node| platforms.iter().any(|platform| platform.runs_on(node)));

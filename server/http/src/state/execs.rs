@@ -3,10 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use axum::response::IntoResponse as _;
-use futures::{StreamExt as _, TryStreamExt as _};
 use skep_model::{NodeId, UserId};
-use tokio::io::AsyncWriteExt as _;
 /// Maximum number of execs whose node or user this manager remembers. It forgets the oldest first.
 const EXECS_MAX: usize = 16_384;
 

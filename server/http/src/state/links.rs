@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use base64::Engine as _;
-use futures::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use skep_model::Timestamp;
 use skep_model::user::Principal;

@@ -95,7 +95,8 @@ pub(crate) async fn logs(
         }
         for (task, position) in tasks.iter().zip(positions) {
             if let Some(mut reader) = relay.reader(task.clone()) {
-                (reader.position, reader.tail) = (position, reader.tail.filter(|_| position.is_none()));
+                reader.position = position;
+                reader.tail = reader.tail.filter(|_| position.is_none());
                 reader.spawn();
             }
         }
@@ -119,7 +120,8 @@ async fn send_past_lines(relay: &TaskLogRelay, tasks: &[Arc<Task>]) -> Vec<Optio
         source
     };
     let mut merge = Merge::new(tasks.iter().map(read).collect(), |line: &RelayedLine| line.line.time).await;
-    let (mut positions, mut last_lines) = (vec![None; tasks.len()], VecDeque::new());
+    let mut positions = vec![None; tasks.len()];
+    let mut last_lines = VecDeque::new();
     while let Some((source, line)) = merge.next().await {
         let is_warning = line.is_warning();
         if !is_warning {

@@ -13,7 +13,8 @@ use crate::filters::Filters;
 pub(super) async fn add(state: &State, filters: &Filters, volumes: &mut Vec<api::Volume>) {
     let (Ok(own), Ok(manager)) = (state.swarm.node().await, state.swarm.manager().await) else { return };
     let Ok(tables) = manager.read().await else { return };
-    let (own, catalog) = (own.id(), Catalog::new(&tables));
+    let own = own.id();
+    let catalog = Catalog::new(&tables);
     if let Some(node) = tables.nodes.get(own) {
         for volume in &mut *volumes {
             volume.node = Some(node.description.hostname.clone());

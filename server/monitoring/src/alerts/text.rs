@@ -63,8 +63,12 @@ impl Text {
             let services: Vec<&str> = effects.flat_map(|effect| &effect.services).map(String::as_str).collect();
             let mut lines = vec![format!("Problem: {}", problem.cause)];
             lines.extend(problem.evidence.iter().map(|fact| format!("- {fact}")));
-            lines.extend((!services.is_empty()).then(|| format!("- affected services: {:.500}", services.join(", "))));
-            lines.extend((!problem.remedy.is_empty()).then(|| problem.remedy.clone()));
+            if !services.is_empty() {
+                lines.push(format!("- affected services: {:.500}", services.join(", ")));
+            }
+            if !problem.remedy.is_empty() {
+                lines.push(problem.remedy.clone());
+            }
             paragraphs.push(lines.join("\n"));
         }
         paragraphs.extend(message.ended.values().map(|alert| format!("Resolved: {}", alert.cause)));
@@ -74,9 +78,12 @@ impl Text {
         let first: String = first.chars().filter(|c| !c.is_control()).take(TITLE_LEN_MAX).collect();
         let more = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
         paragraphs.truncate(PROBLEMS_MAX);
-        paragraphs
-            .extend((count > PROBLEMS_MAX).then(|| format!("'skep status' shows {} more.", count - PROBLEMS_MAX)));
-        paragraphs.extend((count == 0).then(|| first.clone()));
+        if count > PROBLEMS_MAX {
+            paragraphs.push(format!("'skep status' shows {} more.", count - PROBLEMS_MAX));
+        }
+        if count == 0 {
+            paragraphs.push(first.clone());
+        }
         Self { title: format!("[Skep {cluster}] {first}{more}"), body: paragraphs.join("\n\n") }
     }
 

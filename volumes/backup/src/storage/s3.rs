@@ -111,7 +111,8 @@ impl S3 {
             let causes = with_causes(&error.without_url());
             temporary(format!("cannot reach {origin}: {}", causes.trim_start_matches("error sending request: ")))
         })?;
-        let (status, mut body) = (response.status(), Vec::new());
+        let status = response.status();
+        let mut body = Vec::new();
         let received = response.take(FILE_LEN_MAX as u64 + 1).read_to_end(&mut body);
         received.map_err(|error| temporary(format!("cannot receive data from {origin}: {}", error.kind())))?;
         if body.len() > FILE_LEN_MAX {
@@ -177,7 +178,8 @@ impl Storage for S3 {
 
     fn list(&self, kind: Kind) -> Result<Vec<Listed>> {
         let path = if kind == Kind::Config { kind.path().to_owned() } else { format!("{}/", kind.path()) };
-        let (mut files, mut token) = (Vec::new(), None::<String>);
+        let mut files = Vec::new();
+        let mut token = None::<String>;
         loop {
             let parameter = token.as_deref().map(|token| ("continuation-token", token));
             let page = self.parse_page(self.request_page(&path, parameter)?)?;

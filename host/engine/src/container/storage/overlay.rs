@@ -22,7 +22,9 @@ pub(crate) struct Overlay2;
 
 impl StorageBackend for Overlay2 {
     fn mount_root(&self, dirs: &ContainerDirs, layers: &[PathBuf]) -> io::Result<()> {
-        let (upper, work, root) = (dirs.upper(), dirs.work(), dirs.rootfs());
+        let upper = dirs.upper();
+        let work = dirs.work();
+        let root = dirs.rootfs();
         for dir in [&upper, &work] {
             fs::create_dir_all(dir)?;
         }
@@ -38,7 +40,8 @@ impl StorageBackend for Overlay2 {
         }
         let layers = if layers.is_empty() { std::slice::from_ref(&empty_dir) } else { layers };
         let layers: Vec<PathBuf> = layers.iter().map(|dir| dirs.mapped_path(dir)).collect();
-        let (upper, work) = (dirs.mapped_path(&upper), dirs.mapped_path(&work));
+        let upper = dirs.mapped_path(&upper);
+        let work = dirs.mapped_path(&work);
         let options = |lower: &str| format!("lowerdir={lower},upperdir={},workdir={}", upper.display(), work.display());
         let layers = uppermost_first(&layers);
         let full = options(&join(&layers));

@@ -164,7 +164,9 @@ fn is_whiteout(meta: &Metadata) -> bool {
 fn apply(copier: &mut Copier, layer: &Path, root: &Path) -> io::Result<()> {
     for entry in fs::read_dir(layer)? {
         let entry = entry?;
-        let (from, to, meta) = (entry.path(), root.join(entry.file_name()), entry.metadata()?);
+        let from = entry.path();
+        let to = root.join(entry.file_name());
+        let meta = entry.metadata()?;
         let before = fs::symlink_metadata(&to).ok();
         let is_merged = meta.is_dir() && before.as_ref().is_some_and(Metadata::is_dir) && !is_opaque(&from);
         match before {
@@ -206,7 +208,8 @@ impl RootfsBaseline {
     fn add(&mut self, root: &Path, dir: &Path) -> io::Result<()> {
         for entry in fs::read_dir(root.join(dir))? {
             let entry = entry?;
-            let (path, meta) = (dir.join(entry.file_name()), entry.metadata()?);
+            let path = dir.join(entry.file_name());
+            let meta = entry.metadata()?;
             self.0.insert(path.as_os_str().as_bytes().to_vec(), file_version(&meta));
             if meta.is_dir() {
                 self.add(root, &path)?;
@@ -261,7 +264,8 @@ impl FileChangeCollector<'_> {
         let mut present = BTreeSet::new();
         for entry in fs::read_dir(self.root.join(dir))? {
             let entry = entry?;
-            let (path, meta) = (dir.join(entry.file_name()), entry.metadata()?);
+            let path = dir.join(entry.file_name());
+            let meta = entry.metadata()?;
             let before = self.original.get(&path).copied();
             let same = before == Some(file_version(&meta));
             let same_directory = meta.is_dir() && before.is_some_and(|(inode, ..)| inode == meta.ino());

@@ -17,7 +17,8 @@ const STARTS: u8 = 3;
 /// Returns a container's directories. Only the data directory survives a power cut.
 fn dirs(directory: &Path, id: &str) -> ContainerDirs {
     let data = directory.join("containers").join(id);
-    let (run, mount_dir) = (data.join("no-run-dir"), data.join("no-mount-dir"));
+    let run = data.join("no-run-dir");
+    let mount_dir = data.join("no-mount-dir");
     ContainerDirs { data, run, mount_dir, remap: None, storage: StorageDriver::Overlay2.open(directory) }
 }
 

@@ -63,7 +63,8 @@ impl Containers {
                 let missing =
                     || format!("invalid mount config for type \"image\": No such image: {image}: pull it first");
                 let found = self.images.store().find(image).ok_or_else(|| EngineError::Invalid(missing()))?;
-                (*image_id, *layers) = (found.id.into(), found.layers);
+                *image_id = found.id.into();
+                *layers = found.layers;
             }
         }
         let id = hex::encode(rand::random::<[u8; 32]>());

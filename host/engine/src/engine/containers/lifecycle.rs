@@ -187,7 +187,8 @@ impl Containers {
 
     /// Restarts a container after `delay`, unless its state changes in the meantime.
     fn start_after(self: &Arc<Self>, container: &Arc<Container>, delay: Duration) {
-        let (containers, container) = (Arc::clone(self), container.clone());
+        let containers = Arc::clone(self);
+        let container = container.clone();
         self.tasks.spawn(async move {
             let mut state = container.watch_state();
             let other = state.wait_for(|state| !matches!(state, ContainerState::Restarting(_)));
@@ -235,7 +236,8 @@ impl Containers {
             if container.is_paused() || freezes.is_frozen {
                 continue;
             }
-            let (started_at, start_time) = (now(), Instant::now());
+            let started_at = now();
+            let start_time = Instant::now();
             let (code, output) =
                 match self.execs.run_command(&container, &check.command, check.timeout, PROBE_OUTPUT_MAX).await {
                     Ok((SIGKILL_EXIT_CODE, output)) if start_time.elapsed() >= check.timeout => {
@@ -532,7 +534,8 @@ impl Containers {
     }
 
     fn adopt(self: &Arc<Self>, id: String, record: ContainerRecord) {
-        let (state, restart) = (record.state.clone(), record.config.restart);
+        let state = record.state.clone();
+        let restart = record.config.restart;
         let by_user = record.stopped_by_user;
         let dirs = self.dirs(&id, &record.config);
         let container = Arc::new(Container::from_record(id.clone(), dirs, record));

@@ -43,7 +43,8 @@ impl Files {
     pub async fn changes(&self, name: &str) -> Result<Vec<(String, FileChange)>, EngineError> {
         let container = self.table.find(name)?;
         let operation = || disk_error(format!("comparing the files of container {}", container.id));
-        let (layers, dirs) = (self.images.layer_dirs(&container.layers).map_err(operation())?, container.dirs.clone());
+        let layers = self.images.layer_dirs(&container.layers).map_err(operation())?;
+        let dirs = container.dirs.clone();
         let compare = move || {
             let mut changes = Vec::new();
             changes_below(&dirs.changed()?, &layers, Path::new(""), &mut changes)?;
@@ -114,7 +115,8 @@ impl Files {
         // Hold the lock, so that the container cannot start while its files are read.
         let _operation = container.begin_operation().await?;
         let _guard = self.images.protect_new_layers().await;
-        let (store, dirs) = (self.images.store().clone(), container.dirs.clone());
+        let store = self.images.store().clone();
+        let dirs = container.dirs.clone();
         let committed = self.run_paused(&container, move || store.commit_layer_copy(&dirs.changed()?)).await?;
         let operation = || disk_error(format!("committing container {}", container.id));
         let diff_id = committed.map_err(operation())?;

@@ -56,7 +56,8 @@ impl Launcher {
             if !self.config.api_sockets.iter().any(|own| is_same_file(own, Path::new(path))) {
                 continue;
             }
-            let (id, path) = (id.clone(), path.clone());
+            let id = id.clone();
+            let path = path.clone();
             self.tasks.spawn_blocking(move || {
                 if let Err(error) = replace_socket(pid, &mount, Path::new(&path)) {
                     let target = mount.target;

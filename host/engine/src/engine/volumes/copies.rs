@@ -42,7 +42,8 @@ impl VolumeCopies<'_> {
     pub fn inventory(self) -> CopyInventory {
         // A copy that is being renamed must be in at least one list. A lock would wait for the disk.
         let store = &self.0.store;
-        let (mut set_aside, volumes) = (store.list_aside(), store.list());
+        let mut set_aside = store.list_aside();
+        let volumes = store.list();
         set_aside.extend(store.list_aside());
         CopyInventory { volumes, set_aside, tombstones: store.list_tombstones() }
     }
@@ -51,7 +52,8 @@ impl VolumeCopies<'_> {
     /// name is `None` if the copy is set aside. Returns `None` if the copy does not exist.
     #[must_use]
     pub fn find(self, id: CopyId) -> Option<(Option<String>, PathBuf)> {
-        let (_guard, store) = (self.0.prevent_removal(), &self.0.store);
+        let _guard = self.0.prevent_removal();
+        let store = &self.0.store;
         if store.get_aside(id).is_some() {
             return Some((None, store.aside_data_dir(id)));
         }
@@ -116,7 +118,8 @@ impl VolumeCopies<'_> {
     /// Deletes a copy that is set aside or missing, and leaves a tombstone. The files are deleted in
     /// the background.
     pub fn delete(self, id: CopyId) -> Result<(), EngineError> {
-        let (_guard, store) = (self.0.lock_for_removal(), &self.0.store);
+        let _guard = self.0.lock_for_removal();
+        let store = &self.0.store;
         // On a full disk, the deletion makes room for the tombstone of the next attempt.
         let recorded = store.add_tombstone(id);
         let removed = store.remove_aside(id).map(|removed| removed.map(|removed| removed.delete_in_background()));

@@ -86,7 +86,8 @@ const TIME_LETTERS: [(char, &str); 20] = [
 /// Returns a regular expression for times in a format such as `%Y-%m-%d`, or `None` if the format
 /// contains an unknown character.
 fn time_expression(format: &str) -> Option<String> {
-    let (mut expression, mut letters) = (String::new(), format.chars());
+    let mut expression = String::new();
+    let mut letters = format.chars();
     while let Some(letter) = letters.next() {
         if letter == '%' {
             let expected = letters.next()?;
