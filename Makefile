@@ -70,7 +70,7 @@ test: ## Run all tests (system tests require root)
 soak: ## Run randomized tests for several hours: make soak SEED=1000
 	@scripts/bootstrap test
 	SKEP_TEST_SEED=$(SEED) SKEP_TEST_RUNS=500 cargo test --locked --release --workspace --lib --test power_loss -- \
-		power_cut random_updates incremental_plans
+		power_cut random_updates incremental_plans random_commands
 	cargo run --locked --release --package skep-simulation -- --seed $(SEED) --count 100000
 
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)

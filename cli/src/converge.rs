@@ -133,10 +133,6 @@ struct ObservedServiceState {
     is_job: bool,
     /// Number of up-to-date running tasks, or of completed tasks if the service is a job.
     running: u64,
-    /// Number of running tasks that an update has not replaced yet.
-    outdated: u64,
-    /// Number of replicas that have ended without an error and are not restarted.
-    finished: u64,
     desired: u64,
     /// Whether the service's tasks are expected to stay in their current states.
     settled: bool,
@@ -225,8 +221,6 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
     let monitor = service.spec.update_config.as_ref().and_then(|config| config.monitor);
     ObservedServiceState {
         is_job: false,
-        outdated: live.iter().filter(runs).count() as u64 - running,
-        finished,
         settled: is_complete || !incomplete_reason.is_empty(),
         monitor: if is_complete { monitor.map_or(DEFAULT_MONITOR_PERIOD, Nanos::duration) } else { GIVE_UP_DELAY },
         incomplete_reason,
@@ -307,8 +301,6 @@ fn observe_job(name: &str, service: &Service, tasks: &[&Task]) -> ObservedServic
     let waiting_reason = wanted.iter().map(|task| &task.status.error).find(|error| !error.is_empty());
     ObservedServiceState {
         is_job: true,
-        outdated: 0,
-        finished: 0,
         running: done,
         desired: desired.unwrap_or(0),
         settled: is_complete || (!current.is_empty() && wanted.len() as u64 == done),

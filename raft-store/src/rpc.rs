@@ -9,8 +9,8 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable}
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend};
 use serde::de::DeserializeOwned;
@@ -19,7 +19,7 @@ use skep_model::encoding;
 use skep_model::node::RaftMember;
 
 use crate::peers::{PeerError, Peers, RpcKind};
-use crate::raft_types::{RaftId, Snapshot, SnapshotMeta, SnapshotParts, TypeConfig, Vote};
+use crate::raft_types::{LogId, RaftId, Snapshot, SnapshotMeta, SnapshotParts, TypeConfig, Vote};
 
 /// Lowest bandwidth between managers that timeouts allow for, in bytes per second. This is half of
 /// what TCP achieves with a round-trip time of 300 ms and 1 % packet loss.
@@ -30,6 +30,42 @@ const MIN_BANDWIDTH: u64 = 30_000;
 pub struct SnapshotHeader {
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
+}
+
+/// A follower's reply to log entries. It mirrors openraft's [`AppendResult`], which cannot be encoded.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum AppendReply {
+    /// The follower's log matches that of the leader up to this entry.
+    Accepted(Option<LogId>),
+    /// The follower does not have the entry `log_id`. The hint has samples of its log, with which the
+    /// leader finds the last common entry.
+    Conflict { log_id: LogId, hint: Option<Vec<LogId>> },
+    /// The follower knows a later leader or candidate.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendReply {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(last) => Self::Accepted(last),
+            Err(AppendError::Conflict { log_id, hint }) => {
+                Self::Conflict { log_id, hint: hint.map(|hint| hint.log_ids) }
+            }
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl From<AppendReply> for AppendResult<TypeConfig> {
+    fn from(reply: AppendReply) -> Self {
+        match reply {
+            AppendReply::Accepted(last) => Ok(last),
+            AppendReply::Conflict { log_id, hint } => {
+                Err(AppendError::Conflict { log_id, hint: hint.map(ConflictHint::new) })
+            }
+            AppendReply::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        }
+    }
 }
 
 /// Creates a [`PeerConnection`] for each of the other managers.
@@ -86,8 +122,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(RpcKind::AppendEntries, &rpc, &option).await
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let reply: AppendReply = self.call(RpcKind::AppendEntries, &rpc, &option).await?;
+        Ok(reply.into())
     }
 
     async fn vote(

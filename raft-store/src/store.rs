@@ -31,7 +31,7 @@ use crate::machine::{PublishedState, Raft};
 use crate::pacemaker::{Pacemaker, SharedTimers, end_lease};
 use crate::peers::{Peers, RpcKind, WrongRecipient};
 use crate::raft_types::{Proposal, RaftId, Snapshot, TypeConfig};
-use crate::rpc::{PeerFactory, SnapshotHeader};
+use crate::rpc::{AppendReply, PeerFactory, SnapshotHeader};
 use crate::timers::Timers;
 
 /// Maximum length of an encoded transaction in bytes. It is half of what the decoder accepts, so
@@ -87,8 +87,8 @@ pub struct Store {
     /// Prevents proposals from running during a leadership transfer: each proposal holds a read
     /// lock, and a transfer holds the write lock.
     transfer_lock: Arc<RwLock<()>>,
-    /// Held during a change of the membership. A change takes two log entries, and fails halfway if
-    /// another change starts between them.
+    /// Held during a change of the membership, so that changes take their turn. Each adds or removes at
+    /// most one voter, which takes one log entry and no joint configuration.
     membership_lock: Arc<Mutex<()>>,
     /// Each call of `update` holds a read lock, and `pause_updates` the write lock.
     update_lock: Arc<RwLock<()>>,
@@ -402,12 +402,12 @@ impl Store {
     #[must_use]
     pub fn reachable(&self, within: Duration) -> BTreeSet<RaftId> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        // During a membership change, there are two sets of voters: the old one and the new one.
-        let voter_sets = metrics.committed_membership_config.membership().get_joint_config();
-        let acked = metrics.heartbeat.iter().flatten().filter_map(|(&id, at)| {
-            let is_voter = voter_sets.iter().all(|voters| voters.contains(&id));
-            (is_voter && at.as_ref()?.elapsed() < within).then_some(id)
-        });
+        let voters: BTreeSet<RaftId> = metrics.committed_membership_config.membership().voter_ids().collect();
+        let acked = metrics
+            .heartbeat
+            .iter()
+            .flatten()
+            .filter_map(|(&id, at)| (voters.contains(&id) && at.as_ref()?.elapsed() < within).then_some(id));
         acked.chain(std::iter::once(metrics.id)).collect()
     }
 
@@ -520,26 +520,6 @@ impl Store {
         })
     }
 
-    /// Completes a membership change that was interrupted by a timeout or an election. Does nothing
-    /// if there is none.
-    ///
-    /// A change takes two log entries. After the first one, the group has a joint configuration: it
-    /// needs a majority of both the old and the new voters. Openraft does not write the second entry
-    /// once the call that started the change has ended.
-    pub fn complete_membership_change(&self) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(self.change_members(move || async move {
-            if !self.has_joint_configuration() {
-                return Ok(());
-            }
-            // An empty change keeps only the new voters.
-            self.raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await.map(drop)
-        }))
-    }
-
-    fn has_joint_configuration(&self) -> bool {
-        self.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().len() > 1
-    }
-
     /// Returns the members that count towards the quorum.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<RaftId> {
@@ -558,7 +538,7 @@ impl Store {
     }
 
     /// Changes the membership, one change at a time. Retries while an earlier change, such as one
-    /// of the previous leader, is not committed yet.
+    /// of the previous leader, or the first entry of this leader is not committed yet.
     async fn change_members<F, T>(&self, mut change: impl FnMut() -> F) -> Result<T, ProposeError>
     where
         F: Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
@@ -568,7 +548,7 @@ impl Store {
             loop {
                 match change().await {
                     Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
-                        ChangeMembershipError::InProgress(_),
+                        ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
                     ))) => {}
                     result => return result.map_err(change_error),
                 }
@@ -592,7 +572,7 @@ impl Store {
                 RpcKind::AppendEntries => match encoding::decode_serde(body) {
                     Ok(request) => {
                         let _answering = LeaderMessage::new(&self.timers);
-                        reply(self.raft.append_entries(request).await)
+                        reply(self.raft.append_entries(request).await.map(AppendReply::from))
                     }
                     Err(error) => reply::<(), _>(Err(error)),
                 },
@@ -617,7 +597,8 @@ impl Store {
     ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
         let own = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
         let now = Instant::now();
-        if self.timers.lock().lease_end(now).is_some_and(|end| now < end) && !request.leadership_transfer {
+        let is_transfer = request.leadership_transfer_from.is_some();
+        if self.timers.lock().lease_end(now).is_some_and(|end| now < end) && !is_transfer {
             return Ok(VoteResponse::new(own, None, false));
         }
         end_lease(&self.raft, own).await?;
@@ -667,9 +648,10 @@ fn raft_config(config: &StoreConfig, longest_lease: Duration) -> Result<openraft
     let limit = u64::try_from(longest_lease.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {
         cluster_name: "skep".into(),
-        // The pacemaker sends heartbeats and starts elections. The next three values are therefore
+        // The pacemaker sends heartbeats and starts elections. The three times are therefore
         // only the time limits of heartbeats, votes and reads. Openraft requires them to differ.
         enable_tick: false,
+        enable_elect: false,
         heartbeat_interval: limit,
         election_timeout_min: limit.saturating_add(1),
         election_timeout_max: limit.saturating_add(2),

@@ -507,16 +507,14 @@ async fn members_can_be_added_and_removed_at_the_same_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn interrupted_membership_change_is_completed() {
+async fn interrupted_membership_change_is_not_left_half_done() {
     let swarm = Swarm::new().await;
     let leader = swarm.leader(&[1]).await;
-    // Drop the call while its first log entry cannot be committed, as a timeout does.
+    // Drop the call while its log entry cannot be committed, as a timeout does.
     swarm.set_disconnected(2, true);
     assert!(leader.remove_member(3).now_or_never().is_none());
     swarm.set_disconnected(2, false);
     leader.propose(&create_secret(1)).await.unwrap();
-    assert_eq!(leader.voters(), [1, 2, 3].into(), "the old voters still count");
-    leader.complete_membership_change().await.unwrap();
     leader.read_index().await.unwrap();
     assert_eq!(leader.voters(), [1, 2].into());
 }

@@ -11,10 +11,7 @@ use skep_raft_store::{Key, ProposeError, Store, Tables, Transaction, UpdateError
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Removes one member that should not be in the Raft group. Returns whether there was one.
-///
-/// First completes an interrupted membership change, if there is one.
 pub(crate) async fn remove_next_member(store: &Store) -> Result<bool, ProposeError> {
-    store.complete_membership_change().await?;
     // Read the Raft members before the nodes. The leader records a joining manager's Raft id in its
     // node object before it adds the member. With this order of reads, a joining manager is
     // therefore never mistaken for a member without a node.

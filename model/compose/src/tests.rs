@@ -1,13 +1,11 @@
 //! Tests the conversion of whole Compose files.
 
 use serde_json::{Value, json};
-use skep_api_types::node::Node;
-use skep_api_types::service::Service;
 
 use crate::files::ComposeSources;
 use crate::host::{ComposeHost, MemoryFiles};
 use crate::project::ComposeProject;
-use crate::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
+use crate::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use crate::small_files::BindMountContext;
 
 /// Reads a project from the files in a directory.
@@ -85,7 +83,7 @@ secrets: {users: {content: 'ann:sesame'}, cdn: {external: true}}";
             "ForwardAuth": {"Service": "shop_login", "Port": 9091, "Path": "", "Headers": []}},
     ]);
     assert_eq!(spec(&project, "app")["Routes"], expected);
-    assert_eq!(project.service_names(), ["shop_login", "shop_app"]);
+    assert_eq!(Vec::from_iter(project.services.iter().map(|service| service.name())), ["shop_login", "shop_app"]);
     assert!(project.secrets.len() == 2 && project.services[1].secrets.is_empty());
 }
 
@@ -203,7 +201,6 @@ fn service_with_a_dot_keeps_its_dns_names() {
     assert_eq!(app["Name"], "shop_app-test");
     assert_eq!(app["TaskTemplate"]["Networks"][0]["Aliases"], json!(["box", "app.test"]));
     assert_eq!(spec(&project, "web")["DependsOn"][0]["Service"], "shop_app-test");
-    assert!(project.contains("shop_app-test"));
 }
 
 #[test]

@@ -172,7 +172,7 @@ async fn read_deployment(
     let mut services = Vec::new();
     for service in request.services {
         let mut spec = service.spec;
-        let automatic_order = service.automatic_order.unwrap_or(spec.update_config.is_none());
+        let automatic_order = service.automatic_order.unwrap_or_else(|| spec.update_config.is_none());
         Credentials::from_header(service.registry_auth.expose()).map_err(ApiError::bad_request)?;
         normalize_service(&mut spec)?;
         crate::setting_labels::apply_to_service(&mut spec)?;

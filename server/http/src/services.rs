@@ -498,7 +498,10 @@ mod tests {
             ("corp.example/app", "corp.example:5000/app", false),
             ("corp.example/app", "nginx", false),
         ] {
-            assert_eq!(!inherited_auth(&spec(old), &spec(new)).is_empty(), is_kept, "{old} to {new}");
+            let mut updated = spec(new);
+            set_registry_auth(&mut updated, SecretBytes::default());
+            updated.keep_registry_auth(&spec(old));
+            assert_eq!(!updated.task_template.container.registry_auth.is_empty(), is_kept, "{old} to {new}");
         }
     }
 }

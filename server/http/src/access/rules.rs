@@ -11,7 +11,7 @@ use skep_api_types::exec::ExecConfig;
 use skep_builder::{BuildRights, ConfinedClient, RootRights};
 use skep_manager_core::access;
 use skep_manager_core::control::Command;
-use skep_model::user::{Principal, Role, UserSpec};
+use skep_model::user::{Principal, Role};
 use skep_model::{Owner, User};
 use skep_raft_store::Tables;
 

@@ -286,8 +286,7 @@ mod tests {
     fn differences_have_the_names_of_compose_and_show_no_passwords() {
         let spec = |container: &str, rest: &str| {
             let json = format!(r#"{{"Name":"web","TaskTemplate":{{"ContainerSpec":{{{container}}}}}{rest}}}"#);
-            let service =
-                ApplicationService { spec: serde_json::from_str(&json).unwrap(), build_digest: String::new() };
+            let service = ApplicationService { spec: serde_json::from_str(&json).unwrap(), build_digest: None };
             ApplicationSpec { services: vec![service], ..ApplicationSpec::default() }
         };
         let before = spec(

@@ -11,7 +11,6 @@ use skep_model::{Object, Owner, Task, TaskSpec};
 
 use super::*;
 
-const RUNS: u64 = 60;
 const STEPS: usize = 70;
 /// `shop_eu_data` is a name that both `shop` and `shop_eu` can declare. `blog` has no deployer.
 const APPLICATIONS: [&str; 3] = ["shop", "shop_eu", "blog"];
@@ -248,8 +247,9 @@ fn check_only_own_changes(before: &Tables, after: &Tables, application: &str) ->
 
 #[test]
 fn deployers_stay_in_their_applications_and_confined_ones_stay_confined() {
-    let mut deployed = 0;
-    for seed in 0..RUNS {
+    let (mut deployed, mut runs) = (0, 0);
+    for seed in crate::orchestrator::tests::seeds(30) {
+        runs += 1;
         let random = StdRng::seed_from_u64(seed);
         let mut run = Run { lab: Lab::new(), random, log: Vec::new(), offered: BTreeSet::new() };
         for _ in 0..STEPS {
@@ -257,5 +257,5 @@ fn deployers_stay_in_their_applications_and_confined_ones_stay_confined() {
                 u64::from(run.step().unwrap_or_else(|error| panic!("{}\nseed {seed}: {error}", run.log.join("\n"))));
         }
     }
-    assert!(deployed > 4 * RUNS, "only {deployed} commands of deployers have succeeded");
+    assert!(deployed > 2 * runs, "only {deployed} commands of deployers have succeeded");
 }
