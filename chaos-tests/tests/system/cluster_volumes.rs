@@ -351,7 +351,7 @@ secrets:
     // Deploying the stack again changes nothing. Its volumes remain when it is removed.
     manager.ok(&["stack", "deploy", "-c", file, "shop"]);
     let removed = manager.ok(&["stack", "rm", "shop"]);
-    assert!(removed.contains("Keeping secret shop_key, which volume shop_data needs"), "{removed}");
+    assert!(removed.contains("Keeping secret shop_key, which is still in use"), "{removed}");
     swarm.await_volume("shop_data", "the volume is detached from all nodes", |volume| nodes_with(volume) == 0);
     assert!(is_created(&swarm.volume("shop_data")));
 }

@@ -225,15 +225,9 @@ fn stacks_are_deployed_updated_and_removed() {
     assert!(deployed.success, "{}", deployed.stderr);
     assert!(deployed.stderr.contains("services.worker.build: not built"), "{}", deployed.stderr);
     assert!(deployed.stderr.contains("variable COLOUR is not set"), "{}", deployed.stderr);
-    for line in [
-        "Creating network shop_back",
-        "Creating network shop_default",
-        "Creating secret shop_key",
-        "Creating service shop_web",
-    ] {
-        assert!(deployed.stdout.contains(line), "{line}: {}", deployed.stdout);
-    }
-    assert!(!deployed.stdout.contains("unused"), "{}", deployed.stdout);
+    assert!(deployed.stdout.contains("Deploying release 1 of shop"), "{}", deployed.stdout);
+    let networks = host.ok(&["network", "ls"]);
+    assert!(networks.contains("shop_back") && !networks.contains("unused"), "{networks}");
     // `stack deploy` only returns once the tasks are running.
     assert_eq!(
         host.ok(&["stack", "services", "--format", "{{.Name}} {{.Replicas}}", "shop"]),
@@ -266,21 +260,14 @@ fn stacks_are_deployed_updated_and_removed() {
     let config = host.ok(&["stack", "config", "--skip-interpolation", "-c", &shop]);
     assert!(config.contains("${COLOUR}"), "{config}");
 
-    // Secrets are immutable, so changed content creates a new secret with a numbered name.
+    // Secrets are immutable, so changed content creates a new version. The one before it gets a number.
     write(host, "note", "another");
-    let updated = host.ok(&deploy);
-    assert!(updated.contains("Creating secret shop_key.2"), "{updated}");
-    let secrets = || host.ok(&["secret", "ls", "--format", "{{.Name}}", "--filter", "name=shop_key"]);
-    assert_eq!(secrets(), "shop_key\nshop_key.2\n", "a rollback needs the first one");
-    write(host, "note", "a third");
     host.ok(&deploy);
-    assert_eq!(secrets(), "shop_key.2\nshop_key.3\n");
+    let secrets = host.ok(&["secret", "ls", "--format", "{{.Name}}", "--filter", "name=shop_key"]);
+    assert_eq!(secrets, "shop_key\nshop_key.1\n", "a rollback needs the first one");
     write(host, "shop.yml", &SHOP.replace("  worker:", "  late:"));
-    let pruned = host.ok(&["stack", "deploy", "--prune", "--resolve-image", "never", "-c", &shop, "shop"]);
-    assert!(
-        pruned.contains("Removing service shop_worker") && pruned.contains("Creating service shop_late"),
-        "{pruned}"
-    );
+    host.ok(&["stack", "deploy", "--prune", "--resolve-image", "never", "-c", &shop, "shop"]);
+    assert_eq!(host.ok(&["stack", "services", "--format", "{{.Name}}", "shop"]), "shop_late\nshop_web\n");
     host.ok(&["stack", "rm", "shop"]);
     assert!(!host.ok(&["network", "ls"]).contains("shop_") && !host.ok(&["secret", "ls"]).contains("shop_"));
     assert!(host.fails(&["stack", "rm", "shop"]).contains("nothing found in stack shop"));

@@ -11,16 +11,17 @@ use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, require_root, wa
 /// The requests that pass for a viewer. `/skep/v1` is left out.
 const FOR_VIEWERS: &str = "GET /_ping, HEAD /_ping, GET /version, GET /info, GET /nodes, GET /nodes/x, GET /services, \
     GET /services/x, GET /services/x/logs, GET /tasks, GET /tasks/x, GET /tasks/x/logs, GET /networks, GET /networks/x, \
-    GET /volumes, GET /applications/shop, GET /applications/shop/diff, GET /backups, POST /connection, \
+    GET /volumes, GET /applications, GET /applications/shop, GET /applications/shop/diff, GET /backups, POST /connection, \
     POST /dashboard/links, GET /logs, GET /metrics, GET /operations, GET /problems, GET /resolve, GET /routes, \
     GET /routes/ca, GET /routes/logs, GET /services/x/runs";
 
 /// The further requests that pass for a deployer of `shop`, as far as they do not name a task.
 const FOR_DEPLOYERS: &str = "DELETE /applications/shop, POST /applications/shop/deploy, POST /applications/shop/plan, \
-    POST /applications/shop/rollback, POST /services/create, DELETE /services/x, POST /services/x/update, \
+    POST /applications/shop/images, POST /applications/shop/rollback, \
+    POST /services/create, DELETE /services/x, POST /services/x/update, \
     POST /services/x/run, POST /services/x/runs, POST /services/x/start, POST /services/x/stop, POST /one-offs/x/start, \
     GET /secrets, GET /secrets/x, DELETE /secrets/x, POST /secrets/create, POST /secrets/x/rotate, GET /configs, \
-    GET /configs/x, DELETE /configs/x, POST /configs/create, GET /distribution/x, POST /images/load, POST /build, \
+    GET /configs/x, DELETE /configs/x, POST /configs/create, POST /images/load, POST /build, \
     POST /images/create, POST /build/agents";
 
 /// Settings that would make a deployer root, or reach into another application, and the refusal of each.
@@ -28,9 +29,9 @@ const ESCAPES: [(&str, &str); 10] = [
     ("volumes: ['/:/host']", "mounts / of the host"),
     ("volumes: ['/var/run/docker.sock:/s']", "of the host"),
     ("volumes: ['root:/host']", "driver options"),
-    ("volumes: ['theirs:/data']", "not part of shop"),
-    ("secrets: [theirs]", "not part of shop"),
-    ("networks: [theirs]", "not part of shop"),
+    ("volumes: ['theirs:/data']", "which is not part of"),
+    ("secrets: [theirs]", "which is not part of"),
+    ("networks: [theirs]", "which is not part of"),
     ("privileged: true", "privileged"),
     ("cap_add: [SYS_ADMIN]", "capabilities"),
     ("network_mode: host", "host"),
@@ -166,6 +167,8 @@ fn team_shares_a_cluster_without_sharing_root() {
         deployer.is_refused("up", reason);
     }
     shop("ports: ['8080:80'], x-routes: ['shop.test:80'], volumes: ['/data']");
+    deployer.is_refused("up", "skep app update shop --domain-add shop.test");
+    admin.ok("app update shop --domain-add shop.test --port-add 8080");
     ["up", "rollback", "service scale shop_web=2", "logs", "releases", "status"]
         .iter()
         .for_each(|line| drop(deployer.ok(line)));
@@ -176,6 +179,19 @@ fn team_shares_a_cluster_without_sharing_root() {
     refuse_indirect_attacks(host, &deployer);
     assert_eq!(deployer.run("down").stderr, "");
     shop("environment: {VERSION: '2'}");
+    deployer.ok("up");
+
+    // An admin who adds a bind mount must confirm that. The deployer's image is not kept.
+    shop("volumes: ['/etc:/host:ro']");
+    admin.is_refused("up", "would become trusted, because service shop_web mounts /etc of the host");
+    let trusted = admin.ok("up --trust");
+    assert!(trusted.contains("Building image") && trusted.contains("becomes trusted"), "{trusted}");
+    for line in ["up", "exec web id", "service scale shop_web=2", "down"] {
+        deployer.is_refused(line, "trusted");
+    }
+    assert!(deployer.ok("app ls").contains("mounts /etc of the host"));
+    admin.ok("down");
+    shop("environment: {VERSION: '3'}");
     deployer.ok("up");
 
     for line in [
@@ -219,9 +235,10 @@ fn refuse_indirect_attacks(host: &Host, deployer: &User<'_>) {
     fs::write(host.dir().join("guess.yaml"), guess).unwrap();
     for content in ["hunter2", "wrong"] {
         fs::write(host.dir().join("guess"), content).unwrap();
-        deployer.is_refused("plan -f guess.yaml", "secret blog_key is not part of it");
+        deployer.is_refused("plan -f guess.yaml", "secret blog_key is reserved for blog");
     }
     deployer.is_refused("releases -p shop --diff 1 1 --show-values", "only admins may use --show-values");
+    host.ok(&["app", "update", "shop", "--domain-add", "skep.test"]);
     deployer.ok("service update -d --route skep.test/login:80 shop_web");
     assert!(host.fails(&["dashboard", "--route", "skep.test"]).contains("its own domain"));
 }
