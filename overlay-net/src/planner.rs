@@ -329,7 +329,7 @@ mod tests {
         }
         let zones = plan(&input(&objects, &BTreeMap::new(), &BTreeMap::new(), &[])).path.zones;
         let zone = &zones[&DnsZoneKey::Network(NetworkId::from_u128(1))];
-        let find = |name, client| zone.find(name, &[client]).map(|addresses| addresses.v4);
+        let find = |name: &str, client| zone.find(name, &[client]).map(|addresses| addresses.v4);
         let [first, second, standalone] = [0, 1, 2].map(|service| address(1, service, 1));
 
         assert_eq!(find("db", first), Some(vec![address(1, 0, 9)]));
@@ -337,7 +337,7 @@ mod tests {
         assert_eq!(find("primary", first), Some(vec![address(1, 0, 0)]));
         assert_eq!(find("primary", second), None);
         assert!(["db", "tasks.db", "primary"].iter().all(|name| find(name, standalone).is_none()));
-        assert_eq!(find("web0", standalone), Some(vec![address(1, 0, 9)]));
+        assert_eq!(find(&format!("web{}", ServiceId::from_u128(0)), standalone), Some(vec![address(1, 0, 9)]));
         assert!(zone.reverse.values().all(|name| name.to_lowercase().starts_with("web")));
     }
 

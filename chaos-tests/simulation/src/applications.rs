@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_manager::Manager;
 use skep_manager_core::applications;
-use skep_manager_core::applications::{Deployment, RolloutOptions, ServiceRequest};
+use skep_manager_core::applications::{Deployment, LocalTag, RolloutOptions, ServiceRequest};
 use skep_manager_core::control::Command;
 use skep_model::application::ReleaseState;
 use skep_model::service::{UpdateConfig, UpdateOrder};
@@ -85,7 +85,12 @@ fn deployment(based_on: u64, [api, worker]: [&str; 2]) -> Box<Deployment> {
         let mut spec = services::service(&format!("{NAME}_{name}"), 1);
         spec.update_config = Some(UpdateConfig { order, monitor: Some(Nanos::from_secs(1)), ..UpdateConfig::ABSENT });
         Arc::make_mut(&mut spec.task_template).container.image = image.into();
-        ServiceRequest { spec, ..ServiceRequest::default() }
+        ServiceRequest {
+            spec,
+            keeps_image: Some(LocalTag::default()),
+            automatic_order: name == "cache",
+            ..ServiceRequest::default()
+        }
     };
     let mut services =
         vec![service("api", api, UpdateOrder::StartFirst), service("worker", worker, UpdateOrder::StopFirst)];

@@ -207,9 +207,8 @@ def type_in_a_terminal_on_another_node():
 
 
 def show_markup_as_text():
-    label = f"--label=com.docker.stack.namespace={MARKUP}"
-    skep("service", "create", "-d", "--name", "markup", label, "busybox", "sh", "-c", f"echo '{MARKUP}'; exit 1")
-    for path, selector in [("", ".problem pre"), ("", "section h2"), ("services/markup", ".lines")]:
+    skep("service", "create", "-d", "--name", "markup", "busybox", "sh", "-c", f"echo '{MARKUP}'; exit 1")
+    for path, selector in [("", ".problem pre"), ("services/markup", ".lines")]:
         browser.get(f"{site}/{path}")
         see(MARKUP, selector)
         assert not browser.find_elements(By.ID, "injected")

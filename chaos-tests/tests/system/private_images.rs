@@ -46,7 +46,7 @@ fn private_image_runs_on_all_nodes_and_a_local_tag_does_not_silently_replace_it(
     });
     up(&["--with-registry-auth"]);
     assert!(has_password());
-    assert!(up(&[]).contains("Removing the registry credentials") && !has_password());
+    assert!(up(&[]).contains("loses the registry credentials") && !has_password());
 
     import(host, "this host");
     skep(&["service", "update", "--force", "shop_web"]);

@@ -176,6 +176,8 @@ fn team_shares_a_cluster_without_sharing_root() {
         deployer.is_refused(line, "ci ");
     }
     deployer.is_refused("exec --privileged web id", "only admins");
+    host.ok(&["tag", "busybox", "shop-tool"]);
+    deployer.is_refused("build -t shop-tool web", "must not replace one of an admin");
     refuse_indirect_attacks(host, &deployer);
     assert_eq!(deployer.run("down").stderr, "");
     shop("environment: {VERSION: '2'}");

@@ -135,7 +135,7 @@ async fn send(
     let query = image_query(&project, options)?;
     let kept: BTreeMap<String, String> = client.post_json(&format!("{path}/images"), &query.reusable).await?;
     let mut pinned = kept.clone();
-    provide_images(client, &project, action, &mut pinned).await?;
+    provide_images(client, &project, options, action, &mut pinned).await?;
     let policy = if let Style::Stack(policy) = options.style { policy } else { ResolveImagePolicy::Missing };
     images::prepare(client, &mut project, &running, policy, &pinned).await?;
     project.warnings.iter().for_each(print_warning);
@@ -232,6 +232,7 @@ fn image_query(project: &ComposeProject, options: &Options) -> anyhow::Result<Pr
 async fn provide_images(
     client: &Client,
     project: &ComposeProject,
+    options: &Options,
     action: Action,
     pinned: &mut BTreeMap<String, String>,
 ) -> anyhow::Result<()> {
@@ -246,12 +247,16 @@ async fn provide_images(
         let image = match (&service.build, action) {
             (Some(_), Action::Plan) => format!("{tag}@new-build"),
             (Some(_), Action::Deploy) => {
-                builds::build(client, project, service).await?;
+                let id = builds::build(client, project, service).await?;
                 built.push(tag.clone());
                 if is_pulled {
                     continue;
                 }
-                resolve_digest(client, &tag, LocalImageUse::Any).await?.0
+                let (image, _) = resolve_digest(client, &tag, LocalImageUse::Any).await?;
+                if let Some(id) = id.filter(|_| options.trust) {
+                    builds::check_unchanged(client, &id, &image).await?;
+                }
+                image
             }
             (None, Action::Plan) if is_pulled || !client.exists(&format!("/images/{tag}/json")).await? => {
                 with_digest(client, &tag, LocalImageUse::Fallback).await

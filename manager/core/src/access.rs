@@ -15,11 +15,11 @@ use std::sync::Arc;
 
 use skep_model::owner::{Author, Trust};
 use skep_model::user::{Principal, Role};
-use skep_model::{Application, Owner, Task, Timestamp, User};
+use skep_model::{Application, Owner, ServiceSpec, Task, Timestamp, User};
 use skep_tables::{Action, Tables, Transaction};
 
-pub(crate) use self::deployers::claim_image;
 pub use self::deployers::{application_for_tag, may_use_image};
+pub(crate) use self::deployers::{claim_image, has_image_from_deployer};
 pub use self::grants::AccessChange;
 pub(crate) use self::grants::{grant_built_images, grant_names, update_access};
 pub use self::users::AccessCommand;
@@ -56,6 +56,11 @@ impl Rights {
             Self::Admin => Author::Admin,
             Self::Deployer(_) => Author::Deployer,
         }
+    }
+
+    /// Returns the author of a spec that the user sends for a single service.
+    pub(crate) fn author_of(&self, tables: &Tables, owner: Owner, spec: &ServiceSpec) -> Author {
+        if has_image_from_deployer(tables, owner, spec, &[]) { Author::Deployer } else { self.author() }
     }
 
     /// Fails unless the user may change the objects of `owner`. `subject` names the object for the message.

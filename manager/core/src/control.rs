@@ -338,15 +338,18 @@ fn apply(
     match command {
         Command::CreateService { application, mut spec } => {
             let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
-            spec.author = rights.author();
+            spec.author = rights.author_of(draft.tables(), owner, &spec);
             draft.change(|tables, tx| service::create(tables, tx, ServiceId::from_u128(new), owner, spec))
         }
         Command::UpdateService { id, version, mut change } => {
             if let (ServiceChange::Spec(spec), Some(before)) = (&mut change, draft.tables().services.get(id)) {
                 // An admin who keeps the image still runs what a deployer may have chosen.
                 let keeps_image = spec.task_template.container.image == before.spec.task_template.container.image;
-                spec.author =
-                    if keeps_image && rights.author() == Author::Admin { before.spec.author } else { rights.author() };
+                spec.author = if keeps_image && rights.author() == Author::Admin {
+                    before.spec.author
+                } else {
+                    rights.author_of(draft.tables(), before.owner, spec)
+                };
             }
             draft.change(|tables, tx| service::update(tables, tx, id, version, change))
         }

@@ -62,7 +62,8 @@ pub struct Grants {
     pub names: BTreeSet<String>,
     /// The repositories of the images that were built for the application, such as
     /// `docker.io/library/shop-web`. Deployers of other applications cannot use them.
-    pub images: BTreeSet<String>,
+    /// `Deployer` means that a deployer has set a tag in the repository at some time.
+    pub images: BTreeMap<String, Author>,
 }
 
 /// A published port that an application may use. Its text is `[ADDRESS:]PORT[/PROTOCOL]`.

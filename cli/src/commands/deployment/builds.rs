@@ -4,6 +4,8 @@ use std::io::Write as _;
 
 use anyhow::Context as _;
 use clap::Parser as _;
+use skep_api_types::image::Image;
+use skep_api_types::progress::{Aux, Progress};
 use skep_compose::builds::BuildSection;
 use skep_compose::project::ComposeProject;
 use skep_compose::service::ComposeService;
@@ -53,17 +55,22 @@ fn digest(image: &str, section: &BuildSection) -> anyhow::Result<Option<InputDig
 }
 
 /// Builds and tags the image of a service, after the images of other services that it needs. Does
-/// nothing if the service has no `build`.
-pub(super) async fn build(client: &Client, project: &ComposeProject, service: &ComposeService) -> anyhow::Result<()> {
-    let Some(section) = &service.build else { return Ok(()) };
+/// nothing if the service has no `build`. Returns the ID of the image.
+pub(super) async fn build(
+    client: &Client,
+    project: &ComposeProject,
+    service: &ComposeService,
+) -> anyhow::Result<Option<String>> {
+    let Some(section) = &service.build else { return Ok(None) };
     let mut order = Vec::new();
+    let mut id = None;
     add_in_order(&service.image, section, &mut order);
     for (image, section) in order {
         print_line(&format!("Building image {image}"))?;
         let built = build_image(client, image, section).await;
-        built.with_context(|| format!("cannot build image {image} of application {}", project.name))?;
+        id = built.with_context(|| format!("cannot build image {image} of application {}", project.name))?;
     }
-    Ok(())
+    Ok(id)
 }
 
 /// Adds a build to `order` after its bases, unless it is already there.
@@ -74,11 +81,29 @@ fn add_in_order<'a>(image: &'a str, section: &'a BuildSection, order: &mut Vec<(
     }
 }
 
-async fn build_image(client: &Client, image: &str, section: &BuildSection) -> anyhow::Result<()> {
+async fn build_image(client: &Client, image: &str, section: &BuildSection) -> anyhow::Result<Option<String>> {
     let (args, inputs) = read(image, section)?;
     let mut progress = CompactProgress::new()?;
-    build_with_inputs(client, &args, inputs, |message| progress.show(message)).await?;
-    progress.finish()
+    let mut id = None;
+    let show = |message: &Progress| {
+        if let Some(Aux::Image { id: built }) = &message.aux {
+            id = Some(built.clone());
+        }
+        progress.show(message)
+    };
+    build_with_inputs(client, &args, inputs, show).await?;
+    progress.finish().map(|()| id)
+}
+
+/// Fails if `pinned` is not the image with this ID. A deployer may have moved its tag right after the build.
+pub(super) async fn check_unchanged(client: &Client, id: &str, pinned: &str) -> anyhow::Result<()> {
+    let built: Image = client.get(&format!("/images/{id}/json")).await?;
+    let digest = pinned.rsplit('@').next().unwrap_or_default();
+    anyhow::ensure!(
+        built.repo_digests.iter().any(|known| known.ends_with(digest)),
+        "somebody has replaced image {pinned} right after its build: try again"
+    );
+    Ok(())
 }
 
 fn read(image: &str, section: &BuildSection) -> anyhow::Result<(BuildArgs, LocalInputs)> {

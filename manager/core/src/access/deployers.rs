@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use skep_image_spec::name::{familiar, repository};
-use skep_model::owner::Grants;
-use skep_model::{Application, Network, Object, Owner, Service, User};
+use skep_model::owner::{Author, Grants};
+use skep_model::{Application, Network, Object, Owner, Service, ServiceSpec, User};
 use skep_tables::{Action, Tables, Transaction};
 
 use super::{Rights, check_change};
@@ -129,7 +129,7 @@ pub fn may_use_image(tables: &Tables, owners: &[Owner], reference: &str) -> bool
         return false;
     }
     let wanted = repository_of(reference);
-    let mut builders = tables.applications.iter().filter(|it| it.grants.images.contains(&wanted)).peekable();
+    let mut builders = tables.applications.iter().filter(|it| it.grants.images.contains_key(&wanted)).peekable();
     builders.peek().is_none() || builders.any(|application| owners.contains(&application.owner()))
 }
 
@@ -146,20 +146,28 @@ pub fn application_for_tag<'a>(tables: &'a Tables, user: &User, tag: &str) -> Op
     let name = Some(familiar(&full)).filter(|name| !name.contains('/'))?;
     let application = reserving_application(tables, name, &['-', '_'])?;
     let is_allowed = check_change(tables, user, application.owner(), tag).is_ok();
-    (is_allowed && may_use_image(tables, &[application.owner()], tag)).then_some(application)
+    let uses_it = |service: &&Arc<Service>| service.spec.task_template.images().any(|it| repository_of(it) == full);
+    let is_free = application.grants.images.contains_key(&full)
+        || tables.services.iter().filter(uses_it).all(|service| service.spec.author == Author::Deployer);
+    (is_allowed && is_free && may_use_image(tables, &[application.owner()], tag)).then_some(application)
+}
+
+/// Returns whether a service names an image whose tag a deployer of `owner` may have set. `built` are the images
+/// that the user has just built.
+pub(crate) fn has_image_from_deployer(tables: &Tables, owner: Owner, spec: &ServiceSpec, built: &[&str]) -> bool {
+    let Some(application) = tables.application(owner) else { return false };
+    let mut others = spec.task_template.images().filter(|image| !built.contains(image));
+    others.any(|image| application.grants.images.get(&repository_of(image)) == Some(&Author::Deployer))
 }
 
 /// Makes the repository of a tag that a deployer builds or loads part of an application.
 pub(crate) fn claim_image(draft: &mut Draft<'_>, rights: &Rights, tag: &str) -> Result<(), ControlError> {
     let Rights::Deployer(user) = rights else { return Ok(()) };
     let Some(application) = application_for_tag(draft.tables(), user, tag) else {
-        return Err(ControlError::forbidden(format!(
-            "a deployer's image must be named APPLICATION-NAME, after an own application that is confined, and {tag} is \
-             not: remove 'image' from the service"
-        )));
+        return Err(ControlError::forbidden(format!("{} may not create image {tag}", user.spec.name)));
     };
     let mut application = Application::clone(application);
-    if !application.grants.images.insert(repository_of(tag)) {
+    if application.grants.images.insert(repository_of(tag), Author::Deployer) == Some(Author::Deployer) {
         return Ok(());
     }
     if application.grants.images.len() > IMAGES_MAX {

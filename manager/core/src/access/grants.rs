@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_image_spec::name::familiar;
 use skep_model::owner::{Author, Grants, PortGrant, Trust};
 use skep_model::{Application, Extensible, Owner, Service, ServiceSpec};
 use skep_tables::Key;
@@ -38,7 +39,9 @@ pub(crate) fn grant_names(draft: &mut Draft<'_>, owner: Owner, spec: &ServiceSpe
 
 /// Makes the repository of an image that an admin has built part of an application.
 pub(crate) fn grant_built_images(draft: &mut Draft<'_>, owner: Owner, image: &str) -> Result<(), ControlError> {
-    edit(draft, owner, |grants| grants.images.extend([repository_of(image)]))
+    edit(draft, owner, |grants| {
+        grants.images.entry(repository_of(image)).or_default();
+    })
 }
 
 /// Completes an admin's changes: grants what the changed services use, and makes the applications trusted that
@@ -79,8 +82,11 @@ fn grant(draft: &mut Draft<'_>, service: &Service) -> Result<(), ControlError> {
     if spec.author == Author::Admin {
         grant_names(draft, service.owner, spec)?;
     }
-    for image in spec.task_template.images().filter(|image| image.contains(['@', ':'])) {
-        if !may_use_image(draft.tables(), &[service.owner], image) {
+    for image in spec.task_template.images() {
+        let (tables, full) = (draft.tables(), repository_of(image));
+        let reserved = ownership::reserving_application(tables, familiar(&full), &['-', '_']).map(|it| it.owner());
+        let is_foreign = image.contains('@') && !may_use_image(tables, &[service.owner], image);
+        if is_foreign || reserved == Some(service.owner) {
             grant_built_images(draft, service.owner, image)?;
         }
     }

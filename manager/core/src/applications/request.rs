@@ -15,6 +15,8 @@ use skep_model::{
 use skep_tables::Tables;
 
 use super::host_files::{self, HostFiles};
+use crate::access;
+use crate::objects::network::PREDEFINED;
 use crate::outcome::ControlError;
 use crate::releases::{release, releases, services_of};
 
@@ -136,6 +138,8 @@ pub(super) fn complete(
 
     let running: Vec<&ServiceSpec> = services_of(tables, application).map(|service| &service.spec).collect();
     let orphans: Vec<&ServiceSpec> = running.iter().copied().filter(|it| !deployment.contains(&it.name)).collect();
+    let built = deployment.services.iter().filter(|service| service.build_digest.is_some());
+    let built: Vec<&str> = built.map(|service| service.spec.task_template.container.image.as_str()).collect();
     let mut names = BTreeSet::new();
     let mut services = Vec::new();
     for request in &deployment.services {
@@ -144,6 +148,7 @@ pub(super) fn complete(
             return Err(ControlError::invalid(format!("invalid service name {:?}: must be set and unique", spec.name)));
         }
         check_platform(tables, &spec)?;
+        check_external_networks(tables, deployment, &spec)?;
         let before = running.iter().copied().find(|before| before.name == spec.name);
 
         let tag = &request.spec.task_template.container.image;
@@ -154,6 +159,8 @@ pub(super) fn complete(
             if kept.spec.author == Author::Deployer {
                 spec.author = Author::Deployer;
             }
+        } else if access::has_image_from_deployer(tables, application.owner(), &spec, &built) {
+            spec.author = Author::Deployer;
         }
         let host = &deployment.host_files;
         if let Some(node) = host_files::place(tables, host, request.needs_host_files, &mut spec, before, &orphans) {
@@ -187,6 +194,21 @@ impl Deployment {
 
 fn loses_registry_auth(before: &ServiceSpec, after: &ServiceSpec) -> bool {
     !before.task_template.container.registry_auth.is_empty() && after.task_template.container.registry_auth.is_empty()
+}
+
+fn check_external_networks(tables: &Tables, deployment: &Deployment, spec: &ServiceSpec) -> Result<(), ControlError> {
+    for name in spec.task_template.networks.iter().filter(|it| it.provider().is_none()).map(|it| &it.target) {
+        let is_declared = deployment.networks.iter().any(|network| network.name == *name);
+        let exists =
+            tables.networks.by_name(name).is_some() || name.parse().is_ok_and(|id| tables.networks.contains(id));
+        if !is_declared && !exists && !PREDEFINED.contains(&name.as_str()) {
+            return Err(ControlError::invalid(format!(
+                "network {name} is declared as external, but could not be found: create it with \
+                 'skep network create -d overlay {name}'"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a service needs a platform that no node has, because its tasks would wait for ever.

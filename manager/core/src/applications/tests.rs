@@ -244,15 +244,15 @@ fn leader_keeps_the_image_of_a_release_until_its_inputs_or_its_tag_change() {
         finish(&mut world);
         state(&world).rsplit("; ").next().unwrap().to_owned()
     };
-    deploy(vec![request("db", "pg:17@1", None, None), request("web", "web:1@1", Some("a"), None)]);
+    deploy(vec![request("db", "pg:17@1", None, None), request("api", "web:1@1", Some("a"), None)]);
     let (old, new) = (Some(Timestamp::NEVER), Some(Timestamp::from_nanos(i64::MAX)));
     assert_eq!(
-        deploy(vec![request("db", "pg:17", None, old), request("web", "web:1", Some("a"), new)]),
-        "db:pg:17@1 web:web:1@1"
+        deploy(vec![request("db", "pg:17", None, old), request("api", "web:1", Some("a"), new)]),
+        "api:web:1@1 db:pg:17@1"
     );
     assert_eq!(
-        deploy(vec![request("db", "pg:17", None, new), request("web", "web:1", Some("b"), old)]),
-        "db:pg:17 web:web:1"
+        deploy(vec![request("db", "pg:17", None, new), request("api", "web:1", Some("b"), old)]),
+        "api:web:1 db:pg:17"
     );
 }
 
@@ -266,7 +266,7 @@ fn missing_platform_and_missing_external_volume_are_refused() {
     let mut nodes: Vec<_> = world.tables.nodes.iter().map(|node| skep_model::Node::clone(node)).collect();
     nodes.iter_mut().for_each(|node| node.description.platform = platform("x86_64"));
     world.write(nodes.into_iter().map(|node| Action::Update(node.into())).collect());
-    let mut spec = service("web", "1");
+    let mut spec = service("api", "1");
     Arc::make_mut(&mut spec.task_template).placement.platforms.push(platform("s390x"));
     let foreign = deployment(&world, vec![spec]);
     assert!(submit(&mut world, foreign).unwrap_err().message.contains("linux/s390x (available: linux/amd64)"));

@@ -26,7 +26,7 @@ fn refuse_if(condition: bool, reason: impl ToString) -> Result<(), String> {
 /// Fails if an object exists, and has another owner than `own`.
 fn require_own(own: Owner, kind: &str, found: Option<(Owner, &String)>) -> Result<(), String> {
     match found {
-        Some((owner, name)) if owner != own => Err(format!("uses {kind} {name}, which is not part of it")),
+        Some((owner, name)) if owner != own => Err(format!("uses {kind} {name}, which is not part of the application")),
         Some(_) | None => Ok(()),
     }
 }

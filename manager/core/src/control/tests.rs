@@ -158,7 +158,7 @@ fn deployer_is_refused_whatever_leads_to_a_host_or_to_another_owner() {
         (mount(r#""Source":"shop_x","VolumeOptions":{"DriverConfig":{"Options":{"device":"/"}}}"#), "driver options"),
         (mount(r#""VolumeOptions":{"DriverConfig":{"Options":{"device":"/"}}}"#), "driver options"),
         (web(&volume("shop_old"), "", ""), "volume shop_old is not part of it"),
-        (web(&volume("blog_data"), "", ""), "uses volume blog_data, which is not part of it"),
+        (web(&volume("blog_data"), "", ""), "uses volume blog_data, which is not part of the application"),
         (web(&volume("blog_data.2"), "", ""), "volume blog_data.2 is not part of it"),
         (web(&volume("shop_eu_data"), "", ""), "is reserved for shop_eu"),
         (mount(r#""Source":"shop_{{.Service.Name}}""#), "template"),
@@ -234,6 +234,22 @@ fn deployer_only_tags_the_images_of_its_own_application() {
         assert_eq!(lab.run("ci", Command::ClaimImage { tag: tag.into() }).is_ok(), expected, "{tag}");
     }
     assert!(lab.up("eu", "shop_eu", vec![spec("shop_eu_web", "shop-web", "", "", "")]).contains("image shop-web"));
+}
+
+#[test]
+fn image_that_a_deployer_has_tagged_does_not_get_the_rights_of_an_admin() {
+    let mut lab = Lab::new();
+    let claim = |tag: &str| Command::ClaimImage { tag: tag.into() };
+    assert_eq!(lab.up(ROOT, "tools", vec![spec("tools_agent", "shop-agent:1@1", BIND, "", "")]), "");
+    assert!(lab.run("ci", claim("shop-agent:1")).is_err(), "the admin's next deployment would take it");
+
+    assert_eq!(lab.up(ROOT, "shop", vec![spec("shop_web", "shop-web:1@1", "", "", "")]), "");
+    lab.run("ci", claim("shop-web:1")).unwrap();
+    let mut trusted =
+        Deployment { trust: true, ..deployment("shop", vec![spec("shop_web", "shop-web:1@2", BIND, "", "")]) };
+    assert!(lab.deploy(ROOT, trusted.clone()).unwrap_err().message.contains("what a deployer has chosen"));
+    trusted.services[0].build_digest = Some("built by the admin".into());
+    lab.deploy(ROOT, trusted).unwrap();
 }
 
 #[test]
@@ -333,12 +349,15 @@ fn domain_belongs_to_the_application_for_which_an_admin_has_last_deployed_it() {
 #[test]
 fn label_gives_an_owner_once_and_the_last_object_takes_the_application_with_it() {
     let mut lab = Lab::new();
-    lab.run(ROOT, Command::CreateService { application: Some("blog".into()), spec: spec("web", "blog:1", "", "", "") })
-        .unwrap();
-    lab.update(ROOT, "web", |spec| spec.labels.clear()).unwrap();
-    let service = Arc::clone(lab.0.tables.services.by_name("web").unwrap());
+    lab.run(
+        ROOT,
+        Command::CreateService { application: Some("blog".into()), spec: spec("site", "blog:1", "", "", "") },
+    )
+    .unwrap();
+    lab.update(ROOT, "site", |spec| spec.labels.clear()).unwrap();
+    let service = Arc::clone(lab.0.tables.services.by_name("site").unwrap());
     assert_eq!(service.spec.labels[NAMESPACE_LABEL], "blog");
-    let moved = lab.update(ROOT, "web", |spec| drop(spec.labels.insert(NAMESPACE_LABEL.into(), "shop".into())));
+    let moved = lab.update(ROOT, "site", |spec| drop(spec.labels.insert(NAMESPACE_LABEL.into(), "shop".into())));
     assert!(moved.unwrap_err().message.contains("cannot move to application shop"));
 
     lab.run(ROOT, Command::RemoveService { id: service.id }).unwrap();

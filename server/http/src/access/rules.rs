@@ -3,12 +3,14 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::http::Method;
 use serde::Deserialize;
 use skep_api_types::exec::ExecConfig;
 use skep_builder::{BuildRights, ConfinedClient, RootRights};
+use skep_image_spec::name::repository;
 use skep_manager_core::access;
 use skep_manager_core::control::Command;
 use skep_model::user::{Principal, Role};
@@ -258,7 +260,12 @@ fn check_task(tables: &Tables, user: &User, call: &Call) -> Result<(), String> {
 /// The images that a caller may create and read.
 pub(crate) enum ImageRights {
     All,
-    OfUser { tables: Arc<Tables>, user: Arc<User> },
+    OfUser {
+        tables: Arc<Tables>,
+        user: Arc<User>,
+        /// The repositories of this host's images.
+        local: BTreeSet<String>,
+    },
 }
 
 impl ImageRights {
@@ -267,7 +274,9 @@ impl ImageRights {
             Identity::Root => Self::All,
             Identity::User(user) if user.spec.role == Role::Admin => Self::All,
             Identity::User(user) => {
-                Self::OfUser { tables: state.swarm.manager().await?.stale_view(), user: user.clone() }
+                let tags = state.engine.images().list().into_iter().flat_map(|image| image.tags);
+                let local = tags.map(|tag| repository(&tag)).collect();
+                Self::OfUser { tables: state.swarm.manager().await?.read().await?, user: user.clone(), local }
             }
         })
     }
@@ -275,12 +284,23 @@ impl ImageRights {
     pub(crate) fn may_tag(&self, tag: &str) -> bool {
         match self {
             Self::All => true,
-            Self::OfUser { tables, user } => access::application_for_tag(tables, user, tag).is_some(),
+            Self::OfUser { tables, user, local } => {
+                // An image that the application does not have yet is one that an admin has built by hand.
+                let wanted = repository(tag);
+                let application = access::application_for_tag(tables, user, tag);
+                application.is_some_and(|it| it.grants.images.contains_key(&wanted) || !local.contains(&wanted))
+            }
         }
     }
 
     /// Makes an image part of the application for which a deployer creates it.
     pub(crate) async fn claim(&self, state: &State, tag: &str) -> Result<(), ApiError> {
+        if !self.may_tag(tag) {
+            return Err(ApiError::forbidden(format!(
+                "a deployer's image must be named APPLICATION-NAME, and must not replace one of an admin. {tag} is \
+                 refused: remove 'image' from the service"
+            )));
+        }
         if let Self::OfUser { user, .. } = self {
             let command = Command::ClaimImage { tag: tag.to_owned() };
             state.swarm.manager().await?.execute(Principal::User(user.id), command).await?;
@@ -291,7 +311,7 @@ impl ImageRights {
     pub(crate) fn for_build(self) -> BuildRights {
         match self {
             Self::All => BuildRights::Root(RootRights),
-            Self::OfUser { tables, user } => BuildRights::Confined(ConfinedClient {
+            Self::OfUser { tables, user, .. } => BuildRights::Confined(ConfinedClient {
                 id: user.id.to_string(),
                 may_read: Arc::new(move |reference| may_use_image(&tables, &user, reference)),
             }),
