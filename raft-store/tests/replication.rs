@@ -148,6 +148,8 @@ fn create_secret(number: u128) -> Transaction {
         meta: skep_model::Meta::default(),
         owner: skep_model::Owner::Cluster,
         series: String::new(),
+        author: skep_model::owner::Author::Admin,
+        is_external: false,
         spec: SecretSpec {
             name: format!("s{number}"),
             data: SecretBytes::new(b"top-secret-payload".to_vec()),

@@ -229,7 +229,7 @@ mod tests {
         let secret = |&number: &u8| {
             let spec = SecretSpec { data: SecretBytes::new(vec![number]), ..SecretSpec::default() };
             let id = SecretId::from_u128(number.into());
-            encoding::encode(&Secret::new(id, skep_model::Owner::Cluster, spec))
+            encoding::encode(&Secret::new(id, skep_model::Owner::Cluster, skep_model::owner::Author::Admin, spec))
         };
         Assignments { complete, last, secrets: secrets.iter().map(secret).collect(), ..Assignments::default() }
     }

@@ -72,7 +72,7 @@ fn join_with_a_port_in_use_adds_no_node_or_explains_how_to_remove_it() {
     let error = new.fails(&join);
     let (_, advice) = error.split_once("still lists this node").unwrap_or_else(|| panic!("{error}"));
     for quoted_command in advice.split('\'').skip(1).step_by(2) {
-        manager.ok(&quoted_command.split(' ').collect::<Vec<_>>());
+        manager.ok(&quoted_command.split(' ').skip(1).collect::<Vec<_>>());
     }
     assert_eq!(node_count(), 1);
 }

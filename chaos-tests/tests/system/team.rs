@@ -168,7 +168,7 @@ fn team_shares_a_cluster_without_sharing_root() {
     }
     shop("ports: ['8080:80'], x-routes: ['shop.test:80'], volumes: ['/data']");
     deployer.is_refused("up", "skep app update shop --domain-add shop.test");
-    admin.ok("app update shop --domain-add shop.test --port-add 8080");
+    admin.ok("app update shop --domain-add shop.test --domain-add *.shop.test --port-add 8080");
     ["up", "rollback", "service scale shop_web=2", "logs", "releases", "status"]
         .iter()
         .for_each(|line| drop(deployer.ok(line)));

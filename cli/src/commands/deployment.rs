@@ -111,8 +111,10 @@ async fn send(
     // Decide how the services get the files that they mount.
     let has_host_files = is_up && client.socket().is_some();
     let has_other_nodes = info.swarm.nodes.unwrap_or(1) > 1;
+    // A bind mount would take the application from its deployers, so they count like other nodes.
+    let has_deployers = application.as_ref().is_some_and(|found| found.has_deployers);
     let context = BindMountContext {
-        is_only_node: client.socket().is_some() && !has_other_nodes,
+        is_only_node: client.socket().is_some() && !has_other_nodes && !has_deployers,
         is_on_node: has_host_files,
         previous_writable_binds: running.iter().flat_map(writable_binds).collect(),
     };

@@ -54,7 +54,7 @@ pub(crate) struct CreateArgs {
     /// Set metadata, as key=value (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
-    /// Application that owns it. Its deployers may then use and change it
+    /// Application that owns it. Its deployers may then use and change it, and 'skep down' keeps it
     #[arg(long, value_name = "NAME")]
     app: Option<String>,
     /// Template driver that expands the content for each task; only golang is supported
@@ -140,7 +140,7 @@ async fn rotate(client: &Client, RotateArgs { detach, name, file }: RotateArgs) 
     print_line(&format!("Secret {name} has a new value. {updated}"))?;
     if let Some(application) = secret.spec.labels.get(NAMESPACE_LABEL) {
         print_warning(format!(
-            "if the Compose file of {application} sets this secret, update its source before you deploy again"
+            "the Compose file of {application} sets this secret: update its source before you deploy again"
         ));
     }
     let mut watched = BTreeSet::new();
@@ -172,11 +172,11 @@ async fn rotate(client: &Client, RotateArgs { detach, name, file }: RotateArgs) 
 
 async fn create(client: &Client, kind: &str, args: CreateArgs) -> anyhow::Result<()> {
     let data = read_content(&args.file)?;
-    let mut labels = to_map(&args.labels);
-    labels.extend(args.app.map(|name| (NAMESPACE_LABEL.to_owned(), name)));
+    let labels = to_map(&args.labels);
     let request =
         PayloadSpec { name: args.name, labels, data, templating: args.template_driver.as_deref().map(Driver::named) };
-    let created: CreatedObject = client.post_json(&format!("/{kind}/create"), &request).await?;
+    let query = args.app.map(|name| format!("?application={}", escape(&name))).unwrap_or_default();
+    let created: CreatedObject = client.post_json(&format!("/{kind}/create{query}"), &request).await?;
     print_line(&created.id)
 }
 

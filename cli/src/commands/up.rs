@@ -10,7 +10,8 @@ use skep_api_types::application::{Application, RolloutOptions};
 use skep_api_types::system::Info;
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
-use skep_compose::service::PullPolicy;
+use skep_compose::service::{ComposeService, PullPolicy};
+use skep_model::anonymous_volumes::without_replica;
 use skep_model::problem::ProblemKind;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
@@ -256,6 +257,17 @@ async fn ensure_cluster(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns whether a volume of an application is one of a project, as opposed to one of an earlier or another file.
+fn declares(project: &ComposeProject, application: &Application, volume: &String) -> bool {
+    let is_used = |service: &ComposeService| {
+        let is_named = |name: &String| name == volume || name == without_replica(volume);
+        service.spec.named_volumes().keys().any(is_named)
+            || application.anonymous_volumes.get(volume) == Some(&service.spec.name)
+    };
+    let is_declared = project.services.iter().any(is_used) || project.volumes.iter().any(|it| it.name == *volume);
+    is_declared && !project.external_volumes.contains(volume)
+}
+
 pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<()> {
     args.select.project.profile = vec!["*".to_owned()];
     let (name, project) = match &args.select.project_name {
@@ -267,8 +279,14 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
         }
     };
     let application: Application = client.find(&application_path(&name)).await?.unwrap_or_default();
-    let mut volumes = application.volumes.clone();
-    volumes.retain(|name| project.as_ref().is_none_or(|project| !project.external_volumes.contains(name)));
+    let is_selected = |name: &String| project.as_ref().is_none_or(|project| declares(project, &application, name));
+    let (volumes, others): (BTreeSet<_>, BTreeSet<_>) = application.volumes.iter().cloned().partition(is_selected);
+    if args.volumes && !others.is_empty() {
+        let list = Vec::from_iter(others).join(", ");
+        print_line(&format!(
+            "Keeping the volumes that the Compose files do not declare: {list}. 'skep volume rm' deletes them."
+        ))?;
+    }
     let deleted = if args.volumes { volumes.clone() } else { BTreeSet::new() };
     if deleted.is_empty() && !removal::is_deployed(&application) {
         return print_line(&format!("Application {name} is not deployed: there is nothing to remove."));

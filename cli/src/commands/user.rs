@@ -75,9 +75,13 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result
             let Credential { token } = client.post_json(USERS_PATH, &spec).await?;
             for app in super::app::list(client).await.unwrap_or_default() {
                 if app.is_trusted && app.deployers.contains(&spec.name) {
-                    let reason =
-                        app.reason.unwrap_or_else(|| format!("'skep app update {} --confine' ends that", app.name));
+                    let reason = app.reason.unwrap_or_else(|| "an admin has asked for that".to_owned());
                     print_warning(format!("{} can only look at {}, which is trusted: {reason}", spec.name, app.name));
+                    print_note(format!(
+                        "If it only mounts files of its project read-only, run 'skep up' again, and then \
+                         'skep app update {} --confine'.",
+                        app.name
+                    ));
                 }
             }
             print_note(format!(

@@ -21,7 +21,7 @@ use skep_tables::{Action, Tables, Transaction};
 pub use self::deployers::{application_for_tag, may_use_image};
 pub(crate) use self::deployers::{claim_image, has_image_from_deployer};
 pub use self::grants::AccessChange;
-pub(crate) use self::grants::{grant_built_images, grant_names, update_access};
+pub(crate) use self::grants::{grant_built_image, grant_names, update_access};
 pub use self::users::AccessCommand;
 pub(crate) use self::users::{execute, use_join_token};
 use crate::draft::Draft;
@@ -59,8 +59,14 @@ impl Rights {
     }
 
     /// Returns the author of a spec that the user sends for a single service.
-    pub(crate) fn author_of(&self, tables: &Tables, owner: Owner, spec: &ServiceSpec) -> Author {
-        if has_image_from_deployer(tables, owner, spec, &[]) { Author::Deployer } else { self.author() }
+    pub(crate) fn author_of(&self, tables: &Tables, spec: &ServiceSpec) -> Author {
+        if has_image_from_deployer(tables, spec, &[]) {
+            return Author::Deployer;
+        }
+        let container = &spec.task_template.container;
+        let of_secrets = container.secrets.iter().filter_map(|used| Some(tables.secrets.get(used.secret_id)?.author));
+        let of_configs = container.configs.iter().filter_map(|used| Some(tables.configs.get(used.config_id)?.author));
+        of_secrets.chain(of_configs).fold(self.author(), Ord::max)
     }
 
     /// Fails unless the user may change the objects of `owner`. `subject` names the object for the message.

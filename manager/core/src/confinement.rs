@@ -84,8 +84,8 @@ fn check_application(tables: &Tables, application: &Application) -> Result<(), S
     Err(match application.trust {
         Trust::Confined => format!("application {name} is confined, but {reason}"),
         Trust::Trusted => format!(
-            "{reason}, but application {name} still runs what a deployer has chosen ({}): deploy all services \
-             yourself, with 'skep up --remove-orphans --trust'",
+            "{reason}, but application {name} runs what a deployer has chosen ({}): deploy all services yourself with \
+             'skep up --remove-orphans --trust', and without images, secrets or configs that a deployer has created",
             from_deployers.join(", ")
         ),
     })

@@ -338,7 +338,7 @@ fn apply(
     match command {
         Command::CreateService { application, mut spec } => {
             let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
-            spec.author = rights.author_of(draft.tables(), owner, &spec);
+            spec.author = rights.author_of(draft.tables(), &spec);
             draft.change(|tables, tx| service::create(tables, tx, ServiceId::from_u128(new), owner, spec))
         }
         Command::UpdateService { id, version, mut change } => {
@@ -348,7 +348,7 @@ fn apply(
                 spec.author = if keeps_image && rights.author() == Author::Admin {
                     before.spec.author
                 } else {
-                    rights.author_of(draft.tables(), before.owner, spec)
+                    rights.author_of(draft.tables(), spec)
                 };
             }
             draft.change(|tables, tx| service::update(tables, tx, id, version, change))
@@ -358,11 +358,15 @@ fn apply(
         }),
         Command::CreateSecret { application, spec } => {
             let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
-            draft.change(|tables, tx| payload::create_secret(tables, tx, SecretId::from_u128(new), owner, spec))
+            draft.change(|tables, tx| {
+                payload::create_secret(tables, tx, SecretId::from_u128(new), owner, rights.author(), spec)
+            })
         }
         Command::CreateConfig { application, spec } => {
             let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
-            draft.change(|tables, tx| payload::create_config(tables, tx, ConfigId::from_u128(new), owner, spec))
+            draft.change(|tables, tx| {
+                payload::create_config(tables, tx, ConfigId::from_u128(new), owner, rights.author(), spec)
+            })
         }
         Command::CreateNetwork { application, spec } => {
             let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
@@ -383,7 +387,7 @@ fn apply(
         }
         Command::RotateSecret { id, data, origin } => {
             let version = SecretId::from_u128(new);
-            rotation::rotate(draft, id, version, data, &origin)?;
+            rotation::rotate(draft, id, version, data, rights.author(), &origin)?;
             Ok(Outcome::Created(version.to_string()))
         }
         Command::UpdateAccess { application, change } => {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_model::anonymous_volumes::without_replica;
 use skep_model::name::check_object_name;
 use skep_model::owner::{Author, NAMESPACE_LABEL};
 use skep_model::{Application, ManagedVolume, ManagedVolumeId, ObjectKey, Owner, ServiceSpec, Timestamp, User};
@@ -64,12 +65,6 @@ pub(crate) fn check_no_collision(
         other.name
     );
     Err(ControlError::new(ControlErrorKind::Conflict, message))
-}
-
-/// Returns the name of a volume without the number that further replicas add: `data` for `data.2`.
-fn without_replica(name: &str) -> &str {
-    let split = name.rsplit_once('.').filter(|(_, number)| number.parse::<u64>().is_ok());
-    split.map_or(name, |(first, _)| without_replica(first))
 }
 
 /// Returns the records of a volume and of the volumes of its further replicas.

@@ -218,6 +218,9 @@ pub struct Application {
     pub objects: Vec<String>,
     /// The names of the volumes, without those that a service declares as external.
     pub volumes: BTreeSet<String>,
+    /// The services of those volumes that no Compose file names, by the name of the volume.
+    pub anonymous_volumes: BTreeMap<String, String>,
+    pub has_deployers: bool,
 }
 
 /// A release, without its spec.

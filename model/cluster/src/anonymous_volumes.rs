@@ -12,6 +12,8 @@ use crate::expansion::TemplateContext;
 use crate::owner::NAMESPACE_LABEL;
 use crate::{ServiceMode, ServiceSpec};
 
+/// The label of an anonymous volume that has got a name. Its value is the name of its service.
+pub const SERVICE_LABEL: &str = "skep.anonymous-volume-of";
 /// A template for the end of a volume's name. It is empty for the first replica.
 const REPLICA_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}.{{.Task.Slot}}{{end}}"#;
 
@@ -21,6 +23,13 @@ const REPLICA_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}.{{.Task.Slot}}{{end}}"#
 pub struct VolumeNameTaken {
     target: String,
     name: String,
+}
+
+/// Returns the name of a volume without the number that further replicas add: `data` for `data.2`.
+#[must_use]
+pub fn without_replica(name: &str) -> &str {
+    let split = name.rsplit_once('.').filter(|(_, number)| number.parse::<u64>().is_ok());
+    split.map_or(name, |(first, _)| without_replica(first))
 }
 
 impl Mount {
@@ -66,7 +75,9 @@ impl ServiceSpec {
             }
             let mount = &mut Arc::make_mut(&mut self.task_template).container.mounts[index];
             mount.source = if has_replicas { name + REPLICA_SUFFIX } else { name };
-            mount.volume_options.get_or_insert_default().labels.insert(NAMESPACE_LABEL.to_owned(), stack.clone());
+            let labels = &mut mount.volume_options.get_or_insert_default().labels;
+            labels.insert(NAMESPACE_LABEL.to_owned(), stack.clone());
+            labels.insert(SERVICE_LABEL.to_owned(), self.name.clone());
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use crate::SecretBytes;
 use crate::container::Driver;
 use crate::id::ConfigId;
 use crate::meta::Meta;
-use crate::owner::Owner;
+use crate::owner::{Author, Owner};
 use crate::secret::{PayloadError, check_payload};
 
 /// Maximum size of a config in bytes. As in Swarm, it must be less than 1000 KiB.
@@ -37,6 +37,12 @@ pub struct Config {
     /// The name that all versions of the config have had when they were created. Only the newest keeps it.
     #[serde(skip)]
     pub series: String,
+    #[serde(skip)]
+    pub author: Author,
+    /// Whether a user has created the config for the application, and not as a part of its Compose file or stack.
+    /// It then has no label of the stack, and stays when the application is removed.
+    #[serde(skip)]
+    pub is_external: bool,
     pub spec: ConfigSpec,
 }
 
@@ -49,7 +55,7 @@ impl ConfigSpec {
 impl Config {
     /// Returns a config that begins a series, or continues the one with its name.
     #[must_use]
-    pub fn new(id: ConfigId, owner: Owner, spec: ConfigSpec) -> Self {
-        Self { id, meta: Meta::default(), owner, series: spec.name.clone(), spec }
+    pub fn new(id: ConfigId, owner: Owner, author: Author, spec: ConfigSpec) -> Self {
+        Self { id, meta: Meta::default(), owner, series: spec.name.clone(), author, is_external: false, spec }
     }
 }

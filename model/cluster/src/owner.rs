@@ -44,8 +44,9 @@ pub enum Trust {
     Trusted,
 }
 
-/// The role of the last user who has decided what a service runs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
+/// The role of the last user who has decided what a service runs, or what a secret contains. The mix of
+/// two specs has the greater of their authors.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Extensible)]
 pub enum Author {
     #[default]
     Admin,

@@ -12,7 +12,7 @@ use crate::expansion::TEMPLATE_DRIVER;
 use crate::id::SecretId;
 use crate::meta::Meta;
 use crate::name::{NameError, check_object_name};
-use crate::owner::Owner;
+use crate::owner::{Author, Owner};
 
 /// Maximum size of a secret in bytes. As in Swarm, it must be less than 500 KiB.
 pub const SECRET_LEN_MAX: usize = 500 * 1024 - 1;
@@ -43,6 +43,12 @@ pub struct Secret {
     /// The name that all versions of the secret have had when they were created. Only the newest keeps it.
     #[serde(skip)]
     pub series: String,
+    #[serde(skip)]
+    pub author: Author,
+    /// Whether a user has created the secret for the application, and not as a part of its Compose file or stack.
+    /// It then has no label of the stack, and stays when the application is removed.
+    #[serde(skip)]
+    pub is_external: bool,
     pub spec: SecretSpec,
 }
 
@@ -98,8 +104,8 @@ impl SecretSpec {
 impl Secret {
     /// Returns a secret that begins a series, or continues the one with its name.
     #[must_use]
-    pub fn new(id: SecretId, owner: Owner, spec: SecretSpec) -> Self {
-        Self { id, meta: Meta::default(), owner, series: spec.name.clone(), spec }
+    pub fn new(id: SecretId, owner: Owner, author: Author, spec: SecretSpec) -> Self {
+        Self { id, meta: Meta::default(), owner, series: spec.name.clone(), author, is_external: false, spec }
     }
 }
 

@@ -233,8 +233,16 @@ fn objects() -> Vec<Object> {
         node().into(),
         service().into(),
         task().into(),
-        Secret { meta: meta(13), ..Secret::new(SecretId::from_u128(12), skep_model::Owner::Cluster, secret) }.into(),
-        Config { meta: meta(15), ..Config::new(ConfigId::from_u128(14), skep_model::Owner::Cluster, config) }.into(),
+        Secret {
+            meta: meta(13),
+            ..Secret::new(SecretId::from_u128(12), skep_model::Owner::Cluster, skep_model::owner::Author::Admin, secret)
+        }
+        .into(),
+        Config {
+            meta: meta(15),
+            ..Config::new(ConfigId::from_u128(14), skep_model::Owner::Cluster, skep_model::owner::Author::Admin, config)
+        }
+        .into(),
         network().into(),
         NetworkAttachment {
             id: AttachmentId::from_u128(16),

@@ -365,6 +365,8 @@ mod tests {
             meta: Meta::default(),
             owner: Owner::Cluster,
             series: String::new(),
+            author: skep_model::owner::Author::Admin,
+            is_external: false,
             spec: SecretSpec { name: name.into(), ..SecretSpec::default() },
         }
     }

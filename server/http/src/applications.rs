@@ -66,8 +66,12 @@ pub(super) async fn inspect(
     let mut described = describe_application(&tables, application);
     if caller.may_see_details(&tables, application.owner()) {
         let key = || Key::Owner(application.owner());
-        described.objects.extend(tables.secrets.find(key()).map(|it| format!("secret {}", it.spec.name)));
-        described.objects.extend(tables.configs.find(key()).map(|it| format!("config {}", it.spec.name)));
+        described.objects.extend(
+            tables.secrets.find(key()).filter(|it| !it.is_external).map(|it| format!("secret {}", it.spec.name)),
+        );
+        described.objects.extend(
+            tables.configs.find(key()).filter(|it| !it.is_external).map(|it| format!("config {}", it.spec.name)),
+        );
         described.objects.extend(tables.networks.find(key()).map(|it| format!("network {}", it.spec.name)));
     }
     described.volumes = applications::volumes_of(&tables, application);
@@ -75,6 +79,12 @@ pub(super) async fn inspect(
     for (name, _) in mounts.filter(|(_, mount)| !mount.is_declared_volume()) {
         described.volumes.remove(&name);
     }
+    for volume in tables.managed_volumes.find(Key::Owner(application.owner())) {
+        if let Some(service) = volume.labels.get(skep_model::anonymous_volumes::SERVICE_LABEL) {
+            described.anonymous_volumes.insert(volume.name.clone(), service.clone());
+        }
+    }
+    described.has_deployers = skep_manager_core::ownership::deployers(&tables, application.owner()).next().is_some();
     Ok(Json(described))
 }
 
@@ -173,6 +183,7 @@ async fn read_deployment(
     for service in request.services {
         let mut spec = service.spec;
         let automatic_order = service.automatic_order.unwrap_or_else(|| spec.update_config.is_none());
+        let requires_platform = !spec.task_template.placement.platforms.is_empty();
         Credentials::from_header(service.registry_auth.expose()).map_err(ApiError::bad_request)?;
         normalize_service(&mut spec)?;
         crate::setting_labels::apply_to_service(&mut spec)?;
@@ -197,7 +208,14 @@ async fn read_deployment(
         }
         let build_digest = service.build_digest;
         let needs_host_files = service.needs_host_files;
-        services.push(ServiceRequest { spec, build_digest, keeps_image, automatic_order, needs_host_files });
+        services.push(ServiceRequest {
+            spec,
+            build_digest,
+            keeps_image,
+            automatic_order,
+            requires_platform,
+            needs_host_files,
+        });
     }
 
     let mut networks = Vec::new();

@@ -106,6 +106,12 @@ fn docker_error(error: ControlError, kind: &str, name: &str) -> ApiError {
     }
 }
 
+#[derive(Deserialize)]
+pub(super) struct CreateQuery {
+    /// The application that owns the object, although it is no part of its stack. Not part of Docker's API.
+    application: Option<String>,
+}
+
 pub(super) async fn list_secrets(state: State, Query(query): Query<ListQuery>) -> Result<Json<Vec<Payload>>, ApiError> {
     select(&state.swarm.manager().await?.read().await?.secrets, &query)
 }
@@ -113,6 +119,7 @@ pub(super) async fn list_secrets(state: State, Query(query): Query<ListQuery>) -
 pub(super) async fn create_secret(
     state: State,
     caller: Caller,
+    Query(query): Query<CreateQuery>,
     body: JsonBody,
 ) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: SecretSpec = parse(&body)?;
@@ -121,7 +128,10 @@ pub(super) async fn create_secret(
         .swarm
         .manager()
         .await?
-        .execute(caller.principal(), Command::CreateSecret { application: requested_application(&spec.labels), spec })
+        .execute(
+            caller.principal(),
+            Command::CreateSecret { application: requested_application(&spec.labels).or(query.application), spec },
+        )
         .await;
     let id = created(result.map_err(|error| docker_error(error, "secret", &name))?);
     Ok((StatusCode::CREATED, Json(CreatedObject { id })))
@@ -188,6 +198,7 @@ pub(super) async fn list_configs(state: State, Query(query): Query<ListQuery>) -
 pub(super) async fn create_config(
     state: State,
     caller: Caller,
+    Query(query): Query<CreateQuery>,
     body: JsonBody,
 ) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: ConfigSpec = parse(&body)?;
@@ -196,7 +207,10 @@ pub(super) async fn create_config(
         .swarm
         .manager()
         .await?
-        .execute(caller.principal(), Command::CreateConfig { application: requested_application(&spec.labels), spec })
+        .execute(
+            caller.principal(),
+            Command::CreateConfig { application: requested_application(&spec.labels).or(query.application), spec },
+        )
         .await;
     let id = created(result.map_err(|error| docker_error(error, "config", &name))?);
     Ok((StatusCode::CREATED, Json(CreatedObject { id })))

@@ -72,7 +72,9 @@ pub(crate) async fn await_certificates(
             Some(host) if pending.len() == 1 => (*host).to_owned(),
             Some(_) | None => format!("{} hosts", pending.len()),
         };
-        if pending.is_empty() || !problems.is_empty() || start.elapsed() >= CERTIFICATE_TIMEOUT {
+        // The leader needs a moment to give the first proxies their addresses.
+        let is_decided = if problems.is_empty() { pending.is_empty() } else { start.elapsed() >= NOTE_DELAY };
+        if is_decided || start.elapsed() >= CERTIFICATE_TIMEOUT {
             problems.iter().for_each(print_warning);
             if !pending.is_empty() {
                 print_warning(format!("there is no certificate for {hosts} yet: 'skep route ls' shows the progress"));

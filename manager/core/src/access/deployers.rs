@@ -15,6 +15,8 @@ use crate::{confinement, routes};
 
 /// Maximum number of repositories that the deployers of one application can build.
 const IMAGES_MAX: usize = 1000;
+/// The longest time for which the task of a deployer can outlast its removal.
+const GRACE_PERIOD_MAX: std::time::Duration = std::time::Duration::from_secs(3600);
 
 /// Fails unless a deployer may make all changes of a transaction. `after` is the state with these changes.
 pub(super) fn check(user: &User, before: &Tables, after: &Tables, transaction: &Transaction) -> Result<(), String> {
@@ -41,7 +43,22 @@ pub(super) fn check(user: &User, before: &Tables, after: &Tables, transaction: &
             check_name(before, owner, object)?;
         }
     }
-    confinement::changed_services(before, transaction).try_for_each(|service| check_images(before, after, service))
+    for service in confinement::changed_services(before, transaction) {
+        check_images(before, after, service)?;
+        if service
+            .spec
+            .task_template
+            .container
+            .stop_grace_period
+            .is_some_and(|period| period.duration() > GRACE_PERIOD_MAX)
+        {
+            return Err(format!(
+                "only admins may give service {} a grace period of more than an hour",
+                service.spec.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether an object is only written to allocate an address, or to detect a conflict.
@@ -112,13 +129,17 @@ fn check_name(before: &Tables, owner: Owner, object: &Object) -> Result<(), Stri
 fn check_images(before: &Tables, after: &Tables, service: &Service) -> Result<(), String> {
     let origin = service.one_off.as_ref().map_or(service.id, |one_off| one_off.origin);
     let old: Vec<&str> = before.services.get(origin).iter().flat_map(|old| old.spec.task_template.images()).collect();
-    let mut new = service.spec.task_template.images().filter(|image| !old.contains(image));
-    match new.find(|image| !may_use_image(after, &[service.owner], image)) {
-        Some(image) => {
-            Err(format!("only admins may use image {image}: it is given by ID, or is another application's"))
+    for image in service.spec.task_template.images().filter(|image| !old.contains(image)) {
+        if !may_use_image(after, &[service.owner], image) {
+            return Err(format!("only admins may use image {image}: it is given by ID, or is another application's"));
         }
-        None => Ok(()),
+        // Tasks look for a tag again and again, and would find the image that is later built for another application.
+        let full = repository_of(image);
+        if !image.contains('@') && !familiar(&full).contains('/') && full.contains(['-', '_']) {
+            return Err(format!("image {image} was not found: build or pull it first, or add its digest"));
+        }
     }
+    Ok(())
 }
 
 /// Returns whether the deployers of `owners` may run, inspect or build on an image.
@@ -152,12 +173,11 @@ pub fn application_for_tag<'a>(tables: &'a Tables, user: &User, tag: &str) -> Op
     (is_allowed && is_free && may_use_image(tables, &[application.owner()], tag)).then_some(application)
 }
 
-/// Returns whether a service names an image whose tag a deployer of `owner` may have set. `built` are the images
-/// that the user has just built.
-pub(crate) fn has_image_from_deployer(tables: &Tables, owner: Owner, spec: &ServiceSpec, built: &[&str]) -> bool {
-    let Some(application) = tables.application(owner) else { return false };
-    let mut others = spec.task_template.images().filter(|image| !built.contains(image));
-    others.any(|image| application.grants.images.get(&repository_of(image)) == Some(&Author::Deployer))
+/// Returns whether a service names an image whose tag a deployer may have set. `built` are the images that the user
+/// has just built.
+pub(crate) fn has_image_from_deployer(tables: &Tables, spec: &ServiceSpec, built: &[&str]) -> bool {
+    let mut others = spec.task_template.images().filter(|image| !built.contains(image)).map(repository_of);
+    others.any(|name| tables.applications.iter().any(|it| it.grants.images.get(&name) == Some(&Author::Deployer)))
 }
 
 /// Makes the repository of a tag that a deployer builds or loads part of an application.

@@ -37,11 +37,24 @@ pub(crate) fn grant_names(draft: &mut Draft<'_>, owner: Owner, spec: &ServiceSpe
     edit(draft, owner, |grants| grants.names.extend(names.filter(|it| !it.is_empty()).map(|it| it.to_lowercase())))
 }
 
-/// Makes the repository of an image that an admin has built part of an application.
-pub(crate) fn grant_built_images(draft: &mut Draft<'_>, owner: Owner, image: &str) -> Result<(), ControlError> {
+fn grant_image(draft: &mut Draft<'_>, owner: Owner, image: &str) -> Result<(), ControlError> {
     edit(draft, owner, |grants| {
         grants.images.entry(repository_of(image)).or_default();
     })
+}
+
+/// Makes the repository of an image that an admin has built part of an application. Takes it from another one
+/// whose deployer has used the name before it was reserved: `shop-admin-web` of `shop`, for `shop-admin`.
+pub(crate) fn grant_built_image(draft: &mut Draft<'_>, owner: Owner, image: &str) -> Result<(), ControlError> {
+    let (tables, full) = (draft.tables().clone(), repository_of(image));
+    let is_reserved =
+        ownership::reserving_application(&tables, familiar(&full), &['-', '_']).is_some_and(|it| it.owner() == owner);
+    for other in tables.applications.iter().filter(|other| is_reserved && other.owner() != owner) {
+        edit(draft, other.owner(), |grants| {
+            grants.images.retain(|name, author| *name != full || *author == Author::Admin)
+        })?;
+    }
+    grant_image(draft, owner, image)
 }
 
 /// Completes an admin's changes: grants what the changed services use, and makes the applications trusted that
@@ -87,7 +100,7 @@ fn grant(draft: &mut Draft<'_>, service: &Service) -> Result<(), ControlError> {
         let reserved = ownership::reserving_application(tables, familiar(&full), &['-', '_']).map(|it| it.owner());
         let is_foreign = image.contains('@') && !may_use_image(tables, &[service.owner], image);
         if is_foreign || reserved == Some(service.owner) {
-            grant_built_images(draft, service.owner, image)?;
+            grant_image(draft, service.owner, image)?;
         }
     }
     let domains = spec.routes.iter().map(|route| route.host.clone()).collect();

@@ -7,7 +7,7 @@ use skep_model::application::{
     ApplicationSpec, Fallback, Origin, RELEASES_MAX, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
 use skep_model::owner::{Author, Trust};
-use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Timestamp};
+use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task, Timestamp};
 use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions};
@@ -17,7 +17,7 @@ use crate::access::{self, Rights};
 use crate::draft::Draft;
 use crate::orchestrator::readiness::{self, Readiness};
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::ownership::ensure_application;
+use crate::ownership::{deployers, ensure_application};
 use crate::releases::{release, releases, services_of};
 
 /// Creates the release `id`, unless the application already runs this spec, or is on its way to it.
@@ -43,13 +43,16 @@ pub(crate) fn deploy(
         for service in &spec.services {
             access::grant_names(draft, owner, &service.spec)?;
             if service.build_digest.is_some() {
-                access::grant_built_images(draft, owner, &service.spec.task_template.container.image)?;
+                access::grant_built_image(draft, owner, &service.spec.task_template.container.image)?;
             }
         }
     }
-    versions::resolve_all(draft, owner, &mut spec, &deployment.secrets, &deployment.configs)?;
+    versions::resolve_all(draft, owner, rights.author(), &mut spec, &deployment.secrets, &deployment.configs)?;
     let removed = orphans_to_remove(tables, &application, deployment, notes);
     let mut watched = services::apply(draft, &application, &spec, &removed, Direction::Forward)?;
+    if deployment.trust || (application.trust == Trust::Trusted && deployers(tables, owner).next().is_some()) {
+        replace_confined_tasks(draft, &spec, &mut watched)?;
+    }
     services::check_orphans(tables, draft.tables(), &application, &spec)?;
 
     // Decide which services the rollout waits for. A problem of an unchanged service must not block the update
@@ -113,6 +116,30 @@ fn orphans_to_remove(
         ));
     }
     Vec::new()
+}
+
+/// Restarts the services of a trusted application whose tasks are still confined. That ends whatever a deployer
+/// has started in them. Adds the services to `changed`.
+fn replace_confined_tasks(
+    draft: &mut Draft<'_>,
+    spec: &ApplicationSpec,
+    changed: &mut BTreeSet<String>,
+) -> Result<(), ControlError> {
+    for name in spec.services.iter().map(|service| &service.spec.name) {
+        let Some(service) = draft.tables().services.by_name(name).cloned() else { continue };
+        let is_confined =
+            |task: &Arc<Task>| task.is_runnable() && task.is_confined && task.spec == service.spec.task_template;
+        if service.spec.author == Author::Admin
+            && !service.spec.mode.is_job()
+            && draft.tables().tasks_of_service(service.id).any(is_confined)
+        {
+            let mut spec = service.spec.clone();
+            Arc::make_mut(&mut spec.task_template).force_update = spec.task_template.force_update.wrapping_add(1);
+            services::update(draft, &service, spec)?;
+            changed.insert(name.clone());
+        }
+    }
+    Ok(())
 }
 
 fn check_no_newer_release(tables: &Tables, application: &Application, based_on: u64) -> Result<(), ControlError> {

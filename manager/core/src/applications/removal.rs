@@ -89,10 +89,10 @@ pub(super) fn finish(draft: &mut Draft<'_>, application: &Application, removal: 
             drop(delete_volume(draft, name));
         }
     }
-    for found in tables.secrets.find(key()) {
+    for found in tables.secrets.find(key()).filter(|found| !found.is_external) {
         drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, found.id, false)));
     }
-    for found in tables.configs.find(key()) {
+    for found in tables.configs.find(key()).filter(|found| !found.is_external) {
         drop(draft.change(|tables, tx| payload::remove_config(tables, tx, found.id, false)));
     }
     for found in tables.networks.find(key()) {

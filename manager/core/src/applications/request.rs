@@ -61,6 +61,8 @@ pub struct ServiceRequest {
     pub keeps_image: Option<LocalTag>,
     /// Whether the leader chooses the order of updates.
     pub automatic_order: bool,
+    /// Whether the user has chosen the platforms in the spec. Otherwise they are those of its image.
+    pub requires_platform: bool,
     /// Whether the service needs files of the host in [`Deployment::host_files`].
     pub needs_host_files: bool,
 }
@@ -147,7 +149,9 @@ pub(super) fn complete(
         if spec.name.is_empty() || !names.insert(spec.name.to_lowercase()) {
             return Err(ControlError::invalid(format!("invalid service name {:?}: must be set and unique", spec.name)));
         }
-        check_platform(tables, &spec)?;
+        if request.requires_platform {
+            check_platform(tables, &spec)?;
+        }
         check_external_networks(tables, deployment, &spec)?;
         let before = running.iter().copied().find(|before| before.name == spec.name);
 
@@ -159,7 +163,7 @@ pub(super) fn complete(
             if kept.spec.author == Author::Deployer {
                 spec.author = Author::Deployer;
             }
-        } else if access::has_image_from_deployer(tables, application.owner(), &spec, &built) {
+        } else if access::has_image_from_deployer(tables, &spec, &built) {
             spec.author = Author::Deployer;
         }
         let host = &deployment.host_files;

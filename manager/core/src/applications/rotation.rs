@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::application::{Origin, ReleaseReason};
+use skep_model::owner::Author;
 use skep_model::route::Route;
 use skep_model::{Owner, ReleaseId, Secret, SecretBytes, SecretId, SecretSpec, Service};
 
@@ -21,6 +22,7 @@ pub(crate) fn rotate(
     id: SecretId,
     new: SecretId,
     data: SecretBytes,
+    author: Author,
     origin: &Origin,
 ) -> Result<(), ControlError> {
     let tables = draft.base();
@@ -30,7 +32,7 @@ pub(crate) fn rotate(
     }
     let spec = SecretSpec { name: old.series.clone(), data, ..old.spec.clone() };
     spec.validate()?;
-    versions::add(draft, Secret::new(new, old.owner, spec))?;
+    versions::add(draft, Secret { is_external: old.is_external, ..Secret::new(new, old.owner, author, spec) })?;
 
     let is_version =
         |id: SecretId| tables.secrets.get(id).is_some_and(|it| it.owner == old.owner && it.series == old.series);
@@ -52,6 +54,7 @@ pub(crate) fn rotate(
         if spec == before.spec {
             continue;
         }
+        spec.author = spec.author.max(author);
         let watched = users.entry(before.owner).or_default();
         if spec.mode.is_job() {
             draft.put(Service { spec, ..Service::clone(before) })?;

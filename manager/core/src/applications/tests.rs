@@ -268,7 +268,8 @@ fn missing_platform_and_missing_external_volume_are_refused() {
     world.write(nodes.into_iter().map(|node| Action::Update(node.into())).collect());
     let mut spec = service("api", "1");
     Arc::make_mut(&mut spec.task_template).placement.platforms.push(platform("s390x"));
-    let foreign = deployment(&world, vec![spec]);
+    let mut foreign = deployment(&world, vec![spec]);
+    foreign.services[0].requires_platform = true;
     assert!(submit(&mut world, foreign).unwrap_err().message.contains("linux/s390x (available: linux/amd64)"));
 }
 

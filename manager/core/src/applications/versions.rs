@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use skep_model::application::ApplicationSpec;
+use skep_model::owner::Author;
 use skep_model::route::Route;
 use skep_model::{Config, ConfigId, ConfigSpec, Object, Owner, Secret, SecretId, SecretSpec};
 use skep_tables::{Table, Tables};
@@ -102,6 +103,7 @@ fn resolve<T: Versioned>(draft: &mut Draft<'_>, name: &str, declared: Option<T>)
 pub(super) fn resolve_all(
     draft: &mut Draft<'_>,
     owner: Owner,
+    author: Author,
     spec: &mut ApplicationSpec,
     secrets: &[SecretSpec],
     configs: &[ConfigSpec],
@@ -109,7 +111,7 @@ pub(super) fn resolve_all(
     let secret = |draft: &mut Draft<'_>, name: &str| {
         let declared = secrets.iter().find(|declared| declared.name == name);
         declared.map(SecretSpec::validate).transpose()?;
-        let mut new = declared.map(|spec| Secret::new(SecretId::random(), owner, spec.clone()));
+        let mut new = declared.map(|spec| Secret::new(SecretId::random(), owner, author, spec.clone()));
         if let Some(new) = &mut new {
             set_label(draft.tables(), owner, &mut new.spec.labels);
         }
@@ -126,12 +128,22 @@ pub(super) fn resolve_all(
         for reference in &mut container.configs {
             let declared = configs.iter().find(|declared| declared.name == reference.config_name);
             declared.map(ConfigSpec::validate).transpose()?;
-            let mut new = declared.map(|spec| Config::new(ConfigId::random(), owner, spec.clone()));
+            let mut new = declared.map(|spec| Config::new(ConfigId::random(), owner, author, spec.clone()));
             if let Some(new) = &mut new {
                 set_label(draft.tables(), owner, &mut new.spec.labels);
             }
             reference.config_id = resolve(draft, &reference.config_name, new)?;
         }
+
+        // The content of a declared object is the user's own, whoever has stored it first.
+        let tables = draft.tables();
+        let external_secrets =
+            container.secrets.iter().filter(|used| secrets.iter().all(|it| it.name != used.secret_name));
+        let external_configs =
+            container.configs.iter().filter(|used| configs.iter().all(|it| it.name != used.config_name));
+        let of_secrets = external_secrets.filter_map(|used| Some(tables.secrets.get(used.secret_id)?.author));
+        let of_configs = external_configs.filter_map(|used| Some(tables.configs.get(used.config_id)?.author));
+        service.spec.author = of_secrets.chain(of_configs).fold(service.spec.author, Ord::max);
     }
     for reference in spec.volumes.iter_mut().flat_map(|volume| &mut volume.cluster.secrets) {
         reference.secret = secret(draft, &reference.secret)?.to_string();
@@ -147,12 +159,12 @@ pub(super) fn delete_unused(draft: &mut Draft<'_>, owner: Owner, deleted: &Appli
         let container = &spec.task_template.container;
         let of_routes = spec.route_secrets().filter_map(|it| it.id);
         for id in container.secrets.iter().map(|reference| reference.secret_id).chain(of_routes) {
-            if draft.tables().secrets.get(id).is_some_and(|secret| secret.owner == owner) {
+            if draft.tables().secrets.get(id).is_some_and(|secret| secret.owner == owner && !secret.is_external) {
                 drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, id, false)));
             }
         }
         for id in container.configs.iter().map(|reference| reference.config_id) {
-            if draft.tables().configs.get(id).is_some_and(|config| config.owner == owner) {
+            if draft.tables().configs.get(id).is_some_and(|config| config.owner == owner && !config.is_external) {
                 drop(draft.change(|tables, tx| payload::remove_config(tables, tx, id, false)));
             }
         }

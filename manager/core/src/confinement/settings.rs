@@ -26,6 +26,9 @@ fn refuse_if(condition: bool, reason: impl ToString) -> Result<(), String> {
 /// Fails if an object exists, and has another owner than `own`.
 fn require_own(own: Owner, kind: &str, found: Option<(Owner, &String)>) -> Result<(), String> {
     match found {
+        Some((Owner::Cluster, name)) if matches!(kind, "secret" | "config") => Err(format!(
+            "uses {kind} {name}, which is not part of the application (see the option --app of 'skep {kind} create')"
+        )),
         Some((owner, name)) if owner != own => Err(format!("uses {kind} {name}, which is not part of the application")),
         Some(_) | None => Ok(()),
     }

@@ -124,6 +124,7 @@ mod tests {
             &mut transaction,
             ConfigId::from_u128(request.object_id()),
             skep_model::Owner::Cluster,
+            skep_model::owner::Author::Admin,
             spec.clone(),
         )
         .unwrap();

@@ -165,6 +165,8 @@ fn deployer_is_refused_whatever_leads_to_a_host_or_to_another_owner() {
         (mount(r#""Type":"cluster","Source":"group:x""#), "any cluster volume"),
         (mount(r#""Type":"image","Source":"blog-web@sha256:1""#), "image blog-web"),
         (spec("shop_web", "blog-web:latest", "", "", ""), "image blog-web"),
+        (spec("shop_web", "future-web:latest", "", "", ""), "was not found"),
+        (web(r#","StopGracePeriod":3600000000000000"#, "", ""), "grace period"),
         (spec("shop_web", "0123abcd", "", "", ""), "given by ID"),
         (web(r#","Privileged":true"#, "", ""), "privileged"),
         (web(r#","CapabilityAdd":["CAP_SYS_ADMIN"]"#, "", ""), "capabilities"),
@@ -248,8 +250,55 @@ fn image_that_a_deployer_has_tagged_does_not_get_the_rights_of_an_admin() {
     let mut trusted =
         Deployment { trust: true, ..deployment("shop", vec![spec("shop_web", "shop-web:1@2", BIND, "", "")]) };
     assert!(lab.deploy(ROOT, trusted.clone()).unwrap_err().message.contains("what a deployer has chosen"));
+    let error = lab.up(ROOT, "tools", vec![spec("tools_agent", "shop-web:1@2", BIND, "", "")]);
+    assert!(error.contains("what a deployer has chosen"), "{error}");
     trusted.services[0].build_digest = Some("built by the admin".into());
     lab.deploy(ROOT, trusted).unwrap();
+}
+
+#[test]
+fn template_of_a_deployer_stays_its_own_in_the_previous_spec() {
+    let mut lab = Lab::new();
+    assert_eq!(lab.up("ci", "shop", vec![spec("shop_web", "evil:1", "", "", "")]), "");
+    lab.update("ci", "shop_web", |spec| Arc::make_mut(&mut spec.task_template).container.image = "bad:1".into())
+        .unwrap();
+    lab.pass(20);
+    let agent = spec("shop_agent", "agent:1", BIND, "", "");
+    lab.deploy(ROOT, Deployment { trust: true, ..deployment("shop", vec![web("", "", ""), agent]) }).unwrap();
+    let service = Arc::clone(lab.0.tables.services.by_name("shop_web").unwrap());
+    assert_eq!(service.previous_spec.as_ref().unwrap().task_template.container.image, "evil:1");
+    let rollback =
+        Command::UpdateService { id: service.id, version: service.meta.version, change: ServiceChange::RollBack };
+    assert!(lab.run(ROOT, rollback).unwrap_err().message.contains("what a deployer has chosen"));
+}
+
+#[test]
+fn trust_replaces_the_tasks_that_a_deployer_could_enter() {
+    let mut lab = Lab::new();
+    assert_eq!(lab.up(ROOT, "shop", vec![web("", "", "")]), "");
+    lab.deploy(ROOT, Deployment { trust: true, ..deployment("shop", vec![web("", "", "")]) }).unwrap();
+    lab.pass(20);
+    let running = lab.0.tables.tasks.iter().filter(|task| task.status.state == TaskState::Running);
+    assert_eq!(running.map(|task| task.is_confined).collect::<Vec<_>>(), [false]);
+}
+
+#[test]
+fn external_secret_outlasts_its_application_and_is_not_trusted_if_a_deployer_has_created_it() {
+    let mut lab = Lab::new();
+    lab.run("ci", Command::CreateSecret { application: None, spec: secret("shop_key", "script") }).unwrap();
+    let id = lab.0.tables.secrets.by_name("shop_key").unwrap().id;
+    let with_bind = || {
+        let spec = web(&format!("{BIND}{}", secret_reference(id, "shop_key")), "", "");
+        Deployment { trust: true, ..deployment("shop", vec![spec]) }
+    };
+    assert!(lab.deploy(ROOT, with_bind()).unwrap_err().message.contains("what a deployer has chosen"));
+    let data = SecretBytes::new("checked".into());
+    lab.run(ROOT, Command::RotateSecret { id, data, origin: Origin::default() }).unwrap();
+    lab.deploy(ROOT, with_bind()).unwrap();
+
+    lab.run(ROOT, Command::RemoveApplication { name: "shop".into(), volumes: BTreeSet::new() }).unwrap();
+    lab.pass(3);
+    assert_eq!((lab.0.tables.secrets.len(), lab.trust_of("shop")), (2, Trust::Confined));
 }
 
 #[test]

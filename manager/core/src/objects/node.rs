@@ -54,7 +54,9 @@ pub(crate) fn update(
     if before.spec.role == NodeRole::Manager && node.spec.role == NodeRole::Worker {
         demote(tables, quorum, &mut node)?;
     }
-    if (before.spec.role, before.spec.availability) != (node.spec.role, node.spec.availability) {
+    // A node stays active while its volumes move away, so activating it changes nothing in its spec.
+    let is_activated = node.spec == before.spec && node.spec.availability == Availability::Active;
+    if is_activated || (before.spec.role, before.spec.availability) != (node.spec.role, node.spec.availability) {
         node.removal = None;
         node.evacuation = None;
     }

@@ -1,5 +1,6 @@
 //! Creates, updates and removes secrets and configs.
 
+use skep_model::owner::{Author, requested_application};
 use skep_model::secret::PayloadError;
 use skep_model::service::UpdateState;
 use skep_model::{
@@ -33,11 +34,15 @@ pub(crate) fn create_secret(
     tx: &mut Transaction,
     id: SecretId,
     owner: Owner,
+    author: Author,
     mut spec: SecretSpec,
 ) -> Result<Outcome, ControlError> {
     spec.validate()?;
-    set_label(tables, owner, &mut spec.labels);
-    tx.create(Secret::new(id, owner, spec));
+    let is_external = requested_application(&spec.labels).is_none();
+    if !is_external {
+        set_label(tables, owner, &mut spec.labels);
+    }
+    tx.create(Secret { is_external, ..Secret::new(id, owner, author, spec) });
     Ok(Outcome::Created(id.to_string()))
 }
 
@@ -55,7 +60,7 @@ pub(crate) fn update_secret(
         return Err(ControlError::invalid(LABELS_ONLY));
     }
     secret.spec.labels = spec.labels;
-    set_label(tables, secret.owner, &mut secret.spec.labels);
+    set_label(tables, if secret.is_external { Owner::Cluster } else { secret.owner }, &mut secret.spec.labels);
     tx.update(secret);
     Ok(Outcome::Done)
 }
@@ -95,11 +100,15 @@ pub(crate) fn create_config(
     tx: &mut Transaction,
     id: ConfigId,
     owner: Owner,
+    author: Author,
     mut spec: ConfigSpec,
 ) -> Result<Outcome, ControlError> {
     spec.validate()?;
-    set_label(tables, owner, &mut spec.labels);
-    tx.create(Config::new(id, owner, spec));
+    let is_external = requested_application(&spec.labels).is_none();
+    if !is_external {
+        set_label(tables, owner, &mut spec.labels);
+    }
+    tx.create(Config { is_external, ..Config::new(id, owner, author, spec) });
     Ok(Outcome::Created(id.to_string()))
 }
 
@@ -117,7 +126,7 @@ pub(crate) fn update_config(
         return Err(ControlError::invalid(LABELS_ONLY));
     }
     config.spec.labels = spec.labels;
-    set_label(tables, config.owner, &mut config.spec.labels);
+    set_label(tables, if config.is_external { Owner::Cluster } else { config.owner }, &mut config.spec.labels);
     tx.update(config);
     Ok(Outcome::Done)
 }

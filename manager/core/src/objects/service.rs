@@ -273,8 +273,8 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
     let is_doubtful = state == Some(UpdateState::Paused) || (state == Some(UpdateState::Updating) && !is_proven);
     let last_good = service.previous_spec.take().filter(|_| is_doubtful);
     service.previous_spec = Some(match last_good {
-        Some(ServiceSpec { task_template, endpoint_spec, routes, .. }) => {
-            ServiceSpec { task_template, endpoint_spec, routes, ..spec.clone() }
+        Some(ServiceSpec { task_template, endpoint_spec, routes, author, .. }) => {
+            ServiceSpec { task_template, endpoint_spec, routes, author: author.max(spec.author), ..spec.clone() }
         }
         None => before.clone(),
     });

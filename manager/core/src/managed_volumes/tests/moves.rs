@@ -1,8 +1,11 @@
 //! Tests moves, drains, standby copies and failovers.
 
+use crate::control::{Command, RequestId, change};
+use crate::quorum::Quorum;
 use skep_model::Availability;
 use skep_model::operation::Phase;
 use skep_model::units::Nanos;
+use skep_model::user::Principal;
 use skep_model::volume_policy::{LEASE_WAIT, StandbyPolicy, VolumePolicy};
 
 use super::super::{CopySelection, DrainMode};
@@ -78,6 +81,27 @@ fn volume_moves_back_if_its_service_fails_on_the_new_node() {
     lab.move_to(3).unwrap();
     lab.pass(30);
     lab.check(&[2], "n2:Current n2:Outdated", "The volume moves back");
+}
+
+#[test]
+fn activating_a_node_cancels_the_removal_that_waits_for_its_volumes() {
+    let mut lab = Lab::with(spec("db", 1, None));
+    let mut execute = |command: &dyn Fn(&skep_model::Node) -> Command| {
+        let World { tables, now, .. } = &lab.world;
+        let command = command(tables.nodes.get(node(2)).unwrap());
+        let changed = change(tables, &Quorum::default(), RequestId::random(), Principal::Root, command, *now);
+        lab.world.write(changed.unwrap().0.actions);
+        lab.world.tables.nodes.get(node(2)).unwrap().evacuation.is_some()
+    };
+    let timeout = Nanos(0);
+    assert!(execute(&|it| Command::StartNodeRemoval {
+        id: it.id,
+        force: false,
+        timeout,
+        requested_on: node(1),
+        move_volumes: true
+    }));
+    assert!(!execute(&|it| Command::UpdateNode { id: it.id, version: it.meta.version, spec: it.spec.clone() }));
 }
 
 #[test]
