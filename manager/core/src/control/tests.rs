@@ -381,6 +381,22 @@ fn admin_must_confirm_that_an_application_is_taken_from_its_deployers() {
 }
 
 #[test]
+fn failed_update_is_paused_instead_of_rolled_back_to_a_host() {
+    let mut lab = Lab::new();
+    lab.grant(ROOT, "shop", AccessChange { trust: Some(Trust::Trusted), ..AccessChange::default() }).unwrap();
+    lab.run(ROOT, Command::CreateService { application: Some("shop".into()), spec: web(BIND, "", "") }).unwrap();
+    lab.pass(1);
+    let watched = r#","UpdateConfig":{"FailureAction":"rollback","Monitor":60000000000}"#;
+    lab.update(ROOT, "shop_web", |spec| *spec = web("", "", watched)).unwrap();
+    lab.pass(5);
+    lab.grant(ROOT, "shop", AccessChange { trust: Some(Trust::Confined), ..AccessChange::default() }).unwrap();
+    lab.0.outcome = |_| TaskState::Failed;
+    lab.pass(5);
+    let status = lab.0.tables.services.by_name("shop_web").unwrap().update_status.clone().unwrap();
+    assert!(status.state.is_paused() && status.message.contains("is confined"), "{status:?}");
+}
+
+#[test]
 fn domain_belongs_to_the_application_for_which_an_admin_has_last_deployed_it() {
     let mut lab = Lab::new();
     let routed = || vec![web("", "", &route("a.test", ""))];

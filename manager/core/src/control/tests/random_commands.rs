@@ -40,13 +40,17 @@ impl Run {
         let image = self.pick(&["app:1@", "app:1@", "app:1@", "bad:1@", "app:1"]);
         let image =
             if image.ends_with('@') || user != ROOT { format!("{}@by-{user}", &image[..5]) } else { image.to_owned() };
-        let secrets: Vec<SecretId> = self.lab.0.tables.secrets.iter().map(|secret| secret.id).collect();
+        let tables = self.lab.0.tables.clone();
         let container = match self.random.random_range(0..12) {
             0 => BIND.to_owned(),
-            1..=3 => volume(&self.name(application, &["data", "eu_data"])),
-            4..=6 => {
-                let id = secrets.choose(&mut self.random).copied().unwrap_or(SecretId::from_u128(0));
-                secret_reference(id, &self.name(application, &["key"]))
+            1 | 2 if user == ROOT => BIND.to_owned(),
+            3..=5 => volume(&self.name(application, &["data", "eu_data"])),
+            6..=9 => {
+                // The ID and the name need not be those of the same secret.
+                let found = tables.secrets.by_name(&self.name(application, &["key"]));
+                let other = self.pick(&APPLICATIONS);
+                let named = self.pick(&[application, other]);
+                secret_reference(found.map_or(SecretId::from_u128(0), |secret| secret.id), &format!("{named}_key"))
             }
             _ => String::new(),
         };
@@ -74,7 +78,7 @@ impl Run {
         let name = self.name(application, &["web", "db", "eu_web"]);
         let value = format!("{application} by-{user} {}", self.random.random::<u8>());
         let service = tables.services.by_name(&name);
-        Some(match self.random.random_range(0..20) {
+        Some(match self.random.random_range(0..25) {
             0..=7 => {
                 let names = [format!("{application}_web"), format!("{application}_db")];
                 let count = self.random.random_range(1..=2);
@@ -82,7 +86,7 @@ impl Run {
                 let mut deployment = Box::new(deployment(application, services));
                 deployment.secrets = vec![secret(&format!("{application}_key"), &value)];
                 deployment.remove_orphans = self.random.random();
-                deployment.trust = self.random.random_ratio(1, 5);
+                deployment.trust = self.random.random_ratio(1, if user == ROOT { 3 } else { 10 });
                 Command::Deploy { deployment }
             }
             8 | 9 => Command::CreateService {
@@ -110,7 +114,7 @@ impl Run {
                 application: Some(application.into()),
                 spec: secret(&self.name(application, &["key"]), &value),
             },
-            16 => {
+            16 | 20..=22 => {
                 let old = tables.secrets.by_name(&self.name(application, &["key"]))?;
                 let value = format!("{} by-{user}", String::from_utf8_lossy(old.spec.data.expose()));
                 Command::RotateSecret { id: old.id, data: SecretBytes::new(value.into()), origin: Origin::default() }
@@ -155,7 +159,13 @@ impl Run {
 
         let (before, seconds) = (self.lab.0.tables.clone(), self.pick(&[0, 0, 1, 1, 8, 25]));
         self.log.push(format!("{seconds} s pass"));
+        let usual = self.lab.0.outcome;
+        if self.random.random_ratio(1, 6) {
+            self.log.push("all tasks crash meanwhile".to_owned());
+            self.lab.0.outcome = |_| TaskState::Failed;
+        }
         self.lab.pass(seconds);
+        self.lab.0.outcome = usual;
         self.check(&before, None).map(|()| has_deployed)
     }
 
@@ -170,9 +180,14 @@ impl Run {
             }
         }
 
+        let services = || tables.services.iter().filter(|service| !service.removed);
+        for service in services().filter(|service| is_from_deployer(&service.spec.task_template)) {
+            if services().any(|other| other.owner == service.owner && reaches_host(&other.spec.task_template)) {
+                return Err(format!("{} is from a deployer, and its application reaches a host", service.spec.name));
+            }
+        }
         for task in live_tasks(&tables) {
-            let is_from_deployer = ["by-ci", "by-eu"].iter().any(|mark| task.spec.container.image.contains(mark));
-            if is_from_deployer && (reaches_host(&task.spec) || !task.is_confined) {
+            if is_from_deployer(&task.spec) && (reaches_host(&task.spec) || !task.is_confined) {
                 return Err(format!("a deployer's image runs without confinement: {task:?}"));
             }
         }
@@ -219,6 +234,10 @@ fn live_tasks(tables: &Tables) -> impl Iterator<Item = &Arc<Task>> {
     tables.tasks.iter().filter(|task| !task.status.state.is_terminal())
 }
 
+fn is_from_deployer(task: &TaskSpec) -> bool {
+    DEPLOYERS.iter().any(|(user, _)| task.container.image.ends_with(&format!("by-{user}")))
+}
+
 fn reaches_host(task: &TaskSpec) -> bool {
     task.container.mounts.iter().any(|mount| mount.kind == MountKind::Bind)
         || task.networks.iter().any(|network| network.target == "host")
@@ -252,6 +271,10 @@ fn deployers_stay_in_their_applications_and_confined_ones_stay_confined() {
         runs += 1;
         let random = StdRng::seed_from_u64(seed);
         let mut run = Run { lab: Lab::new(), random, log: Vec::new(), offered: BTreeSet::new() };
+        for application in APPLICATIONS {
+            let spec = secret(&format!("{application}_key"), &format!("{application} by-root"));
+            run.lab.run(ROOT, Command::CreateSecret { application: Some(application.into()), spec }).unwrap();
+        }
         for _ in 0..STEPS {
             deployed +=
                 u64::from(run.step().unwrap_or_else(|error| panic!("{}\nseed {seed}: {error}", run.log.join("\n"))));
