@@ -219,6 +219,35 @@ fn team_shares_a_cluster_without_sharing_root() {
     revoke_and_read_the_audit_log(&cluster, &admin, &deployer);
 }
 
+#[test]
+fn application_on_one_host_stays_with_its_deployer_and_down_keeps_what_its_file_does_not_declare() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let (admin, deployer) = (User::add(host, "ops --role admin"), User::add(host, "ci --role deployer --app shop"));
+    fs::write(host.dir().join("site.conf"), "listen 80").unwrap();
+    let shop = |volume: &str| {
+        let base = "image: busybox, init: true, command: sleep 999, deploy: {update_config: {monitor: 100ms}}";
+        let mounts = format!("secrets: [shop_key], volumes: ['./site.conf:/site.conf:ro', '{volume}:/data', /cache]");
+        let objects = format!("volumes: {{{volume}: {{}}}}\nsecrets: {{shop_key: {{external: true}}}}");
+        let text = format!("name: shop\nservices: {{web: {{{base}, {mounts}}}}}\n{objects}");
+        fs::write(host.dir().join("compose.yaml"), text).unwrap();
+    };
+    admin.ok("secret create --app shop shop_key site.conf");
+    shop("old");
+    admin.ok("up");
+    shop("new");
+    deployer.ok("up");
+    assert_eq!(deployer.ok("exec web cat /site.conf"), "listen 80");
+
+    deployer.is_refused("down --volumes", "only admins may delete volumes");
+    let removed = admin.ok("down --volumes");
+    assert!(removed.contains("do not declare: shop_old."), "{removed}");
+    assert_eq!(host.ok(&["volume", "ls", "-q"]), "shop_old\n");
+    assert!(host.ok(&["secret", "ls"]).contains("shop_key"));
+}
+
 /// Checks that a confined task reaches an address of its host, unless it is link-local.
 fn refuse_metadata_service(cluster: &TestCluster, deployer: &User<'_>) {
     for (address, is_reachable) in [("198.51.100.99", true), ("169.254.169.254", false)] {

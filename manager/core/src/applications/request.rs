@@ -67,7 +67,7 @@ pub struct ServiceRequest {
     pub needs_host_files: bool,
 }
 
-/// What the node that has received a deployment knows about the tag of an image.
+/// The tag of an image on the node that has received a deployment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Extensible)]
 pub struct LocalTag {
     /// The time at which the node's image got the tag. [`Timestamp::NEVER`] if it has no such image.
@@ -84,7 +84,7 @@ pub struct RolloutOptions {
     pub no_rollback: bool,
 }
 
-/// What the leader has to tell the user about a deployment.
+/// The leader's messages to the user about a deployment.
 #[derive(Debug, Default)]
 pub struct Notes {
     pub warnings: Vec<String>,

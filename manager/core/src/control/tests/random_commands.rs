@@ -40,6 +40,10 @@ impl Run {
         let image = self.pick(&["app:1@", "app:1@", "app:1@", "bad:1@", "app:1"]);
         let image =
             if image.ends_with('@') || user != ROOT { format!("{}@by-{user}", &image[..5]) } else { image.to_owned() };
+        // A single setting decides a command, so many services have none.
+        if self.random.random_ratio(2, 5) {
+            return spec(name, &image, "", "", "");
+        }
         let tables = self.lab.0.tables.clone();
         let container = match self.random.random_range(0..12) {
             0 => BIND.to_owned(),
@@ -78,15 +82,16 @@ impl Run {
         let name = self.name(application, &["web", "db", "eu_web"]);
         let value = format!("{application} by-{user} {}", self.random.random::<u8>());
         let service = tables.services.by_name(&name);
-        Some(match self.random.random_range(0..25) {
-            0..=7 => {
+        Some(match self.random.random_range(0..32) {
+            0..=7 | 23..=31 => {
                 let names = [format!("{application}_web"), format!("{application}_db")];
                 let count = self.random.random_range(1..=2);
                 let services = names[..count].iter().map(|name| self.service(user, application, name)).collect();
                 let mut deployment = Box::new(deployment(application, services));
                 deployment.secrets = vec![secret(&format!("{application}_key"), &value)];
                 deployment.remove_orphans = self.random.random();
-                deployment.trust = self.random.random_ratio(1, if user == ROOT { 3 } else { 10 });
+                let needs_trust = deployment.services.iter().any(|service| reaches_host(&service.spec.task_template));
+                deployment.trust = self.random.random_ratio(if needs_trust { 14 } else { 1 }, 20);
                 Command::Deploy { deployment }
             }
             8 | 9 => Command::CreateService {
@@ -114,7 +119,7 @@ impl Run {
                 application: Some(application.into()),
                 spec: secret(&self.name(application, &["key"]), &value),
             },
-            16 | 20..=22 => {
+            16 | 20 => {
                 let old = tables.secrets.by_name(&self.name(application, &["key"]))?;
                 let value = format!("{} by-{user}", String::from_utf8_lossy(old.spec.data.expose()));
                 Command::RotateSecret { id: old.id, data: SecretBytes::new(value.into()), origin: Origin::default() }
@@ -125,7 +130,7 @@ impl Run {
                 if user == ROOT {
                     self.offered.insert((application.to_owned(), host.clone()));
                 }
-                let trust = self.pick(&[None, Some(Trust::Trusted), Some(Trust::Confined), Some(Trust::Confined)]);
+                let trust = Some(if self.random.random_ratio(1, 8) { Trust::Trusted } else { Trust::Confined });
                 let change = AccessChange { trust, add_domains: [host].into(), ..AccessChange::default() };
                 Command::UpdateAccess { application: application.into(), change }
             }
@@ -280,5 +285,5 @@ fn deployers_stay_in_their_applications_and_confined_ones_stay_confined() {
                 u64::from(run.step().unwrap_or_else(|error| panic!("{}\nseed {seed}: {error}", run.log.join("\n"))));
         }
     }
-    assert!(deployed > 2 * runs, "only {deployed} commands of deployers have succeeded");
+    assert!(deployed > 8 * runs, "only {deployed} commands of deployers have succeeded");
 }
