@@ -47,6 +47,10 @@ impl ListArgs {
         Ok(self.filters()?.query())
     }
 
+    pub(crate) const fn has_format(&self) -> bool {
+        self.format.is_some()
+    }
+
     pub(crate) fn with_format(format: Option<String>) -> Self {
         Self { format, ..Self::default() }
     }

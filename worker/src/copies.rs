@@ -1,5 +1,6 @@
 //! Keeps the node's copies of managed volumes in the state that the leader has ordered (ADR 51).
 
+mod generations;
 mod plan;
 mod sizes;
 
@@ -17,6 +18,7 @@ use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
+use self::generations::GenerationSchedule;
 use self::plan::Change;
 use self::sizes::SizeSchedule;
 
@@ -53,6 +55,7 @@ pub(crate) struct CopyKeeper {
     sizes: watch::Sender<BTreeMap<CopyId, u64>>,
     schedule: Mutex<SizeSchedule>,
     rescheduled: Notify,
+    generations: watch::Sender<GenerationSchedule>,
 }
 
 /// The exclusive use of copies by one work.
@@ -72,6 +75,7 @@ impl CopyKeeper {
             sizes: watch::Sender::default(),
             schedule: Mutex::default(),
             rescheduled: Notify::new(),
+            generations: watch::Sender::default(),
         }
     }
 
@@ -96,7 +100,7 @@ impl CopyKeeper {
         self.sizes.subscribe()
     }
 
-    /// Waits until the current copies of the volumes are in place. They stay there until the result is
+    /// Waits until the current copies of the volumes are in place, and have their latest generation. They stay there until the result is
     /// dropped. If that takes long, calls `on_wait` once with the name of a missing volume.
     pub(crate) async fn await_current(
         &self,
@@ -113,11 +117,15 @@ impl CopyKeeper {
             outcomes.mark_unchanged();
             let Some(orders) = self.orders.borrow().clone() else { continue };
             let is_ready = |name: &str| {
-                let is_current = |id| orders.iter().any(|order| order.id == id && order.state == CopyState::Current);
+                let order = |id| orders.iter().find(|order| order.id == id && order.state == CopyState::Current);
+                let is_current = |id| order(id).is_some_and(|order| !self.is_reverted(order));
                 self.engine.volumes().get(name).is_ok_and(|it| it.has_device() || it.copy.is_some_and(is_current))
             };
             let missing: Vec<_> = volumes.iter().filter(|name| !is_ready(name)).collect();
-            let Some(first) = missing.first() else { return Ok(Some(guard)) };
+            let Some(first) = missing.first() else {
+                self.generations.send_modify(|schedule| schedule.handle_start(volumes, Instant::now()));
+                return Ok(Some(guard));
+            };
             drop(guard);
             {
                 let outcome = outcomes.borrow();
@@ -246,7 +254,8 @@ impl CopyKeeper {
             }
             if !has_changed {
                 let unlisted = inventory.tombstones.iter().filter(|&&id| orders.iter().all(|order| order.id != id));
-                unlisted.for_each(|&id| copies.remove_tombstone(id));
+                // A tombstone that stays is harmless.
+                unlisted.for_each(|&id| drop(copies.remove_tombstone(id)));
                 return Outcome { orders: Some(orders.clone()), ..outcome };
             }
         }
@@ -261,6 +270,7 @@ impl CopyKeeper {
             Change::SetAside { volume, copy } => copies.set_aside(volume, *copy),
             Change::PutInPlace => copies.put_in_place(order.id, &order.volume),
             Change::Delete => copies.delete(order.id),
+            Change::RemoveTombstone => copies.remove_tombstone(order.id),
         }
     }
 

@@ -103,6 +103,7 @@ impl VolumeWork {
         tokio::select! {
             () = self.0.copies.follow_orders() => {}
             () = self.0.copies.measure_sizes(&stop) => {}
+            () = self.0.copies.raise_generations() => {}
             () = stop.cancelled() => {}
         }
         self.0.stop.cancel();
@@ -172,11 +173,31 @@ impl VolumeWork {
         let this = self.clone();
         let own = context.clone();
         self.0.tasks.spawn(async move {
-            let outcome = AssertUnwindSafe(this.perform(action, &own)).catch_unwind().await;
+            let outcome = AssertUnwindSafe(this.perform_with_generations(action, &own)).catch_unwind().await;
             let crashed = |_| Err(WorkError { message: "the work has crashed".into(), is_temporary: false });
             this.finish(&own, outcome.unwrap_or_else(crashed));
         });
         ListedWork { context, client, result: None, is_reported: false }
+    }
+
+    /// Checks the generations of the copies that work reads, and raises those of the copies that it has used.
+    async fn perform_with_generations(&self, action: Action, context: &WorkContext) -> Result<WorkOutput, WorkError> {
+        let (read, filled): (Vec<CopyId>, Vec<CopyId>) = match &action {
+            Action::Send { copies, .. } => (copies.clone(), Vec::new()),
+            Action::BackUp { copies, .. } => (copies.iter().map(|(copy, _)| *copy).collect(), Vec::new()),
+            Action::Receive { copies, .. } => (Vec::new(), copies.clone()),
+            Action::Restore { copies, .. } => (Vec::new(), copies.iter().map(|(copy, _)| *copy).collect()),
+            _ => (Vec::new(), Vec::new()),
+        };
+        self.0.copies.require_latest(&read)?;
+        let output = self.perform(action, context).await?;
+        if !read.is_empty() {
+            self.0.copies.handle_read();
+        }
+        if !filled.is_empty() && !context.cancelled.is_cancelled() {
+            self.0.copies.handle_filled(filled).await?;
+        }
+        Ok(output)
     }
 
     async fn perform(&self, action: Action, context: &WorkContext) -> Result<WorkOutput, WorkError> {

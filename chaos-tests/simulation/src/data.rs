@@ -4,6 +4,8 @@
 //! [`crate::storage`] checks that the database never runs on incomplete data. The checker makes sure
 //! that no exclusive replica runs twice.
 
+mod mistakes;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +44,11 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
         VolumeCommand::SetTarget { location: Location::S3(S3Location::default()), key: SecretBytes::default() };
     cluster.recover().await?;
     execute(cluster, Command::Volumes { command: target }).await?;
+    for host in &cluster.hosts {
+        let command = VolumeCommand::AllowStandbyCopies { node: host.tls.peer().node(), is_allowed: true };
+        // The host may have been removed from the cluster.
+        drop(execute(cluster, Command::Volumes { command }).await);
+    }
     let client = async {
         loop {
             sleep(Duration::from_millis(rand::random_range(COMMAND_PAUSE_MILLIS))).await;
@@ -62,7 +69,12 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     wait_until(cluster, "all operations end", is_idle).await?;
     activate_nodes(cluster).await?;
     cluster.recover().await?;
-    remove(cluster).await.map(|()| count + 1)
+    match rand::random() {
+        true => mistakes::revert_disk(cluster).await?,
+        false => mistakes::replace_data(cluster).await?,
+    }
+    cluster.recover().await?;
+    remove(cluster).await.map(|()| count + 2)
 }
 
 fn database(is_exclusive: bool) -> ServiceSpec {
@@ -120,7 +132,7 @@ async fn remove(cluster: &Cluster) -> Result<(), String> {
         let id = cluster.checks.tables().services.by_name(name).ok_or("a service has disappeared")?.id;
         execute(cluster, Command::RemoveService { id }).await?;
     }
-    let command = VolumeCommand::Remove { volumes: vec![VOLUME.into()], copies: CopySelection::All };
+    let command = VolumeCommand::Remove { volumes: vec![VOLUME.into()], copies: CopySelection::All, now: true };
     wait_until(cluster, "the database stops", |tables| tables.tasks.iter().all(|it| it.service_name != "db")).await?;
     execute(cluster, Command::Volumes { command }).await?;
     let is_gone = |tables: &Tables| tables.managed_volumes.iter().all(|volume| volume.copies.is_empty());

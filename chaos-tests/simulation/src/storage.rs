@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use skep_model::backup::Backup;
-use skep_model::managed_volume::{CopyReport, CopyState};
+use skep_model::managed_volume::{CopyReport, CopyState, Generation};
 use skep_model::node::NodeVolume;
 use skep_model::operation::Request;
 use skep_model::work::{Action, Consistency, CopyOrder, Work, WorkError, WorkId, WorkOutput};
-use skep_model::{CopyId, NodeDescription, NodeId};
+use skep_model::{CopyId, NodeDescription, NodeId, Timestamp};
 use skep_raft_store::Tables;
 
 /// The content of a copy that was changed while it was read, or is being filled.
@@ -20,6 +20,8 @@ const TORN: u64 = u64::MAX;
 const WORK_MILLIS_MAX: u64 = 1500;
 /// One in this many transfers fails for no reason.
 const TRANSFERS_PER_FAILURE: u32 = 10;
+/// A copy gets a new generation about every two seconds.
+const WRITES_PER_GENERATION: u64 = 15;
 
 #[derive(Clone, Default)]
 pub(crate) struct Storage(Arc<Mutex<State>>);
@@ -33,6 +35,8 @@ struct State {
     /// The number of the last acknowledged write that the user has not given up.
     latest: u64,
     writes: u64,
+    /// The last write to each copy.
+    last_writes: BTreeMap<CopyId, u64>,
     /// The copies of restores and promotions that have not become current yet.
     chosen_copies: BTreeSet<CopyId>,
     /// Older contents that the user has accepted.
@@ -45,7 +49,23 @@ struct Files {
     volume: String,
     state: CopyState,
     content: u64,
+    generation: Generation,
+    /// The generation in the last order.
+    ordered: Generation,
 }
+
+impl Files {
+    fn raise_generation(&mut self) {
+        self.generation = self.generation.max(self.ordered).next(Timestamp::NEVER);
+    }
+
+    fn is_usable(&self) -> bool {
+        self.state == CopyState::Current && self.generation >= self.ordered
+    }
+}
+
+/// The copies of one host at an earlier time.
+pub(crate) struct DiskSnapshot(NodeId, Vec<(CopyId, Files)>);
 
 impl Storage {
     fn state(&self) -> MutexGuard<'_, State> {
@@ -71,9 +91,11 @@ impl Storage {
         state.copies.retain(|(owner, id), files| *owner != node || files.state != CopyState::Deleted || is_listed(id));
         for order in orders {
             let content = if order.is_unconfirmed { 0 } else { TORN };
-            let new = || Files { volume: order.volume.clone(), state: order.state, content };
+            let (generation, ordered) = Default::default();
+            let new = || Files { volume: order.volume.clone(), state: order.state, content, generation, ordered };
             let files = state.copies.entry((node, order.id)).or_insert_with(new);
             files.state = order.state;
+            files.ordered = order.generation;
             if order.state == CopyState::Deleted {
                 files.content = TORN;
             } else if order.state == CopyState::Current && state.chosen_copies.remove(&order.id) {
@@ -84,7 +106,8 @@ impl Storage {
 
     pub(crate) fn describe(&self, node: NodeId, description: &mut NodeDescription) {
         for (&(_, id), files) in self.state().copies.iter().filter(|((owner, _), _)| *owner == node) {
-            description.copies.push(CopyReport { id, size: None, is_deleted: files.state == CopyState::Deleted });
+            let is_deleted = files.state == CopyState::Deleted;
+            description.copies.push(CopyReport { is_deleted, generation: files.generation, ..CopyReport::new(id) });
             let volume = NodeVolume { name: files.volume.clone(), copy: Some(id), ..NodeVolume::default() };
             description.volumes.extend((files.state == CopyState::Current).then_some(volume));
         }
@@ -93,7 +116,7 @@ impl Storage {
     pub(crate) fn current(&self, node: NodeId) -> Option<CopyId> {
         let state = self.state();
         let mut copies = state.copies.iter();
-        copies.find(|((owner, _), files)| *owner == node && files.state == CopyState::Current).map(|(key, _)| key.1)
+        copies.find(|((owner, _), files)| *owner == node && files.is_usable()).map(|(key, _)| key.1)
     }
 
     /// Acknowledges a write of the database. Fails if its copy lacks an earlier one.
@@ -105,8 +128,44 @@ impl Storage {
         }
         state.writes += 1;
         state.latest = state.writes;
-        state.copies.entry((node, copy)).and_modify(|files| files.content = state.latest);
+        state.last_writes.insert(copy, state.latest);
+        state.copies.entry((node, copy)).and_modify(|files| {
+            files.content = state.latest;
+            if state.latest.is_multiple_of(WRITES_PER_GENERATION) {
+                files.raise_generation();
+            }
+        });
         Ok(())
+    }
+
+    /// Returns the number of the last acknowledged write.
+    pub(crate) fn writes(&self) -> u64 {
+        self.state().writes
+    }
+
+    pub(crate) fn snapshot(&self, node: NodeId) -> DiskSnapshot {
+        let state = self.state();
+        let own = state.copies.iter().filter(|((owner, _), _)| *owner == node);
+        DiskSnapshot(node, own.map(|(&(_, id), files)| (id, files.clone())).collect())
+    }
+
+    /// Returns a host's copies to an earlier state. The host must be off.
+    pub(crate) fn revert(&self, DiskSnapshot(node, copies): DiskSnapshot) {
+        let mut state = self.state();
+        state.copies.retain(|(owner, _), _| *owner != node);
+        state.copies.extend(copies.into_iter().map(|(id, files)| ((node, id), files)));
+    }
+
+    /// Notes that the user lets the database go on with the present content of a copy, or else with an empty volume.
+    pub(crate) fn choose(&self, copy: Option<(NodeId, CopyId)>) {
+        let content = copy.map_or(0, |(node, copy)| self.read(node, copy));
+        self.state().chosen_contents.insert(content);
+    }
+
+    /// Returns whether a copy still has the last write that the database has made to it.
+    pub(crate) fn is_intact(&self, node: NodeId, copy: CopyId) -> bool {
+        let content = self.read(node, copy);
+        self.state().last_writes.get(&copy) == Some(&content)
     }
 
     pub(crate) fn has_files(&self) -> bool {
@@ -118,13 +177,21 @@ impl Storage {
     }
 
     fn fill(&self, node: NodeId, copy: CopyId, content: u64) {
-        self.state().copies.entry((node, copy)).and_modify(|files| files.content = content);
+        self.state().copies.entry((node, copy)).and_modify(|files| {
+            files.content = content;
+            if content != TORN {
+                files.raise_generation();
+            }
+        });
     }
 
     /// Does a node's work. Work without a result never returns.
     pub(crate) async fn work(self, node: NodeId, Work { id, action }: Work) -> Result<WorkOutput, WorkError> {
         let take_time = || tokio::time::sleep(Duration::from_millis(rand::random_range(1..WORK_MILLIS_MAX)));
         let mut output = WorkOutput::default();
+        if matches!(action, Action::Send { .. } | Action::BackUp { .. }) && self.current(node).is_none() {
+            return Err(WorkError { message: "the copy is not usable".into(), is_temporary: true });
+        }
         match action {
             Action::Send { copies, consistency, .. } => {
                 self.state().senders.insert(id, (node, copies, consistency));

@@ -76,7 +76,7 @@ fn application_is_built_deployed_updated_and_removed() {
     assert!(cluster.running().is_empty());
     let volumes = || host.ok(&["volume", "ls", "-q"]);
     assert!(volumes().contains("shop_data"), "{}", volumes());
-    assert!(down(&["--volumes"]).contains("Removing volume shop_data"));
+    assert!(down(&["--volumes", "--yes", "--now"]).contains("Removing volume shop_data"));
     assert!(!volumes().contains("shop_data"), "{}", volumes());
     assert!(down(&[]).contains("is not deployed"));
 }
@@ -125,7 +125,7 @@ fn rebuilt_image_is_deployed_and_keeps_the_data_of_its_volumes() {
     let again = host.ok(&up);
     assert!(again.contains("No changes since release 3"), "{again}");
     assert!(host.ok(&["service", "ls"]).contains("2/2"));
-    host.ok(&["down", "-f", file.to_str().unwrap(), "--volumes"]);
+    host.ok(&["down", "-f", file.to_str().unwrap(), "--volumes", "--yes"]);
     assert_eq!(host.ok(&["volume", "ls", "-q"]), "");
 }
 

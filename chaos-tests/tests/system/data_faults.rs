@@ -61,7 +61,7 @@ fn failed_moves_backups_and_restores_lose_nothing() {
     other.ok(&["volume", "prune", "-af"]);
     assert_eq!(other.ok(&["volume", "ls", "-q"]), "data\n");
     other.kill_daemon();
-    manager.ok(&["volume", "rm", "data"]);
+    manager.ok(&["volume", "rm", "--yes", "data"]);
     other.start_daemon();
     wait_until("the node deletes its copy", LIMIT, || (other.ok(&["volume", "ls", "-q"]).is_empty(), other.log()));
 }
@@ -98,7 +98,7 @@ fn back_up_and_restore(cluster: &TestCluster, before: &str) {
     manager.ok(&["backup", "now", "data"]);
     manager.ok(&["backup", "verify"]);
     manager.ok(&["exec", "db", "sh", "-c", "echo mistake >/data/file; touch /data/extra"]);
-    manager.ok(&["restore", "data"]);
+    manager.ok(&["restore", "--yes", "data"]);
     assert_eq!(checksum(manager), before);
 
     let (repository, away) = (format!("{disk}/backups"), format!("{disk}/away"));
@@ -113,7 +113,7 @@ fn back_up_and_restore(cluster: &TestCluster, before: &str) {
     assert_fails_with(manager, &["backup", "verify"], "damaged");
     manager.ok(&["exec", "db", "touch", "/data/latest"]);
     let latest = checksum(manager);
-    assert_fails_with(manager, &["restore", "data"], "n3");
+    assert_fails_with(manager, &["restore", "--yes", "data"], "n3");
     assert_eq!(checksum(manager), latest);
 }
 

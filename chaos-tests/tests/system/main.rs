@@ -22,6 +22,7 @@ mod dashboard;
 mod data;
 mod data_faults;
 mod data_loss;
+mod data_mistakes;
 mod data_path;
 mod demo;
 mod docker_behaviour;

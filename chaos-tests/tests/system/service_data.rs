@@ -61,7 +61,7 @@ fn anonymous_volumes_survive_updates_and_crashes() {
         host.docker(&["stack", "deploy", "--detach=true", "--resolve-image", "never", "-c", &file, "shop"]);
         await_starts(host, 6);
     }
-    host.ok(&["down", "-p", "shop", "--volumes"]);
+    host.ok(&["down", "-p", "shop", "--volumes", "--yes"]);
     assert_eq!(host.ok(&["volume", "ls", "-q"]), "");
 
     // Outside of a stack, each task gets a new volume, as in Docker.
@@ -97,7 +97,7 @@ fn database_stays_with_its_latest_data_until_its_node_is_removed_by_force() {
     await_copies(2);
     let refused = up("node.hostname==n3");
     assert!(!refused.success && refused.stderr.contains("skep volume move"), "{refused:?}");
-    host.ok(&["volume", "rm", "--on", "n3", "shop_data"]);
+    host.ok(&["volume", "rm", "--yes", "--now", "--on", "n3", "shop_data"]);
     await_copies(1);
     host.ok(&["volume", "move", "shop_data", "n3"]);
     assert!(up("").success);

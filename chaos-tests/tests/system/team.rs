@@ -241,8 +241,8 @@ fn application_on_one_host_stays_with_its_deployer_and_down_keeps_what_its_file_
     deployer.ok("up");
     assert_eq!(deployer.ok("exec web cat /site.conf"), "listen 80");
 
-    deployer.is_refused("down --volumes", "only admins may delete volumes");
-    let removed = admin.ok("down --volumes");
+    deployer.is_refused("down --volumes --yes", "only admins may delete volumes");
+    let removed = admin.ok("down --volumes --yes");
     assert!(removed.contains("do not declare: shop_old."), "{removed}");
     assert_eq!(host.ok(&["volume", "ls", "-q"]), "shop_old\n");
     assert!(host.ok(&["secret", "ls"]).contains("shop_key"));

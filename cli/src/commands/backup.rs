@@ -1,5 +1,6 @@
 //! `skep backup …`
 
+mod plan;
 pub(crate) mod repository;
 
 use hyper::Method;
@@ -42,7 +43,7 @@ pub(crate) enum BackupCommand {
     Now {
         #[command(flatten)]
         wait: DetachArg,
-        /// Names of the volumes [default: all volumes with x-backup]
+        /// Names of the volumes [default: all, except those with 'x-backup: false']
         volumes: Vec<String>,
     },
     /// List backups, oldest first
@@ -56,6 +57,10 @@ pub(crate) enum BackupCommand {
         /// Only list the backups of this volume
         volume: Option<String>,
     },
+    /// Show when volumes are backed up, and which backups are kept
+    ///
+    /// A deployment can extend the plan of a volume with x-backup. Only this command shortens it.
+    Plan(plan::PlanArgs),
     /// Read all data of the backups, and check it
     Verify(DetachArg),
     /// Delete expired backups, and free their space
@@ -72,6 +77,7 @@ pub(crate) async fn run(client: &Client, command: BackupCommand) -> anyhow::Resu
         BackupCommand::Key => print_key(client).await,
         BackupCommand::Now { wait, volumes } => back_up(client, wait, BackupRequest { volumes }).await,
         BackupCommand::Ls { quiet, format, volume } => list(client, quiet, format, volume.as_deref()).await,
+        BackupCommand::Plan(args) => plan::run(client, args).await,
         BackupCommand::Verify(wait) => {
             let ended = maintain(client, wait, "verify").await?;
             ended.iter().try_for_each(|it| print_line(&format!("The backups are intact: {} checked.", bytes(it.bytes))))
@@ -95,6 +101,7 @@ async fn init(client: &Client, request: &TargetRequest) -> anyhow::Result<()> {
     print_note(format!("Backups now go to {location}. This is their key:"));
     print_key(client).await?;
     print_note("Keep the key outside of this cluster, for example in a password manager. A restore needs it.");
+    print_note("Each volume is backed up daily, unless its x-backup says otherwise. 'skep backup now' starts at once.");
     let mut found = managed_volumes(client).await?;
     found.retain(|volume| volume.backup_count > 0);
     if !found.is_empty() {
@@ -124,13 +131,12 @@ async fn back_up(client: &Client, wait: DetachArg, request: BackupRequest) -> an
     let volumes = if request.volumes.is_empty() { managed_volumes(client).await? } else { Vec::new() };
     let started = client.post_json(BACKUPS_PATH, &request).await?;
     let is_left_out = |volume: &&ManagedVolume| {
-        let has_policy = volume.policies.values().any(|policy| policy.backup.is_some());
-        !has_policy && !volume.services.is_empty() && volume.copies_in(CopyState::Current).next().is_some()
+        volume.backup_plan.schedule.is_none() && volume.copies_in(CopyState::Current).next().is_some()
     };
     let left_out: Vec<&str> = volumes.iter().filter(is_left_out).map(|volume| volume.name.as_str()).collect();
     if !left_out.is_empty() {
         let names = escape_controls(&left_out.join(", "));
-        print_note(format!("These volumes have no x-backup, and are only backed up if you name them: {names}"));
+        print_note(format!("These volumes have 'x-backup: false', and are only backed up if you name them: {names}"));
     }
     let ended = wait.watch(client, &started, CANCEL_COMMAND).await?;
     for backup in ended.iter().flat_map(|operation| &operation.backups) {

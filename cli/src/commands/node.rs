@@ -7,9 +7,10 @@ mod remove;
 mod roles;
 
 use serde::Serialize;
+use skep_api_types::managed_volume::StandbyNodeRequest;
 use skep_api_types::node::Node;
 use skep_api_types::system::Info;
-use skep_model::{Availability, NodeRole, NodeSpec};
+use skep_model::{Availability, NodeRole, NodeSpec, escape};
 
 use super::service::{TaskListArgs, print_tasks};
 use super::values::{parse_enum, replace, to_map};
@@ -62,6 +63,9 @@ pub(crate) enum NodeCommand {
         /// Remove a node label if it exists (repeatable)
         #[arg(long, value_name = "KEY")]
         label_rm: Vec<String>,
+        /// Whether this worker may get standby copies of volumes. Managers always may
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        standby_copies: Option<bool>,
         /// Name or ID of the node
         node: String,
     },
@@ -111,7 +115,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             }
             Ok(())
         }
-        NodeCommand::Update { availability, role, label_add, label_rm, node } => {
+        NodeCommand::Update { availability, role, label_add, label_rm, standby_copies, node } => {
             let role = role.map(|role| parse_enum("role", &role)).transpose()?;
             let availability = availability.map(|availability| availability.parse()).transpose()?;
             update_spec(client, &node, |spec| {
@@ -121,6 +125,10 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
                 spec.labels.retain(|key, _| !label_rm.contains(key));
             })
             .await?;
+            if let Some(allowed) = standby_copies {
+                let path = format!("/skep/v1/nodes/{}/standby-copies", escape(&node));
+                client.update(&path, &StandbyNodeRequest { allowed }).await?;
+            }
             if role == Some(NodeRole::Worker) {
                 print_note(FORMER_MANAGER_HINT);
             }

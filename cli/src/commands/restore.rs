@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal as _;
 
-use skep_api_types::backup::{ClusterRestoreRequest, ClusterRestoreSummary, RestoreRequest};
+use skep_api_types::backup::{Backup, ClusterRestoreRequest, ClusterRestoreSummary, RestoreRequest};
 use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
 use skep_api_types::operation::Started;
 use skep_model::SecretBytes;
@@ -12,6 +12,7 @@ use super::backup::repository::RepositoryArgs;
 use super::backup::{BACKUPS_PATH, CANCEL_COMMAND};
 use super::service::schedule::format_time;
 use super::volume::copies::managed_volumes;
+use super::volume::trash::{TrashWatch, describe_age, describe_place};
 use crate::client::Client;
 use crate::confirmation::confirm;
 use crate::endpoint::from_environment;
@@ -35,6 +36,9 @@ pub(crate) struct RestoreArgs {
     /// Create a new volume instead of replacing the data
     #[arg(long = "as", value_name = "NEW", conflicts_with_all = ["app", "all", "from"])]
     new_name: Option<String>,
+    /// Do not restore the other volumes that its tasks write to. A database may not start on such a mixture
+    #[arg(long, conflicts_with_all = ["app", "all", "from"])]
+    only: bool,
     /// Node for the restored data [default: the node that has the volume]
     #[arg(long, value_name = "NODE", conflicts_with = "from")]
     on: Option<String>,
@@ -75,33 +79,59 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> anyhow::Result<()
     );
     // An unset variable in a script must not turn a copy into a replacement.
     anyhow::ensure!(args.new_name.as_deref() != Some(""), "the name after --as is empty");
-    let subject = match (&args.volume, &args.app) {
-        (Some(volume), _) => format!("volume {volume}"),
-        (None, Some(application)) => format!("the volumes of {application}"),
-        (None, None) => "all volumes that have backups".to_owned(),
-    };
-    let consequence = format!("This replaces the data of {subject}. All writes since the backup are lost.");
-    if args.backup.is_none() && args.new_name.is_none() {
-        let is_restored = |it: &&ManagedVolume| {
-            args.all || args.volume.as_ref() == Some(&it.name) || args.app.as_ref() == Some(&it.application)
-        };
-        managed_volumes(client).await?.iter().filter(is_restored).filter_map(newer_standby).for_each(print_warning);
-    }
-    confirm(args.yes || args.new_name.is_some(), &consequence)?;
-    let request = RestoreRequest {
+    let mut request = RestoreRequest {
         volume: args.volume,
         application: args.app,
         all: args.all,
         backup: args.backup.unwrap_or_default(),
         new_name: args.new_name.unwrap_or_default(),
         node: args.on,
+        only: args.only,
+        backups: Vec::new(),
     };
-    watch(client, args.wait, &client.post_json(&format!("{BACKUPS_PATH}/restore"), &request).await?).await
+    let volumes = managed_volumes(client).await?;
+    let mut names = Vec::new();
+    if request.new_name.is_empty() {
+        let backups: Vec<Backup> = client.post_json(&format!("{BACKUPS_PATH}/restore-plan"), &request).await?;
+        names = backups.iter().map(|backup| backup.volume.clone()).collect();
+        let restored = volumes.iter().filter(|volume| request.backup.is_empty() && names.contains(&volume.name));
+        restored.filter_map(newer_standby).for_each(print_warning);
+        confirm_backups(&backups, &volumes, args.yes)?;
+        // A backup that ends meanwhile must not take the place of the one that the user has seen.
+        let backups = backups.into_iter().map(|backup| backup.id).collect();
+        request = RestoreRequest { backups, node: request.node, ..RestoreRequest::default() };
+    }
+
+    let started = client.post_json(&format!("{BACKUPS_PATH}/restore"), &request).await?;
+    watch(client, args.wait, &started).await?;
+    TrashWatch::of(&volumes).report(client, &names).await;
+    Ok(())
 }
 
-/// Returns a warning if a volume's node is lost, and its standby copy is newer than its backups.
+/// Names each backup, its age and the data that it replaces. Asks if there is such data.
+fn confirm_backups(backups: &[Backup], volumes: &[ManagedVolume], is_confirmed: bool) -> anyhow::Result<()> {
+    let mut replaces_data = false;
+    for backup in backups {
+        let name = &backup.volume;
+        let own = volumes.iter().filter(|volume| volume.name == *name);
+        let current: Vec<&VolumeCopy> = own.flat_map(|volume| volume.copies_in(CopyState::Current)).collect();
+        let effect = match current[..] {
+            [] => format!("becomes volume {name}"),
+            [copy] => format!("replaces volume {name} {}", describe_place(copy)),
+            _ => format!("replaces replica {} of volume {name}", backup.replica),
+        };
+        replaces_data |= !current.is_empty();
+        let age = describe_age(Some(backup.time));
+        let size = bytes(backup.size);
+        print_note(escape_controls(&format!("Backup {} from {age}, {size}, {effect}.", backup.short_id())));
+    }
+    let consequence = "The services lose all writes since then. The replaced data stays in the trash for 7 days.";
+    confirm(is_confirmed || !replaces_data, consequence)
+}
+
+/// Returns a warning if a volume's data is lost, and its standby copy is newer than its backups.
 fn newer_standby(volume: &ManagedVolume) -> Option<String> {
-    let is_lost = !volume.copies_in(CopyState::Current).any(VolumeCopy::is_on_ready_node);
+    let is_lost = !volume.copies_in(CopyState::Current).any(|copy| copy.is_on_ready_node() && !copy.is_reverted);
     let time = volume.copies_in(CopyState::Standby).next().filter(|_| is_lost)?.data_time?;
     let name = escape_controls(&volume.name);
     (time > volume.last_backup?).then(|| {

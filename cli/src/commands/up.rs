@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use skep_api_types::application::{Application, RolloutOptions};
+use skep_api_types::managed_volume::RemoveRequest;
 use skep_api_types::system::Info;
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
@@ -21,6 +22,9 @@ use super::deployment::{self, Options, Style, removal};
 use super::init::create_cluster;
 use super::releases::{ValuesArg, print_changes};
 use super::stack::{ComposeProjectArgs, check_name, load_files};
+use super::volume::copies::managed_volumes;
+use super::volume::removal::remove_copies;
+use super::volume::trash::TrashWatch;
 use crate::client::Client;
 use crate::confirmation::confirm;
 use crate::converge::release::{self, Interrupted, RolloutArgs, WaitOutcome, application_path, short_name};
@@ -112,9 +116,13 @@ impl From<PullArg> for PullPolicy {
 pub(crate) struct DownArgs {
     #[command(flatten)]
     select: ProjectSelectionArgs,
-    /// Also remove the application's volumes on all nodes, with their data; their backups stay
+    /// Also remove the application's volumes on all nodes. Their data stays in the trash for 7 days, and their backups
+    /// stay, too
     #[arg(short, long)]
     volumes: bool,
+    /// Delete the data of the volumes for good, also its copies in the trash, and free the space
+    #[arg(long, requires = "volumes")]
+    now: bool,
     /// Do not ask for confirmation before removing volumes
     #[arg(short, long)]
     yes: bool,
@@ -268,6 +276,22 @@ fn declares(project: &ComposeProject, application: &Application, volume: &String
     is_declared && !project.external_volumes.contains(volume)
 }
 
+/// Says what becomes of the `removed` volumes. Only those `with_copies` on nodes can go into the trash.
+fn removal_question(removed: &BTreeSet<String>, with_copies: &BTreeSet<String>, purged: &BTreeSet<String>) -> String {
+    let trashed = &(removed & with_copies) - purged;
+    let lines = [
+        ("These volumes go into the trash, for 7 days", &trashed),
+        ("The data of these volumes is deleted for good, on all nodes", purged),
+        (
+            "These volumes have no trash. A device keeps their data, and a storage driver deletes it",
+            &(removed - with_copies),
+        ),
+    ];
+    let lines = lines.into_iter().filter(|(_, names)| !names.is_empty());
+    let lines = lines.map(|(text, names)| format!("{text}: {}.", Vec::from_iter(names.iter().cloned()).join(", ")));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
 pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<()> {
     args.select.project.profile = vec!["*".to_owned()];
     let (name, project) = match &args.select.project_name {
@@ -284,17 +308,28 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     if args.volumes && !others.is_empty() {
         let list = Vec::from_iter(others).join(", ");
         print_line(&format!(
-            "Keeping the volumes that the Compose files do not declare: {list}. 'skep volume rm' deletes them."
+            "Keeping the volumes that the Compose files do not declare: {list}. 'skep volume rm' removes them."
         ))?;
     }
     let deleted = if args.volumes { volumes.clone() } else { BTreeSet::new() };
-    if deleted.is_empty() && !removal::is_deployed(&application) {
+    let known = if args.volumes { managed_volumes(client).await? } else { Vec::new() };
+    let own = known.iter().filter(|volume| volume.application == name && is_selected(&volume.name));
+    let with_copies: BTreeSet<String> = own.filter(|it| !it.copies.is_empty()).map(|it| it.name.clone()).collect();
+    let purged = if args.now { with_copies.clone() } else { BTreeSet::new() };
+    if deleted.is_empty() && purged.is_empty() && !removal::is_deployed(&application) {
         return print_line(&format!("Application {name} is not deployed: there is nothing to remove."));
     }
 
-    let list = Vec::from_iter(deleted.iter().cloned()).join(", ");
-    confirm(args.yes || deleted.is_empty(), &format!("This deletes the data of these volumes on all nodes: {list}."))?;
+    let question = removal_question(&deleted, &with_copies, &purged);
+    confirm(args.yes || question.is_empty(), &question)?;
+    let watch = TrashWatch::of(&known);
     removal::remove(client, &application, &deleted, false).await?;
+    if !purged.is_empty() {
+        let request = RemoveRequest { volumes: Vec::from_iter(purged), trash: true, ..RemoveRequest::default() };
+        remove_copies(client, &request).await?;
+    } else if args.volumes {
+        watch.report(client, &deleted).await;
+    }
     if deleted != volumes {
         print_line("The volumes were kept. To delete them, repeat this command with --volumes.")?;
     }

@@ -2,6 +2,8 @@
 
 pub(crate) mod copies;
 mod relocation;
+pub(crate) mod removal;
+pub(crate) mod trash;
 
 use serde::Serialize;
 use skep_api_types::volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeUpdate};
@@ -63,8 +65,25 @@ pub(crate) enum VolumeCommand {
     },
     /// Remove one or more volumes
     ///
-    /// On a manager, this deletes all copies of a service's volume, on all nodes. Its backups stay.
-    Rm(copies::VolumeRemoveArgs),
+    /// A volume that a service has used goes into the trash, for 7 days. On a manager, this includes its copies on all
+    /// nodes. Its backups stay. Any other volume is deleted at once, as with Docker.
+    Rm(removal::VolumeRemoveArgs),
+    /// List the data that was removed or replaced in the last 7 days
+    Trash {
+        /// Format output: table, json, or a Go template such as '{{.ID}} {{.Volume}}'
+        #[arg(long, value_name = "FORMAT")]
+        format: Option<String>,
+    },
+    /// Bring back data from the trash
+    ///
+    /// Undoes 'skep down --volumes', 'skep volume rm' or 'skep restore'. The other volumes of the same task come back,
+    /// too. Data that this replaces goes into the trash.
+    Recover(trash::RecoverArgs),
+    /// Continue with volumes whose disk has returned to an earlier state
+    ///
+    /// If a server is restored from a snapshot, its services wait, because their volumes lack the later writes.
+    /// 'skep why' shows whether a standby copy or a backup has more of them.
+    Accept(relocation::AcceptArgs),
     /// Move a volume and its service to another node
     ///
     /// Copies the files while the service runs, then stops it briefly to copy the last changes. The
@@ -218,7 +237,10 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> anyhow::Resu
         }
         VolumeCommand::Ls { cluster: false, list } => copies::list(client, &list).await,
         VolumeCommand::Inspect { volumes, format } => copies::inspect(client, &volumes, &format).await,
-        VolumeCommand::Rm(args) => copies::remove(client, &args).await,
+        VolumeCommand::Rm(args) => removal::remove(client, &args).await,
+        VolumeCommand::Trash { format } => trash::list(client, format).await,
+        VolumeCommand::Recover(args) => trash::recover(client, args).await,
+        VolumeCommand::Accept(args) => relocation::accept(client, args).await,
         VolumeCommand::Move(args) => relocation::move_volume(client, args).await,
         VolumeCommand::Promote(args) => relocation::promote(client, args).await,
         VolumeCommand::Prune(args) => prune::run_volumes(client, &args).await,

@@ -1,6 +1,7 @@
 //! Local volumes: named directories that are independent of the lifetime of containers.
 
 mod copies;
+mod generations;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -80,6 +81,7 @@ pub(crate) struct VolumeStore {
     /// Held while a volume gets a size quota, so that two volumes never get the same quota project
     /// id.
     quota_lock: Mutex<()>,
+    pub(crate) generations: generations::Generations,
 }
 
 /// The first file system project id for volume quotas, chosen to avoid the ids of other programs.
@@ -118,7 +120,12 @@ impl VolumeStore {
                 tracing::warn!(dir = %entry.path().display(), error = with_causes(&error), "cannot delete the files of a removed volume");
             }
         }
-        let store = Self { dir: dir.to_owned(), mounts: mounts.to_owned(), quota_lock: Mutex::default() };
+        let store = Self {
+            dir: dir.to_owned(),
+            mounts: mounts.to_owned(),
+            quota_lock: Mutex::default(),
+            generations: generations::Generations::default(),
+        };
         for volume in store.list() {
             if let Err(error) = fs::create_dir_all(store.data_path(&volume)) {
                 tracing::error!(

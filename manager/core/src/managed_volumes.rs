@@ -6,8 +6,12 @@
 //! - [`Catalog`] has the records, brought up to date with the reports of the nodes.
 //! - `choice` selects the copy for a task.
 //! - `commands` and `schedule` create operations. `start` and `steps` carry them out.
+//! - `backup_plans` and `backup_sets` decide when backups are made, of what, and for how long they stay.
+//! - `trash` keeps what was removed or replaced. `reverted` notices disks that have returned to an earlier state.
 //! - `orders` tells the nodes what to do, and stores their results.
 
+mod backup_plans;
+mod backup_sets;
 mod catalog;
 pub(crate) mod choice;
 pub(crate) mod commands;
@@ -19,28 +23,33 @@ pub(crate) mod mounts;
 pub mod orders;
 mod outcome;
 mod problems;
+mod reverted;
 mod schedule;
 mod start;
 mod steps;
 #[cfg(test)]
 mod tests;
+pub(crate) mod trash;
 
+pub use backup_plans::{backup_plan, plan_warnings, requested_plan};
 pub use catalog::{Catalog, target};
-pub use commands::{CopySelection, RestoreScope, VolumeCommand};
+pub use commands::{CopySelection, RecoveredCopy, RestoreScope, VolumeCommand, recovered_copies, restored_backups};
 pub use evacuation::DrainMode;
 pub use group::policies;
-pub use problems::empty_start_warnings;
 pub(crate) use problems::problems;
+pub use problems::{backup_note, empty_start_warnings};
+pub use reverted::reverted_to;
 use skep_model::{Timestamp, with_causes};
 use skep_tables::{Tables, Transaction};
 pub use steps::{needed_nodes, unfinished};
+pub use trash::TRASH_ID_LEN;
 
 use crate::wakeup::NextWakeup;
 
 /// Returns the next step of an operation, or the operations that are due. The transaction is empty
 /// if everything has to wait.
 pub(crate) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> Transaction {
-    for part in [steps::plan, evacuation::plan, schedule::plan] {
+    for part in [reverted::plan, trash::plan, steps::plan, evacuation::plan, backup_plans::plan, schedule::plan] {
         match part(tables, now, wakeup) {
             Ok(transaction) if transaction.is_empty() => {}
             Ok(transaction) => return transaction,

@@ -142,11 +142,11 @@ impl From<&skep_model::backup::Backup> for Backup {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct BackupRequest {
-    /// Empty: all volumes with a backup policy.
+    /// Empty: all volumes that have a schedule.
     pub volumes: Vec<String>,
 }
 
-/// A request to restore volumes. Exactly one of `Volume`, `Application` and `All` must be set.
+/// A request to restore volumes. Exactly one of `Volume`, `Application`, `All` and `Backups` must be set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
@@ -160,6 +160,10 @@ pub struct RestoreRequest {
     pub new_name: String,
     /// The node for the restored data. By default, the node of the current copy.
     pub node: Option<String>,
+    /// With `Volume`: whether to leave out the other volumes that its tasks write to.
+    pub only: bool,
+    /// The full IDs of exactly the backups to restore, as from a plan.
+    pub backups: Vec<String>,
 }
 
 /// A request to create a cluster from a backup, on a host that is in no cluster.

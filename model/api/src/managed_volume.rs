@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use skep_model::Timestamp;
-use skep_model::managed_volume::CopyState;
+use skep_model::backup_plan::BackupPlan;
+use skep_model::managed_volume::{CopyState, TrashReason};
 use skep_model::volume_policy::VolumePolicy;
 
 /// The volumes of all nodes, except for CSI volumes and volumes that mount a device.
@@ -38,6 +39,22 @@ pub struct ManagedVolume {
     pub backup_count: usize,
     /// The time of the latest backup.
     pub last_backup: Option<Timestamp>,
+    /// The times of backups, and the ones that are kept.
+    #[cfg_attr(feature = "schema", schemars(with = "crate::EngineApiObject"))]
+    pub backup_plan: BackupPlan,
+    /// The plan that the services ask for, if the volume does not have it. Only an admin can change to it.
+    pub shorter_plan: Option<ShorterPlan>,
+}
+
+/// A plan for backups that keeps a shorter history than the present one.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ShorterPlan {
+    #[cfg_attr(feature = "schema", schemars(with = "crate::EngineApiObject"))]
+    pub plan: BackupPlan,
+    /// The number of backups that would no longer be kept. Ignored in requests.
+    pub expired_backups: usize,
 }
 
 /// The files of a volume on one node.
@@ -61,8 +78,31 @@ pub struct VolumeCopy {
     pub is_recorded: bool,
     /// The disk usage in bytes, as last reported. Zero if it is unknown.
     pub size: u64,
-    /// For a standby or outdated copy, the time up to which it has all writes.
+    /// For a standby, outdated, trashed or reverted copy, the time up to which it has all writes.
     pub data_time: Option<Timestamp>,
+    /// Whether the node's disk has returned to an earlier state. No task runs on such a copy.
+    pub is_reverted: bool,
+    /// Present in the state `trashed`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trash: Option<Trash>,
+}
+
+/// The circumstances in which a copy was put into the trash.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Trash {
+    /// The same for all copies that one command has put there.
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub reason: TrashReason,
+    pub since: Timestamp,
+    /// The time after which the copy is deleted.
+    pub until: Timestamp,
+    /// The state that the copy had.
+    pub state: CopyState,
+    /// Whether the node still lists the copy as a volume.
+    pub is_visible: bool,
 }
 
 impl ManagedVolume {
@@ -70,9 +110,9 @@ impl ManagedVolume {
         self.copies.iter().filter(move |copy| copy.state == state)
     }
 
-    /// Returns the copies that are not waiting for their deletion.
+    /// Returns the copies that are neither in the trash nor waiting for their deletion.
     pub fn kept_copies(&self) -> impl Iterator<Item = &VolumeCopy> {
-        self.copies.iter().filter(|copy| copy.state != CopyState::Deleted)
+        self.copies.iter().filter(|copy| !matches!(copy.state, CopyState::Deleted | CopyState::Trashed))
     }
 
     /// Returns whether the cluster keeps track of at least one copy.
@@ -113,14 +153,57 @@ pub struct PromoteRequest {
     pub force: bool,
 }
 
-/// A request to delete the copies of volumes. Their backups stay.
+/// A request to put the copies of volumes into the trash, or to delete them. Their backups stay.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 pub struct RemoveRequest {
     pub volumes: Vec<String>,
-    /// If set, only the copies on the node with this host name or full ID are deleted.
+    /// If set, only the copies on the node with this host name or full ID are removed.
     pub node: Option<String>,
-    /// Whether only outdated copies are deleted.
+    /// Whether only outdated copies are removed.
     pub outdated: bool,
+    /// Whether only the copies in the trash are deleted.
+    pub trash: bool,
+    /// Whether the copies are deleted at once.
+    pub now: bool,
+}
+
+/// A request to make copies in the trash current again, with the other volumes of their tasks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+pub struct RecoverRequest {
+    /// Empty: all volumes that have copies with the ID.
+    pub volumes: Vec<String>,
+    /// The start of an ID in the trash. Only needed if a volume has several.
+    #[serde(rename = "ID")]
+    pub id: String,
+}
+
+/// A copy that a [`RecoverRequest`] would make current.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RecoveredCopy {
+    pub volume: String,
+    pub copy: VolumeCopy,
+    /// The current copy that it would replace.
+    pub replaced: Option<VolumeCopy>,
+}
+
+/// A request to continue with the copies of volumes whose disks have returned to an earlier state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+pub struct AcceptRequest {
+    pub volumes: Vec<String>,
+}
+
+/// A request to choose a worker for standby copies, or to undo that.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+pub struct StandbyNodeRequest {
+    pub allowed: bool,
 }

@@ -31,6 +31,9 @@ pub struct Node {
     /// part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evacuation: Option<Evacuation>,
+    /// Whether an admin has chosen the node for standby copies. Not part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub takes_standby_copies: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,6 +187,7 @@ impl From<&skep_model::Node> for Node {
                 NodeRemoval::InProgress(_) => Removal::InProgress,
                 NodeRemoval::Failed(reason) => Removal::Failed { reason: reason.clone() },
             }),
+            takes_standby_copies: node.takes_standby_copies,
             evacuation: node.evacuation.as_ref().map(|evacuation| match evacuation {
                 StoredEvacuation::InProgress { batch, .. } => Evacuation::InProgress { batch: batch.to_string() },
                 StoredEvacuation::Failed(reason) => Evacuation::Failed { reason: reason.clone() },

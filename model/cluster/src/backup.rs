@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::tz::TimeZone;
 use skep_encoding::Extensible;
 
-use crate::id::{NodeId, ids};
+use crate::id::{NodeId, OperationId, ids};
 use crate::meta::Meta;
 use crate::units::{ByteSize, Nanos};
 use crate::volume_policy::Retention;
@@ -89,6 +89,14 @@ pub struct Backup {
     pub pause: Nanos,
     /// Whether a user requested the backup.
     pub is_manual: bool,
+    /// The operation that has made the backup. The backups of one operation show the same instant, and are restored
+    /// and deleted together.
+    #[added]
+    pub set: Option<OperationId>,
+    /// Whether the backup was only made because another volume of its set was due. It does not count towards the
+    /// [`Retention`] of its own volume.
+    #[added]
+    pub is_companion: bool,
 }
 
 impl Backup {
@@ -109,7 +117,9 @@ impl Retention {
         for replica in replicas {
             let counts = [self.hourly, self.daily, self.weekly, self.monthly, self.yearly];
             let mut rules = counts.map(|count| (count, None));
-            for (index, backup) in backups.iter().rev().filter(|backup| backup.replica == replica).enumerate() {
+            let own = backups.iter().rev().filter(|backup| backup.replica == replica);
+            expired.extend(own.clone().skip(1).filter(|backup| backup.is_companion));
+            for (index, backup) in own.filter(|backup| !backup.is_companion).enumerate() {
                 let mut is_kept = index < self.last.max(1) as usize;
                 is_kept |= backup.is_manual && now.since(backup.time) < MANUAL_KEPT_FOR;
                 for ((left, last), period) in rules.iter_mut().zip(periods(backup.time)) {

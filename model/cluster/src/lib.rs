@@ -19,6 +19,7 @@ pub mod anonymous_volumes;
 pub mod application;
 pub mod attachment;
 pub mod backup;
+pub mod backup_plan;
 pub mod certificate;
 pub mod cluster;
 pub mod config;

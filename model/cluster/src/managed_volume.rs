@@ -4,6 +4,7 @@
 //! move, a restore and a failover all fill another copy, and then change this record.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -11,6 +12,8 @@ use skep_encoding::Extensible;
 
 use crate::Timestamp;
 use crate::backup::{Attempt, Backup};
+use crate::backup_plan::BackupPlan;
+use crate::encoding::{Decode, Encode};
 use crate::id::{NodeId, ids};
 use crate::meta::Meta;
 use crate::owner::Owner;
@@ -22,7 +25,12 @@ ids! {
     ManagedVolumeId,
     /// The ID of one copy of a volume. The node stores it next to the files.
     CopyId,
+    /// The ID of all copies that one command has put into the trash.
+    TrashId,
 }
+
+/// How long a copy stays in the trash.
+pub const TRASH_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 impl ManagedVolumeId {
     /// Returns the ID of the volume with this name. Unlike other names, it is case-sensitive.
@@ -50,6 +58,9 @@ pub struct ManagedVolume {
     pub backups: Vec<Backup>,
     pub backup_attempt: Attempt,
     pub standby_attempt: Attempt,
+    /// The times of backups, and the ones to keep. `None` until a service uses the volume.
+    #[added]
+    pub backup_plan: Option<BackupPlan>,
 }
 
 /// The files of a volume on one node.
@@ -71,6 +82,71 @@ pub struct VolumeCopy {
     pub size: ByteSize,
     /// For a standby or outdated copy, the time up to which it has all writes.
     pub data_time: Timestamp,
+    /// The highest generation that the node has reported.
+    #[added]
+    pub generation: Generation,
+    /// Present in the state [`CopyState::Trashed`].
+    #[added]
+    pub trash: Option<Trash>,
+}
+
+/// A number that a node stores next to the files of a copy, and raises while they change. If it ever falls, the
+/// node's disk has returned to an earlier state (ADR 63).
+///
+/// The number is the node's time, unless its clock was set back. It therefore also tells people the age of the data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct Generation(pub Timestamp);
+
+impl Generation {
+    /// Returns a higher generation.
+    #[must_use]
+    pub fn next(self, now: Timestamp) -> Self {
+        Self(now.max(self.0.plus(Duration::from_nanos(1))))
+    }
+}
+
+/// The circumstances in which a copy was put into the trash.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct Trash {
+    pub id: TrashId,
+    pub reason: TrashReason,
+    pub since: Timestamp,
+    /// The state that the copy had.
+    pub state: CopyState,
+    /// The users that it had.
+    pub users: BTreeSet<VolumeUser>,
+}
+
+/// The event that has put a copy into the trash.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum TrashReason {
+    /// A user has removed the volume.
+    #[default]
+    Removed,
+    /// A backup has replaced the data.
+    Restored,
+    /// A user has chosen another copy.
+    Replaced,
+    /// No service asks for a standby copy any more.
+    StandbyRemoved,
+    /// The disk of a standby copy has returned to an earlier state.
+    DiskReverted,
+}
+
+impl TrashReason {
+    /// Describes the event for people.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Removed => "removed",
+            Self::Restored => "replaced by a backup",
+            Self::Replaced => "replaced by another copy",
+            Self::StandbyRemoved => "standby copy no longer needed",
+            Self::DiskReverted => "standby copy on a reverted disk",
+        }
+    }
 }
 
 /// The role of a [`VolumeCopy`].
@@ -89,6 +165,8 @@ pub enum CopyState {
     Incomplete,
     /// A copy that its node has yet to delete.
     Deleted,
+    /// A copy that was removed or replaced. It can be recovered until [`TRASH_PERIOD`] has passed.
+    Trashed,
 }
 
 /// A replica of a service. It is identified by name, because it outlives the service's ID.
@@ -117,6 +195,19 @@ pub struct CopyReport {
     pub size: Option<ByteSize>,
     /// Whether the copy was deleted on purpose: by order of the leader, or by a user of the node.
     pub is_deleted: bool,
+    #[added]
+    pub generation: Generation,
+    /// Whether a user of the node has removed the volume. The files still exist, for the trash.
+    #[added]
+    pub is_removed: bool,
+}
+
+impl CopyReport {
+    /// Returns the report about a copy that exists, and was never measured or used.
+    #[must_use]
+    pub fn new(id: CopyId) -> Self {
+        Self { id, size: None, is_deleted: false, generation: Generation::default(), is_removed: false }
+    }
 }
 
 impl ManagedVolume {
@@ -134,6 +225,7 @@ impl ManagedVolume {
             backups: Vec::new(),
             backup_attempt: Attempt::default(),
             standby_attempt: Attempt::default(),
+            backup_plan: None,
         }
     }
 
@@ -163,6 +255,21 @@ impl ManagedVolume {
 }
 
 impl VolumeCopy {
+    /// Puts the copy into the trash. A current copy has all writes up to `now`.
+    pub fn put_in_trash(&mut self, id: TrashId, reason: TrashReason, now: Timestamp) {
+        if self.state == CopyState::Current {
+            self.data_time = now;
+        }
+        self.trash = Some(Trash { id, reason, since: now, state: self.state, users: std::mem::take(&mut self.users) });
+        self.state = CopyState::Trashed;
+    }
+
+    /// Changes the state to one other than [`CopyState::Trashed`].
+    pub fn set_state(&mut self, state: CopyState) {
+        self.state = state;
+        self.trash = None;
+    }
+
     /// Returns the names of the services whose data is in the copy.
     #[must_use]
     pub fn services(&self) -> BTreeSet<String> {

@@ -359,6 +359,10 @@ pub struct Node {
     pub removal: Option<NodeRemoval>,
     #[serde(skip)]
     pub evacuation: Option<Evacuation>,
+    /// Whether an admin has chosen the node for standby copies. Managers get them anyway.
+    #[serde(skip)]
+    #[added]
+    pub takes_standby_copies: bool,
 }
 
 impl Node {
@@ -375,6 +379,7 @@ impl Node {
             bulk_port: 0,
             removal: None,
             evacuation: None,
+            takes_standby_copies: false,
         }
     }
 
@@ -499,6 +504,8 @@ impl VolumeCopy {
             users: BTreeSet::new(),
             size: ByteSize::default(),
             data_time: Timestamp::NEVER,
+            generation: crate::managed_volume::Generation::default(),
+            trash: None,
         }
     }
 }

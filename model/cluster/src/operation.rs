@@ -60,13 +60,19 @@ pub enum Request {
         /// Whether this undoes a move after which the service did not become healthy.
         is_return: bool,
     },
-    /// Makes a standby or outdated copy the current one, with the matching copies of the other
+    /// Makes a standby, outdated or trashed copy the current one, with the matching copies of the other
     /// volumes of its tasks.
     Promote { volume: String, copy: CopyId },
     /// Updates the standby copy of a volume, and of the other volumes of its tasks.
     UpdateStandby { volume: String },
     /// Backs up the copies of one replica at the same instant.
-    BackUp { volumes: Vec<String>, replica: String },
+    BackUp {
+        volumes: Vec<String>,
+        replica: String,
+        /// Those of `volumes` that are only included because a task writes to them and to another one.
+        #[added]
+        companions: BTreeSet<String>,
+    },
     /// Fills new copies from backups, and makes them the current ones on one node.
     Restore {
         volumes: Vec<RestoredVolume>,

@@ -30,11 +30,12 @@ pub struct VolumePolicy {
     pub standby: Option<StandbyPolicy>,
 }
 
-/// The times and the method of a volume's backups.
+/// The times and the method of a volume's backups. `schedule`, `keep` and `disabled` are only a request for the
+/// volume's [`BackupPlan`](crate::backup_plan::BackupPlan).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 pub struct BackupPolicy {
-    /// `None`: only `skep backup now` makes backups.
+    /// `None`: daily.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
     /// `None`: [`Retention::DEFAULT`].
@@ -53,6 +54,10 @@ pub struct BackupPolicy {
     /// A command that runs in the task afterwards, also if the backup has failed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<String>,
+    /// Whether the volume is only backed up if `skep backup now` names it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[added]
+    pub disabled: bool,
 }
 
 /// The backups to keep, as in `restic forget`: the `last` ones, and the newest one of each of the

@@ -11,7 +11,7 @@ use skep_encoding::Extensible;
 
 use crate::backup::{Backup, S3Location};
 use crate::id::{NodeId, OperationId, TaskId};
-use crate::managed_volume::{CopyId, CopyState};
+use crate::managed_volume::{CopyId, CopyState, Generation};
 use crate::units::{ByteSize, Nanos};
 use crate::{SecretBytes, Timestamp};
 
@@ -33,6 +33,8 @@ pub struct CopyOrder {
     pub is_unconfirmed: bool,
     pub labels: BTreeMap<String, String>,
     pub options: BTreeMap<String, String>,
+    /// The node must neither use nor read a current copy whose generation is lower.
+    pub generation: Generation,
 }
 
 /// The ID of one step of an operation. All nodes that take part in the step get the same ID.

@@ -109,6 +109,7 @@ fn node() -> Node {
         bulk_port: 7946,
         removal: None,
         evacuation: None,
+        takes_standby_copies: false,
     }
 }
 

@@ -83,6 +83,9 @@ fn hook_service(
 
 /// Reads `x-backup`. Also returns the value of its key `service`.
 fn backup(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<(BackupPolicy, Option<String>)> {
+    if !matches!(field.node.kind, YamlValue::Map(_)) {
+        return Ok((BackupPolicy { disabled: !field.flag()?, ..BackupPolicy::default() }, None));
+    }
     let mut keys = field.keys()?;
     let cron = keys.text("schedule")?;
     let time_zone = keys.text("timezone")?;
@@ -94,6 +97,7 @@ fn backup(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<(
         max_pause: duration(&mut keys, "max-pause")?,
         before: command(&mut keys, "before")?,
         after: command(&mut keys, "after")?,
+        disabled: false,
     };
     keys.finish()?;
     if let Some(schedule) = &policy.schedule {

@@ -306,6 +306,8 @@ fn preview(
         warnings.extend(service.spec.warnings());
         warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(tables, &service.spec));
     }
+    let specs: Vec<&ServiceSpec> = preview.after.services.iter().map(|service| &service.spec).collect();
+    warnings.extend(skep_manager_core::managed_volumes::plan_warnings(tables, &specs));
     let deployed = applications::services_of(&preview.tables, &preview.application);
     warnings.extend(deployed.filter_map(|service| socket_warning(&preview.tables, service.owner, &service.spec)));
     warnings.sort();
@@ -428,7 +430,7 @@ pub(super) async fn diff(
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(super) struct RemoveQuery {
-    /// The volumes of the application to delete on all nodes, separated by commas. Their backups stay.
+    /// The volumes of the application to put into the trash, separated by commas. Their backups stay.
     volumes: String,
 }
 

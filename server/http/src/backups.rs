@@ -3,7 +3,7 @@
 use axum::Json;
 use skep_api_types::backup::{self as api, BackupLocation, Repository};
 use skep_api_types::operation::Started;
-use skep_manager_core::managed_volumes::{RestoreScope, VolumeCommand, target};
+use skep_manager_core::managed_volumes::{RestoreScope, VolumeCommand, restored_backups, target};
 use skep_membership::{InitRequest, RestoreRequest, RestoreSource, RestoreSummary};
 use skep_model::backup::{Location, S3Location};
 use skep_raft_store::Tables;
@@ -104,20 +104,36 @@ pub(super) async fn verify(state: State, caller: Caller) -> Result<Json<Started>
     start(&state, &caller, VolumeCommand::Verify).await
 }
 
+fn restore_scope(request: &api::RestoreRequest) -> Result<RestoreScope, ApiError> {
+    let api::RestoreRequest { volume, application, all, backup, new_name, only, backups, .. } = request.clone();
+    let is_plain = backup.is_empty() && new_name.is_empty() && !only;
+    match (volume, application, all, backups.is_empty()) {
+        (Some(name), None, false, true) => Ok(RestoreScope::Volume { name, backup, new_name }),
+        (None, Some(name), false, true) if is_plain => Ok(RestoreScope::Application(name)),
+        (None, None, true, true) if is_plain => Ok(RestoreScope::All),
+        (None, None, false, false) if is_plain => Ok(RestoreScope::Backups(backups)),
+        _ => Err(ApiError::bad_request(
+            "set one of Volume, Application, All and Backups. Backup, NewName and Only need Volume",
+        )),
+    }
+}
+
+pub(super) async fn plan_restore(state: State, body: JsonBody) -> Result<Json<Vec<api::Backup>>, ApiError> {
+    let request: api::RestoreRequest = parse(&body)?;
+    let tables = state.swarm.manager().await?.read().await?;
+    Ok(Json(restored_backups(&tables, &restore_scope(&request)?, request.only)?.into_iter().map(Into::into).collect()))
+}
+
 pub(super) async fn restore(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
-    let api::RestoreRequest { volume, application, all, backup, new_name, node } = parse(&body)?;
-    let is_plain = backup.is_empty() && new_name.is_empty();
-    let scope = match (volume, application, all) {
-        (Some(name), None, false) => RestoreScope::Volume { name, backup, new_name },
-        (None, Some(name), false) if is_plain => RestoreScope::Application(name),
-        (None, None, true) if is_plain => RestoreScope::All,
-        _ => {
-            return Err(ApiError::bad_request(
-                "set one of Volume, Application and All. Backup and NewName need Volume",
-            ));
-        }
-    };
-    start(&state, &caller, VolumeCommand::Restore { scope, node: find_node(&state, node.as_ref()).await? }).await
+    let request: api::RestoreRequest = parse(&body)?;
+    let mut scope = restore_scope(&request)?;
+    if request.only && request.new_name.is_empty() {
+        let tables = state.swarm.manager().await?.read().await?;
+        let backups = restored_backups(&tables, &scope, true)?;
+        scope = RestoreScope::Backups(backups.into_iter().map(|backup| backup.snapshot.clone()).collect());
+    }
+    let node = find_node(&state, request.node.as_ref()).await?;
+    start(&state, &caller, VolumeCommand::Restore { scope, node }).await
 }
 
 pub(super) async fn restore_cluster(

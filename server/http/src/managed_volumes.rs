@@ -6,7 +6,12 @@ use axum::Json;
 use axum::extract::Path;
 use skep_api_types::managed_volume as api;
 use skep_api_types::operation::Started;
-use skep_manager_core::managed_volumes::{Catalog, CopySelection, VolumeCommand, policies};
+use skep_manager_core::managed_volumes::{
+    Catalog, CopySelection, RecoveredCopy, TRASH_ID_LEN, VolumeCommand, backup_plan, policies, recovered_copies,
+    requested_plan, reverted_to,
+};
+use skep_model::backup_plan::BackupPlan;
+use skep_model::managed_volume::{CopyState, TRASH_PERIOD, Trash, VolumeCopy};
 use skep_model::units::ByteSize;
 use skep_model::{ManagedVolume, Node, NodeState, Timestamp};
 use skep_raft_store::Tables;
@@ -27,24 +32,47 @@ fn copy_on(node: Option<&Node>) -> api::VolumeCopy {
     }
 }
 
+fn describe_copy(tables: &Tables, copy: &VolumeCopy) -> api::VolumeCopy {
+    let node = tables.nodes.get(copy.node);
+    let reverted = reverted_to(tables, copy).filter(|_| copy.state == CopyState::Current);
+    let data_time = reverted.map_or(copy.data_time, |generation| generation.0);
+    let trash = copy.trash.as_ref().map(|&Trash { id, reason, since, state, .. }| api::Trash {
+        id: format!("{:.TRASH_ID_LEN$}", id.to_string()),
+        reason,
+        since,
+        until: since.plus(TRASH_PERIOD),
+        state,
+        is_visible: node.is_some_and(|node| node.description.volumes.iter().any(|it| it.copy == Some(copy.id))),
+    });
+    api::VolumeCopy {
+        id: copy.id.to_string(),
+        node: node.map_or_else(|| copy.node_name.clone(), |node| node.display_name()),
+        node_id: copy.node.to_string(),
+        state: copy.state,
+        is_recorded: true,
+        size: copy.size.0.try_into().unwrap_or_default(),
+        data_time: Some(data_time).filter(|time| *time != Timestamp::NEVER),
+        is_reverted: reverted.is_some(),
+        trash,
+        ..copy_on(node.map(AsRef::as_ref))
+    }
+}
+
+fn shorter_plan(tables: &Tables, volume: &ManagedVolume) -> Option<api::ShorterPlan> {
+    let present = volume.backup_plan.as_ref()?;
+    let plan = requested_plan(tables, volume).filter(|plan| plan != present)?;
+    let expired = |plan: &BackupPlan| plan.keep.expired(&volume.backups, crate::caller::now());
+    let anyway = expired(present);
+    let expired_backups = expired(&plan).into_iter().filter(|backup| !anyway.contains(backup)).count();
+    Some(api::ShorterPlan { plan, expired_backups })
+}
+
 fn describe(tables: &Tables, catalog: &Catalog<'_>, name: &str) -> api::ManagedVolume {
     let empty = ManagedVolume::new(name);
     let volume = catalog.get(name).unwrap_or(&empty);
     // The catalog also has records that the leader has not stored yet. Commands cannot change these.
     let is_recorded = tables.managed_volumes.get(volume.id).is_some();
-    let copies = volume.copies.iter().map(|copy| {
-        let node = tables.nodes.get(copy.node);
-        api::VolumeCopy {
-            id: copy.id.to_string(),
-            node: node.map_or_else(|| copy.node_name.clone(), |node| node.display_name()),
-            node_id: copy.node.to_string(),
-            state: copy.state,
-            is_recorded,
-            size: copy.size.0.try_into().unwrap_or_default(),
-            data_time: Some(copy.data_time).filter(|time| *time != Timestamp::NEVER),
-            ..copy_on(node.map(AsRef::as_ref))
-        }
-    });
+    let copies = volume.copies.iter().map(|copy| api::VolumeCopy { is_recorded, ..describe_copy(tables, copy) });
     let services: BTreeSet<String> = volume.copies.iter().flat_map(|copy| copy.services()).collect();
     let mut specs = services.iter().filter_map(|name| tables.services.by_name(name)).map(|service| &service.spec);
     let is_exclusive = specs.all(|spec| spec.task_template.exclusive || spec.mode.is_job());
@@ -60,6 +88,8 @@ fn describe(tables: &Tables, catalog: &Catalog<'_>, name: &str) -> api::ManagedV
         policies: policies.map(|(service, policy)| (service.spec.name.clone(), policy.clone())).collect(),
         backup_count: volume.backups.len(),
         last_backup: volume.backups.last().map(|backup| backup.time),
+        backup_plan: backup_plan(volume),
+        shorter_plan: shorter_plan(tables, volume),
     }
 }
 
@@ -113,17 +143,18 @@ pub(super) async fn promote(
 }
 
 pub(super) async fn remove(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
-    let api::RemoveRequest { volumes, node, outdated } = parse(&body)?;
-    let copies = match (node, outdated) {
-        (Some(_), true) => return Err(ApiError::bad_request("set either Node or Outdated")),
-        (Some(node), false) => CopySelection::On(node),
-        (None, true) => CopySelection::Outdated,
-        (None, false) => CopySelection::All,
+    let api::RemoveRequest { volumes, node, outdated, trash, now } = parse(&body)?;
+    let copies = match (node, outdated, trash) {
+        (Some(node), false, false) => CopySelection::On(node),
+        (None, true, false) => CopySelection::Outdated,
+        (None, false, true) => CopySelection::Trashed,
+        (None, false, false) => CopySelection::All,
+        _ => return Err(ApiError::bad_request("set at most one of Node, Outdated and Trash")),
     };
     let manager = state.swarm.manager().await?;
     let includes_this_node = match &copies {
         CopySelection::All => true,
-        CopySelection::Outdated => false,
+        CopySelection::Outdated | CopySelection::Trashed => false,
         CopySelection::On(name) => {
             crate::lookup::find_node(&manager.stale_view(), name).is_ok_and(|node| node.id == manager.node())
         }
@@ -131,7 +162,49 @@ pub(super) async fn remove(state: State, caller: Caller, body: JsonBody) -> Resu
     if includes_this_node {
         volumes.iter().try_for_each(|name| check_standalone_users(&state, name))?;
     }
-    start(&state, &caller, VolumeCommand::Remove { volumes, copies }).await.map(drop)
+    start(&state, &caller, VolumeCommand::Remove { volumes, copies, now }).await.map(drop)
+}
+
+pub(super) async fn plan_recovery(state: State, body: JsonBody) -> Result<Json<Vec<api::RecoveredCopy>>, ApiError> {
+    let api::RecoverRequest { volumes, id } = parse(&body)?;
+    let tables = state.swarm.manager().await?.read().await?;
+    let describe = |RecoveredCopy { volume, copy, replaced }: RecoveredCopy<'_>| api::RecoveredCopy {
+        volume: volume.to_owned(),
+        copy: describe_copy(&tables, copy),
+        replaced: replaced.map(|copy| describe_copy(&tables, copy)),
+    };
+    Ok(Json(recovered_copies(&tables, &volumes, &id)?.into_iter().map(describe).collect()))
+}
+
+pub(super) async fn recover(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
+    let api::RecoverRequest { volumes, id } = parse(&body)?;
+    start(&state, &caller, VolumeCommand::Recover { volumes, id }).await
+}
+
+pub(super) async fn accept(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
+    let api::AcceptRequest { volumes } = parse(&body)?;
+    start(&state, &caller, VolumeCommand::Accept { volumes }).await.map(drop)
+}
+
+pub(super) async fn shorten_plan(
+    state: State,
+    caller: Caller,
+    Path(volume): Path<String>,
+    body: JsonBody,
+) -> Result<(), ApiError> {
+    let api::ShorterPlan { plan, .. } = parse(&body)?;
+    start(&state, &caller, VolumeCommand::ShortenPlan { volume, plan }).await.map(drop)
+}
+
+pub(super) async fn allow_standby_copies(
+    state: State,
+    caller: Caller,
+    Path(node): Path<String>,
+    body: JsonBody,
+) -> Result<(), ApiError> {
+    let api::StandbyNodeRequest { allowed } = parse(&body)?;
+    let node = crate::lookup::find_node(&*state.swarm.manager().await?.read().await?, &node)?.id;
+    start(&state, &caller, VolumeCommand::AllowStandbyCopies { node, is_allowed: allowed }).await.map(drop)
 }
 
 /// Fails with Docker's error if a container of this node uses the volume, and is not a task. The

@@ -93,18 +93,17 @@ fn describe(tables: &Tables, operation: &Operation, progress: Option<Progress>) 
     }
 }
 
-/// Returns the backups that an operation has made: the last ones before its end.
+/// Returns the backups that an operation has made.
 fn backups_of<'a>(tables: &'a Tables, operation: &Operation) -> Vec<&'a Backup> {
-    let last = |backups: &'a [Backup], replica: &str| {
-        let is_own = |backup: &&Backup| backup.replica == replica && backup.time < operation.since;
-        backups.iter().rfind(is_own).filter(|_| operation.phase == Phase::Succeeded)
-    };
     match &operation.request {
-        Request::BackUp { volumes, replica } => {
+        Request::BackUp { volumes, .. } => {
             let volumes = volumes.iter().filter_map(|name| tables.managed_volumes.get(ManagedVolumeId::of(name)));
-            volumes.filter_map(|volume| last(&volume.backups, replica)).collect()
+            volumes.filter_map(|volume| volume.backups.iter().rfind(|it| it.set == Some(operation.id))).collect()
         }
-        Request::BackUpCluster => target(tables).and_then(|it| last(&it.cluster_backups, "")).into_iter().collect(),
+        Request::BackUpCluster if operation.phase == Phase::Succeeded => {
+            let backups = target(tables).into_iter().flat_map(|target| &target.cluster_backups);
+            backups.rev().find(|backup| backup.time < operation.since).into_iter().collect()
+        }
         _ => Vec::new(),
     }
 }

@@ -46,6 +46,7 @@ pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> 
     let mut explanation = compute(|| select(&tables, problems::find(&tables, &reachable, now()), &query))?;
     if query.subject.is_empty() {
         explanation.notes.extend(problems::single_point_of_failure(&tables, &reachable));
+        explanation.notes.extend(skep_manager_core::managed_volumes::backup_note(&tables));
         explanation.notes.extend(rebalance::describe(tables.services.iter()));
         explanation.notes.extend(compute(|| service_notes(&tables, tables.services.iter())));
         explanation.totals = Some(compute(|| totals(&tables)));

@@ -84,6 +84,9 @@ routes! {
     /// Creates a cluster from a backup, on a host that is in no cluster.
     post "/backups/restore-cluster" => backups::restore_cluster
         [body: api::backup::ClusterRestoreRequest, returns: api::backup::ClusterRestoreSummary];
+    /// Returns the backups that a restore would read.
+    post "/backups/restore-plan" => backups::plan_restore
+        [body: api::backup::RestoreRequest, returns: Vec<api::backup::Backup>];
     /// Starts to open or create a repository, which then becomes the target of all backups.
     post "/backups/target" => backups::set_target [body: api::backup::TargetRequest, returns: api::operation::Started];
     /// Starts to read and check all data of the backups.
@@ -126,6 +129,9 @@ routes! {
     post "/nodes/{id}/drain" => nodes::drain [body: api::node::DrainRequest, returns: api::operation::Started];
     /// Sends the request to `/{path}` on another node, and returns that node's response.
     any "/nodes/{id}/proxy/{*path}" => node_calls::proxy [];
+    /// Sets whether a worker may get standby copies of volumes.
+    post "/nodes/{id}/standby-copies" => managed_volumes::allow_standby_copies
+        [body: api::managed_volume::StandbyNodeRequest];
     /// Drains a node, and then removes it from the cluster.
     post "/nodes/{id}/remove" => nodes::start_removal [body: api::node::RemovalRequest, returns: api::operation::Started];
     /// Starts a one-off container after the client has attached to it.
@@ -185,12 +191,22 @@ routes! {
     post "/users" => users::add [body: skep_model::user::UserSpec, returns: api::team::Credential];
     /// Removes a user, and closes the user's connections.
     delete "/users/{name}" => users::remove [];
-    /// Deletes copies of volumes on any node. A node that is down deletes its copies when it returns.
+    /// Continues with the copies of volumes whose disks have returned to an earlier state.
+    post "/volume-acceptances" => managed_volumes::accept [body: api::managed_volume::AcceptRequest];
+    /// Starts to make copies in the trash current again.
+    post "/volume-recoveries" => managed_volumes::recover
+        [body: api::managed_volume::RecoverRequest, returns: api::operation::Started];
+    /// Returns the copies that a recovery would make current.
+    post "/volume-recoveries/plan" => managed_volumes::plan_recovery
+        [body: api::managed_volume::RecoverRequest, returns: Vec<api::managed_volume::RecoveredCopy>];
+    /// Puts copies of volumes on any node into the trash, or deletes them. A node that is down does so when it returns.
     post "/volume-removals" => managed_volumes::remove [body: api::managed_volume::RemoveRequest];
     /// Lists the local volumes of all nodes.
     get "/volumes" => managed_volumes::list [returns: api::managed_volume::ManagedVolumeList];
     /// Returns a local volume of any node, with all its copies.
     get "/volumes/{name}" => managed_volumes::inspect [returns: api::managed_volume::ManagedVolume];
+    /// Gives a volume the shorter plan for backups that its services ask for.
+    post "/volumes/{name}/backup-plan" => managed_volumes::shorten_plan [body: api::managed_volume::ShorterPlan];
     /// Starts to move a volume to another node.
     post "/volumes/{name}/move" => managed_volumes::move_to
         [body: api::managed_volume::MoveRequest, returns: api::operation::Started];

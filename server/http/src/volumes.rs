@@ -108,12 +108,20 @@ pub(super) async fn remove(
     Path(name): Path<String>,
     Query(query): Query<ForceQuery>,
 ) -> Result<StatusCode, ApiError> {
-    match state.engine.volumes().remove(&name) {
+    // The files of a service's volume stay, for the cluster's trash.
+    let volumes = state.engine.volumes();
+    let is_in_cluster = is_in_cluster(&state).await;
+    let copy = volumes.get(&name).ok().filter(|it| is_in_cluster && !it.has_device()).and_then(|it| it.copy);
+    match copy.map_or_else(|| volumes.remove(&name), |id| volumes.copies().remove(&name, id)) {
         Err(EngineError::NoVolume(_)) if cluster::remove(&state, &caller, &name, query.is_on()).await? => {}
         Err(EngineError::NoVolume(_)) if query.is_on() => {}
         other => other?,
     }
     Ok(StatusCode::NO_CONTENT)
+}
+
+async fn is_in_cluster(state: &State) -> bool {
+    state.swarm.active().await.is_some() || state.swarm.inactive().is_some()
 }
 
 pub(super) async fn update(
@@ -147,7 +155,7 @@ pub(super) async fn prune(
     let is_old = version.is_some_and(|Extension(RequestedVersion(minor))| minor < PRUNES_ANONYMOUS_SINCE);
     let all = filters.flag("all").map_err(ApiError::bad_request)? == Some(true) || is_old;
     // An unused volume may have the only copy of a stopped service's data.
-    let is_in_cluster = state.swarm.active().await.is_some() || state.swarm.inactive().is_some();
+    let is_in_cluster = is_in_cluster(&state).await;
     let is_selected = |volume: &LocalVolume| {
         // Named volumes are only removed if all volumes are requested.
         (all || volume.anonymous)

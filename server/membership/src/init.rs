@@ -108,6 +108,7 @@ impl Swarm {
             bulk_port: BULK_PORT,
             removal: None,
             evacuation: None,
+            takes_standby_copies: false,
         };
         Ok(NewCluster { identity, state, cluster, first, restored: None })
     }

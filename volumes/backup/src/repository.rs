@@ -250,6 +250,7 @@ pub(crate) fn to_snapshot(backup: &Backup, operation: OperationId) -> SnapshotFi
         (!backup.replica.is_empty()).then(|| format!("replica={}", backup.replica)),
         (!backup.pause.is_zero()).then(|| format!("pause-ns={}", backup.pause.0)),
         backup.is_manual.then(|| "manual".to_owned()),
+        backup.is_companion.then(|| "companion".to_owned()),
     ];
     tags.into_iter().flatten().for_each(|tag| snapshot.tags.add(tag));
     snapshot
@@ -274,5 +275,7 @@ pub(crate) fn to_backup(snapshot: &SnapshotFile) -> Option<Backup> {
         added: size(summary.data_added_packed),
         pause: Nanos(tag("pause-ns=").and_then(|text| text.parse().ok()).unwrap_or(0).max(0)),
         is_manual: snapshot.tags.contains("manual"),
+        set: tag("operation=").and_then(|text| text.parse().ok()),
+        is_companion: snapshot.tags.contains("companion"),
     })
 }

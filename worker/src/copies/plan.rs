@@ -23,6 +23,8 @@ pub(super) enum Change {
     },
     PutInPlace,
     Delete,
+    /// The leader has put a copy that a user has removed into the trash.
+    RemoveTombstone,
 }
 
 /// Returns the next change for an order, or `None` if it is fulfilled. Returns an error for the
@@ -46,12 +48,16 @@ pub(super) fn next_change(
     let is_suitable = |it: &LocalVolume| !it.has_device() || order.state == CopyState::Deleted;
     let may_assign = is_new && volume.is_some_and(|it| is_suitable(it) && it.copy.and_then(state_of).is_none());
     match order.state {
-        CopyState::Current | CopyState::Outdated | CopyState::Deleted if may_assign => Ok(Some(Change::Assign)),
+        CopyState::Current | CopyState::Outdated | CopyState::Trashed | CopyState::Deleted if may_assign => {
+            Ok(Some(Change::Assign))
+        }
         CopyState::Deleted => Ok((is_aside || !is_deleted).then_some(Change::Delete)),
         // The volume is gone. Without a tombstone, the order would hide a later volume of this name.
-        CopyState::Outdated if is_new => Ok(Some(Change::Delete)),
-        CopyState::Outdated | CopyState::Standby | CopyState::Incomplete => Ok(None),
-        CopyState::Current if !is_aside && is_deleted => Err(format!("volume {name} was deleted on this node")),
+        CopyState::Outdated | CopyState::Trashed if is_new => Ok(Some(Change::Delete)),
+        CopyState::Outdated | CopyState::Trashed | CopyState::Standby | CopyState::Incomplete => {
+            Ok((is_aside && is_deleted).then_some(Change::RemoveTombstone))
+        }
+        CopyState::Current if is_deleted => Err(format!("volume {name} was removed on this node")),
         CopyState::Current if !is_aside && !is_new => Err(format!(
             "the data of volume {name} is missing on this node: 'skep why' on a manager shows how to go on"
         )),
@@ -78,7 +84,9 @@ pub(super) fn reports(
     let all: BTreeMap<_, _> = deleted.chain(inventory.ids().map(|id| (id, false))).collect();
     let report = |(id, is_deleted): (CopyId, bool)| {
         let size = sizes.get(&id).filter(|_| !is_deleted).map(|size| ByteSize(size.cast_signed()));
-        CopyReport { id, size, is_deleted }
+        let generation = inventory.generations.get(&id).copied().unwrap_or_default();
+        let is_removed = inventory.set_aside.contains(&id) && inventory.tombstones.contains(&id);
+        CopyReport { size, is_deleted, generation, is_removed, ..CopyReport::new(id) }
     };
     let mut reports: Vec<_> = all.into_iter().map(report).collect();
     if reports.len() > REPORTS_MAX {
@@ -90,7 +98,7 @@ pub(super) fn reports(
 
 #[cfg(test)]
 mod tests {
-    use CopyState::{Current, Deleted, Incomplete, Outdated};
+    use CopyState::{Current, Deleted, Incomplete, Outdated, Trashed};
 
     use super::*;
 
@@ -100,8 +108,8 @@ mod tests {
     const UNLISTED: CopyId = CopyId::from_u128(3);
 
     fn order(id: CopyId, state: CopyState, is_unconfirmed: bool) -> CopyOrder {
-        let (labels, options) = Default::default();
-        CopyOrder { id, volume: "data".into(), state, is_unconfirmed, labels, options }
+        let (labels, options, generation) = Default::default();
+        CopyOrder { id, volume: "data".into(), state, is_unconfirmed, labels, options, generation }
     }
 
     fn with_volume(copy: Option<CopyId>) -> CopyInventory {
@@ -124,7 +132,12 @@ mod tests {
             (Current, false, empty(), Err("is missing")),
             (Current, false, with_volume(None), Err("is missing")),
             (Current, true, empty(), Ok(Some(Change::Create))),
-            (Current, true, deleted(empty()), Err("was deleted")),
+            (Current, true, deleted(empty()), Err("was removed")),
+            (Current, false, deleted(aside(empty())), Err("was removed")),
+            (Trashed, false, deleted(aside(empty())), Ok(Some(Change::RemoveTombstone))),
+            (Trashed, false, with_volume(Some(OWN)), set_aside(OWN)),
+            (Trashed, false, aside(empty()), Ok(None)),
+            (Trashed, true, with_volume(None), Ok(Some(Change::Assign))),
             (Current, true, with_volume(None), Ok(Some(Change::Assign))),
             (Current, true, with_volume(Some(UNLISTED)), Ok(Some(Change::Assign))),
             (Current, true, with_volume(Some(LISTED)), set_aside(LISTED)),
@@ -151,8 +164,8 @@ mod tests {
     #[test]
     fn copy_that_exists_is_not_reported_as_deleted() {
         let inventory = CopyInventory { tombstones: [OWN, LISTED].into(), ..with_volume(Some(OWN)) };
-        let own = CopyReport { id: OWN, size: Some(ByteSize(5)), is_deleted: false };
-        let other = CopyReport { id: LISTED, size: None, is_deleted: true };
+        let own = CopyReport { size: Some(ByteSize(5)), ..CopyReport::new(OWN) };
+        let other = CopyReport { is_deleted: true, ..CopyReport::new(LISTED) };
         assert_eq!(reports(&[], &inventory, &[(OWN, 5), (LISTED, 6)].into()), [own, other]);
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use skep_api_types::application::Application;
 
 use crate::client::{Client, escape};
-use crate::commands::volume::copies::await_deletion;
+use crate::commands::volume::removal::await_removal;
 use crate::converge::release::application_path;
 use crate::operations::print_escaped;
 
@@ -22,7 +22,7 @@ pub(in crate::commands) fn is_deployed(application: &Application) -> bool {
         || !application.objects.is_empty()
 }
 
-/// Removes an application, and deletes these volumes of it. Unless `detach` is set, waits for the end, and
+/// Removes an application, and puts these volumes of it into the trash. Unless `detach` is set, waits for the end, and
 /// reports the objects that the cluster had to keep.
 pub(in crate::commands) async fn remove(
     client: &Client,
@@ -60,5 +60,5 @@ pub(in crate::commands) async fn remove(
         }
     }
     names.iter().try_for_each(|name| print_escaped(&format!("Removing volume {name}")))?;
-    if names.is_empty() { Ok(()) } else { await_deletion(client, &names).await }
+    if names.is_empty() { Ok(()) } else { await_removal(client, &names).await }
 }

@@ -1,40 +1,17 @@
-//! Lists, inspects and removes the volumes of all nodes.
+//! Lists and inspects the volumes of all nodes.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use skep_api_types::managed_volume::{ManagedVolume, ManagedVolumeList, RemoveRequest, VolumeCopy};
+use skep_api_types::managed_volume::{ManagedVolume, ManagedVolumeList, VolumeCopy};
 use skep_api_types::system::Info;
 use skep_api_types::volume::{Volume, VolumeList};
 use skep_model::managed_volume::CopyState;
 
 use crate::client::{Client, escape, is_not_found};
-use crate::confirmation::confirm;
-use crate::operations::POLL_INTERVAL;
-use crate::output::{
-    CollectedErrors, Filters, FormatArg, ListArgs, ago, bytes, escape_controls, print_line, print_note, print_warning,
-};
+use crate::output::{Filters, FormatArg, ListArgs, ago, bytes, escape_controls};
 
 pub(crate) const VOLUMES_PATH: &str = "/skep/v1/volumes";
-/// How long to wait until the nodes that are ready have deleted their copies.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(15);
-
-#[derive(clap::Args)]
-pub(crate) struct VolumeRemoveArgs {
-    /// Do not ask for confirmation, and do not report an error if a volume does not exist
-    #[arg(short, long)]
-    force: bool,
-    /// Only delete the copies on this node
-    #[arg(long, value_name = "NODE")]
-    on: Option<String>,
-    /// Only delete the outdated copies that a failover or a restore has left
-    #[arg(long, conflicts_with = "on")]
-    outdated: bool,
-    /// Names of the volumes
-    #[arg(required = true)]
-    volumes: Vec<String>,
-}
 
 /// Returns the volumes of all nodes. Returns none if the daemon is not a manager, or if the user has
 /// selected one node with `--node`.
@@ -121,7 +98,13 @@ pub(super) async fn list(client: &Client, list: &ListArgs) -> anyhow::Result<()>
         (("LastBackup", "LAST BACKUP"), is_used(|row| &row.last_backup)),
     ];
     let columns: Vec<_> = columns.into_iter().filter_map(|(column, is_shown)| is_shown.then_some(column)).collect();
-    list.print_sorted("Name", &columns, &rows)
+    list.print_sorted("Name", &columns, &rows)?;
+    let trashed = named.iter().filter(|volume| volume.copies_in(CopyState::Trashed).next().is_some()).count();
+    if trashed > 0 && !list.has_format() {
+        let volumes = if trashed == 1 { "1 volume has".to_owned() } else { format!("{trashed} volumes have") };
+        crate::output::print_note(format!("{volumes} earlier data in the trash: see 'skep volume trash'."));
+    }
+    Ok(())
 }
 
 /// Prints the fields of Docker's API for a volume of this node, and the cluster's record.
@@ -143,81 +126,4 @@ pub(super) async fn inspect(client: &Client, names: &[String], format: &FormatAr
         });
     }
     format.print_all(&found)
-}
-
-pub(super) async fn remove(client: &Client, args: &VolumeRemoveArgs) -> anyhow::Result<()> {
-    let named = managed_volumes(client).await.unwrap_or_else(|error| {
-        print_warning(format!("cannot list the volumes of other nodes: {error:#}"));
-        Vec::new()
-    });
-    let mut failures = CollectedErrors::default();
-    for name in &args.volumes {
-        let removed = match remove_one(client, args, name, named.iter().find(|volume| volume.name == *name)).await {
-            Err(error) if args.force && is_not_found(&error) => Ok(()),
-            removed => removed,
-        };
-        if failures.record(removed).is_some() {
-            print_line(name)?;
-        }
-    }
-    failures.finish()
-}
-
-async fn remove_one(
-    client: &Client,
-    args: &VolumeRemoveArgs,
-    name: &str,
-    named: Option<&ManagedVolume>,
-) -> anyhow::Result<()> {
-    let request = RemoveRequest { volumes: vec![name.to_owned()], node: args.on.clone(), outdated: args.outdated };
-    let mut copies: Vec<&VolumeCopy> = named.into_iter().flat_map(ManagedVolume::kept_copies).collect();
-    if let Some(node) = &args.on {
-        copies.retain(|copy| copy.node == *node || copy.node_id == *node);
-    } else if args.outdated {
-        copies.retain(|copy| copy.state == CopyState::Outdated);
-    } else {
-        let path = format!("/volumes/{}", escape(name));
-        let is_recorded = named.is_some_and(ManagedVolume::is_recorded);
-        // Volumes that no service has used have nothing in common but their name.
-        let is_local = |it: Volume| !is_recorded || it.cluster_volume.is_some() || it.options.contains_key("device");
-        if copies.is_empty() || client.find(&path).await?.is_some_and(is_local) {
-            return client.delete(&format!("{path}?force={}", args.force)).await;
-        }
-        let nodes = node_names(copies.iter().copied());
-        anyhow::ensure!(is_recorded || copies.len() == 1, "volume {name} is on nodes {nodes}: choose one with --on");
-    }
-    let kind = if args.outdated { "outdated copies" } else { "data" };
-    let nodes = node_names(copies.iter().copied());
-    confirm(args.force || copies.is_empty(), &format!("This deletes the {kind} of volume {name} on {nodes}."))?;
-    delete_copies(client, &request).await
-}
-
-/// Makes the cluster delete copies, and waits until the nodes that are ready have done so.
-pub(crate) async fn delete_copies(client: &Client, request: &RemoveRequest) -> anyhow::Result<()> {
-    client.update("/skep/v1/volume-removals", request).await?;
-    await_deletion(client, &request.volumes).await
-}
-
-/// Waits until the nodes that are ready have deleted the copies of these volumes that they were told to.
-pub(crate) async fn await_deletion(client: &Client, names: &[String]) -> anyhow::Result<()> {
-    let start = Instant::now();
-    loop {
-        let ManagedVolumeList { mut volumes, .. } = client.get(VOLUMES_PATH).await?;
-        volumes.retain(|volume| names.contains(&volume.name));
-        let left = |is_ready: bool| {
-            let deleted = volumes.iter().flat_map(|volume| volume.copies_in(CopyState::Deleted));
-            node_names(deleted.filter(|copy| copy.node_state != "removed" && copy.is_on_ready_node() == is_ready))
-        };
-        let (busy, down) = (left(true), left(false));
-        if busy.is_empty() || start.elapsed() > DELETION_TIMEOUT {
-            if !busy.is_empty() {
-                print_warning(format!("the data on {busy} is not deleted yet: a container may still use it"));
-            }
-            if !down.is_empty() {
-                print_note(format!("These nodes are down, and delete their copies when they return: {down}"));
-            }
-            return Ok(());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }

@@ -1,14 +1,15 @@
-//! `skep volume move` and `skep volume promote`
+//! `skep volume move`, `skep volume promote` and `skep volume accept`
 
 use std::time::SystemTime;
 
-use skep_api_types::managed_volume::{ManagedVolume, MoveRequest, PromoteRequest, VolumeCopy};
+use skep_api_types::managed_volume::{AcceptRequest, ManagedVolume, MoveRequest, PromoteRequest, VolumeCopy};
 use skep_api_types::node::Node;
 use skep_api_types::operation::{Operation, OperationKind};
 use skep_model::Timestamp;
 use skep_model::managed_volume::CopyState;
 
-use super::copies::VOLUMES_PATH;
+use super::copies::{VOLUMES_PATH, managed_volumes};
+use super::trash::{self, RecoverArgs, TrashWatch, describe_age, describe_place};
 use crate::client::{Client, escape};
 use crate::commands::service::schedule::format_time;
 use crate::commands::values::size;
@@ -56,6 +57,16 @@ pub(crate) struct PromoteArgs {
     volume: String,
 }
 
+#[derive(clap::Args)]
+pub(crate) struct AcceptArgs {
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Names of the volumes
+    #[arg(required = true)]
+    volumes: Vec<String>,
+}
+
 fn cancel_command(volume: &str) -> String {
     format!("skep volume move --cancel {volume}")
 }
@@ -90,10 +101,16 @@ pub(super) async fn promote(client: &Client, args: PromoteArgs) -> anyhow::Resul
     };
     let copy = older().filter(is_wanted).max_by_key(|copy| copy.data_time);
     let is_chosen = node.is_some() || args.copy.is_some();
+    if copy.is_none() && !is_chosen && args.force && volume.copies_in(CopyState::Trashed).next().is_some() {
+        let recovery = RecoverArgs { id: None, yes: args.yes, wait: args.wait, volumes: vec![name.clone()] };
+        return trash::recover(client, recovery).await;
+    }
     anyhow::ensure!(copy.is_some() || !is_chosen, "volume {name} has no such copy: see 'skep volume inspect {name}'");
     let current = volume.copies_in(CopyState::Current).find(|copy| copy.is_recorded);
     // In the other cases, the daemon refuses the request and says why.
-    if let Some(copy) = copy.filter(|_| args.force || !current.is_some_and(VolumeCopy::is_on_ready_node)) {
+    if let Some(copy) =
+        copy.filter(|_| args.force || !current.is_some_and(|it| it.is_on_ready_node() && !it.is_reverted))
+    {
         print_note(escape_controls(&describe_loss(copy, current, Timestamp::from_system(SystemTime::now()))));
         for other in older().filter(|other| other.id != copy.id) {
             let time = other.data_time.map_or_else(|| "an unknown time".to_owned(), format_time);
@@ -111,15 +128,47 @@ pub(super) async fn promote(client: &Client, args: PromoteArgs) -> anyhow::Resul
                 escape_controls(&lost.node)
             ));
         }
-        confirm(args.yes, &format!("This replaces the current data of volume {name}."))?;
+        let mut place = current.map(|current| format!(" {}", describe_place(current))).unwrap_or_default();
+        if let Some(reverted) = current.filter(|current| current.is_reverted) {
+            place += &format!(", which is from {}", describe_age(reverted.data_time));
+        }
+        confirm(args.yes, &format!("This replaces the current data of volume {name}{place}."))?;
     }
+    let watch = TrashWatch::of(&managed_volumes(client).await?);
     let request = PromoteRequest { copy: copy.map(|copy| copy.id.clone()), force: args.force };
     let started = client.post_json(&format!("{path}/promote"), &request).await?;
     let ended = args.wait.watch(client, &started, &cancel_command(name)).await?;
     for Operation { volumes, node, .. } in operations::succeeded(&ended) {
         print_escaped(&format!("Promoted the copy of {} on {node}.", volumes.join(", ")))?;
     }
+    watch.report(client, ended.iter().flat_map(|operation| &operation.volumes)).await;
     operations::check(&ended)
+}
+
+pub(super) async fn accept(client: &Client, args: AcceptArgs) -> anyhow::Result<()> {
+    let all = managed_volumes(client).await?;
+    let mut question = Vec::new();
+    for volume in all.iter().filter(|volume| args.volumes.contains(&volume.name)) {
+        let name = &volume.name;
+        for copy in volume.copies.iter().filter(|copy| copy.is_reverted) {
+            let age = describe_age(copy.data_time);
+            question.push(format!("Volume {name} {} goes on with the data of {age}.", describe_place(copy)));
+            for standby in volume.copies_in(CopyState::Standby) {
+                question
+                    .push(format!("Its standby copy from {} goes into the trash.", describe_age(standby.data_time)));
+            }
+            if let Some(time) = volume.last_backup.filter(|time| Some(*time) > copy.data_time) {
+                question.push(format!("Its backup from {} is newer.", describe_age(Some(time))));
+            }
+        }
+    }
+    // Without such a copy, the daemon refuses the request and says why.
+    confirm(args.yes || question.is_empty(), &question.join("\n"))?;
+    let watch = TrashWatch::of(&all);
+    client.update("/skep/v1/volume-acceptances", &AcceptRequest { volumes: args.volumes.clone() }).await?;
+    print_escaped(&format!("The services of {} start on the data of their disk.", args.volumes.join(", ")))?;
+    watch.report(client, &args.volumes).await;
+    Ok(())
 }
 
 /// Says which writes are lost if `copy` replaces `current`.

@@ -206,14 +206,19 @@ impl Volumes {
         users.map(|container| container.id.clone()).collect()
     }
 
-    pub fn remove(&self, name: &str) -> Result<(), EngineError> {
-        let guard = self.lock_for_removal();
-        let volume = self.get(name)?;
+    fn require_unused(&self, name: &str) -> Result<(), EngineError> {
         if let Some(container) = self.users(name).first() {
             return Err(EngineError::Conflict(format!(
                 "remove {name}: volume is in use - [{container}]: remove that container first"
             )));
         }
+        Ok(())
+    }
+
+    pub fn remove(&self, name: &str) -> Result<(), EngineError> {
+        let guard = self.lock_for_removal();
+        let volume = self.get(name)?;
+        self.require_unused(name)?;
         // A full disk must not prevent the removal. Try again once the files are deleted.
         let unrecorded = volume.copy.filter(|&id| self.store.add_tombstone(id).is_err());
         let removed = self.store.remove(&volume.name).map_err(disk_error(format!("removing volume {name}")))?;

@@ -53,6 +53,11 @@ impl VolumeStore {
         self.dir.join(COPIES).join(id.to_string())
     }
 
+    /// Returns the directory with the record of a copy. `name` is the volume that the copy is, unless it is set aside.
+    pub(crate) fn record_dir(&self, id: CopyId, name: Option<&str>) -> PathBuf {
+        name.map_or_else(|| self.aside_dir(id), |name| self.dir.join(name))
+    }
+
     fn tombstone(&self, id: CopyId) -> PathBuf {
         self.dir.join(TOMBSTONES).join(id.to_string())
     }
@@ -92,7 +97,8 @@ impl VolumeStore {
     }
 
     pub(crate) fn remove_tombstone(&self, id: CopyId) -> io::Result<()> {
-        fs::remove_file(self.tombstone(id))
+        fs::remove_file(self.tombstone(id))?;
+        disk::sync_directory_of(&self.tombstone(id))
     }
 
     /// Replaces the record of an existing volume.

@@ -5,12 +5,13 @@
 use std::collections::BTreeSet;
 
 use skep_model::application::Removal;
+use skep_model::managed_volume::CopyState;
 use skep_model::owner::Trust;
 use skep_model::{Application, ManagedVolumeId, ObjectKey};
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::draft::Draft;
-use crate::managed_volumes::commands::delete_volume;
+use crate::managed_volumes::commands::remove_volume;
 use crate::objects::{csi_volume, network, payload, service};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::releases::{releases, services_of};
@@ -60,7 +61,7 @@ pub fn volumes_of(tables: &Tables, application: &Application) -> BTreeSet<String
     let managed = tables.managed_volumes.find(key()).filter(|volume| {
         // A volume that mounts a device has no copies.
         let is_reported = || tables.nodes.iter().any(|node| node.description.volume(&volume.name).is_some());
-        !volume.copies.is_empty() || is_reported()
+        volume.copies.iter().any(|copy| copy.state != CopyState::Trashed) || is_reported()
     });
     let csi = tables.csi_volumes.find(key()).map(|volume| volume.spec.name.clone());
     managed.map(|volume| volume.name.clone()).chain(csi).collect()
@@ -86,7 +87,7 @@ pub(super) fn finish(draft: &mut Draft<'_>, application: &Application, removal: 
         }
         if tables.managed_volumes.get(ManagedVolumeId::of(name)).is_some_and(|it| it.owner == Some(application.owner()))
         {
-            drop(delete_volume(draft, name));
+            drop(remove_volume(draft, name));
         }
     }
     for found in tables.secrets.find(key()).filter(|found| !found.is_external) {

@@ -13,11 +13,25 @@ use skep_model::{
 use skep_tables::{Key, Tables, Transaction};
 
 use super::mounts::{named_mounts, names_in_spec};
+use crate::draft::Draft;
+use crate::outcome::ControlError;
 use crate::ownership::foreign_volume_owner;
 
 /// Returns the stored record of a volume.
 pub(super) fn stored<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<ManagedVolume>> {
     tables.managed_volumes.get(ManagedVolumeId::of(name))
+}
+
+/// Changes the record of a volume, and creates it if it is missing.
+pub(super) fn edit(
+    draft: &mut Draft<'_>,
+    name: &str,
+    change: impl FnOnce(&mut ManagedVolume),
+) -> Result<(), ControlError> {
+    let before = stored(draft.tables(), name).map_or_else(|| ManagedVolume::new(name), |it| ManagedVolume::clone(it));
+    let mut volume = before.clone();
+    change(&mut volume);
+    if volume == before { Ok(()) } else { draft.put(volume) }
 }
 
 /// Returns the cluster's backup target, if it has one.
@@ -242,6 +256,7 @@ impl<'a> Catalog<'a> {
                 (Some(_), Some(report)) => {
                     copy.is_unconfirmed = false;
                     copy.size = report.size.unwrap_or(copy.size);
+                    copy.generation = copy.generation.max(report.generation);
                     !report.is_deleted
                 }
                 // Forget a copy that was never created, because its task failed before that.

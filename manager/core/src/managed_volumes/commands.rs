@@ -2,23 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_model::backup::{Backup, Location};
-use skep_model::managed_volume::{CopyState, VolumeCopy};
+use skep_model::backup::{Attempt, Backup, Location};
+use skep_model::backup_plan::BackupPlan;
+use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeCopy};
 use skep_model::operation::{Phase, Request, RestoredVolume};
 use skep_model::units::ByteSize;
 use skep_model::{
-    CopyId, Extensible, ManagedVolume, NodeId, NodeState, Operation, OperationId, SecretBytes, TaskState, Timestamp,
+    CopyId, Extensible, ManagedVolume, Node, NodeId, NodeState, Operation, OperationId, SecretBytes, TaskState,
+    Timestamp,
 };
 use skep_tables::{Tables, Transaction};
 
-use super::catalog::{Catalog, new_copy, older_copies, stored, target};
+use super::catalog::{Catalog, derive_id, new_copy, older_copies, stored, target};
 use super::evacuation::{self, DrainMode};
 use super::group::only_copy;
 use super::mounts::{names, names_in_spec};
 use super::outcome::{all_backups, edit, end, is_volume_name};
-use super::schedule::{self, backup_policy};
 use super::start::{self, find, replaced_copy};
 use super::steps::unfinished;
+use super::{backup_plans, backup_sets, reverted, schedule, trash};
 use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 
@@ -43,10 +45,12 @@ pub enum VolumeCommand {
         /// Whether to promote the copy even if the current one is on a node that is ready.
         force: bool,
     },
-    /// Deletes copies, also on nodes that are down. Keeps their backups.
+    /// Puts copies into the trash, also on nodes that are down. Keeps their backups. The outcome is a [`TrashId`].
     Remove {
         volumes: Vec<String>,
         copies: CopySelection,
+        /// Whether to delete the copies instead.
+        now: bool,
     },
     /// The outcome is the batch of the moves, which may stay empty.
     Drain {
@@ -62,7 +66,7 @@ pub enum VolumeCommand {
         location: Location,
         key: SecretBytes,
     },
-    /// Backs up these volumes and the cluster's state. Empty: all volumes with a backup policy.
+    /// Backs up these volumes and the cluster's state. Empty: all volumes that have a schedule.
     BackUp {
         volumes: Vec<String>,
     },
@@ -72,6 +76,25 @@ pub enum VolumeCommand {
     },
     Prune,
     Verify,
+    /// Makes copies in the trash current again. See [`recovered_copies`].
+    Recover {
+        volumes: Vec<String>,
+        id: String,
+    },
+    /// Continues with the copies of these volumes whose disks have returned to an earlier state.
+    Accept {
+        volumes: Vec<String>,
+    },
+    /// Gives a volume the shorter plan for backups that its services ask for, which must be `plan`.
+    ShortenPlan {
+        volume: String,
+        plan: BackupPlan,
+    },
+    /// Sets whether a worker may get standby copies.
+    AllowStandbyCopies {
+        node: NodeId,
+        is_allowed: bool,
+    },
 }
 
 /// The copies of a volume that a command deletes.
@@ -81,6 +104,8 @@ pub enum CopySelection {
     /// The copies on the node with this host name or ID. The node may have been removed.
     On(String),
     Outdated,
+    /// The copies in the trash. They are always deleted.
+    Trashed,
 }
 
 /// The volumes that a command restores.
@@ -90,13 +115,15 @@ pub enum RestoreScope {
         name: String,
         /// The start of a backup's ID. Empty: the latest backup of each replica.
         backup: String,
-        /// The name of a new volume. Empty: the volume is replaced.
+        /// The name of a new volume. Empty: the volume is replaced, with the others of its backup's set.
         new_name: String,
     },
     /// The latest backups of an application's volumes.
     Application(String),
     /// The latest backups of all volumes that have a current copy, or that a service mounts.
     All,
+    /// Exactly the backups with these IDs, even if they were made at different times.
+    Backups(Vec<String>),
 }
 
 /// Returns the transaction for a command. `id` becomes the ID of the first operation.
@@ -107,11 +134,35 @@ pub(crate) fn execute(
     now: Timestamp,
 ) -> Result<(Transaction, Outcome), ControlError> {
     let mut draft = Draft::new(tables, now);
+    let trash_id = TrashId::from_u128(id);
     let requests = match command {
-        VolumeCommand::Remove { volumes, copies } => {
+        VolumeCommand::Remove { volumes, copies, now } => {
             let catalog = Catalog::new(tables);
-            volumes.iter().try_for_each(|name| remove(&mut draft, &catalog, name, &copies))?;
+            let trash = (!now && copies != CopySelection::Trashed).then_some(trash_id);
+            volumes.iter().try_for_each(|name| remove(&mut draft, &catalog, name, &copies, trash))?;
+            return Ok((draft.transaction(), trash.map_or(Outcome::Done, |id| Outcome::Created(id.to_string()))));
+        }
+        VolumeCommand::Accept { volumes } => {
+            volumes.iter().try_for_each(|name| reverted::accept(&mut draft, trash_id, name))?;
             return Ok((draft.transaction(), Outcome::Done));
+        }
+        VolumeCommand::ShortenPlan { volume, plan } => {
+            backup_plans::shorten(&mut draft, &volume, plan)?;
+            return Ok((draft.transaction(), Outcome::Done));
+        }
+        VolumeCommand::AllowStandbyCopies { node, is_allowed } => {
+            let node = tables.nodes.get(node).ok_or_else(|| ControlError::not_found("node", node))?;
+            draft.put(Node { takes_standby_copies: is_allowed, ..Node::clone(node) })?;
+            // Do not wait for the next interval.
+            for volume in tables.managed_volumes.iter().filter(|volume| volume.standby_attempt.error.is_some()) {
+                edit(&mut draft, &volume.name, |volume| volume.standby_attempt = Attempt::default())?;
+            }
+            return Ok((draft.transaction(), Outcome::Done));
+        }
+        VolumeCommand::Recover { volumes, id } => {
+            let groups = trash::select(tables, &volumes, &id)?;
+            let first = groups.iter().filter_map(|group| group.first());
+            first.map(|entry| Request::Promote { volume: entry.volume.name.clone(), copy: entry.copy.id }).collect()
         }
         VolumeCommand::Cancel { batch } => return cancel(draft, batch).map(|transaction| (transaction, Outcome::Done)),
         VolumeCommand::Drain { node, mode } => {
@@ -131,7 +182,7 @@ pub(crate) fn execute(
         }
         VolumeCommand::BackUp { volumes } => backups(tables, &volumes)?,
         VolumeCommand::Restore { scope, node } => restores(tables, &scope, node)?,
-        VolumeCommand::Prune => vec![Request::Prune { snapshots: schedule::expired(tables, now) }],
+        VolumeCommand::Prune => vec![Request::Prune { snapshots: backup_sets::expired(tables, now) }],
         VolumeCommand::Verify => vec![Request::Verify],
     };
     if unfinished(tables).count() >= UNFINISHED_MAX {
@@ -164,13 +215,26 @@ fn home(volume: &ManagedVolume) -> Result<NodeId, ControlError> {
 
 fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Result<Request, ControlError> {
     let volume = find(tables, name)?;
-    let candidates = older_copies(volume).filter(|copy| id.is_none_or(|id| id == copy.id));
-    let copy = candidates.max_by_key(|copy| copy.data_time).ok_or_else(|| {
-        let place = if id.is_some() { " with that ID" } else { "" };
-        ControlError::invalid(format!("volume {name} has no standby or outdated copy{place}: see 'skep backup ls'"))
-    })?;
-    let is_ready =
-        |copy: &&VolumeCopy| tables.nodes.get(copy.node).is_some_and(|it| it.status.state == NodeState::Ready);
+    let is_selected = |copy: &&VolumeCopy| id.is_none_or(|id| id == copy.id);
+    let older = older_copies(volume).filter(is_selected).max_by_key(|copy| copy.data_time);
+    let copy = match older.or_else(|| volume.copies_in(CopyState::Trashed).find(|copy| id == Some(copy.id))) {
+        Some(copy) => copy,
+        None if id.is_none() && trash::entries_of(volume).next().is_some() => {
+            return Err(ControlError::invalid(format!(
+                "the earlier data of volume {name} is in the trash: see 'skep volume recover {name}'"
+            )));
+        }
+        None => {
+            let place = if id.is_some() { " with that ID" } else { "" };
+            return Err(ControlError::invalid(format!(
+                "volume {name} has no standby or outdated copy{place}: see 'skep backup ls'"
+            )));
+        }
+    };
+    let is_ready = |copy: &&VolumeCopy| {
+        tables.nodes.get(copy.node).is_some_and(|it| it.status.state == NodeState::Ready)
+            && reverted::reverted_to(tables, copy).is_none()
+    };
     match only_copy(volume).filter(is_ready) {
         Some(current) if !force => Err(ControlError::invalid(format!(
             "the current copy of volume {name} is on node {}, which is up: 'skep volume move' loses no data. To give \
@@ -179,6 +243,29 @@ fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Re
         ))),
         Some(_) | None => Ok(Request::Promote { volume: name.to_owned(), copy: copy.id }),
     }
+}
+
+/// A copy in the trash that a command would make current.
+#[derive(Debug)]
+pub struct RecoveredCopy<'a> {
+    pub volume: &'a str,
+    pub copy: &'a VolumeCopy,
+    pub replaced: Option<&'a VolumeCopy>,
+}
+
+/// Returns the copies that [`VolumeCommand::Recover`] would make current. `id` is the start of a [`TrashId`], or
+/// empty. Without `volumes`, all copies with that ID are recovered.
+pub fn recovered_copies<'a>(
+    tables: &'a Tables,
+    volumes: &[String],
+    id: &str,
+) -> Result<Vec<RecoveredCopy<'a>>, ControlError> {
+    let entries = trash::select(tables, volumes, id)?.into_iter().flatten();
+    let describe = |entry: trash::Entry<'a>| {
+        let replaced = start::promotion_replaces(entry.volume, entry.copy).map_err(ControlError::invalid)?;
+        Ok(RecoveredCopy { volume: &entry.volume.name, copy: entry.copy, replaced })
+    };
+    entries.map(describe).collect()
 }
 
 fn cancel(mut draft: Draft<'_>, batch: OperationId) -> Result<Transaction, ControlError> {
@@ -193,22 +280,26 @@ fn cancel(mut draft: Draft<'_>, batch: OperationId) -> Result<Transaction, Contr
     Ok(draft.transaction())
 }
 
-/// Deletes all copies of a volume of a removed application. Unlike [`VolumeCommand::Remove`], this includes the
-/// volumes that mount a device. The files on the device stay.
-pub(crate) fn delete_volume(draft: &mut Draft<'_>, name: &str) -> Result<(), ControlError> {
+/// Puts all copies of a volume of a removed application into the trash. Unlike [`VolumeCommand::Remove`], this also
+/// deletes the volumes that mount a device. The files on the device stay.
+pub(crate) fn remove_volume(draft: &mut Draft<'_>, name: &str) -> Result<(), ControlError> {
     let tables = draft.tables().clone();
     let nodes = tables.nodes.iter().filter(|node| node.description.volume(name).is_some_and(|found| found.has_device));
     let mounts =
         nodes.map(|node| VolumeCopy { is_unconfirmed: true, ..new_copy(&tables, name, node, CopyState::Deleted) });
-    let removed = remove(draft, &Catalog::new(&tables), name, &CopySelection::All);
+    let owner = stored(&tables, name).and_then(|volume| volume.owner);
+    let id = TrashId::from_u128(derive_id(draft.base(), format_args!("removal {owner:?}")));
+    let removed = remove(draft, &Catalog::new(&tables), name, &CopySelection::All, Some(id));
     edit(draft, name, |volume| volume.copies.extend(mounts)).and(removed)
 }
 
+/// Puts copies into the trash with the ID `trash`, or else deletes them.
 fn remove(
     draft: &mut Draft<'_>,
     catalog: &Catalog<'_>,
     name: &str,
     wanted: &CopySelection,
+    trash: Option<TrashId>,
 ) -> Result<(), ControlError> {
     let tables = catalog.tables;
     let mut copies = stored(tables, name).map(|volume| volume.copies.clone()).unwrap_or_default();
@@ -216,7 +307,9 @@ fn remove(
     let unrecorded = catalog.unrecorded(name).into_iter().map(|node| new_copy(tables, name, node, CopyState::Current));
     let unrecorded: Vec<_> = unrecorded.map(|copy| VolumeCopy { is_unconfirmed: true, ..copy }).collect();
     let is_selected = |copy: &VolumeCopy| match wanted {
+        _ if trash.is_some() && copy.state == CopyState::Trashed => false,
         CopySelection::All => true,
+        CopySelection::Trashed => copy.state == CopyState::Trashed,
         CopySelection::Outdated => copy.state == CopyState::Outdated,
         CopySelection::On(node) => {
             let hostname = tables.nodes.get(copy.node).map(|node| node.display_name());
@@ -227,6 +320,7 @@ fn remove(
     if !copies.iter().any(is_selected) {
         let message = match wanted {
             CopySelection::All => format!("no such volume: {name}"),
+            CopySelection::Trashed => format!("volume {name} has no copy in the trash"),
             CopySelection::Outdated => format!("volume {name} has no outdated copy"),
             CopySelection::On(node) => format!("volume {name} has no copy on node {node}"),
         };
@@ -241,8 +335,13 @@ fn remove(
             let message = format!("volume {name} is in use by service {}: remove or stop it first", task.service_name);
             return Err(ControlError::new(ControlErrorKind::Conflict, message));
         }
-        copy.state = CopyState::Deleted;
-        copy.users = BTreeSet::new();
+        match trash.filter(|_| !matches!(copy.state, CopyState::Incomplete | CopyState::Deleted)) {
+            Some(id) => copy.put_in_trash(id, TrashReason::Removed, draft.now()),
+            None => {
+                copy.set_state(CopyState::Deleted);
+                copy.users = BTreeSet::new();
+            }
+        }
     }
     edit(draft, name, |volume| volume.copies = copies)
 }
@@ -257,10 +356,10 @@ fn backups(tables: &Tables, names: &[String]) -> Result<Vec<Request>, ControlErr
         volumes.push(&**volume);
     }
     if names.is_empty() {
-        volumes
-            .extend(tables.managed_volumes.iter().map(AsRef::as_ref).filter(|it| backup_policy(tables, it).is_some()));
+        let all = tables.managed_volumes.iter().map(AsRef::as_ref);
+        volumes.extend(all.filter(|volume| backup_plans::backup_plan(volume).schedule.is_some()));
     }
-    let mut requests = schedule::backup_requests(tables, &volumes);
+    let mut requests = backup_sets::requests(tables, &volumes);
     requests.push(Request::BackUpCluster);
     Ok(requests)
 }
@@ -275,50 +374,86 @@ fn restored(backup: &Backup) -> RestoredVolume {
     RestoredVolume { snapshot: backup.snapshot.clone(), volume: backup.volume.clone(), replica: backup.replica.clone() }
 }
 
-fn restores(tables: &Tables, scope: &RestoreScope, node: Option<NodeId>) -> Result<Vec<Request>, ControlError> {
+/// Returns the backups that a restore would read. With `only`, a volume is restored without the others of its set.
+pub fn restored_backups<'a>(
+    tables: &'a Tables,
+    scope: &RestoreScope,
+    only: bool,
+) -> Result<Vec<&'a Backup>, ControlError> {
     let services = || tables.services.iter().filter(|service| !service.removed);
     let is_needed = |volume: &ManagedVolume| {
         volume.copies_in(CopyState::Current).next().is_some()
             || services().any(|it| names_in_spec(&it.spec).contains(&volume.name))
     };
-    let of = |is_wanted: &dyn Fn(&ManagedVolume) -> bool| -> Vec<RestoredVolume> {
-        tables
-            .managed_volumes
-            .iter()
-            .filter(|volume| is_wanted(volume))
-            .flat_map(|it| latest(it))
-            .map(restored)
-            .collect()
+    let of = |is_wanted: &dyn Fn(&ManagedVolume) -> bool| -> Vec<&'a Backup> {
+        tables.managed_volumes.iter().filter(|volume| is_wanted(volume)).flat_map(|volume| latest(volume)).collect()
     };
-    let (wanted, subject) = match scope {
+    let (mut backups, subject) = match scope {
         RestoreScope::Volume { name, backup, new_name } => {
-            (one_volume(tables, name, backup, new_name)?, format!("volume {name}"))
+            let mut backups = one_volume(tables, name, backup, new_name)?;
+            if only || !new_name.is_empty() {
+                return require_any(backups, &format!("volume {name}"));
+            }
+            // A volume that the user has removed only returns if this one was removed, too.
+            let is_removed = |name: &str| stored(tables, name).is_none_or(|volume| !is_needed(volume));
+            backups = backups.into_iter().flat_map(|backup| backup_sets::set_of(tables, backup)).collect();
+            backups.retain(|backup| is_removed(name) || !is_removed(&backup.volume));
+            (backups, format!("volume {name}"))
         }
         RestoreScope::Application(name) => {
             let owner = tables.applications.by_name(name).map(|application| application.owner());
             (of(&|it| owner.is_some() && it.owner == owner), format!("application {name}"))
         }
         RestoreScope::All => (of(&is_needed), "the cluster".to_owned()),
+        RestoreScope::Backups(ids) => {
+            let find = |id: &String| {
+                let mut of_volumes = all_backups(tables).filter(|backup| !backup.volume.is_empty());
+                of_volumes.find(|backup| backup.snapshot == *id).ok_or_else(|| ControlError::not_found("backup", id))
+            };
+            let backups: Vec<&Backup> = ids.iter().map(find).collect::<Result<_, _>>()?;
+            if backups.iter().map(|it| (&it.volume, &it.replica)).collect::<BTreeSet<_>>().len() < backups.len() {
+                return Err(ControlError::invalid("two of the backups are of the same copy"));
+            }
+            return require_any(backups, "the request");
+        }
     };
-    if wanted.is_empty() {
-        return Err(ControlError::new(
-            ControlErrorKind::NotFound,
-            format!("{subject} has no backups: see 'skep backup ls'"),
-        ));
+    if !matches!(scope, RestoreScope::Volume { .. }) {
+        // The user has to choose a node for the copy that a global service had on a removed node.
+        backups.retain(|it| it.replica.parse::<u64>().is_ok() || replaced_copy(tables, &restored(it)).is_some());
     }
+    backup_sets::check_consistent(tables, &backups)?;
+    require_any(backups, &subject)
+}
+
+fn require_any<'a>(backups: Vec<&'a Backup>, subject: &str) -> Result<Vec<&'a Backup>, ControlError> {
+    if backups.is_empty() {
+        let message = format!("{subject} has no backups: see 'skep backup ls'");
+        return Err(ControlError::new(ControlErrorKind::NotFound, message));
+    }
+    Ok(backups)
+}
+
+fn restores(tables: &Tables, scope: &RestoreScope, node: Option<NodeId>) -> Result<Vec<Request>, ControlError> {
+    let mut wanted: Vec<RestoredVolume> = restored_backups(tables, scope, false)?.into_iter().map(restored).collect();
+    if let RestoreScope::Volume { new_name, .. } = scope
+        && !new_name.is_empty()
+    {
+        for volume in &mut wanted {
+            volume.volume.clone_from(new_name);
+            volume.replica = "1".into();
+        }
+    }
+
     // Volumes that were on one node, or that one service needs, come back on one node.
     let mut groups: BTreeMap<_, Vec<RestoredVolume>> = BTreeMap::new();
     for volume in wanted {
         let home = replaced_copy(tables, &volume).map(|copy| copy.node);
-        let is_of_removed_node = volume.replica.parse::<u64>().is_err() && home.is_none();
-        if !is_of_removed_node || matches!(scope, RestoreScope::Volume { .. }) {
-            groups.entry((home, volume.replica.clone())).or_default().push(volume);
-        }
+        groups.entry((home, volume.replica.clone())).or_default().push(volume);
     }
     Ok(groups.into_values().map(|volumes| Request::Restore { volumes, node }).collect())
 }
 
-fn one_volume(tables: &Tables, name: &str, id: &str, new_name: &str) -> Result<Vec<RestoredVolume>, ControlError> {
+fn one_volume<'a>(tables: &'a Tables, name: &str, id: &str, new_name: &str) -> Result<Vec<&'a Backup>, ControlError> {
     let volume = find(tables, name)?;
     let matching = || volume.backups.iter().filter(|backup| backup.snapshot.starts_with(id)).collect();
     let backups: Vec<&Backup> = if id.is_empty() { latest(volume) } else { matching() };
@@ -334,16 +469,15 @@ fn one_volume(tables: &Tables, name: &str, id: &str, new_name: &str) -> Result<V
         )));
     }
     if new_name.is_empty() {
-        return Ok(backups.into_iter().map(restored).collect());
+        return Ok(backups);
     }
     if !is_volume_name(new_name) {
         return Err(ControlError::invalid(format!("invalid volume name {new_name:?}: use a-z, A-Z, 0-9, _, . and -")));
     }
-    let is_recorded =
-        stored(tables, new_name).is_some_and(|it| it.copies.iter().any(|copy| copy.state != CopyState::Deleted));
+    let is_recorded = stored(tables, new_name)
+        .is_some_and(|it| it.copies.iter().any(|copy| !matches!(copy.state, CopyState::Deleted | CopyState::Trashed)));
     if is_recorded || tables.nodes.iter().any(|node| node.description.volume(new_name).is_some()) {
         return Err(ControlError::new(ControlErrorKind::Conflict, format!("volume {new_name} already exists")));
     }
-    let renamed = |backup| RestoredVolume { volume: new_name.to_owned(), replica: "1".into(), ..restored(backup) };
-    Ok(backups.into_iter().map(renamed).collect())
+    Ok(backups)
 }

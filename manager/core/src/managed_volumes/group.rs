@@ -7,7 +7,7 @@ use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
 use skep_model::node::Evacuation;
 use skep_model::operation::Part;
 use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
-use skep_model::{Availability, CopyId, ManagedVolume, Node, NodeId, NodeState, Service, Task, TaskState};
+use skep_model::{Availability, CopyId, ManagedVolume, Node, NodeId, NodeRole, NodeState, Service, Task, TaskState};
 use skep_scheduler::{ClusterView, TaskRequirements, check_node};
 use skep_tables::Tables;
 
@@ -164,7 +164,24 @@ impl Group {
     /// Returns the best node for the group, other than `except`. A node with a copy of its volumes
     /// comes first, because it has less to receive. Then comes the node with the fewest tasks.
     pub(super) fn best_node<'a>(&self, tables: &'a Tables, except: Option<NodeId>) -> Result<&'a Arc<Node>, String> {
-        let mut nodes: Vec<_> = tables.nodes.iter().filter(|node| Some(node.id) != except).collect();
+        self.best_of(tables, tables.nodes.iter().filter(|node| Some(node.id) != except).collect())
+    }
+
+    /// Like [`best_node`](Self::best_node), but only among the managers and the nodes that an admin has chosen. Any
+    /// other node could attract the data of all services by being idle.
+    pub(super) fn best_standby_node<'a>(&self, tables: &'a Tables, home: NodeId) -> Result<&'a Arc<Node>, String> {
+        let others = tables.nodes.iter().filter(|node| node.id != home);
+        let (chosen, rest): (Vec<_>, Vec<_>) =
+            others.partition(|node| node.role() == NodeRole::Manager || node.takes_standby_copies);
+        let hint = "choose a worker with 'skep node update --standby-copies=true NODE'";
+        match (chosen.is_empty(), rest.is_empty()) {
+            (_, true) => self.best_of(tables, chosen),
+            (true, false) => Err(format!("the cluster has no other manager: {hint}")),
+            (false, false) => self.best_of(tables, chosen).map_err(|reason| format!("{reason}: {hint}")),
+        }
+    }
+
+    fn best_of<'a>(&self, tables: &Tables, mut nodes: Vec<&'a Arc<Node>>) -> Result<&'a Arc<Node>, String> {
         let copies = || self.copies.keys().filter_map(|name| stored(tables, name)).flat_map(|volume| &volume.copies);
         let has = |node: &Node, state| copies().any(|copy| copy.node == node.id && copy.state == state);
         nodes.sort_by_cached_key(|node| {

@@ -1,4 +1,4 @@
-//! Keeps tasks from running while an operation replaces their copies.
+//! Keeps tasks from running while an operation replaces their copies, or while the user has to choose a copy.
 
 use skep_model::managed_volume::{CopyState, VolumeUser};
 use skep_model::operation::{Part, Request};
@@ -6,7 +6,9 @@ use skep_model::{NodeId, Operation, Task, TaskState};
 use skep_tables::Tables;
 
 use super::catalog::stored;
+use super::group::only_copy;
 use super::mounts::{names, uses_local_volumes};
+use super::reverted;
 
 /// The operations that hold tasks back.
 pub(crate) struct Holds<'a> {
@@ -24,11 +26,25 @@ impl<'a> Holds<'a> {
     /// Returns whether a task must stop.
     pub(crate) fn stops(&self, task: &Task) -> bool {
         self.operations.iter().any(|it| it.phase.stops_users() && is_in_the_way(self.tables, it, task))
+            || task.status.state >= TaskState::Assigned && self.reverted_copy(task).is_some()
+    }
+
+    /// Explains that a task would get a copy whose disk has returned to an earlier state.
+    fn reverted_copy(&self, task: &Task) -> Option<String> {
+        names(task).into_iter().find_map(|name| {
+            let volume = stored(self.tables, &name)?;
+            let copy = match task.node_id {
+                Some(node) => volume.current_on(node),
+                None => volume.copy_of(&VolumeUser::of(task)).or_else(|| only_copy(volume)),
+            };
+            let copy = copy.filter(|copy| reverted::reverted_to(self.tables, copy).is_some())?;
+            Some(format!("{}: 'skep why' shows the choices", reverted::describe(&name, copy)))
+        })
     }
 
     /// Returns why a task must not be assigned to a node yet.
     pub(crate) fn waiting_reason(&self, task: &Task) -> Option<String> {
-        self.operations.iter().find_map(|operation| {
+        let of_operation = self.operations.iter().find_map(|operation| {
             let volumes = operation.volumes();
             let mounted = names(task).into_iter().filter(|name| volumes.contains(name.as_str()));
             let volume = if operation.phase.stops_users() {
@@ -40,7 +56,8 @@ impl<'a> Holds<'a> {
             };
             let verb = if matches!(operation.request, Request::Restore { .. }) { "restored" } else { "moved" };
             Some(format!("waits until volume {volume:?} is {verb}"))
-        })
+        });
+        of_operation.or_else(|| self.reverted_copy(task))
     }
 
     fn has_current_copy(&self, name: &str) -> bool {

@@ -37,6 +37,7 @@ pub fn of_node(tables: &Tables, node: NodeId) -> VolumeOrders {
             is_unconfirmed: copy.is_unconfirmed,
             labels: volume.labels.clone(),
             options: volume.options.clone(),
+            generation: copy.generation,
         })
     });
     let work = unfinished(tables).filter(|operation| awaits_result(operation)).filter_map(|operation| {

@@ -4,33 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::backup::{Attempt, Backup};
 use skep_model::id::is_container_id;
-use skep_model::managed_volume::{CopyState, VolumeUser};
+use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeUser};
 use skep_model::operation::{Part, Phase, Request};
 use skep_model::task::Slot;
 use skep_model::work::{WorkOutput, WorkResult};
-use skep_model::{BackupTarget, ManagedVolume, Meta, NodeState, Operation};
+use skep_model::{BackupTarget, Meta, NodeState, Operation};
 
-use super::catalog::{stored, target};
+pub(super) use super::catalog::edit;
+use super::catalog::target;
 use super::choice::is_replica;
 use super::failed_restore;
 use crate::draft::Draft;
 use crate::outcome::ControlError;
 
-/// Maximum number of backups in one record. Only reached while pruning fails. The oldest ones then
-/// stay in the repository, but are no longer listed.
-const BACKUPS_MAX: usize = 3000;
-
-/// Changes the record of a volume, and creates it if it is missing.
-pub(super) fn edit(
-    draft: &mut Draft<'_>,
-    name: &str,
-    change: impl FnOnce(&mut ManagedVolume),
-) -> Result<(), ControlError> {
-    let before = stored(draft.tables(), name).map_or_else(|| ManagedVolume::new(name), |it| ManagedVolume::clone(it));
-    let mut volume = before.clone();
-    change(&mut volume);
-    if volume == before { Ok(()) } else { draft.put(volume) }
-}
+/// Maximum number of backups in one record. Scheduled backups of volumes stop at this limit, which is only reached
+/// while pruning fails. Any other makes the oldest one disappear from the list, but not from the repository.
+pub(super) const BACKUPS_MAX: usize = 3000;
 
 /// Changes the backup target, if there is one.
 pub(super) fn edit_target(draft: &mut Draft<'_>, change: impl FnOnce(&mut BackupTarget)) -> Result<(), ControlError> {
@@ -72,37 +61,54 @@ pub(super) fn end(draft: &mut Draft<'_>, operation: Operation, result: Result<()
     draft.put(Operation { phase, since: draft.now(), result: None, message, ..operation })
 }
 
-/// Makes the new copies current, and the old ones outdated.
+/// Makes the new copies current. The old ones become outdated, or go into the trash if the user has given them up.
 pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(), ControlError> {
     let tables = draft.tables().clone();
     let now = draft.now();
+    let trash_id = TrashId::from_u128(u128::from_be_bytes(operation.batch.to_bytes()));
     for (index, Part { volume, old, new }) in operation.parts.iter().enumerate() {
         // Until a service uses a restored copy, a user without a name keeps the replica's number.
-        let slot = match &operation.request {
-            Request::Restore { volumes, .. } => volumes[index].replica.parse().ok().map(Slot::Replica),
-            _ => None,
+        let (slot, reason) = match &operation.request {
+            Request::Restore { volumes, .. } => {
+                (volumes[index].replica.parse().ok().map(Slot::Replica), Some(TrashReason::Restored))
+            }
+            Request::Promote { .. } => (None, Some(TrashReason::Replaced)),
+            _ => (None, None),
         };
         let restore = old.and_then(|id| failed_restore::of_copy(&tables, id));
         let restored_time = restore.map(|restore| failed_restore::backup_time(&tables, restore));
         edit(draft, volume, |volume| {
-            let mut users: BTreeSet<_> =
-                slot.map(|slot| VolumeUser { service: String::new(), slot }).into_iter().collect();
+            let trashed_users = new.and_then(|id| Some(volume.copy(id)?.trash.clone()?.users));
+            let mut users = trashed_users.unwrap_or_default();
+            users.extend(slot.map(|slot| VolumeUser { service: String::new(), slot }));
+
             if let Some(old) = old.and_then(|id| volume.copy_mut(id)) {
+                users = old.users.iter().filter(|user| is_replica(&user.slot)).cloned().collect();
                 let down = tables.nodes.get(old.node).filter(|node| node.status.state == NodeState::Down);
-                let data_time = restored_time.or_else(|| down.map(|node| node.status.since)).unwrap_or(now);
-                old.state = CopyState::Outdated;
-                old.data_time = data_time;
-                users = std::mem::take(&mut old.users);
-                users.retain(|user| is_replica(&user.slot));
+                match reason {
+                    Some(reason) if down.is_none() => old.put_in_trash(trash_id, reason, now),
+                    // Nobody has seen the last writes on a node that is down, so that copy does not expire.
+                    Some(_) | None => {
+                        old.set_state(CopyState::Outdated);
+                        old.users.clear();
+                    }
+                }
+                old.data_time = restored_time.or_else(|| down.map(|node| node.status.since)).unwrap_or(now);
             }
             if let Some(new) = new.and_then(|id| volume.copy_mut(id)) {
-                new.state = CopyState::Current;
+                new.set_state(CopyState::Current);
                 new.users = users;
             }
+
             // After anything but a move, a standby copy has data that the user has given up.
-            if !matches!(operation.request, Request::Move { .. }) {
+            if let Some(reason) = reason {
                 let standby = volume.copies.iter_mut().filter(|copy| copy.state == CopyState::Standby);
-                standby.for_each(|copy| copy.state = CopyState::Outdated);
+                standby.for_each(|copy| copy.put_in_trash(trash_id, reason, now));
+                for trash in volume.copies.iter_mut().filter_map(|copy| copy.trash.as_mut()) {
+                    if trash.reason == TrashReason::StandbyRemoved {
+                        trash.reason = reason;
+                    }
+                }
             }
             volume.standby_attempt = Attempt::default();
         })?;
@@ -110,16 +116,12 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(),
     Ok(())
 }
 
-/// Deletes the copies that an operation has replaced. Keeps a copy on a node that is down, because
-/// nobody has seen its last writes.
+/// Deletes the copies that a move has left behind.
 pub(super) fn delete_old_copies(draft: &mut Draft<'_>, operation: &Operation) -> Result<(), ControlError> {
-    let tables = draft.tables().clone();
-    let was_up = |id| tables.nodes.get(id).is_some_and(|node| node.status.state == NodeState::Ready);
-    let is_move = matches!(operation.request, Request::Move { .. });
     operation.parts.iter().try_for_each(|part| {
         edit(draft, &part.volume, |volume| {
-            let old = part.old.and_then(|id| volume.copy_mut(id));
-            if let Some(old) = old.filter(|old| old.state == CopyState::Outdated && (is_move || was_up(old.node))) {
+            if let Some(old) = part.old.and_then(|id| volume.copy_mut(id)).filter(|it| it.state == CopyState::Outdated)
+            {
                 old.state = CopyState::Deleted;
             }
         })
@@ -145,10 +147,18 @@ pub(super) fn replace_standby(draft: &mut Draft<'_>, operation: &Operation) -> R
 
 /// Returns the backup that a node should make. `volume` is empty for the cluster's state.
 pub(super) fn planned_backup(operation: &Operation, volume: &str) -> Backup {
-    let replica = if let Request::BackUp { replica, .. } = &operation.request { replica.as_str() } else { "" };
-    let volume = volume.to_owned();
-    let replica = replica.to_owned();
-    Backup { volume, replica, time: operation.since, is_manual: !operation.is_automatic, ..Backup::default() }
+    let mut backup = Backup {
+        volume: volume.to_owned(),
+        time: operation.since,
+        is_manual: !operation.is_automatic,
+        ..Backup::default()
+    };
+    if let Request::BackUp { replica, companions, .. } = &operation.request {
+        backup.replica.clone_from(replica);
+        backup.set = Some(operation.id);
+        backup.is_companion = companions.contains(volume);
+    }
+    backup
 }
 
 /// Records the backups of an operation. Only their IDs and sizes come from the node.

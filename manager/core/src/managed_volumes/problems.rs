@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use skep_model::backup::Attempt;
 use skep_model::cluster::{LostVolume, describe_volume};
+use skep_model::list::shortened;
 use skep_model::managed_volume::{CopyState, VolumeCopy};
 use skep_model::node::Evacuation;
 use skep_model::operation::{Phase, Request};
@@ -12,13 +13,14 @@ use skep_model::units::describe_duration;
 use skep_model::{CopyId, ManagedVolume, ManagedVolumeId, NodeState, Operation, ServiceSpec, Timestamp};
 use skep_tables::Tables;
 
+use super::backup_plans::{backup_plan, backup_policy};
 use super::catalog::{is_recoverable, stored, target};
 use super::choice::{explain_loss, minute, ways_out};
-use super::failed_restore;
 use super::group::{only_copy, standby_policy};
 use super::mounts::names_in_spec;
-use super::schedule::{BACKUP_RETRY_DELAY, DAY, backup_policy, failover, scheduled_after, standby_owner};
+use super::schedule::{BACKUP_RETRY_DELAY, DAY, failover, scheduled_after, standby_owner};
 use super::steps::unfinished;
+use super::{failed_restore, reverted, trash};
 
 /// A standby copy is too old once this time and three intervals have passed.
 const STANDBY_GRACE: Duration = Duration::from_secs(60);
@@ -41,6 +43,13 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
             services: volume.copies.iter().flat_map(VolumeCopy::services).collect(),
             ..Problem::new(cause).about(ProblemSubject::Volume(volume.id), kind)
         }));
+    }
+    for (volume, copy) in reverted::held_copies(tables) {
+        let (evidence, remedy) = reverted::choices(tables, volume, copy);
+        let problem = Problem::new(reverted::describe(&volume.name, copy)).with_remedy(remedy);
+        let problem = problem.about(ProblemSubject::Volume(volume.id), ProblemKind::Copy(copy.id));
+        let services = copy.services().into_iter().collect();
+        problems.insert(0, Problem { evidence, services, node: copy.node_name.clone(), ..problem });
     }
     if let Some(target) = target(tables) {
         let attempts = [
@@ -80,23 +89,57 @@ fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume)
     }
 }
 
-/// Returns a warning for each volume of a service that has backups, but will be created empty.
+/// Returns a warning for each volume of a service that will be created empty, but is in the trash or has backups.
 #[must_use]
 pub fn empty_start_warnings(tables: &Tables, spec: &ServiceSpec) -> Vec<String> {
     let warn = |name: String| {
         let volume = stored(tables, &name)?;
-        let has_data = volume.copies.iter().any(|copy| copy.state != CopyState::Deleted)
+        let has_data = volume.copies.iter().any(|it| !matches!(it.state, CopyState::Deleted | CopyState::Trashed))
             || tables.nodes.iter().any(|node| node.description.volume(&name).is_some_and(|it| it.copy.is_none()));
-        let time = volume.backups.last().filter(|_| !has_data)?.time;
+        if has_data {
+            return None;
+        }
+        if trash::entries_of(volume).next().is_some() {
+            return Some(format!("volume {name} starts empty, but is in the trash: see 'skep volume recover {name}'"));
+        }
+        let time = volume.backups.last()?.time;
         Some(format!("volume {name} starts empty, but has a backup from {}: see 'skep restore {name}'", minute(time)))
     };
     names_in_spec(spec).into_iter().filter_map(warn).collect()
+}
+
+/// Names the volumes that have data and no backup, and says what to do. Returns `None` if there are none.
+#[must_use]
+pub fn backup_note(tables: &Tables) -> Option<String> {
+    let lacks_backup = |volume: &&ManagedVolume| {
+        let mut current = volume.copies_in(CopyState::Current);
+        current.any(|copy| volume.backups.iter().all(|backup| backup.replica != copy.replica()))
+    };
+    let mut volumes: Vec<&ManagedVolume> =
+        tables.managed_volumes.iter().map(AsRef::as_ref).filter(lacks_backup).collect();
+    volumes.sort_by_key(|volume| &volume.name);
+    let is_off = |volume: &ManagedVolume| backup_plan(volume).schedule.is_none();
+    let name = |it: &&ManagedVolume| format!("{}{}", it.name, if is_off(it) { " (x-backup: false)" } else { "" });
+    let names = shortened(volumes.iter().map(name)).join(", ");
+    let remedy = match target(tables) {
+        _ if volumes.iter().all(|volume| is_off(volume)) => "",
+        None => ". 'skep backup init TARGET' sets up daily backups",
+        Some(_) => ". 'skep backup now' makes the first one",
+    };
+    match volumes.len() {
+        0 => None,
+        1 => Some(format!("this volume has no backup: {names}{remedy}")),
+        _ => Some(format!("these volumes have no backup: {names}{remedy}")),
+    }
 }
 
 fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<(CopyId, String)> {
     let name = &volume.name;
     let is_busy = unfinished(tables).any(|it| it.volumes().contains(volume.name.as_str()));
     let problem = |copy: &VolumeCopy| {
+        if reverted::reverted_to(tables, copy).is_some() {
+            return None;
+        }
         let Some(node) = tables.nodes.get(copy.node) else {
             return is_recoverable(volume, copy).then(|| explain_loss(tables, volume, copy));
         };
@@ -127,7 +170,12 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
         return Some(format!("the backup of volume {name:?} has failed, and is being retried: {}", backup.message));
     }
     let failure = error.as_ref().map(|error| format!("the last backup of volume {name:?} has failed: {error}"));
-    if backup_policy(tables, volume).is_none() {
+    // Without a target, a volume whose services have asked for nothing only gets a note.
+    let has_target = target(tables).is_some_and(|target| !target.is_read_only);
+    let is_expected = backup_plan(volume).schedule.is_some()
+        && volume.copies_in(CopyState::Current).next().is_some()
+        && (has_target || backup_policy(tables, volume).is_some_and(|policy| !policy.disabled));
+    if !is_expected {
         // Nothing repeats such a backup, so the problem would never end.
         return failure.filter(|_| now.since(*at) < DAY);
     }
@@ -166,7 +214,7 @@ fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> O
     if let Err(reason) = failover(tables, volume, now) {
         return Some(format!("volume {name:?} does not fail over: {reason}. See 'skep volume promote --help'"));
     }
-    tables.nodes.get(only_copy(volume)?.node).filter(|node| node.status.state == NodeState::Ready)?;
+    only_copy(volume).filter(|copy| reverted::is_up(tables, copy))?;
     let age = volume.copies_in(CopyState::Standby).next().map(|copy| now.since(copy.data_time));
     let is_too_old = |age: &Duration| *age > policy.every.duration().saturating_mul(3).saturating_add(STANDBY_GRACE);
     match (&volume.standby_attempt.error, age) {

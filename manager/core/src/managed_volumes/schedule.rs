@@ -1,22 +1,25 @@
 //! Creates the operations that are due: failovers, updates of standby copies, backups and pruning.
 //! Also deletes the copies and operations that are no longer needed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_model::backup::Attempt;
-use skep_model::managed_volume::{CopyState, VolumeCopy};
+use skep_model::backup_plan::BackupPlan;
+use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeCopy};
 use skep_model::operation::{Phase, Request};
-use skep_model::volume_policy::{BackupPolicy, LEASE_PERIOD, Retention};
-use skep_model::{BackupTarget, ManagedVolume, NodeState, ObjectKey, Operation, OperationId, Timestamp};
+use skep_model::volume_policy::LEASE_PERIOD;
+use skep_model::{BackupTarget, ManagedVolume, ObjectKey, Operation, OperationId, Timestamp};
 use skep_tables::{Tables, Transaction};
 
+use super::backup_plans::backup_plan;
 use super::catalog::{derive_id, stored, target};
-use super::group::{Group, is_lost, only_copy, policies, standby_policy, tasks_of};
+use super::group::{Group, is_lost, only_copy, standby_policy, tasks_of};
 use super::mounts::named_mounts;
-use super::outcome::{edit, edit_attempts};
+use super::outcome::{BACKUPS_MAX, edit, edit_attempts};
+use super::reverted::is_up;
 use super::steps::unfinished;
-use super::{failed_restore, start};
+use super::{backup_sets, failed_restore, start};
 use crate::draft::Draft;
 use crate::outcome::ControlError;
 use crate::wakeup::NextWakeup;
@@ -24,6 +27,8 @@ use crate::wakeup::NextWakeup;
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Delay before a failed backup is repeated, unless its schedule says so earlier.
 pub(super) const BACKUP_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
+/// Delay before the first backup of a volume whose services ask for no schedule.
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(10 * 60);
 /// Number of expired backups at which the leader prunes, even if it has done so within a day.
 const EXPIRED_MAX: usize = 100;
 /// Maximum number of operations that are kept after their end, for up to a day.
@@ -59,8 +64,7 @@ pub(super) fn create(
     Ok(())
 }
 
-/// Returns the failovers and updates that are due. Deletes standby and incomplete copies that
-/// nothing needs.
+/// Returns the failovers and updates that are due. Gets rid of the standby and incomplete copies that nothing needs.
 fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result<Vec<Request>, ControlError> {
     let tables = &draft.tables().clone();
     let now = draft.now();
@@ -94,25 +98,36 @@ fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result
         let is_surplus = |copy: &VolumeCopy| match copy.state {
             CopyState::Incomplete => is_needless(copy),
             CopyState::Standby => current.is_some() && is_needless(copy),
-            CopyState::Current | CopyState::Outdated | CopyState::Deleted => false,
+            CopyState::Current | CopyState::Outdated | CopyState::Trashed | CopyState::Deleted => false,
         };
-        if volume.copies.iter().any(is_surplus) {
-            edit(draft, &volume.name, |volume| {
-                volume
-                    .copies
-                    .iter_mut()
-                    .filter(|copy| is_surplus(copy))
-                    .for_each(|copy| copy.state = CopyState::Deleted);
-            })?;
+        // After `skep down` and `skep up`, the standby copy goes on, instead of filling the disk a second time.
+        let is_wanted_again = |copy: &VolumeCopy| {
+            copy.trash.as_ref().is_some_and(|trash| trash.reason == TrashReason::StandbyRemoved)
+                && current.is_some()
+                && !is_needless(copy)
+        };
+        let returning = volume.copies.iter().filter(|copy| is_wanted_again(copy)).max_by_key(|copy| copy.data_time);
+        let returning = returning.filter(|_| volume.copies_in(CopyState::Standby).next().is_none()).map(|it| it.id);
+        if returning.is_none() && !volume.copies.iter().any(is_surplus) {
+            continue;
         }
+
+        let id = TrashId::from_u128(derive_id(tables, format_args!("standby {:?}", volume.owner)));
+        edit(draft, &volume.name, |volume| {
+            for copy in &mut volume.copies {
+                match copy.state {
+                    _ if Some(copy.id) == returning => copy.set_state(CopyState::Standby),
+                    _ if !is_surplus(copy) => {}
+                    // After a move to its node, the current copy has replaced the standby copy.
+                    CopyState::Standby if !protected.contains(&volume.name) => {
+                        copy.put_in_trash(id, TrashReason::StandbyRemoved, now);
+                    }
+                    _ => copy.state = CopyState::Deleted,
+                }
+            }
+        })?;
     }
     Ok(requests)
-}
-
-/// Returns whether a copy's node is ready and has the copy.
-fn is_up(tables: &Tables, copy: &VolumeCopy) -> bool {
-    let node = tables.nodes.get(copy.node).filter(|node| node.status.state == NodeState::Ready);
-    node.is_some_and(|node| node.description.copies.iter().any(|report| report.id == copy.id && !report.is_deleted))
 }
 
 /// Returns the promotion for a volume whose node is lost, or `None` if it is not time for one.
@@ -151,14 +166,15 @@ pub(super) fn failover(tables: &Tables, volume: &ManagedVolume, now: Timestamp) 
     }
 }
 
-pub(super) fn backup_policy<'a>(tables: &'a Tables, volume: &ManagedVolume) -> Option<&'a BackupPolicy> {
-    policies(tables, volume).into_iter().find_map(|(_, policy)| policy.backup.as_ref())
-}
-
 /// Returns the first scheduled time of a volume's backup after `time`.
 pub(super) fn scheduled_after(tables: &Tables, volume: &ManagedVolume, time: Timestamp) -> Option<Timestamp> {
     let start = target(tables)?.meta.created_at.max(volume.meta.created_at);
-    backup_policy(tables, volume)?.schedule.as_ref()?.next_after(time.max(start)).ok()
+    volume.copies_in(CopyState::Current).next()?;
+    let plan = backup_plan(volume);
+    let next = plan.schedule.as_ref()?.next_after(time.max(start)).ok()?;
+    let first = start.plus(FIRST_BACKUP_DELAY);
+    let awaits_first = volume.backups.is_empty() && time < first && plan == BackupPlan::default();
+    Some(if awaits_first { next.min(first) } else { next })
 }
 
 fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &mut NextWakeup) -> Vec<Request> {
@@ -175,7 +191,10 @@ fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &
             wakeup.request(next);
         }
     }
-    let mut requests = backup_requests(tables, &due);
+    let mut requests = backup_sets::requests(tables, &due);
+    // A full list would lose its oldest backups. Without new ones, pruning gets its turn.
+    let is_full = |name: &String| stored(tables, name).is_some_and(|volume| volume.backups.len() >= BACKUPS_MAX);
+    requests.retain(|request| !matches!(request, Request::BackUp { volumes, .. } if volumes.iter().any(is_full)));
     let has = |wanted: fn(&Request) -> bool| unfinished(tables).any(|operation| wanted(&operation.request));
     let interval = |attempt: &Attempt| if attempt.error.is_none() { DAY } else { BACKUP_RETRY_DELAY };
     // An empty cluster may have been set up for a restore. Its state must not become the latest one.
@@ -185,7 +204,7 @@ fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &
     if !requests.is_empty() || is_state_due {
         requests.push(Request::BackUpCluster);
     } else if unfinished(tables).all(|operation| start::location(tables, &operation.request) == Ok(None)) {
-        let snapshots = expired(tables, now);
+        let snapshots = backup_sets::expired(tables, now);
         let attempt = &target.prune_attempt;
         let interval = if snapshots.len() >= EXPIRED_MAX { BACKUP_RETRY_DELAY } else { DAY };
         if !snapshots.is_empty() && wakeup.has_passed(attempt.at, interval, now) {
@@ -193,30 +212,6 @@ fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &
         }
     }
     requests
-}
-
-/// Returns the requests that back up all current copies of `volumes`. The copies of one group are
-/// frozen together.
-pub(super) fn backup_requests(tables: &Tables, volumes: &[&ManagedVolume]) -> Vec<Request> {
-    let mut groups: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for volume in volumes {
-        let is_live = backup_policy(tables, volume).is_some_and(|policy| policy.live);
-        for copy in volume.copies_in(CopyState::Current).filter(|copy| tables.nodes.get(copy.node).is_some()) {
-            let first = Group::of(tables, &volume.name, copy).copies.pop_first();
-            groups.entry((first, copy.replica(), is_live)).or_default().push(volume.name.clone());
-        }
-    }
-    groups.into_iter().map(|((_, replica, _), volumes)| Request::BackUp { volumes, replica }).collect()
-}
-
-/// Returns the IDs of the backups that are no longer needed. A volume without a policy keeps all of
-/// its backups, for example after `skep down`.
-pub(super) fn expired(tables: &Tables, now: Timestamp) -> Vec<String> {
-    let of_cluster = target(tables).into_iter().flat_map(|it| Retention::DEFAULT.expired(&it.cluster_backups, now));
-    let of_volumes = tables.managed_volumes.iter().filter_map(|volume| {
-        Some(backup_policy(tables, volume)?.keep.unwrap_or(Retention::DEFAULT).expired(&volume.backups, now))
-    });
-    of_cluster.chain(of_volumes.flatten()).map(|backup| backup.snapshot.clone()).collect()
 }
 
 /// Deletes periodic operations once their batch has ended, and others after a day.

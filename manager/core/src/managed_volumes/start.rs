@@ -10,8 +10,8 @@ use skep_model::{CopyId, ManagedVolume, Node, NodeId, NodeRole, NodeState, Opera
 use skep_tables::Tables;
 
 use super::catalog::{older_copies, stored, target};
-use super::failed_restore;
 use super::group::{Group, check_available, only_copy, policies, tasks_of};
+use super::{failed_restore, reverted, trash};
 use crate::outcome::{ControlError, ControlErrorKind};
 
 /// The choices for an operation that can start.
@@ -31,7 +31,7 @@ pub(super) fn prepare(tables: &Tables, request: &Request) -> Result<Start, Contr
         Request::Move { volume, from, to, .. } => prepare_move(tables, volume, *from, *to),
         Request::Promote { volume, copy } => prepare_promotion(tables, volume, *copy),
         Request::UpdateStandby { volume } => prepare_standby(tables, volume),
-        Request::BackUp { volumes, replica } => prepare_backup(tables, volumes, replica),
+        Request::BackUp { volumes, replica, .. } => prepare_backup(tables, volumes, replica),
         Request::Restore { volumes, node } => prepare_restore(tables, volumes, *node),
         Request::SetTarget { .. } | Request::BackUpCluster | Request::Prune { .. } | Request::Verify => {
             let own = match location(tables, request)? {
@@ -94,6 +94,9 @@ fn check_readable(tables: &Tables, parts: &[Part]) -> Result<(), ControlError> {
         if copy.is_unconfirmed {
             return Err(unavailable(format!("{context}: node {} has not created it yet", copy.node_name)));
         }
+        if reverted::reverted_to(tables, copy).is_some() {
+            return Err(ControlError::invalid(format!("{}: see 'skep why'", reverted::describe(&part.volume, copy))));
+        }
     }
     Ok(())
 }
@@ -130,27 +133,52 @@ fn prepare_standby(tables: &Tables, name: &str) -> Result<Start, ControlError> {
     let group = Group::of(tables, name, copy);
     group.copies.keys().try_for_each(|name| single(name).map(drop))?;
     check_readable(tables, &group.parts())?;
-    let node = group.best_node(tables, Some(copy.node)).map_err(ControlError::invalid)?.id;
+    let node = group.best_standby_node(tables, copy.node).map_err(ControlError::invalid)?.id;
     Ok(Start { node, parts: parts_towards(tables, &group, node), users: group.users })
 }
 
-fn prepare_promotion(tables: &Tables, name: &str, id: CopyId) -> Result<Start, ControlError> {
-    let refuse = |reason: String| ControlError::invalid(format!("cannot promote a copy of volume {name}: {reason}"));
-    let volume = find(tables, name)?;
-    let copy = older_copies(volume).find(|copy| copy.id == id).ok_or_else(|| refuse("it no longer exists".into()))?;
+/// Returns a standby, outdated or trashed copy and those that were made with it, each with its volume.
+fn with_twins<'a>(
+    tables: &'a Tables,
+    volume: &'a ManagedVolume,
+    copy: &'a VolumeCopy,
+) -> Vec<(&'a ManagedVolume, &'a VolumeCopy)> {
+    if let Some(entry) = trash::entries_of(volume).find(|entry| entry.copy.id == copy.id) {
+        return trash::with_twins(tables, entry).into_iter().map(|entry| (entry.volume, entry.copy)).collect();
+    }
     // Copies with the same time were made together.
     let is_twin = |other: &&VolumeCopy| {
         let is_same_time = other.data_time == copy.data_time && copy.data_time != skep_model::Timestamp::NEVER;
         (other.node, other.state) == (copy.node, copy.state) && is_same_time
     };
+    let twin = |volume: &'a ManagedVolume| volume.copy(copy.id).or_else(|| volume.copies.iter().find(is_twin));
+    tables.managed_volumes.iter().filter_map(|volume| Some((&**volume, twin(volume)?))).collect()
+}
+
+/// Returns the current copy that a promotion of `copy` replaces. Fails if there are several that it could be.
+pub(super) fn promotion_replaces<'a>(
+    volume: &'a ManagedVolume,
+    copy: &VolumeCopy,
+) -> Result<Option<&'a VolumeCopy>, String> {
+    let slots: BTreeSet<_> = copy.trash.iter().flat_map(|trash| &trash.users).map(|user| user.slot).collect();
+    let current = || volume.copies_in(CopyState::Current);
+    if slots.is_empty() && current().count() > 1 {
+        return Err(format!("volume {} has several current copies", volume.name));
+    }
+    let of_replica = current().find(|other| other.users.iter().any(|user| slots.contains(&user.slot)));
+    let only = only_copy(volume).filter(|only| slots.is_empty() || only.users.is_empty());
+    Ok(of_replica.or(only))
+}
+
+fn prepare_promotion(tables: &Tables, name: &str, id: CopyId) -> Result<Start, ControlError> {
+    let refuse = |reason: String| ControlError::invalid(format!("cannot use the copy of volume {name}: {reason}"));
+    let volume = find(tables, name)?;
+    let mut candidates = older_copies(volume).chain(volume.copies_in(CopyState::Trashed));
+    let copy = candidates.find(|copy| copy.id == id).ok_or_else(|| refuse("it no longer exists".into()))?;
     let mut group = Group::default();
     let mut parts = Vec::new();
-    for volume in tables.managed_volumes.iter() {
-        let Some(twin) = volume.copy(id).or_else(|| volume.copies.iter().find(is_twin)) else { continue };
-        let old = only_copy(volume);
-        if old.is_none() && volume.copies_in(CopyState::Current).next().is_some() {
-            return Err(refuse(format!("volume {} has several current copies", volume.name)));
-        }
+    for (volume, twin) in with_twins(tables, volume, copy) {
+        let old = promotion_replaces(volume, twin).map_err(refuse)?;
         let found = old.map(|old| Group::of(tables, &volume.name, old)).unwrap_or_default();
         group.copies.extend(found.copies);
         group.users.extend(found.users);
@@ -164,7 +192,11 @@ fn prepare_promotion(tables: &Tables, name: &str, id: CopyId) -> Result<Start, C
     if let Some((other, _)) = group.copies.iter().find(is_left_behind) {
         return Err(refuse(format!("its tasks also need volume {other}, which has no copy from the same time")));
     }
-    group.check_node(tables, node).map_err(|reason| refuse(format!("node {}: {reason}", node.display_name())))?;
+    // Without services, the data can also return on a drained node.
+    let names = parts.iter().map(|part| part.volume.as_str());
+    let checked = if group.users.is_empty() { Ok(()) } else { group.check_node(tables, node) };
+    let checked = checked.and_then(|()| group.check_names(tables, names, node));
+    checked.map_err(|reason| refuse(format!("node {}: {reason}", node.display_name())))?;
     Ok(Start { node: node.id, parts, users: group.users })
 }
 

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_model::backup::Location;
-use skep_model::managed_volume::{CopyState, VolumeUser};
+use skep_model::managed_volume::{CopyState, TrashReason, VolumeCopy, VolumeUser};
 use skep_model::operation::{Phase, Request};
 use skep_model::units::Nanos;
 use skep_model::work::{WorkError, WorkOutput};
@@ -26,6 +26,7 @@ use super::group::{is_lost, tasks_of};
 use super::holds::{is_in_the_way, old_node};
 use super::outcome::{self, edit, end};
 use super::start::{self, Start};
+use super::{reverted, trash};
 use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::wakeup::NextWakeup;
@@ -38,7 +39,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRIES_MAX: u32 = 4;
 /// Delay before the first retry. It doubles with each further one.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a task must run on a new copy before the old one is deleted.
+/// How long a task must run on a new copy to count as healthy.
 const MONITOR: Duration = Duration::from_secs(3);
 /// How long tasks may take to become healthy on a new copy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(600);
@@ -182,12 +183,28 @@ impl Step<'_, '_> {
         for part in &self.operation.parts {
             let volume = stored(self.tables, &part.volume);
             let state = |id| Some(volume?.copy(id)?.state);
-            let is_ready =
-                |state| matches!(state, Some(CopyState::Incomplete | CopyState::Standby | CopyState::Outdated));
+            let is_ready = |state| match self.operation.request {
+                Request::Promote { copy, .. } => {
+                    // A standby copy goes into the trash if its disk has returned to an earlier state.
+                    let was_chosen = |it: &VolumeCopy| {
+                        it.trash.as_ref().is_none_or(|it| {
+                            it.reason != TrashReason::DiskReverted || it.since < self.operation.meta.created_at
+                        })
+                    };
+                    matches!(state, Some(CopyState::Standby | CopyState::Outdated | CopyState::Trashed))
+                        && volume.and_then(|volume| volume.copy(copy)).is_none_or(was_chosen)
+                }
+                _ => state == Some(CopyState::Incomplete),
+            };
             if part.old.is_some_and(|id| state(id) != Some(CopyState::Current))
                 || part.new.is_some_and(|id| !is_ready(state(id)))
             {
                 return Err(ControlError::invalid(format!("a copy of volume {} or its node was removed", part.volume)));
+            }
+            let reads_old = !matches!(self.operation.request, Request::Promote { .. } | Request::Restore { .. });
+            let old = part.old.and_then(|id| volume?.copy(id)).filter(|_| reads_old && self.operation.result.is_none());
+            if let Some(old) = old.filter(|old| reverted::reverted_to(self.tables, old).is_some()) {
+                return Err(ControlError::invalid(reverted::describe(&part.volume, old)));
             }
         }
         Ok(())
@@ -402,8 +419,6 @@ impl Step<'_, '_> {
         let healthy: Vec<_> = running.filter_map(|task| Some((VolumeUser::of(task), task.running_since?))).collect();
         let has_old_copy = operation.parts.iter().any(|part| old_node(tables, part).is_some());
         if !has_old_copy || awaited.is_empty() && !self.is_move() {
-            let kept = "no service runs on the restored data yet, so the replaced data is kept as an outdated copy";
-            self.operation.message = if has_old_copy { kept.to_owned() } else { String::new() };
             return self.succeed();
         }
         let is_up =
@@ -412,7 +427,9 @@ impl Step<'_, '_> {
             let last_start = healthy.iter().map(|&(_, since)| since).max();
             if last_start.is_none_or(|since| self.wakeup.has_passed(since, MONITOR, self.now)) {
                 self.add_pause(last_start.unwrap_or(operation.since));
-                outcome::delete_old_copies(&mut self.draft, &operation)?;
+                if self.is_move() {
+                    outcome::delete_old_copies(&mut self.draft, &operation)?;
+                }
                 return self.succeed();
             }
             return Ok(());
@@ -445,7 +462,14 @@ impl Step<'_, '_> {
                 self.draft.put(Operation { batch: self.operation.batch, ..Operation::new(id, request, self.now) })?;
                 "The volume moves back".to_owned()
             }
-            None => format!("The earlier data is kept: return to it with 'skep volume promote --force {name}'"),
+            None => {
+                let old = self.operation.parts.first().and_then(|part| part.old);
+                let entry = stored(self.tables, name)
+                    .and_then(|volume| trash::entries_of(volume).find(|entry| Some(entry.copy.id) == old));
+                let command =
+                    entry.map_or_else(|| format!("'skep volume promote --force {name}'"), trash::recovery_command);
+                format!("The earlier data is kept: return to it with {command}")
+            }
         };
         let error = format!("the service did not become healthy on the new copy: {cause}. {remedy}");
         end(&mut self.draft, self.operation.clone(), Err(error))

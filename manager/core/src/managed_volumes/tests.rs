@@ -1,9 +1,12 @@
 //! Tests volumes with the commands that users send, and nodes that follow their orders at once.
 
+mod backup_plans;
 mod backups;
 mod copies;
 mod moves;
 mod remedies;
+mod reverted;
+mod trash;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use skep_model::container::Mount;
 use skep_model::managed_volume::{CopyReport, CopyState};
 use skep_model::node::NodeVolume;
 use skep_model::work::{Action as WorkAction, CopyOrder, Work, WorkError, WorkOutput, WorkResult};
-use skep_model::{NodeDescription, NodeId, NodeState, ServiceMode, ServiceSpec, TaskState};
+use skep_model::{CopyId, ManagedVolume, NodeDescription, NodeId, NodeState, ServiceMode, ServiceSpec, TaskState};
 use skep_tables::Action;
 
 use super::{VolumeCommand, orders};
@@ -37,6 +40,13 @@ fn spec(name: &str, replicas: u64, node: Option<u128>) -> ServiceSpec {
     spec
 }
 
+/// Returns a service that writes to the volumes `data` and `log`.
+fn with_log(mut spec: ServiceSpec) -> ServiceSpec {
+    let log = Mount { source: "log".into(), target: "/log".into(), ..Mount::default() };
+    Arc::make_mut(&mut spec.task_template).container.mounts.push(log);
+    spec
+}
+
 /// Three nodes, of which the first is a manager.
 struct Lab {
     world: World,
@@ -53,6 +63,7 @@ impl Lab {
         world.write(vec![Action::Create(skep_model::fixtures::cluster().into())]);
         for number in 1..=3 {
             world.node(number, |node| node.status.addr = format!("10.0.0.{number}"));
+            world.node(number, |node| node.takes_standby_copies = true);
         }
         world.node(1, |node| node.raft = Some(skep_model::node::RaftMember { raft_id: 1, addr: String::new() }));
         Self { world, error: |_, _| None, is_slow: false, repository: Vec::new() }
@@ -214,7 +225,21 @@ impl Lab {
     }
 
     fn remove_volume(&mut self, copies: super::CopySelection) -> Result<(), String> {
-        self.run(VolumeCommand::Remove { volumes: vec!["data".into()], copies })
+        self.run(VolumeCommand::Remove { volumes: vec!["data".into()], copies, now: true })
+    }
+
+    fn volume(&self, name: &str) -> &ManagedVolume {
+        super::catalog::stored(&self.world.tables, name).unwrap()
+    }
+
+    fn current(&self) -> CopyId {
+        self.volume("data").copies_in(CopyState::Current).next().unwrap().id
+    }
+
+    fn update(&mut self, change: ServiceChange) {
+        let service = self.world.tables.services.by_name("db").unwrap();
+        self.execute(Command::UpdateService { id: service.id, version: service.meta.version, change }).unwrap();
+        self.pass(20);
     }
 
     fn move_to(&mut self, number: u128) -> Result<(), String> {
@@ -231,8 +256,11 @@ fn apply(node: &mut NodeDescription, order: &CopyOrder) {
     if order.state == CopyState::Current {
         node.volumes.push(NodeVolume { name: order.volume.clone(), created, has_device: false, copy: Some(order.id) });
     }
+    let before = node.copies.iter().find(|report| report.id == order.id).cloned();
+    let before = before.unwrap_or_else(|| CopyReport::new(order.id));
     node.copies.retain(|report| report.id != order.id);
-    node.copies.push(CopyReport { id: order.id, size: None, is_deleted: order.state == CopyState::Deleted });
+    let is_removed = before.is_removed && order.state == CopyState::Current;
+    node.copies.push(CopyReport { is_deleted: order.state == CopyState::Deleted, is_removed, ..before });
     node.copies.sort_by_key(|report| report.id);
     node.volumes.sort_by(|a, b| a.name.cmp(&b.name));
 }

@@ -5,7 +5,7 @@ use skep_model::node::{NodeRemoval, RemovalRequest};
 use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
-use crate::managed_volumes::{Catalog, choice, evacuation};
+use crate::managed_volumes::{Catalog, choice, evacuation, trash};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::quorum::Quorum;
 
@@ -86,6 +86,15 @@ pub(crate) fn start_removal(
         let name = node.display_name();
         return Err(ControlError::invalid(format!(
             "cannot remove the local node {name}: run the command on another manager"
+        )));
+    }
+    let trash = Vec::from_iter(trash::on_node(tables, id).into_keys());
+    if !trash.is_empty() && !request.force && node.status.state == NodeState::Ready {
+        return Err(ControlError::invalid(format!(
+            "node {} has copies in the trash, which could no longer be recovered: see 'skep volume trash', and delete \
+             them with 'skep volume rm --trash {}'",
+            node.display_name(),
+            trash.join(" ")
         )));
     }
     if let Some(batch) = moves {

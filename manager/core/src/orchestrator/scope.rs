@@ -88,7 +88,8 @@ impl Scope {
         match (&change.before, &change.after) {
             (Some(Object::Node(before)), Some(Object::Node(after))) if !affects_tasks(before, after) => {
                 let is_relevant = before.description.copies != after.description.copies || after.evacuation.is_some();
-                if is_relevant || before.raft != after.raft {
+                if is_relevant || before.raft != after.raft || before.takes_standby_copies != after.takes_standby_copies
+                {
                     self.events.insert(Event::Volumes);
                 }
             }
@@ -145,6 +146,10 @@ impl Scope {
                 self.events.insert(Event::Volumes);
             }
             Object::Application(application) => {
+                // The end of a rollback lets the plans for backups change again.
+                if tables.managed_volumes.has(Key::Owner(application.owner())) {
+                    self.events.insert(Event::Volumes);
+                }
                 let watched = application.probations.iter().flat_map(|probation| &probation.services);
                 self.services
                     .extend(watched.filter_map(|name| tables.services.by_name(name)).map(|service| service.id));

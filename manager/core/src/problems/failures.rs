@@ -59,7 +59,8 @@ pub(super) fn explain(tables: &Tables, service: &Service, task: &Task, tasks: &[
     if let Some(interruption) = task.status.interruption {
         return interrupted(service, task, interruption, node_name);
     }
-    let full_disk = node.filter(|node| nodes::is_full(node.description.disk)).and_then(|node| nodes::full_disk(node));
+    let full_disk =
+        node.filter(|node| nodes::is_full(node.description.disk)).and_then(|node| nodes::full_disk(tables, node));
     let mut reason = match full_disk.filter(|_| task.status.failure != FailureKind::OutOfMemory) {
         Some(full) => Problem { node: node_name.clone(), ..full },
         None => by_kind(tables, service, task, &node_name),

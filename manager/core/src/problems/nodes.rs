@@ -11,7 +11,7 @@ use skep_pki::IssuerInfo;
 use skep_tables::{Key, Tables};
 
 use super::shortened;
-use crate::managed_volumes::{Catalog, choice};
+use crate::managed_volumes::{Catalog, choice, trash};
 use crate::objects::node::command_argument;
 use crate::routes;
 
@@ -81,7 +81,7 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
 fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec<Problem> {
     let name = node.display_name();
     let description = &node.description;
-    let mut problems = Vec::from_iter(full_disk(node));
+    let mut problems = Vec::from_iter(full_disk(tables, node));
     if node.raft.as_ref().is_some_and(|member| !reachable.contains(&member.raft_id)) {
         let problem = of_node(node, ProblemKind::Manager, format!("the managers cannot reach {name}"));
         problems.push(problem.with_remedy("Run 'skep status' on that node for the reason."));
@@ -114,7 +114,7 @@ pub(super) fn is_full(disk: DiskUsage) -> bool {
     disk.percent() >= 99 && disk.free < FREE_ENOUGH
 }
 
-pub(super) fn full_disk(node: &Node) -> Option<Problem> {
+pub(super) fn full_disk(tables: &Tables, node: &Node) -> Option<Problem> {
     let name = node.display_name();
     let disk = node.description.disk;
     if disk.percent() < DISK_WARNING || disk.free >= FREE_ENOUGH {
@@ -124,8 +124,16 @@ pub(super) fn full_disk(node: &Node) -> Option<Problem> {
     let mut problem = of_node(node, ProblemKind::Disk, format!("the disk of node {name} is {state}"));
     let total = ByteSize(disk.used.0.saturating_add(disk.free.0));
     problem.evidence.push(format!("{} % of {total} are in use", disk.percent()));
+    let trash = trash::on_node(tables, node.id);
+    let mut empty_trash = String::new();
+    if !trash.is_empty() {
+        let sizes = shortened(trash.iter().map(|(volume, size)| format!("{volume} ({size})")));
+        problem.evidence.push(format!("the trash has copies of {}", sizes.join(", ")));
+        let names = trash.into_keys().collect::<Vec<_>>().join(" ");
+        empty_trash = format!("If you no longer need these copies, run 'skep volume rm --trash {names}'. ");
+    }
     Some(problem.with_remedy(format!(
-        "See what uses the space with 'skep --node {name} system df'. Then delete data, move a volume with 'skep \
+        "{empty_trash}See what uses the space with 'skep --node {name} system df'. Then delete data, move a volume with 'skep \
          volume move', or enlarge the disk."
     )))
 }

@@ -34,6 +34,8 @@ impl VolumeList {
 
     fn state(copy: &VolumeCopy) -> Badge {
         match copy.state {
+            CopyState::Current if copy.is_reverted => Badge(BAD, "reverted"),
+            CopyState::Trashed => Badge(IDLE, "in the trash"),
             CopyState::Current if copy.is_on_ready_node() => Badge(GOOD, "current"),
             CopyState::Standby if copy.is_on_ready_node() => Badge(GOOD, "standby"),
             CopyState::Current => Badge(BAD, "unreachable"),

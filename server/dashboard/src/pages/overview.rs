@@ -7,7 +7,7 @@ use skep_model::NodeState;
 
 use super::application::release_state;
 use super::nodes::NodeTable;
-use super::parts::{Badge, Problems, ServiceTable, Time};
+use super::parts::{Badge, Problems, Prose, ServiceTable, Time};
 use crate::snapshot::Snapshot;
 
 #[derive(Template)]
@@ -15,6 +15,8 @@ use crate::snapshot::Snapshot;
 pub(super) struct Overview<'a> {
     problems: Problems,
     summary: String,
+    /// Names the volumes without a backup.
+    backup_note: Option<String>,
     groups: Vec<Group<'a>>,
     nodes: NodeTable,
 }
@@ -48,6 +50,7 @@ impl<'a> Overview<'a> {
         Self {
             problems: Problems::new(snapshot.problems.iter().cloned()),
             summary: format!("{services} service{} on {ready} of {nodes} node{}", plural(services), plural(nodes)),
+            backup_note: skep_manager_core::managed_volumes::backup_note(tables).map(|note| note + "."),
             groups: by_application.into_iter().map(group).collect(),
             nodes: NodeTable::new(snapshot),
         }

@@ -105,7 +105,7 @@ impl Problems {
 pub(super) struct Prose<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> Prose<'a> {
-    fn new(mut text: &'a str) -> Self {
+    pub(super) fn new(mut text: &'a str) -> Self {
         let mut parts = Vec::new();
         while let Some(start) = ["'skep ", "'journalctl "].iter().filter_map(|start| text.find(start)).min()
             && let Some((command, rest)) = text[start + 1..].split_once('\'')

@@ -85,6 +85,9 @@ fn subject(path: &str, body: &[u8]) -> Option<String> {
     } else if path.ends_with("/run") {
         let CommandLine { entrypoint, args } = parse(body).ok()?;
         return Some(format!("-- {}", [entrypoint, args].concat().join(" ")));
+    } else if path.ends_with("/volume-recoveries") || path.ends_with("/volume-acceptances") {
+        let request = parse::<skep_api_types::managed_volume::RecoverRequest>(body).ok()?;
+        return Some([request.volumes.join(" "), request.id].join(" ").trim().to_owned());
     } else if path.ends_with("/volume-removals") {
         return Some(parse::<skep_api_types::managed_volume::RemoveRequest>(body).ok()?.volumes.join(" "));
     }

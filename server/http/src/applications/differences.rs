@@ -196,8 +196,11 @@ fn add_policy(all: &mut Settings, VolumePolicy { volume, backup, standby }: Volu
     let Some(mut backup) = backup else { return };
     let name = format!("x-backup.{volume}");
     add_duration(format!("{name}.max-pause"), backup.max_pause.take());
+    if backup.disabled {
+        return add(all, name, "false".to_owned());
+    }
     let schedule = backup.schedule.take().map(|it| format!("{} {}", it.cron, it.time_zone).trim_end().to_owned());
-    add(all, format!("{name}.schedule"), schedule.unwrap_or_else(|| "on request".to_owned()));
+    add(all, format!("{name}.schedule"), schedule.unwrap_or_else(|| "daily".to_owned()));
     flatten(all, &name, &serde_json::to_value(&backup).unwrap_or_default());
     all.retain(|key, setting| !key.starts_with(&format!("{name}.keep.")) || setting.value != "0");
 }

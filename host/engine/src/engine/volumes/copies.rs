@@ -1,13 +1,14 @@
 //! Volumes as *copies*: several versions of a volume, of which at most one is visible.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::{fs, io};
 
-use skep_model::managed_volume::CopyId;
+use skep_model::managed_volume::{CopyId, Generation};
 use skep_model::with_causes;
 
 use super::{Volumes, volume_names};
+use crate::container::config::MountSource;
 use crate::engine::container::Container;
 use crate::engine::error::{EngineError, disk_error};
 use crate::engine::now;
@@ -22,8 +23,9 @@ pub struct CopyInventory {
     /// The visible volumes, with or without an id.
     pub volumes: Vec<LocalVolume>,
     pub set_aside: BTreeSet<CopyId>,
-    /// The copies that were deleted on purpose. After a crash, such a copy may still exist.
+    /// The copies that were deleted or removed on purpose. Such a copy may still exist.
     pub tombstones: BTreeSet<CopyId>,
+    pub generations: BTreeMap<CopyId, Generation>,
 }
 
 impl CopyInventory {
@@ -45,7 +47,65 @@ impl VolumeCopies<'_> {
         let mut set_aside = store.list_aside();
         let volumes = store.list();
         set_aside.extend(store.list_aside());
-        CopyInventory { volumes, set_aside, tombstones: store.list_tombstones() }
+        let visible = volumes.iter().filter_map(|volume| Some((volume.copy?, Some(volume.name.as_str()))));
+        let places = set_aside.iter().map(|&id| (id, None)).chain(visible);
+        let generations = places.map(|(id, name)| (id, store.generations.get(id, &store.record_dir(id, name))));
+        let generations = generations.collect();
+        CopyInventory { volumes, set_aside, tombstones: store.list_tombstones(), generations }
+    }
+
+    /// Reads the generation of a copy from disk. `name` is the volume that the copy is, unless it is set aside.
+    /// The caller must keep the copy in that place.
+    #[must_use]
+    pub fn generation(self, id: CopyId, name: Option<&str>) -> Generation {
+        let store = &self.0.store;
+        let dir = store.record_dir(id, name);
+        if store.generations.reload(id, &dir) {
+            self.0.changes.send_replace(());
+        }
+        store.generations.get(id, &dir)
+    }
+
+    /// Writes the generations of copies to disk, each with a name as for [`generation`](Self::generation).
+    /// Tries all of them, and returns the first error.
+    pub fn set_generations(self, copies: &[(CopyId, Option<String>, Generation)]) -> Result<(), EngineError> {
+        let store = &self.0.store;
+        let mut result = Ok(());
+        for (id, name, generation) in copies {
+            let written = store.generations.set(*id, &store.record_dir(*id, name.as_deref()), *generation);
+            result = result.and(written);
+        }
+        if !copies.is_empty() {
+            self.0.changes.send_replace(());
+        }
+        result.map_err(disk_error("saving the generation of a volume"))
+    }
+
+    /// Returns the names of the volumes that running containers can write to.
+    #[must_use]
+    pub fn written_volumes(self) -> BTreeSet<String> {
+        let containers: Vec<_> = self.0.table.lock().values().cloned().collect();
+        let mut names = BTreeSet::new();
+        for container in containers.iter().filter(|container| !container.has_exited()) {
+            for mount in container.config().mounts.iter().filter(|mount| !mount.read_only) {
+                if let MountSource::Volume { name, .. } = &mount.source {
+                    names.insert(name.clone());
+                }
+            }
+        }
+        names
+    }
+
+    /// Removes the volume `name`, which is the copy `id`, but keeps its files. Its tombstone tells the cluster to
+    /// put the copy into the trash.
+    pub fn remove(self, name: &str, id: CopyId) -> Result<(), EngineError> {
+        let _guard = self.0.lock_for_removal();
+        self.0.require_unused(name)?;
+        let store = &self.0.store;
+        let removed = store.add_tombstone(id).and_then(|()| store.set_aside(name, id));
+        removed.map_err(disk_error(format!("removing volume {name}")))?;
+        self.0.emit_event("destroy", name);
+        Ok(())
     }
 
     /// Returns the name of the volume that a copy currently is, and the directory with its data. The
@@ -124,16 +184,16 @@ impl VolumeCopies<'_> {
         let recorded = store.add_tombstone(id);
         let removed = store.remove_aside(id).map(|removed| removed.map(|removed| removed.delete_in_background()));
         if recorded.is_ok() || matches!(removed, Ok(Some(()))) {
+            store.generations.forget(id);
             self.0.changes.send_replace(());
         }
         removed.and(recorded).map_err(disk_error("deleting a copy of a volume"))
     }
 
-    pub fn remove_tombstone(self, id: CopyId) {
-        // A tombstone that stays is harmless.
-        if self.0.store.remove_tombstone(id).is_ok() {
-            self.0.changes.send_replace(());
-        }
+    pub fn remove_tombstone(self, id: CopyId) -> Result<(), EngineError> {
+        self.0.store.remove_tombstone(id).map_err(disk_error("deleting the tombstone of a copy"))?;
+        self.0.changes.send_replace(());
+        Ok(())
     }
 
     pub fn create_staging_dir(self) -> Result<StagingDir, EngineError> {

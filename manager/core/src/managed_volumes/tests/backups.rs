@@ -9,7 +9,7 @@ use skep_model::work::Access;
 use super::super::{CopySelection, RestoreScope};
 use super::*;
 
-const HOUR: Duration = Duration::from_secs(3600);
+pub(super) const HOUR: Duration = Duration::from_secs(3600);
 
 /// Returns a cluster that backs up `data` every hour, to a directory on node 3.
 pub(super) fn with_backups() -> Lab {
@@ -23,24 +23,23 @@ pub(super) fn with_backups() -> Lab {
     db.volume_policies.push(VolumePolicy { volume: "data".into(), backup: Some(backup), standby: None });
     let mut lab = Lab::with(db);
     lab.check(&[2], "n2:Current", "is not backed up");
-    let location = Location::Directory { node: node(3), path: "/backups".into() };
-    lab.run(VolumeCommand::SetTarget { location, key: SecretBytes::default() }).unwrap();
+    lab.set_target();
     lab.pass_in(HOUR, HOUR / 12);
     assert_eq!(lab.backups(), 1);
     lab
 }
 
 impl Lab {
-    fn backups(&self) -> usize {
+    pub(super) fn set_target(&mut self) {
+        let location = Location::Directory { node: node(3), path: "/backups".into() };
+        self.run(VolumeCommand::SetTarget { location, key: SecretBytes::default() }).unwrap();
+    }
+
+    pub(super) fn backups(&self) -> usize {
         super::super::catalog::stored(&self.world.tables, "data").unwrap().backups.len()
     }
 
-    fn current(&self) -> skep_model::CopyId {
-        let volume = super::super::catalog::stored(&self.world.tables, "data").unwrap();
-        volume.copies_in(CopyState::Current).next().unwrap().id
-    }
-
-    fn restore(&mut self, new_name: &str) -> Result<(), String> {
+    pub(super) fn restore(&mut self, new_name: &str) -> Result<(), String> {
         let scope = RestoreScope::Volume { name: "data".into(), backup: String::new(), new_name: new_name.into() };
         self.run(VolumeCommand::Restore { scope, node: None })
     }
@@ -90,12 +89,8 @@ fn nodes_only_get_credentials_for_their_own_work() {
 }
 
 #[test]
-fn restore_keeps_the_replaced_data_until_the_service_is_healthy() {
+fn restore_under_a_new_name_leaves_the_volume_alone() {
     let mut lab = with_backups();
-    lab.restore("").unwrap();
-    lab.check(&[2], "n2:Current n2:Outdated", "");
-    lab.pass(3);
-    lab.check(&[2], "n2:Current", "");
     lab.restore("yesterday").unwrap();
     assert!(lab.copies("yesterday").ends_with(":Current") && lab.restore("yesterday").is_err());
 }
@@ -110,12 +105,12 @@ fn original_data_stays_within_reach_after_several_failed_restores() {
         lab.restore("").unwrap();
         lab.pass(60);
     }
-    lab.pass_in(48 * HOUR, 12 * HOUR);
-    lab.check(&[], "n2:Current n2:Outdated n2:Outdated", "the restore of volume \"data\" has failed");
-    assert!(lab.messages().contains("skep volume promote --force data"));
+    lab.pass_in(240 * HOUR, 12 * HOUR);
+    lab.check(&[], "n2:Current n2:Trashed n2:Trashed", "the restore of volume \"data\" has failed");
+    assert!(lab.messages().contains("skep volume recover --id"));
     assert_eq!(lab.backups(), 1, "broken data is not backed up");
     let broken = lab.current();
-    lab.run(VolumeCommand::Promote { volume: "data".into(), copy: None, force: true }).unwrap();
+    lab.run(VolumeCommand::Promote { volume: "data".into(), copy: Some(original), force: true }).unwrap();
     assert_eq!(lab.current(), original);
     lab.run(VolumeCommand::Promote { volume: "data".into(), copy: Some(broken), force: true }).unwrap();
     assert_eq!(lab.current(), broken);
@@ -129,7 +124,7 @@ fn failed_restore_is_no_longer_a_problem_once_the_service_runs() {
     lab.pass(30);
     lab.world.outcome = |_| TaskState::Running;
     lab.pass(300);
-    lab.check(&[2], "n2:Current n2:Outdated", "");
+    lab.check(&[2], "n2:Current n2:Trashed", "");
     lab.pass_in(HOUR, HOUR / 12);
     assert_eq!(lab.backups(), 2);
 }
@@ -139,10 +134,11 @@ fn remedy_for_a_lost_node_is_the_one_with_the_latest_data() {
     for (has_newer_backup, remedy) in [(false, "'skep volume promote data'"), (true, "'skep restore data'")] {
         let mut lab = with_backups();
         lab.pass(60);
-        lab.down("db");
+        lab.set_state(2, NodeState::Down);
+        lab.pass(60);
         let scope = RestoreScope::Volume { name: "data".into(), backup: String::new(), new_name: String::new() };
         lab.run(VolumeCommand::Restore { scope, node: Some(node(1)) }).unwrap();
-        lab.up("db", 1, None).unwrap();
+        lab.set_state(2, NodeState::Ready);
         lab.pass(60);
         if has_newer_backup {
             lab.run(VolumeCommand::BackUp { volumes: vec!["data".into()] }).unwrap();

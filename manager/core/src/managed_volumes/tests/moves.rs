@@ -1,7 +1,5 @@
 //! Tests moves, drains, standby copies and failovers.
 
-use crate::control::{Command, RequestId, change};
-use crate::quorum::Quorum;
 use skep_model::Availability;
 use skep_model::operation::Phase;
 use skep_model::units::Nanos;
@@ -10,7 +8,9 @@ use skep_model::volume_policy::{LEASE_WAIT, StandbyPolicy, VolumePolicy};
 
 use super::super::{CopySelection, DrainMode};
 use super::*;
+use crate::control::{Command, RequestId, change};
 use crate::leases::{LeaseTimers, grants};
+use crate::quorum::Quorum;
 
 fn is_finishing(world: &World) -> bool {
     world.tables.operations.iter().any(|operation| operation.phase == Phase::Finishing)
@@ -18,10 +18,7 @@ fn is_finishing(world: &World) -> bool {
 
 #[test]
 fn volumes_of_a_task_move_together_and_old_copies_stay_until_it_is_healthy() {
-    let mut db = spec("db", 1, None);
-    let log = Mount { source: "log".into(), target: "/log".into(), ..Mount::default() };
-    Arc::make_mut(&mut db.task_template).container.mounts.push(log);
-    let mut lab = Lab::with(db);
+    let mut lab = Lab::with(with_log(spec("db", 1, None)));
     lab.error = |_, world| {
         assert_eq!(world.running().is_empty(), is_finishing(world), "the service only stops for the last pass");
         None
@@ -172,7 +169,19 @@ fn standby_copy_survives_its_service_while_the_current_copy_is_out_of_reach() {
     lab.down("db");
     lab.check(&[], "n1:Standby n2:Current", "");
     lab.set_state(2, NodeState::Ready);
-    lab.check(&[], "n2:Current", "");
+    lab.check(&[], "n1:Trashed n2:Current", "");
+}
+
+#[test]
+fn standby_copies_only_go_to_managers_and_chosen_workers() {
+    let mut lab = with_standby(None);
+    let allow = |number, is_allowed| VolumeCommand::AllowStandbyCopies { node: node(number), is_allowed };
+    lab.run(allow(3, false)).unwrap();
+    lab.world.node(1, |node| node.spec.availability = Availability::Pause);
+    lab.pass(60);
+    lab.check(&[2], "n1:Incomplete n1:Standby n2:Current", "skep node update --standby-copies");
+    lab.run(allow(3, true)).unwrap();
+    lab.check(&[2], "n2:Current n3:Standby", "");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::*;
 impl Lab {
     /// Returns the text of the first problem of `subject`.
     #[track_caller]
-    fn problem(&self, subject: &ProblemSubject) -> String {
+    pub(super) fn problem(&self, subject: &ProblemSubject) -> String {
         let all = crate::problems::find(&self.world.tables, &BTreeSet::from([1]), self.world.now);
         let problem =
             all.iter().find(|it| it.key.subject == *subject).unwrap_or_else(|| panic!("no {subject:?} in {all:?}"));
@@ -22,7 +22,7 @@ impl Lab {
 
     /// Runs all commands in `text`, as the command line would.
     #[track_caller]
-    fn follow(&mut self, text: &str) {
+    pub(super) fn follow(&mut self, text: &str) {
         let lines: Vec<&str> = text.split("'skep ").skip(1).filter_map(|rest| rest.split('\'').next()).collect();
         assert!(!lines.is_empty(), "no command in: {text}");
         for line in lines {
@@ -35,7 +35,7 @@ impl Lab {
     fn parse(&self, words: &[&str]) -> Command {
         let (force, last) = (words.contains(&"--force"), words[words.len() - 1]);
         let service = |name: &str| self.world.tables.services.by_name(name).unwrap();
-        let remove = |copies| VolumeCommand::Remove { volumes: vec![last.into()], copies };
+        let remove = |copies| VolumeCommand::Remove { volumes: vec![last.into()], copies, now: false };
         let restore = |name: &str, backup: &str| VolumeCommand::Restore {
             scope: RestoreScope::Volume { name: name.into(), backup: backup.into(), new_name: String::new() },
             node: None,
@@ -49,6 +49,8 @@ impl Lab {
             ["restore", name] => restore(name, ""),
             ["restore", name, "--backup", id] => restore(name, id),
             ["volume", "promote", ..] => VolumeCommand::Promote { volume: last.into(), copy: None, force },
+            ["volume", "accept", _] => VolumeCommand::Accept { volumes: vec![last.into()] },
+            ["volume", "rm", "--trash", _] => remove(CopySelection::Trashed),
             ["volume", "rm", _] => remove(CopySelection::All),
             ["volume", "rm", "--on", node, _] => remove(CopySelection::On((*node).into())),
             other => panic!("unknown command {other:?}"),
@@ -74,7 +76,7 @@ fn unprotected() -> Lab {
     Lab::with(spec("db", 1, None))
 }
 
-fn with_standby() -> Lab {
+pub(super) fn with_standby() -> Lab {
     let standby = StandbyPolicy { every: Nanos::from_secs(60), max_pause: None, failover_max_loss: None };
     let mut db = spec("db", 1, None);
     db.volume_policies.push(VolumePolicy { volume: "data".into(), backup: None, standby: Some(standby) });

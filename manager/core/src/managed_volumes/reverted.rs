@@ -1,0 +1,125 @@
+//! Notices copies whose disk has returned to an earlier state, such as a provider's snapshot (ADR 63).
+//!
+//! Nothing runs on such a current copy, and nothing is copied from it, until the user has chosen between it, another
+//! copy and a backup.
+
+use skep_model::managed_volume::{CopyReport, CopyState, Generation, TrashId, TrashReason, VolumeCopy};
+use skep_model::{ManagedVolume, NodeState, Timestamp};
+use skep_tables::{Tables, Transaction};
+
+use super::catalog::{derive_id, edit, older_copies, stored};
+use super::choice::minute;
+use super::group::Group;
+use crate::draft::Draft;
+use crate::outcome::{ControlError, ControlErrorKind};
+use crate::wakeup::NextWakeup;
+
+/// Returns the last report about a copy that exists.
+pub(super) fn report<'a>(tables: &'a Tables, copy: &VolumeCopy) -> Option<&'a CopyReport> {
+    tables.nodes.get(copy.node)?.description.copies.iter().find(|report| report.id == copy.id && !report.is_deleted)
+}
+
+/// Returns the generation on a copy's disk, if it is lower than one that the node has reported before.
+#[must_use]
+pub fn reverted_to(tables: &Tables, copy: &VolumeCopy) -> Option<Generation> {
+    report(tables, copy).map(|report| report.generation).filter(|found| *found < copy.generation)
+}
+
+/// Returns whether a copy's node is ready, and has the copy with all of its writes.
+pub(super) fn is_up(tables: &Tables, copy: &VolumeCopy) -> bool {
+    tables.nodes.get(copy.node).is_some_and(|node| node.status.state == NodeState::Ready)
+        && report(tables, copy).is_some_and(|report| report.generation >= copy.generation)
+}
+
+/// Returns the current copies that wait for the user's choice, each with its volume.
+pub(super) fn held_copies(tables: &Tables) -> impl Iterator<Item = (&ManagedVolume, &VolumeCopy)> {
+    let copies =
+        tables.managed_volumes.iter().flat_map(|it| it.copies_in(CopyState::Current).map(|copy| (&**it, copy)));
+    copies.filter(|(_, copy)| reverted_to(tables, copy).is_some())
+}
+
+/// Corrects the records of the reverted copies that need no choice.
+pub(super) fn plan(tables: &Tables, now: Timestamp, _: &mut NextWakeup) -> Result<Transaction, ControlError> {
+    let mut draft = Draft::new(tables, now);
+    for volume in tables.managed_volumes.iter() {
+        for copy in &volume.copies {
+            let Some(generation) = reverted_to(tables, copy) else { continue };
+            let mut corrected = VolumeCopy { generation, ..copy.clone() };
+            match copy.state {
+                CopyState::Current if may_start_empty(tables, copy) => {}
+                // The next transfer compares all files of an incomplete copy.
+                CopyState::Current | CopyState::Incomplete | CopyState::Deleted => continue,
+                // The snapshot may have been made during an update, so nothing may use it without a user's choice.
+                CopyState::Standby => {
+                    let id = TrashId::from_u128(derive_id(tables, format_args!("reverted {}", copy.node)));
+                    corrected.put_in_trash(id, TrashReason::DiskReverted, now);
+                    corrected.data_time = Timestamp::NEVER;
+                }
+                CopyState::Outdated | CopyState::Trashed => corrected.data_time = generation.0.min(copy.data_time),
+            }
+            edit(&mut draft, &volume.name, |volume| {
+                volume.copy_mut(copy.id).into_iter().for_each(|copy| *copy = corrected.clone());
+            })?;
+        }
+    }
+    Ok(draft.transaction())
+}
+
+/// Returns whether all services of a copy have declared that their data does not matter.
+fn may_start_empty(tables: &Tables, copy: &VolumeCopy) -> bool {
+    let has_declared = |name: &str| tables.services.by_name(name).is_some_and(|service| service.spec.fresh_volumes);
+    !copy.users.is_empty() && copy.users.iter().all(|user| has_declared(&user.service))
+}
+
+/// Continues with the reverted copies of a volume, and of the other volumes of its tasks. Their standby copies go
+/// into the trash, because the next update would overwrite them.
+pub(super) fn accept(draft: &mut Draft<'_>, id: TrashId, name: &str) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let now = draft.now();
+    let held: Vec<_> = held_copies(tables).filter(|(volume, _)| volume.name == name).collect();
+    if held.is_empty() {
+        let message = format!("volume {name} has no copy whose disk has returned to an earlier state");
+        return Err(ControlError::new(ControlErrorKind::Conflict, message));
+    }
+
+    for (name, copy) in held.into_iter().flat_map(|(_, copy)| Group::of(tables, name, copy).copies) {
+        let found = stored(tables, &name).and_then(|volume| reverted_to(tables, volume.copy(copy)?));
+        edit(draft, &name, |volume| {
+            for other in &mut volume.copies {
+                if other.id == copy {
+                    other.generation = found.unwrap_or(other.generation);
+                } else if other.state == CopyState::Standby {
+                    other.put_in_trash(id, TrashReason::Replaced, now);
+                }
+            }
+        })?;
+    }
+    Ok(())
+}
+
+/// Says what has happened to a reverted copy.
+pub(super) fn describe(name: &str, copy: &VolumeCopy) -> String {
+    format!("the disk of node {} has returned to an earlier state, so volume {name:?} lacks writes", copy.node_name)
+}
+
+/// Returns the age of the data in each place, and the commands among which the user can choose.
+pub(super) fn choices(tables: &Tables, volume: &ManagedVolume, copy: &VolumeCopy) -> (Vec<String>, String) {
+    let name = &volume.name;
+    let found = reverted_to(tables, copy).unwrap_or_default().0;
+    let age = if found == Timestamp::NEVER { "an unknown time".to_owned() } else { minute(found) };
+    let mut evidence = vec![
+        format!("the service has run at least until {}", minute(copy.generation.0)),
+        format!("the disk has the data of {age}"),
+    ];
+    let mut commands = Vec::new();
+    if let Some(other) = older_copies(volume).max_by_key(|other| other.data_time) {
+        evidence.push(format!("the copy on node {} has the data of {}", other.node_name, minute(other.data_time)));
+        commands.push(format!("use the other copy with 'skep volume promote {name}'"));
+    }
+    if let Some(backup) = volume.backups.iter().rfind(|backup| backup.replica == copy.replica()) {
+        evidence.push(format!("backup {} has the data of {}", backup.short_id(), minute(backup.time)));
+        commands.push(format!("use the backup with 'skep restore {name} --backup {}'", backup.short_id()));
+    }
+    commands.push(format!("go on with this disk with 'skep volume accept {name}'"));
+    (evidence, format!("Its tasks wait until you {}.", commands.join(", or ")))
+}

@@ -1,0 +1,125 @@
+//! Tests that removed and replaced data comes back for a week.
+
+use skep_model::managed_volume::TRASH_PERIOD;
+use skep_model::node::DiskUsage;
+use skep_model::problem::ProblemSubject;
+use skep_model::units::ByteSize;
+
+use super::super::CopySelection;
+use super::backups::{HOUR, with_backups};
+use super::remedies::with_standby;
+use super::*;
+
+impl Lab {
+    fn put_in_trash(&mut self, names: &[&str]) {
+        let volumes = names.iter().map(|&name| name.to_owned()).collect();
+        self.run(VolumeCommand::Remove { volumes, copies: CopySelection::All, now: false }).unwrap();
+    }
+
+    pub(super) fn recover(&mut self, id: &str) -> Result<(), String> {
+        self.run(VolumeCommand::Recover { volumes: vec!["data".into()], id: id.into() })
+    }
+}
+
+#[test]
+fn data_that_a_restore_replaces_is_kept_for_a_week() {
+    let mut lab = with_backups();
+    lab.restore("").unwrap();
+    lab.pass_in(TRASH_PERIOD - HOUR, TRASH_PERIOD - HOUR);
+    assert_eq!(lab.copies("data"), "n2:Current n2:Trashed");
+    lab.pass_in(HOUR, HOUR);
+    lab.check(&[2], "n2:Current", "");
+}
+
+#[test]
+fn user_chooses_among_the_entries_of_two_restores() {
+    let mut lab = with_backups();
+    let good = lab.current();
+    for _ in 0..2 {
+        lab.restore("").unwrap();
+        lab.pass(60);
+    }
+    let refusal = lab.recover("").unwrap_err();
+    let first = refusal.split("--id: ").nth(1).unwrap().split(' ').next().unwrap();
+    lab.recover(first).unwrap();
+    lab.check(&[2], "n2:Current n2:Trashed n2:Trashed", "");
+    assert_eq!(lab.current(), good);
+}
+
+#[test]
+fn removed_volumes_of_a_task_come_back_together_even_after_an_empty_start() {
+    for node_of_empty in [None, Some(2), Some(3)] {
+        let mut lab = Lab::with(with_log(spec("db", 1, None)));
+        let before = [lab.current(), lab.volume("log").copies[0].id];
+        lab.down("db");
+        lab.put_in_trash(&["data", "log"]);
+        let warnings = super::super::empty_start_warnings(&lab.world.tables, &spec("db", 1, None));
+        assert!(warnings.concat().contains("skep volume recover data"), "{warnings:?}");
+        if node_of_empty.is_some() {
+            lab.create(with_log(spec("db", 1, node_of_empty))).unwrap();
+            lab.update(ServiceChange::Spec(Box::new(with_log(spec("db", 1, None)))));
+        }
+        lab.recover("").unwrap();
+        drop(lab.create(with_log(spec("db", 1, None))));
+        let log = lab.volume("log").copies_in(CopyState::Current).next().unwrap().id;
+        assert_eq!(([lab.current(), log], lab.slots()), (before, vec![2]));
+    }
+}
+
+#[test]
+fn each_replica_gets_its_own_data_back() {
+    let mut lab = Lab::with(spec("db", 1, None));
+    let before = lab.scale("db", 3);
+    lab.down("db");
+    lab.put_in_trash(&["data"]);
+    lab.up("db", 3, None).unwrap();
+    lab.recover("").unwrap();
+    lab.pass(10);
+    assert_eq!(lab.slots(), before, "{}", lab.messages());
+    assert_eq!(lab.copies("data").matches("Trashed").count(), 3);
+}
+
+#[test]
+fn volume_that_is_removed_on_its_node_goes_into_the_trash() {
+    let mut lab = Lab::with(spec("db", 1, None));
+    lab.down("db");
+    lab.world.node(2, |node| node.description.copies[0].is_removed = true);
+    lab.settle();
+    lab.check(&[], "n2:Trashed", "");
+    lab.recover("").unwrap();
+    lab.check(&[], "n2:Current", "");
+}
+
+#[test]
+fn standby_copy_waits_in_the_trash_for_its_policy() {
+    let mut lab = with_standby();
+    lab.update(ServiceChange::Spec(Box::new(spec("db", 1, None))));
+    lab.check(&[2], "n1:Trashed n2:Current", "");
+    lab.update(ServiceChange::RollBack);
+    assert!(lab.copies("data").contains("n1:Standby") && !lab.copies("data").contains("Trashed"));
+}
+
+#[test]
+fn trash_is_kept_while_the_current_copy_is_out_of_reach() {
+    let mut lab = with_backups();
+    lab.restore("").unwrap();
+    lab.pass(10);
+    lab.set_state(2, NodeState::Down);
+    lab.pass_in(2 * TRASH_PERIOD, TRASH_PERIOD);
+    assert_eq!(lab.copies("data"), "n2:Current n2:Trashed");
+}
+
+#[test]
+fn full_disk_and_removal_of_a_node_name_its_trash() {
+    let mut lab = with_backups();
+    lab.restore("").unwrap();
+    let timeout = skep_model::units::Nanos(0);
+    let removal =
+        Command::StartNodeRemoval { id: node(2), force: false, timeout, requested_on: node(1), move_volumes: true };
+    assert!(lab.execute(removal).unwrap_err().contains("skep volume rm --trash data"));
+
+    lab.world.node(2, |node| node.description.disk = DiskUsage { used: ByteSize(99), free: ByteSize(1) });
+    let text = lab.problem(&ProblemSubject::Node(node(2)));
+    lab.follow(text.split("See what").next().unwrap());
+    lab.check(&[2], "n2:Current", "");
+}
