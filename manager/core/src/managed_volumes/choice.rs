@@ -69,8 +69,12 @@ pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user
     let best = free.iter().rev().max_by_key(|copy| (is_allowed(copy), has_slot(copy), first_replica(copy)));
     let unrecorded = catalog.unrecorded(name);
     let allowed: Vec<&Node> = unrecorded.iter().copied().filter(|it| violated_constraint(spec, it).is_none()).collect();
+    // A replica that starts empty next to its data in the trash is in no other replica's way when that returns.
+    let trashed = volume.copies.iter().filter(|copy| copy.trash.as_ref().is_some_and(|it| it.users.contains(user)));
+    let trashed = || trashed.clone().map(|copy| copy.node).filter(|&node| volume.current_on(node).is_none());
+    let unused = || free.iter().filter(|copy| exists(copy)).map(|copy| copy.node);
     let any = || CopyChoice::Any {
-        preferred: free.iter().filter(|copy| exists(copy)).map(|copy| copy.node).chain(ids(&unrecorded)).collect(),
+        preferred: unused().chain(ids(&unrecorded)).chain(trashed()).collect(),
         taken: taken.iter().map(|copy| copy.node).collect(),
         had_own_copy: own.is_some_and(|copy| !copy.users.iter().any(is_sibling)),
     };
