@@ -26,6 +26,10 @@ impl FileReader for LocalFiles {
     fn metadata(&self, path: &Path) -> io::Result<FileMetadata> {
         Ok(convert(&fs::metadata(path)?))
     }
+
+    fn is_symlink(&self, path: &Path) -> bool {
+        path.is_symlink()
+    }
 }
 
 fn convert(metadata: &Metadata) -> FileMetadata {

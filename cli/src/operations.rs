@@ -121,7 +121,13 @@ pub(crate) fn print_move(operation: &Operation) -> anyhow::Result<()> {
     let node = &operation.node;
     let sent = bytes(operation.bytes);
     let pause = format_duration(operation.pause.duration());
-    print_escaped(&format!("Moved {volumes} to {node}: {sent} sent, services stopped for {pause}."))
+    print_escaped(&format!("Moved {volumes} to {node}: {sent} sent, services stopped for {pause}."))?;
+    print_left_directories(operation)
+}
+
+/// Says where the files are now, if an operation has replaced a directory of the user.
+pub(crate) fn print_left_directories(operation: &Operation) -> anyhow::Result<()> {
+    operation.left_directories.iter().try_for_each(|sentence| print_escaped(&format!("{sentence}.")))
 }
 
 /// Formats a duration as `0.25s`, `3m10s` or `26h5m`.

@@ -2,6 +2,7 @@
 
 mod generations;
 mod plan;
+mod seeds;
 mod sizes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 use skep_engine::{Engine, EngineError, LocalVolume};
 use skep_model::managed_volume::{CopyId, CopyReport, CopyState};
 use skep_model::with_causes;
-use skep_model::work::{CopyOrder, WorkError};
+use skep_model::work::{CopyOrder, CopyOrigin, WorkError};
 use skep_volume_copy::{CopyError, Observer};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio::task::spawn_blocking;
@@ -38,6 +39,8 @@ struct Outcome {
     orders: Orders,
     /// The reason why the current copy of a volume cannot be put in place, by the volume's name.
     problems: BTreeMap<String, String>,
+    /// The orders whose copies have yet to be filled from their images.
+    unseeded: Vec<CopyOrder>,
     /// Whether a change has failed, or has to wait.
     is_unfinished: bool,
 }
@@ -56,6 +59,8 @@ pub(crate) struct CopyKeeper {
     schedule: Mutex<SizeSchedule>,
     rescheduled: Notify,
     generations: watch::Sender<GenerationSchedule>,
+    /// The reason why each image could not fill a copy in the last attempt.
+    seed_errors: watch::Sender<BTreeMap<String, String>>,
 }
 
 /// The exclusive use of copies by one work.
@@ -76,6 +81,7 @@ impl CopyKeeper {
             schedule: Mutex::default(),
             rescheduled: Notify::new(),
             generations: watch::Sender::default(),
+            seed_errors: watch::Sender::default(),
         }
     }
 
@@ -227,6 +233,11 @@ impl CopyKeeper {
                     _ if postponed.contains(&order.volume) => continue,
                     Ok(None) => continue,
                     Ok(Some(Change::PutInPlace | Change::Delete)) if self.busy.borrow().contains(&order.id) => continue,
+                    Ok(Some(Change::Seed)) => {
+                        outcome.problems.extend(self.seed_error(order).map(|error| (order.volume.clone(), error)));
+                        outcome.unseeded.push(order.clone());
+                        continue;
+                    }
                     Ok(Some(change)) => change,
                     Err(problem) => {
                         outcome.problems.insert(order.volume.clone(), problem);
@@ -267,6 +278,8 @@ impl CopyKeeper {
         match change {
             Change::Assign => copies.assign(&order.volume, order.id),
             Change::Create => volumes.create(new_volume(order)).map(drop),
+            Change::Seed => unreachable!("`fill_from_seeds` makes this change"),
+            Change::SetDirectory(directory) => copies.set_directory(&order.volume, directory),
             Change::SetAside { volume, copy } => copies.set_aside(volume, *copy),
             Change::PutInPlace => copies.put_in_place(order.id, &order.volume),
             Change::Delete => copies.delete(order.id),
@@ -335,8 +348,12 @@ impl Drop for CopyClaim<'_> {
 }
 
 fn new_volume(order: &CopyOrder) -> LocalVolume {
-    let CopyOrder { id, volume: name, labels, options, .. } = order.clone();
-    LocalVolume { name, labels, options, copy: Some(id), ..LocalVolume::default() }
+    let CopyOrder { id, volume: name, labels, options, origin, .. } = order.clone();
+    let directory = match origin {
+        CopyOrigin::Directory(path) if order.state == CopyState::Current => Some(path.into()),
+        CopyOrigin::Directory(_) | CopyOrigin::Image(_) | CopyOrigin::Empty => None,
+    };
+    LocalVolume { name, labels, options, directory, copy: Some(id), ..LocalVolume::default() }
 }
 
 /// An observer that ignores the progress.

@@ -71,12 +71,22 @@ impl ImagePuller {
     /// Pulls the images that a task mounts, unless they are stored for any platform.
     pub(crate) async fn get_mounted(&self, engine: &Arc<Engine>, spec: &TaskSpec) -> Result<(), String> {
         for name in spec.images().skip(1) {
-            if engine.images().get(name).is_ok_and(|image| engine.images().is_usable(&image)) {
-                continue;
-            }
-            self.join(engine, name, &credentials_for(name, &spec.container)).await?;
+            self.get_for_any_platform(engine, name, &credentials_for(name, &spec.container)).await?;
         }
         Ok(())
+    }
+
+    /// Pulls an image whose files are needed, unless it is stored for any platform.
+    pub(crate) async fn get_for_any_platform(
+        &self,
+        engine: &Arc<Engine>,
+        name: &str,
+        registry_auth: &SecretBytes,
+    ) -> Result<(), String> {
+        if engine.images().get(name).is_ok_and(|image| engine.images().is_usable(&image)) {
+            return Ok(());
+        }
+        self.join(engine, name, registry_auth).await.map(drop)
     }
 
     fn join(&self, engine: &Arc<Engine>, name: &str, registry_auth: &SecretBytes) -> Shared<PullFuture> {

@@ -292,6 +292,7 @@ impl TaskRunner {
         // The engine would create an empty volume if the copy were set aside meanwhile.
         let _in_place = self.await_copies().await?;
         check_volumes(&config, |name| self.engine.volumes().get(name).is_ok_and(|volume| volume.has_device()))?;
+        self.task.spec.container.mounts.iter().try_for_each(|mount| self.copies.ensure_subpath(mount))?;
         self.engine.containers().create(config).map(drop).map_err(|error| with_causes(&error))
     }
 

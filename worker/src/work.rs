@@ -51,6 +51,7 @@ struct Shared {
     engine: Arc<Engine>,
     copies: Arc<CopyKeeper>,
     peers: Arc<dyn PeerConnector>,
+    images: ImagePuller,
     receiver: CopyReceiver,
     backups: Arc<dyn BackupRunner>,
     listed: Mutex<BTreeMap<WorkId, ListedWork>>,
@@ -84,11 +85,13 @@ impl VolumeWork {
         image_peers: Arc<dyn ImagePeerFinder>,
         backups: Arc<dyn BackupRunner>,
     ) -> Self {
+        let images = ImagePuller::new(image_peers);
         Self(Arc::new(Shared {
             copies: Arc::new(CopyKeeper::new(engine.clone())),
             engine,
             peers,
-            receiver: CopyReceiver::new(ImagePuller::new(image_peers)),
+            receiver: CopyReceiver::new(images.clone()),
+            images,
             backups,
             listed: Mutex::default(),
             new_orders: watch::Sender::default(),
@@ -102,6 +105,7 @@ impl VolumeWork {
     pub async fn run(self, stop: CancellationToken) {
         tokio::select! {
             () = self.0.copies.follow_orders() => {}
+            () = self.0.copies.fill_from_seeds(&self.0.images) => {}
             () = self.0.copies.measure_sizes(&stop) => {}
             () = self.0.copies.raise_generations() => {}
             () = stop.cancelled() => {}

@@ -25,6 +25,7 @@ mod data_loss;
 mod data_mistakes;
 mod data_path;
 mod demo;
+mod directories;
 mod docker_behaviour;
 mod engine_edge_cases;
 mod everyday;

@@ -162,7 +162,7 @@ fn renamed_service_starts_after_the_old_one_has_stopped() {
             let settings = format!("volumes: ['{mount}:/v'], deploy: {{update_config: {{monitor: 200ms}}}}");
             let service = format!(r#"{name}: {{image: busybox, command: [sh, -c, "{script}"], {settings}}}"#);
             fs::write(&file, format!("services: {{{service}}}\nvolumes: {{data: {{}}}}")).unwrap();
-            host.ok(&["up", "-p", "shop", "-f", file.to_str().unwrap(), "--remove-orphans"]);
+            host.ok(&["up", "-p", "shop", "-f", file.to_str().unwrap(), "--remove-orphans", "--new-volumes"]);
         }
         assert_eq!(host.ok(&["exec", &format!("shop_{}", names[1]), "cat", "/v/log"]), "start\nend\nstart\n");
     }

@@ -238,7 +238,8 @@ fn application_on_one_host_stays_with_its_deployer_and_down_keeps_what_its_file_
     shop("old");
     admin.ok("up");
     shop("new");
-    deployer.ok("up");
+    deployer.is_refused("up --keep-data", "only admins may rename volumes");
+    deployer.ok("up --new-volumes");
     assert_eq!(deployer.ok("exec web cat /site.conf"), "listen 80");
 
     deployer.is_refused("down --volumes --yes", "only admins may delete volumes");

@@ -12,6 +12,7 @@ use skep_api_types::operation::{Operation, OperationKind};
 use skep_model::managed_volume::CopyState;
 
 use super::service::schedule::format_time;
+use super::volume::bind_mounts;
 use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
 use crate::operations::{self, DetachArg, format_duration, print_escaped};
@@ -130,6 +131,9 @@ async fn maintain(client: &Client, wait: DetachArg, action: &str) -> anyhow::Res
 async fn back_up(client: &Client, wait: DetachArg, request: BackupRequest) -> anyhow::Result<()> {
     let volumes = if request.volumes.is_empty() { managed_volumes(client).await? } else { Vec::new() };
     let started = client.post_json(BACKUPS_PATH, &request).await?;
+    if let Some(list) = bind_mounts::describe(client, None).await? {
+        print_warning(format!("bind mounts are not backed up: {list}. Use volumes, or directories in the project"));
+    }
     let is_left_out = |volume: &&ManagedVolume| {
         volume.backup_plan.schedule.is_none() && volume.copies_in(CopyState::Current).next().is_some()
     };

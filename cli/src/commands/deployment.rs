@@ -5,6 +5,7 @@
 mod builds;
 mod directories;
 mod images;
+pub(super) mod new_volumes;
 pub(super) mod removal;
 
 use std::collections::BTreeMap;
@@ -21,9 +22,11 @@ use skep_compose::small_files::BindMountContext;
 use skep_image_spec::name::with_default_tag;
 use skep_model::container::{ConfigReference, MountKind, SecretReference};
 use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::project::Project;
 use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec};
 
 pub(super) use self::images::ResolveImagePolicy;
+use self::new_volumes::PredecessorArgs;
 use super::releases::print_changes;
 use super::service::{resolve_digest, with_digest};
 use crate::client::{Client, needs_confirmation};
@@ -31,7 +34,7 @@ use crate::confirmation::confirm;
 use crate::converge::release::application_path;
 use crate::credentials::DockerCliConfig;
 use crate::local_files::LocalFiles;
-use crate::output::{Filters, print_line, print_warning};
+use crate::output::{Filters, escape_controls, print_line, print_note, print_warning};
 
 /// The command whose conventions a deployment follows.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,6 +53,9 @@ pub(super) struct Options {
     pub(super) remove_orphans: bool,
     pub(super) force: bool,
     pub(super) trust: bool,
+    pub(super) predecessors: PredecessorArgs,
+    /// See [`skep_model::project::Project::id`].
+    pub(super) project_id: String,
     pub(super) rollout: RolloutOptions,
     /// The query of the request.
     pub(super) query: String,
@@ -118,6 +124,9 @@ async fn send(
         is_on_node: has_host_files,
         previous_writable_binds: running.iter().flat_map(writable_binds).collect(),
     };
+    let creates = has_host_files && action == Action::Deploy;
+    let with_directories =
+        new_volumes::take_directories(&mut project, application.as_ref().filter(|_| is_up), creates)?;
     if is_up && !context.is_only_node {
         directories::upload(client, &mut project, action == Action::Plan).await?;
     }
@@ -152,6 +161,9 @@ async fn send(
         configs: requests(&project.configs),
         external_volumes: project.external_volumes.iter().filter(|_| is_up).cloned().collect(),
         has_host_files,
+        project: Project { id: options.project_id.clone(), ..with_directories },
+        answers_questions: is_up,
+        answers: BTreeMap::new(),
         keep_registry_auth: !is_up,
         trust: options.trust,
         based_on: application.and_then(|found| found.releases.last().map(|newest| newest.number)).unwrap_or(0),
@@ -179,13 +191,35 @@ async fn send(
         });
     }
 
-    let operation = if action == Action::Plan { "plan" } else { "deploy" };
-    let changes: Changes = client.post_json(&format!("{path}/{operation}?{}", options.query), &request).await?;
+    let changes = submit(client, &path, request, options, action).await?;
     for (_, warning) in files.warnings.iter().filter(|(service, _)| !changes.kept_files.contains(service)) {
         print_warning(warning);
     }
     changes.warnings.iter().for_each(print_warning);
+    changes.notes.iter().for_each(|note| print_note(escape_controls(note)));
+    changes.questions.iter().for_each(|question| print_note(new_volumes::explain(question)));
     Ok(changes)
+}
+
+/// Sends a request. Repeats it with the answers and uploads that the leader asks for. A plan may leave them open.
+async fn submit(
+    client: &Client,
+    path: &str,
+    mut request: DeployRequest,
+    options: &Options,
+    action: Action,
+) -> anyhow::Result<Changes> {
+    let operation = if action == Action::Plan { "plan" } else { "deploy" };
+    loop {
+        let changes: Changes = client.post_json(&format!("{path}/{operation}?{}", options.query), &request).await?;
+        if !changes.questions.is_empty() && (action == Action::Deploy || options.predecessors.has_answer()) {
+            options.predecessors.answer(&mut request, &changes.questions).await?;
+        } else if !changes.missing_seeds.is_empty() && action == Action::Deploy {
+            new_volumes::upload_seeds(client, &mut request, &changes).await?;
+        } else {
+            return Ok(changes);
+        }
+    }
 }
 
 fn requests<T: Clone>(objects: &[StackObject<T>]) -> Vec<T> {

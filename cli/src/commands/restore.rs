@@ -147,6 +147,7 @@ async fn watch(client: &Client, wait: DetachArg, started: &Started) -> anyhow::R
     for operation in operations::succeeded(&ended) {
         let volumes = operation.volumes.join(", ");
         print_escaped(&format!("Restored {volumes} on {}: {}.", operation.node, bytes(operation.bytes)))?;
+        operations::print_left_directories(operation)?;
         if !operation.message.is_empty() {
             print_note(escape_controls(&format!("{volumes}: {}", operation.message)));
         }

@@ -4,7 +4,7 @@ mod addresses;
 mod watch;
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use skep_api_types::application::{Application, RolloutOptions};
 use skep_api_types::managed_volume::RemoveRequest;
@@ -18,6 +18,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
 pub(super) use self::addresses::await_certificates;
+use super::deployment::new_volumes::{PredecessorArgs, project_id};
 use super::deployment::{self, Options, Style, removal};
 use super::init::create_cluster;
 use super::releases::{ValuesArg, print_changes};
@@ -62,18 +63,22 @@ pub(crate) struct DeployArgs {
     #[arg(long)]
     trust: bool,
     #[command(flatten)]
+    predecessors: PredecessorArgs,
+    #[command(flatten)]
     values: ValuesArg,
 }
 
 impl DeployArgs {
-    fn options(&self, force: bool, rollout: RolloutOptions) -> Options {
-        let Self { with_registry_auth, remove_orphans, trust, .. } = *self;
+    fn options(&self, project_id: String, force: bool, rollout: RolloutOptions) -> Options {
+        let Self { with_registry_auth, remove_orphans, trust, predecessors, .. } = *self;
         Options {
             style: Style::Up,
             with_registry_auth,
             remove_orphans,
             force,
             trust,
+            predecessors,
+            project_id,
             rollout,
             query: self.values.query(),
         }
@@ -145,8 +150,8 @@ struct ProjectSelectionArgs {
 /// A parsed Compose project, and the files to watch for changes.
 struct WatchedProject {
     project: ComposeProject,
-    /// The directory of the project.
-    dir: PathBuf,
+    /// See [`skep_model::project::Project::id`].
+    id: String,
     /// The files that `--watch` monitors.
     watched: WatchedFiles,
 }
@@ -163,7 +168,8 @@ impl ProjectSelectionArgs {
         let settings = ComposeConversionSettings { default_restart: DefaultRestartCondition::OnFailure, profiles };
         let project = ComposeProject::read(&name, &sources, &settings, &loaded)?;
         let watched = WatchedFiles::new(&loaded, &project);
-        Ok(WatchedProject { project, dir: sources.dir, watched })
+        let id = if sources.has_chosen_name() { String::new() } else { project_id(&sources.dir, &loaded.files)? };
+        Ok(WatchedProject { project, id, watched })
     }
 }
 
@@ -171,7 +177,7 @@ pub(crate) async fn up(client: &Client, args: UpArgs) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
     let mut app = args.deploy.select.read(&args.deploy.services)?;
     loop {
-        match run(client, &args, app.project, &app.dir, &mut interrupts).await {
+        match run(client, &args, app.project, app.id, &mut interrupts).await {
             Err(error) if args.watch && !error.is::<Interrupted>() => print_error(&error),
             Ok(WaitOutcome::Succeeded) if args.watch => {}
             result => return result.map(drop),
@@ -195,12 +201,12 @@ async fn run(
     client: &Client,
     args: &UpArgs,
     mut project: ComposeProject,
-    dir: &Path,
+    project_id: String,
     interrupts: &mut Signal,
 ) -> anyhow::Result<WaitOutcome> {
     apply_options(&mut project, &args.deploy)?;
     let name = project.name.clone();
-    let options = args.deploy.options(args.force, args.rollout.options(Some(dir))?);
+    let options = args.deploy.options(project_id, args.force, args.rollout.options(Some(&project.dir))?);
     ensure_cluster(client).await?;
     let number = tokio::select! {
         number = deployment::deploy(client, &project, &options) => number?,
@@ -219,7 +225,7 @@ async fn run(
 
 /// Prints what `skep up` would change. Fails if a task would not get a node.
 pub(crate) async fn plan(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
-    let mut project = args.select.read(&args.services)?.project;
+    let WatchedProject { mut project, id, .. } = args.select.read(&args.services)?;
     apply_options(&mut project, &args)?;
     let name = project.name.clone();
     let info = client.get::<Info>("/info").await?;
@@ -227,7 +233,7 @@ pub(crate) async fn plan(client: &Client, args: DeployArgs) -> anyhow::Result<()
         let keys: Vec<&str> = project.services.iter().map(|service| service.key.as_str()).collect();
         return print_line(&format!("'skep up' would create a cluster of one, and start {}.", keys.join(", ")));
     }
-    let changes = deployment::plan(client, project, &args.options(false, RolloutOptions::default())).await?;
+    let changes = deployment::plan(client, project, &args.options(id, false, RolloutOptions::default())).await?;
     if !print_changes(&name, &changes)? {
         print_line(&format!("No changes: {name} runs what is in this directory."))?;
     }
@@ -273,7 +279,8 @@ fn declares(project: &ComposeProject, application: &Application, volume: &String
             || application.anonymous_volumes.get(volume) == Some(&service.spec.name)
     };
     let is_declared = project.services.iter().any(is_used) || project.volumes.iter().any(|it| it.name == *volume);
-    is_declared && !project.external_volumes.contains(volume)
+    let is_directory = application.directories.get(volume).is_some_and(|path| project.writes_to_directory(path));
+    (is_declared || is_directory) && !project.external_volumes.contains(volume)
 }
 
 /// Says what becomes of the `removed` volumes. Only those `with_copies` on nodes can go into the trash.

@@ -1,11 +1,13 @@
 //! `skep volume …`
 
+pub(crate) mod bind_mounts;
 pub(crate) mod copies;
 mod relocation;
 pub(crate) mod removal;
 pub(crate) mod trash;
 
 use serde::Serialize;
+use skep_api_types::managed_volume::RenameRequest;
 use skep_api_types::volume::{ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeUpdate};
 use skep_model::csi_volume::{
     AccessMode, BlockAccess, CapacityRange, ClusterVolumeSpec, MountAccess, TopologyRequirement, VolumeSecret,
@@ -93,6 +95,16 @@ pub(crate) enum VolumeCommand {
     ///
     /// Use this if the node with the volume is lost. All writes since the copy was made are lost too.
     Promote(relocation::PromoteArgs),
+    /// Rename a volume, with its standby copy and its backups
+    ///
+    /// The services that use it restart. Change the name in their Compose file, too. To give the volume to
+    /// another application, run 'skep down' first, and start the new name with that of the application.
+    Rename {
+        /// Name of the volume
+        volume: String,
+        /// New name
+        new_name: String,
+    },
     /// Remove unused local volumes
     Prune(PruneAllArgs),
 }
@@ -243,6 +255,11 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> anyhow::Resu
         VolumeCommand::Accept(args) => relocation::accept(client, args).await,
         VolumeCommand::Move(args) => relocation::move_volume(client, args).await,
         VolumeCommand::Promote(args) => relocation::promote(client, args).await,
+        VolumeCommand::Rename { volume, new_name } => {
+            let path = format!("{}/{}/rename", copies::VOLUMES_PATH, escape(&volume));
+            client.update(&path, &RenameRequest { name: new_name.clone() }).await?;
+            print_line(&new_name)
+        }
         VolumeCommand::Prune(args) => prune::run_volumes(client, &args).await,
     }
 }

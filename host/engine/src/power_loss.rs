@@ -47,6 +47,7 @@ fn volume(number: u32) -> LocalVolume {
         created,
         anonymous: false,
         copy: None,
+        directory: None,
         options: BTreeMap::new(),
     }
 }

@@ -1,6 +1,7 @@
 //! Local volumes: named directories that are independent of the lifetime of containers.
 
 mod copies;
+mod directories;
 mod generations;
 
 use std::collections::BTreeMap;
@@ -36,6 +37,9 @@ pub struct LocalVolume {
     /// The id under which a cluster knows this copy of the volume's data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<CopyId>,
+    /// The user's directory that has the data. The engine only deletes and renames its record, never these files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory: Option<PathBuf>,
 }
 
 impl LocalVolume {
@@ -126,7 +130,7 @@ impl VolumeStore {
             quota_lock: Mutex::default(),
             generations: generations::Generations::default(),
         };
-        for volume in store.list() {
+        for volume in store.list().into_iter().filter(|volume| volume.directory.is_none()) {
             if let Err(error) = fs::create_dir_all(store.data_path(&volume)) {
                 tracing::error!(
                     volume = volume.name,
@@ -154,7 +158,11 @@ impl VolumeStore {
     }
 
     fn data_path(&self, volume: &LocalVolume) -> PathBuf {
-        if volume.has_device() { self.mounts.join(&volume.name) } else { self.dir.join(&volume.name).join(DATA) }
+        match &volume.directory {
+            Some(directory) => directory.clone(),
+            None if volume.has_device() => self.mounts.join(&volume.name),
+            None => self.dir.join(&volume.name).join(DATA),
+        }
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<LocalVolume> {
@@ -189,6 +197,7 @@ impl VolumeStore {
             return if same { Ok(false) } else { Err(VolumeError::Differs(volume.name.clone())) };
         }
         let make = || {
+            self.require_free_directory(volume)?;
             disk::create_dir(&dir)?;
             fs::create_dir_all(self.data_path(volume))?;
             disk::write_whole(&dir.join(RECORD), &serde_json::to_vec(volume)?)
@@ -235,9 +244,15 @@ impl VolumeStore {
     }
 
     /// Mounts the file system of a volume with a `device` option, unless it is already mounted.
-    /// Returns false, and does nothing, if the volume has no such option.
+    /// Returns whether the volume's data is outside of the store.
     pub(crate) fn mount(&self, name: &str) -> io::Result<bool> {
-        let Some(volume) = self.get(name).filter(LocalVolume::has_device) else { return Ok(false) };
+        let Some(volume) = self.get(name) else { return Ok(false) };
+        if let Some(directory) = &volume.directory {
+            return directories::require_present(name, directory).map(|()| true);
+        }
+        if !volume.has_device() {
+            return Ok(false);
+        }
         let target = self.data_path(&volume);
         fs::create_dir_all(&target)?;
         if is_mounted(&target)? {

@@ -1,6 +1,7 @@
 //! Deploys applications, watches their rollouts, and rolls them back (ADR 47).
 //!
 //! - `request` makes the choices that a deployment leaves open, and `host_files` one of them.
+//! - `directory_mounts` and `directories` make `./data` a volume. `predecessors` asks before a volume starts empty.
 //! - `deployment` turns the commands of clients into releases, and `rotation` does so for a new secret.
 //! - `versions` keeps the versions of secrets and configs.
 //! - `services` changes the services of an application to match a spec.
@@ -10,7 +11,10 @@
 //! - [`preview()`] predicts the effect of a deployment.
 
 pub(crate) mod deployment;
+mod directories;
+mod directory_mounts;
 mod host_files;
+mod predecessors;
 mod preview;
 mod probation;
 pub(crate) mod removal;
@@ -22,7 +26,6 @@ mod services;
 mod tests;
 mod versions;
 
-pub use self::host_files::HostFiles;
 pub use self::preview::{Preview, preview};
 pub use self::removal::volumes_of;
 pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, kept_image};

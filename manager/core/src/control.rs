@@ -377,7 +377,11 @@ fn apply(
             draft.change(|tables, tx| csi_volume::create(tables, tx, CsiVolumeId::from_u128(new), owner, spec))
         }
         Command::Deploy { deployment } => {
-            deployment::deploy(draft, rights, release, &deployment, &mut Notes::default())?;
+            let mut notes = Notes::default();
+            deployment::deploy(draft, rights, release, &deployment, &mut notes)?;
+            if notes.needs_client() {
+                return Err(ControlError::invalid("the volumes have changed in the meantime: deploy again"));
+            }
             let is_new = draft.tables().releases.contains(release);
             Ok(if is_new { Outcome::Created(release.to_string()) } else { Outcome::Done })
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::{Extensible, Node, NodeId, NodeRole, NodeState, ServiceId};
-use skep_tables::Tables;
+use skep_tables::{Key, Tables};
 
 use crate::releases::protected_releases;
 
@@ -21,14 +21,16 @@ pub struct ImageSource {
 }
 
 /// Returns the nodes from which `node` may be able to fetch `image`. The list is empty if no task
-/// of `node` uses this image, and no service whose volumes the node receives.
+/// of `node` uses this image, no service whose volumes the node receives, and no volume that it creates.
 #[must_use]
 pub fn image_sources(tables: &Tables, node: NodeId, image: &str) -> Vec<ImageSource> {
     let tasks = tables.tasks_of_node(node).filter(|task| task.spec.images().any(|used| used == image));
     let mut services: BTreeSet<ServiceId> = tasks.map(|task| task.service_id).collect();
     let expected = crate::managed_volumes::orders::expected_services(tables, node);
     services.extend(expected.filter(|it| it.spec.task_template.images().any(|used| used == image)).map(|it| it.id));
-    if services.is_empty() { Vec::new() } else { sources_of_services(tables, node, image, services) }
+    let mut volumes = tables.managed_volumes.find(Key::Node(node)).filter(|it| it.seed.as_deref() == Some(image));
+    let is_seed = volumes.any(|volume| volume.current_on(node).is_some_and(|copy| copy.is_unconfirmed));
+    if services.is_empty() && !is_seed { Vec::new() } else { sources_of_services(tables, node, image, services) }
 }
 
 /// Maps each image to the services that use it, or that used it before their last update. Includes
@@ -48,6 +50,9 @@ pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
             images.entry(image).or_default();
         }
     }
+    for seed in seeds(tables) {
+        images.entry(seed).or_default();
+    }
     images.retain(|image, _| image.contains('@'));
     images
 }
@@ -57,7 +62,12 @@ pub fn service_images(tables: &Tables) -> BTreeMap<&str, BTreeSet<ServiceId>> {
 pub fn kept_images(tables: &Tables) -> BTreeSet<&str> {
     let current = tables.services.iter().flat_map(|it| std::iter::once(&it.spec).chain(&it.previous_spec));
     let released = tables.releases.iter().flat_map(|release| &release.spec.services).map(|service| &service.spec);
-    current.chain(released).flat_map(|spec| spec.task_template.images()).collect()
+    current.chain(released).flat_map(|spec| spec.task_template.images()).chain(seeds(tables)).collect()
+}
+
+/// Returns the images with the first files of new volumes.
+fn seeds(tables: &Tables) -> impl Iterator<Item = &str> {
+    tables.managed_volumes.iter().filter_map(|volume| volume.seed.as_deref())
 }
 
 /// Returns nodes from which `node` may be able to fetch `image`. `services` are the services that

@@ -27,6 +27,7 @@ pub mod orchestrator;
 // Queries and rules that several of the above share.
 mod alert_events;
 pub mod allocator;
+pub mod bind_mounts;
 pub mod cluster_version;
 pub mod confinement;
 pub mod leases;

@@ -8,6 +8,7 @@
 //! - `commands` and `schedule` create operations. `start` and `steps` carry them out.
 //! - `backup_plans` and `backup_sets` decide when backups are made, of what, and for how long they stay.
 //! - `trash` keeps what was removed or replaced. `reverted` notices disks that have returned to an earlier state.
+//! - `directories` places the volumes that stand for a project's directory, and `rename` renames volumes.
 //! - `orders` tells the nodes what to do, and stores their results.
 
 mod backup_plans;
@@ -15,6 +16,7 @@ mod backup_sets;
 mod catalog;
 pub(crate) mod choice;
 pub(crate) mod commands;
+pub mod directories;
 pub(crate) mod evacuation;
 mod failed_restore;
 mod group;
@@ -23,6 +25,7 @@ pub(crate) mod mounts;
 pub mod orders;
 mod outcome;
 mod problems;
+pub(crate) mod rename;
 mod reverted;
 mod schedule;
 mod start;

@@ -113,6 +113,12 @@ impl Recovery {
     /// between two log entries, so each object comes after the objects that it needs.
     #[must_use]
     pub fn plan(mut self, node: &Node) -> (Vec<Object>, RecoveryReport) {
+        let records = self.objects.iter().filter_map(|object| match object {
+            Object::ManagedVolume(volume) => Some(&**volume),
+            _ => None,
+        });
+        skep_model::managed_volume::follow_renames(&mut self.listing, records);
+
         let mut report = RecoveryReport::default();
         let mut first = Vec::new();
         let mut volumes = Vec::new();

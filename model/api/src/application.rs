@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use skep_model::application::{Origin, ReleaseReason, ReleaseState};
+use skep_model::project::{Project, VolumeQuestion};
 use skep_model::units::Nanos;
 use skep_model::{SecretBytes, ServiceSpec, Timestamp};
 
@@ -36,6 +37,11 @@ pub struct DeployRequest {
     pub external_volumes: BTreeSet<String>,
     /// Whether the sources of bind mounts are paths on the daemon's host, because the client runs there.
     pub has_host_files: bool,
+    pub project: Project,
+    /// Whether the client can answer the `Questions` in a response. Otherwise they are only warnings.
+    pub answers_questions: bool,
+    /// The `Source` of the predecessor that each new volume continues with, or null for none.
+    pub answers: BTreeMap<String, Option<String>>,
     /// Whether services without `RegistryAuth` keep the credentials that they have.
     pub keep_registry_auth: bool,
     /// Whether to make the application trusted. Without this, a deployment that would take an application from
@@ -156,6 +162,12 @@ pub struct Changes {
     pub warnings: Vec<String>,
     /// The services that stay on the node with the files of an earlier deployment.
     pub kept_files: BTreeSet<String>,
+    /// Sentences that say where the files of the project's directories are.
+    pub notes: Vec<String>,
+    /// The questions that the request has not answered. If there are any, nothing was deployed.
+    pub questions: Vec<VolumeQuestion>,
+    /// The paths of the directories that need a `Seed`. If there are any, nothing was deployed.
+    pub missing_seeds: BTreeSet<String>,
 }
 
 /// The change of one service.
@@ -220,6 +232,8 @@ pub struct Application {
     pub volumes: BTreeSet<String>,
     /// The services of those volumes that no Compose file names, by the name of the volume.
     pub anonymous_volumes: BTreeMap<String, String>,
+    /// The paths in the project of the volumes that stand for a directory, by the name of the volume.
+    pub directories: BTreeMap<String, String>,
     pub has_deployers: bool,
 }
 

@@ -15,6 +15,21 @@ use skep_model::volume_policy::VolumePolicy;
 pub struct ManagedVolumeList {
     /// The volumes, sorted by name.
     pub volumes: Vec<ManagedVolume>,
+    /// The writable bind mounts of services. The cluster neither moves them nor backs them up.
+    pub bind_mounts: Vec<BindMount>,
+}
+
+/// A path of a node in which a service may keep data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BindMount {
+    pub service: String,
+    pub source: String,
+    /// The host name of the node.
+    pub node: String,
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
 }
 
 /// All local volumes with one name, and their older copies.
@@ -32,6 +47,10 @@ pub struct ManagedVolume {
     pub labels: BTreeMap<String, String>,
     pub options: BTreeMap<String, String>,
     pub copies: Vec<VolumeCopy>,
+    /// The path in the Compose project for which the volume stands, such as `data`.
+    pub project_path: Option<String>,
+    /// The user's directory that is the current copy, if there is one.
+    pub directory: Option<String>,
     /// The settings for backups and standby copies, by service.
     #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, crate::EngineApiObject>"))]
     pub policies: BTreeMap<String, VolumePolicy>,
@@ -140,6 +159,14 @@ pub struct MoveRequest {
     pub from: Option<String>,
     /// The limit in bytes per second while the service runs. Zero: none.
     pub rate: u64,
+}
+
+/// A request to give a volume another name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RenameRequest {
+    pub name: String,
 }
 
 /// A request to make a standby or outdated copy the current one.

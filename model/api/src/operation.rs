@@ -39,6 +39,9 @@ pub struct Operation {
     pub progress: Option<Progress>,
     /// The backups that the operation has made.
     pub backups: Vec<Backup>,
+    /// A sentence for each user's directory that the operation has left, with the new place of the files.
+    #[serde(default)]
+    pub left_directories: Vec<String>,
 }
 
 /// The goal of an operation.

@@ -47,6 +47,9 @@ pub struct Application {
     /// Present until the tasks of a removed application have stopped. Its networks, secrets and configs are
     /// deleted then.
     pub removal: Option<Removal>,
+    /// The [`Project::id`](crate::project::Project::id) of an admin's last deployment that had one.
+    #[added]
+    pub project_id: String,
 }
 
 impl Application {
@@ -63,6 +66,7 @@ impl Application {
             rollout: None,
             probations: Vec::new(),
             removal: None,
+            project_id: String::new(),
         }
     }
 

@@ -39,6 +39,7 @@ pub mod overlay;
 pub mod owner;
 pub mod port;
 pub mod problem;
+pub mod project;
 pub mod proxy;
 pub mod resources;
 pub mod route;

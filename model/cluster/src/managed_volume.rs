@@ -17,6 +17,7 @@ use crate::encoding::{Decode, Encode};
 use crate::id::{NodeId, ids};
 use crate::meta::Meta;
 use crate::owner::Owner;
+use crate::project::AdoptedDirectory;
 use crate::task::{Slot, Task};
 use crate::units::ByteSize;
 
@@ -61,6 +62,21 @@ pub struct ManagedVolume {
     /// The times of backups, and the ones to keep. `None` until a service uses the volume.
     #[added]
     pub backup_plan: Option<BackupPlan>,
+    /// The path in the Compose project for which the volume stands, such as `data`. All replicas share one copy of
+    /// such a volume.
+    #[added]
+    pub project_path: Option<String>,
+    #[added]
+    pub adopted: Option<AdoptedDirectory>,
+    /// The image with whose files a new current copy starts. Only present while a node may still need it.
+    #[added]
+    pub seed: Option<String>,
+    /// The path at which each service has last mounted the volume. It helps to find the volume after a rename.
+    #[added]
+    pub targets: BTreeMap<String, String>,
+    /// The earlier names, each with the time of its end. The snapshots in the backup target keep these names.
+    #[added]
+    pub former_names: Vec<(String, Timestamp)>,
 }
 
 /// The files of a volume on one node.
@@ -226,7 +242,20 @@ impl ManagedVolume {
             backup_attempt: Attempt::default(),
             standby_attempt: Attempt::default(),
             backup_plan: None,
+            project_path: None,
+            adopted: None,
+            seed: None,
+            targets: BTreeMap::new(),
+            former_names: Vec::new(),
         }
+    }
+
+    /// Returns whether a copy has data that a service uses or can continue with.
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        self.copies
+            .iter()
+            .any(|copy| matches!(copy.state, CopyState::Current | CopyState::Standby | CopyState::Outdated))
     }
 
     pub fn copies_in(&self, state: CopyState) -> impl Iterator<Item = &VolumeCopy> {
@@ -251,6 +280,23 @@ impl ManagedVolume {
     #[must_use]
     pub fn copy_of(&self, user: &VolumeUser) -> Option<&VolumeCopy> {
         self.copies_in(CopyState::Current).find(|copy| copy.users.contains(user))
+    }
+}
+
+/// Gives the backups from a listing of the target the names that their volumes have now.
+pub fn follow_renames<'a>(listing: &mut [Backup], volumes: impl Iterator<Item = &'a ManagedVolume>) {
+    let mut renames = Vec::new();
+    for volume in volumes {
+        renames.extend(volume.former_names.iter().map(|(former, until)| (*until, former, &volume.name)));
+    }
+    // If several volumes have had a name, a backup is of the first one that gave it up afterwards.
+    renames.sort();
+    for backup in listing {
+        if let Some((_, _, name)) =
+            renames.iter().find(|(until, former, _)| **former == backup.volume && backup.time <= *until)
+        {
+            backup.volume.clone_from(name);
+        }
     }
 }
 

@@ -194,6 +194,11 @@ pub struct TaskSpec {
     /// part of Docker's API.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub exclusive: bool,
+    /// The node that has the sources of the bind mounts, because `skep up` has found them there. Tasks only run on
+    /// this node while it is in the cluster. Not part of Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub files_node: Option<NodeId>,
 }
 
 impl TaskSpec {

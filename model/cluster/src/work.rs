@@ -35,6 +35,20 @@ pub struct CopyOrder {
     pub options: BTreeMap<String, String>,
     /// The node must neither use nor read a current copy whose generation is lower.
     pub generation: Generation,
+    pub origin: CopyOrigin,
+    /// Whether the node creates the missing subpaths that tasks mount, as Compose does for bind mounts.
+    pub creates_subpaths: bool,
+}
+
+/// The place from which a new current copy gets its files.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub enum CopyOrigin {
+    #[default]
+    Empty,
+    /// The copy is this directory of the node.
+    Directory(String),
+    /// The copy starts with the files of this image. See [`crate::project::FILES_SUBPATH`].
+    Image(String),
 }
 
 /// The ID of one step of an operation. All nodes that take part in the step get the same ID.

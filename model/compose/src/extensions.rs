@@ -158,12 +158,20 @@ impl Findings {
                 self.visit(&value, Place::Settings);
             } else if let Some(extension) = Extension::resembling(key) {
                 self.check_key(key, &value, place, extension);
+            } else if place == Place::Service && key == "volumes" {
+                value.items().unwrap_or_default().iter().for_each(|mount| self.visit_mount(mount));
             } else if MAPS_OF_NAMES.contains(&key) {
                 self.visit(&value, Place::Names);
             } else if !key.starts_with("x-") && !MAPS_OF_HEADERS.contains(&key) {
                 self.visit(&value, Place::Settings);
             }
         }
+    }
+
+    /// Checks a mount. That of a directory has the keys of the volume that it becomes.
+    fn visit_mount(&mut self, mount: &YamlField<'_>) {
+        let is_bind = member(mount, "type").is_some_and(|kind| kind.text().is_ok_and(|kind| kind == "bind"));
+        self.visit(mount, if is_bind { Place::Volume } else { Place::Settings });
     }
 
     fn check_key(&mut self, key: &str, value: &YamlField<'_>, place: Place, extension: &Extension) {

@@ -127,6 +127,12 @@ impl ComposeSources {
         self
     }
 
+    /// Returns whether the command line or a variable has set the name of the project.
+    #[must_use]
+    pub fn has_chosen_name(&self) -> bool {
+        self.environment.get(NAME_VARIABLE).is_some_and(|name| !name.is_empty())
+    }
+
     /// Returns the enabled profiles: `given`, or else the list in `COMPOSE_PROFILES`.
     pub fn profiles(&self, given: &[String]) -> Vec<String> {
         let list = self.environment.get("COMPOSE_PROFILES").unwrap_or_default();

@@ -23,6 +23,11 @@ pub trait FileReader: fmt::Debug + Send + Sync {
     /// Returns the metadata of a file, following symbolic links.
     fn metadata(&self, path: &Path) -> io::Result<FileMetadata>;
 
+    /// Returns whether the last component of a path is a symbolic link.
+    fn is_symlink(&self, _: &Path) -> bool {
+        false
+    }
+
     fn read_text(&self, path: &Path) -> anyhow::Result<String> {
         let bytes = self.read(path).with_context(|| format!("cannot read {}", path.display()))?;
         String::from_utf8(bytes).with_context(|| format!("cannot read {}", path.display()))

@@ -3,13 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use skep_model::container::{BindOptions, ImageOptions, Mount, MountKind, TmpfsOptions, VolumeOptions};
+use skep_model::project::is_system_path;
 
 use crate::container::mode;
 use crate::document::{YamlField, YamlMapReader, clean};
+use crate::host::FileReader;
 use crate::scope::{ComposeContext, DeclaredVolume};
-
-/// System directories that are assumed to exist on every node.
-const SYSTEM_DIRS: [&str; 7] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/var/run"];
 
 /// A bind mount whose source may exist only on the client's host.
 #[derive(Clone, Debug)]
@@ -23,6 +22,30 @@ pub(crate) struct LocalBindMount {
     pub(crate) creates_source: bool,
     /// The file name, line and YAML path, for error messages.
     pub(crate) location: String,
+}
+
+impl LocalBindMount {
+    /// Returns whether the mount is probably meant for a file: both of its ends have an extension, other than that
+    /// of `conf.d`.
+    pub(crate) fn has_file_names(&self) -> bool {
+        let is_file_name = |path: &Path| path.extension().is_some_and(|extension| extension != "d");
+        is_file_name(&self.source) && is_file_name(Path::new(&self.target))
+    }
+
+    /// Fails if the source is missing, and must not be created as a directory. With `is_required`, that also holds
+    /// for a path outside of the project.
+    pub(crate) fn check_source(&self, reader: &dyn FileReader, is_required: bool) -> anyhow::Result<()> {
+        if reader.exists(&self.source) {
+            return Ok(());
+        }
+        let missing = format!("{}: {} does not exist: create it first", self.location, self.source.display());
+        anyhow::ensure!(!self.is_in_project || !self.has_file_names(), "{missing}");
+        anyhow::ensure!(
+            self.creates_source || !(is_required || self.is_in_project),
+            "{missing}, or set bind.create_host_path"
+        );
+        Ok(())
+    }
 }
 
 pub(crate) fn read(
@@ -81,7 +104,7 @@ fn locate(scope: &ComposeContext<'_>, field: &YamlField<'_>, mount: &mut Mount) 
     if is_in_project && (mount.read_only || scope.reader.is_file(&source)) {
         scope.track_file(&source);
     }
-    let is_on_every_host = source == Path::new("/") || SYSTEM_DIRS.iter().any(|dir| source.starts_with(dir));
+    let is_on_every_host = is_system_path(&source);
     // The short syntax always creates the source. In the long syntax, that takes a `bind` section.
     let creates_source =
         field.node.map().is_none() || mount.bind_options.as_ref().is_some_and(|options| options.create_mountpoint);

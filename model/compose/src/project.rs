@@ -1,5 +1,6 @@
 //! Converts Compose files to the objects of a stack.
 
+pub mod directories;
 mod sharing;
 
 use std::cell::RefCell;
@@ -27,6 +28,12 @@ use crate::{cluster_volume, dependencies, routes, start_order, volume_policies};
 pub struct ComposeProject {
     /// The name of the stack.
     pub name: String,
+    /// The directory that relative paths refer to.
+    pub dir: PathBuf,
+    /// The directories that are volumes.
+    pub(crate) directories: BTreeSet<PathBuf>,
+    /// The sources of the writable bind mounts below `dir`, also of services that are not selected.
+    written_paths: BTreeSet<PathBuf>,
     pub networks: Vec<StackObject<NetworkCreate>>,
     pub secrets: Vec<StackObject<PayloadSpec>>,
     pub configs: Vec<StackObject<PayloadSpec>>,
@@ -69,7 +76,7 @@ impl ComposeProject {
         // `version` is obsolete, and the name of the stack takes precedence over `name`.
         keys.ignore("version");
         keys.ignore("name");
-        let mut project = Self { name: stack.to_owned(), ..Self::default() };
+        let mut project = Self { name: stack.to_owned(), dir: dir.clone(), ..Self::default() };
         let services = entries(&mut keys, "services")?;
         let mut scope = ComposeContext {
             stack,
@@ -125,9 +132,10 @@ impl ComposeProject {
         check_names(stack, &services)?;
         check_ports(&services, &project.services)?;
         project.share_between_services();
-        volumes
-            .iter()
-            .try_for_each(|(key, field)| volume_policies::apply(&scope, key, field, &mut project.services))?;
+        for (key, field) in &volumes {
+            volume_policies::apply(&scope, &scope.volumes[*key].name, field, &mut project.services)?;
+        }
+        project.find_directories(&scope, loaded, &services)?;
         project.remove_build_secrets();
         project.select_networks(&scope, is_named);
         check_all(&project.networks, &networks, &scope.networks, check_network)?;
@@ -368,6 +376,12 @@ impl ComposeContext<'_> {
     }
 
     fn volume(&self, key: &str, field: &YamlField<'_>) -> anyhow::Result<DeclaredVolume> {
+        if key.starts_with("./") {
+            return Err(field.error_here(format_args!(
+                "a directory needs no entry here: write x-backup and x-standby in its mount, as in \
+                 {{type: bind, source: {key}, target: /data, x-standby: {{every: 1m}}}}"
+            )));
+        }
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         let mut options = None;

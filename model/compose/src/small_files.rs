@@ -2,8 +2,8 @@
 //!
 //! A bind mount such as `./nginx.conf:/etc/nginx/nginx.conf` refers to a file of this host. If the
 //! cluster has other nodes, small files become configs, which the managers send to every node that
-//! needs them. The client uploads read-only directories and large files as images. Services that need
-//! other files run on this host.
+//! needs them. The client uploads read-only directories and large files as images, and writable
+//! directories [are volumes](crate::project::directories). Services that need other files run on this host.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -68,8 +68,8 @@ impl ComposeProject {
         let (read_only, writable): (Vec<_>, Vec<_>) = binds.partition(|(service, bind)| is_read_only(service, bind));
         // A copy would miss what another service writes.
         let is_written = |source: &Path| {
-            let mut dirs = writable.iter().map(|(_, bind)| &bind.source).filter(|dir| !reader.is_file(dir));
-            dirs.any(|dir| dir.starts_with(source) || source.starts_with(dir))
+            let dirs = writable.iter().map(|(_, bind)| &bind.source).filter(|dir| !reader.is_file(dir));
+            dirs.chain(&self.directories).any(|dir| dir.starts_with(source) || source.starts_with(dir))
         };
         let is_too_large_for_config = |source: &Path| {
             let metadata = reader.metadata(source);
@@ -108,18 +108,10 @@ impl ComposeProject {
             let has_placement = service.has_placement();
             let mut remaining_bytes = CONFIG_LEN_MAX;
             for file in std::mem::take(&mut service.local_binds) {
-                file.check(reader)?;
                 let is_pinned = to.is_on_node && (to.is_only_node || file.is_in_project || !has_placement);
-                if !reader.exists(&file.source) {
-                    ensure!(
-                        file.creates_source || !(is_pinned || file.is_in_project),
-                        "{}: {} does not exist: create it first, or set bind.create_host_path",
-                        file.location,
-                        file.source.display()
-                    );
-                    if is_pinned {
-                        result.missing.push((service.name().to_owned(), file.source.clone()));
-                    }
+                file.check_source(reader, is_pinned)?;
+                if is_pinned && !reader.exists(&file.source) {
+                    result.missing.push((service.name().to_owned(), file.source.clone()));
                 }
                 match read(reader, service, &file, &mut remaining_bytes, to) {
                     Ok(small) if !to.is_only_node => self.replace_mount(service, &file, small),
@@ -180,22 +172,6 @@ impl ComposeProject {
     }
 }
 
-impl LocalBindMount {
-    /// Returns an error if a bind-mounted project file is missing. Missing directories are allowed.
-    fn check(&self, reader: &dyn FileReader) -> anyhow::Result<()> {
-        // Assume that a name with an extension is a file, except for names such as `conf.d`.
-        let is_file_name = |path: &Path| path.extension().is_some_and(|extension| extension != "d");
-        let is_file = is_file_name(&self.source) && is_file_name(Path::new(&self.target));
-        ensure!(
-            !self.is_in_project || !is_file || reader.exists(&self.source),
-            "{}: {} does not exist: create it first",
-            self.location,
-            self.source.display()
-        );
-        Ok(())
-    }
-}
-
 impl BindMountedFile {
     /// Returns the first [`HASH_LEN`] characters of the hash of the file's content.
     fn hash(&self) -> String {
@@ -236,7 +212,8 @@ fn read(
     let is_read_only = is_read_only(service, file);
     ensure!(
         metadata.kind != FileKind::Directory || is_read_only,
-        "is a directory that the service can write to (add :ro if it only reads, or use a volume)"
+        "is a directory that cannot be a volume: it has files that the deployment reads, a symbolic link in its path, \
+         or bind options (add :ro if the service only reads it)"
     );
     ensure!(
         metadata.kind != FileKind::Directory,

@@ -390,6 +390,36 @@ fn small_files_become_configs_if_other_nodes_need_them() {
 }
 
 #[test]
+fn writable_directories_in_the_project_are_volumes() {
+    let check = |mounts: &str, existing: &[&str], volumes: &[&str], other_binds: &[&str]| {
+        let text = format!("services: {{web: {{image: a, env_file: conf/env, volumes: [{mounts}]}}}}");
+        let host = ComposeHost::with_files(&[("compose.yaml", &text), ("conf/env", ""), ("data/f", ""), ("file", "")]);
+        let mut project = read_in(&host, &[]).unwrap();
+        let existing: Vec<String> = existing.iter().map(|&path| path.to_owned()).collect();
+        assert_eq!(project.take_directories(&*host.files, existing.iter()).unwrap(), volumes, "{mounts}");
+        let targets: Vec<&str> = project.services[0].local_binds.iter().map(|bind| bind.target.as_str()).collect();
+        assert_eq!(targets, other_binds, "{mounts}");
+    };
+    check("'./data:/a', './new:/b'", &[], &["data", "new"], &[]);
+    check("'./data:/a', './data/sub:/b', './data/f:/c:ro'", &[], &["data"], &[]);
+    check("'./data:/a:ro'", &["data"], &[], &["/a"]);
+    check("'./data/sub:/a'", &["data", "old"], &["data"], &[]);
+    check("'./data:/a'", &["data/sub"], &["data", "data/sub"], &[]);
+    let others = "'.:/a', '../shared:/b', './file:/c', './conf:/d', './data:/e:rshared'";
+    check(others, &[], &[], &["/a", "/b", "/c", "/d", "/e"]);
+}
+
+#[test]
+fn mount_of_a_directory_has_the_keys_of_a_volume() {
+    let with = |source: &str| {
+        let mount = format!("{{type: bind, source: {source}, target: /d, x-standby: {{every: 1m}}}}");
+        read(&format!("services: {{web: {{image: a, volumes: [{mount}]}}}}"), &[])
+    };
+    assert_eq!(spec(&with("./data").unwrap(), "web")["VolumePolicies"][0]["Volume"], "/srv/shop/data");
+    assert!(with("/srv/other").unwrap_err().contains("need a volume"));
+}
+
+#[test]
 fn bind_mounts_pin_only_services_without_placement() {
     let destination = BindMountContext { is_only_node: false, is_on_node: true, ..BindMountContext::default() };
     let check = |keys: &str, is_pinned: bool, warning: &str| {

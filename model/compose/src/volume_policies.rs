@@ -12,15 +12,14 @@ use crate::service::ComposeService;
 /// The keys of a volume that [`apply`] reads.
 pub(crate) const KEYS: [&str; 2] = ["x-backup", "x-standby"];
 
-/// Adds the policy of the top-level volume `key` to the services that mount it.
+/// Adds the policy in `field` to the services that mount the volume or the directory `name`.
 pub(crate) fn apply(
     scope: &ComposeContext<'_>,
-    key: &str,
+    name: &String,
     field: &YamlField<'_>,
     services: &mut [ComposeService],
 ) -> anyhow::Result<()> {
     let mut keys = field.keys()?;
-    let name = &scope.volumes[key].name;
     let (backup, wanted) = keys.take("x-backup").map(|field| backup(scope, &field)).transpose()?.unzip();
     let standby = keys.take("x-standby").map(|field| standby(&field)).transpose()?;
     if backup.is_none() && standby.is_none() {
@@ -49,7 +48,11 @@ pub(crate) fn apply(
         }
         let standby = standby.clone().filter(|_| is_holder);
         service.spec.volume_policies.push(VolumePolicy { volume: name.clone(), backup, standby });
-        service.spec.validate().map_err(|error| field.error_here(format_args!("service {}: {error}", service.key)))?;
+        // The leader checks the policy of a directory, once it has made that a volume.
+        if scope.volumes.values().any(|volume| volume.name == *name) {
+            let invalid = |error| field.error_here(format_args!("service {}: {error}", service.key));
+            service.spec.validate().map_err(invalid)?;
+        }
     }
     Ok(())
 }

@@ -2,8 +2,9 @@
 
 pub(crate) mod access;
 mod differences;
+mod directories;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -16,13 +17,10 @@ use skep_api_types::payload::PayloadSpec;
 use skep_image_spec::name::with_default_tag;
 use skep_images::credentials::Credentials;
 use skep_manager_core::applications;
-use skep_manager_core::applications::{
-    Deployment, HostFiles, LocalTag, Preview, Readiness, RolloutOptions, ServiceRequest,
-};
+use skep_manager_core::applications::{Deployment, LocalTag, Preview, Readiness, RolloutOptions, ServiceRequest};
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{socket_warning, waiting_reason};
-use skep_model::container::MountKind;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::user::{Principal, Role};
 use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
@@ -82,6 +80,9 @@ pub(super) async fn inspect(
     for volume in tables.managed_volumes.find(Key::Owner(application.owner())) {
         if let Some(service) = volume.labels.get(skep_model::anonymous_volumes::SERVICE_LABEL) {
             described.anonymous_volumes.insert(volume.name.clone(), service.clone());
+        }
+        if let Some(path) = volume.project_path.as_ref().filter(|_| volume.has_data()) {
+            described.directories.insert(volume.name.clone(), path.clone());
         }
     }
     described.has_deployers = skep_manager_core::ownership::deployers(&tables, application.owner()).next().is_some();
@@ -231,12 +232,10 @@ async fn read_deployment(
     // This node may not have reported a new volume yet.
     let mut external_volumes = request.external_volumes;
     external_volumes.retain(|name| state.engine.volumes().get(name).is_err());
-    let mut host_files = HostFiles::default();
-    if request.has_host_files && caller.role() == Role::Admin {
-        host_files.node = Some(state.swarm.manager().await?.node());
-        host_files.filled_directories =
-            filled_directories(running.into_iter().chain(services.iter().map(|it| &it.spec)));
-    }
+    let own_node = state.swarm.manager().await?.node();
+    let host_node = Some(own_node).filter(|_| request.has_host_files && caller.role() == Role::Admin);
+    let mut project = request.project;
+    host_node.into_iter().for_each(|node| directories::locate(&mut project, node));
 
     let secret =
         |PayloadSpec { name, labels, data, templating }| SecretSpec { name, labels, data, templating, driver: None };
@@ -251,20 +250,16 @@ async fn read_deployment(
         secrets: request.secrets.into_iter().map(secret).collect(),
         configs: request.configs.into_iter().map(config).collect(),
         external_volumes,
-        host_files,
+        host_node,
+        project,
+        answers_questions: request.answers_questions,
+        answers: request.answers,
         keep_registry_auth: request.keep_registry_auth,
         based_on: request.based_on,
         force: request.force,
         trust: request.trust,
         options: options(request.options),
     })
-}
-
-/// Returns the sources of bind mounts that are directories with files on this host.
-fn filled_directories<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> BTreeSet<String> {
-    let binds = specs.flat_map(|spec| &spec.task_template.container.mounts).filter(|it| it.kind == MountKind::Bind);
-    let has_files = |dir: &String| std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    binds.map(|mount| mount.source.clone()).filter(has_files).collect()
 }
 
 /// Returns the version and the name of each secret that a service's tasks or routes use.
@@ -304,7 +299,7 @@ fn preview(
             }
         }
         warnings.extend(service.spec.warnings());
-        warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(tables, &service.spec));
+        warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&preview.tables, &service.spec));
     }
     let specs: Vec<&ServiceSpec> = preview.after.services.iter().map(|service| &service.spec).collect();
     warnings.extend(skep_manager_core::managed_volumes::plan_warnings(tables, &specs));
@@ -313,8 +308,16 @@ fn preview(
     warnings.sort();
     warnings.dedup();
     let services = differences::compare(&preview.before, &preview.after, values);
-    let kept_files = preview.notes.kept_files.clone();
-    let changes = api::Changes { release: 0, is_new: preview.is_needed, services, warnings, kept_files };
+    let changes = api::Changes {
+        release: 0,
+        is_new: preview.is_needed,
+        services,
+        warnings,
+        kept_files: preview.notes.kept_files.clone(),
+        notes: preview.notes.files.clone(),
+        questions: preview.notes.questions.clone(),
+        missing_seeds: preview.notes.missing_seeds.clone(),
+    };
     Ok((preview, changes))
 }
 
@@ -360,7 +363,10 @@ pub(super) async fn deploy(
     let tables = manager.read().await?;
     let mut deployment = Box::new(read_deployment(&state, &caller, &tables, name.clone(), &body).await?);
     sign(&mut deployment.options.origin, &caller);
-    let (_, changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
+    let (preview, changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
+    if preview.notes.needs_client() {
+        return Ok(Json(api::Changes { is_new: false, ..changes }));
+    }
     let outcome = if changes.is_new {
         manager.execute(caller.principal(), Command::Deploy { deployment }).await?
     } else {

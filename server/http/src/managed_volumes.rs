@@ -6,9 +6,10 @@ use axum::Json;
 use axum::extract::Path;
 use skep_api_types::managed_volume as api;
 use skep_api_types::operation::Started;
+use skep_manager_core::bind_mounts;
 use skep_manager_core::managed_volumes::{
-    Catalog, CopySelection, RecoveredCopy, TRASH_ID_LEN, VolumeCommand, backup_plan, policies, recovered_copies,
-    requested_plan, reverted_to,
+    Catalog, CopySelection, RecoveredCopy, TRASH_ID_LEN, VolumeCommand, backup_plan, directories, policies,
+    recovered_copies, requested_plan, reverted_to,
 };
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::{CopyState, TRASH_PERIOD, Trash, VolumeCopy};
@@ -85,6 +86,8 @@ fn describe(tables: &Tables, catalog: &Catalog<'_>, name: &str) -> api::ManagedV
         labels: volume.labels.clone(),
         options: volume.options.clone(),
         copies: copies.chain(catalog.unrecorded(name).into_iter().map(|node| copy_on(Some(node)))).collect(),
+        project_path: volume.project_path.clone(),
+        directory: directories::directory_in_use(volume).map(|place| place.path),
         policies: policies.map(|(service, policy)| (service.spec.name.clone(), policy.clone())).collect(),
         backup_count: volume.backups.len(),
         last_backup: volume.backups.last().map(|backup| backup.time),
@@ -105,7 +108,15 @@ pub fn describe_volumes(tables: &Tables) -> api::ManagedVolumeList {
     // Other records only reserve a name for its owner.
     let recorded = catalog.iter().filter(|it| !it.copies.is_empty() || !it.backups.is_empty());
     let names: BTreeSet<&String> = reported.map(|it| &it.name).chain(recorded.map(|it| &it.name)).collect();
-    api::ManagedVolumeList { volumes: names.into_iter().map(|name| describe(tables, &catalog, name)).collect() }
+    let volumes = names.into_iter().map(|name| describe(tables, &catalog, name)).collect();
+    let bind_mounts =
+        bind_mounts::in_use(tables).into_iter().filter(|path| path.is_writable).map(|path| api::BindMount {
+            service: path.service,
+            source: path.source,
+            node: tables.nodes.get(path.node).map(|node| node.display_name()).unwrap_or_default(),
+            node_id: path.node.to_string(),
+        });
+    api::ManagedVolumeList { volumes, bind_mounts: bind_mounts.collect() }
 }
 
 pub(super) async fn inspect(state: State, Path(name): Path<String>) -> Result<Json<api::ManagedVolume>, ApiError> {
@@ -129,6 +140,18 @@ pub(super) async fn move_to(
     let from = find_node(&state, from.as_ref()).await?;
     let rate = ByteSize(rate.try_into().unwrap_or(i64::MAX));
     start(&state, &caller, VolumeCommand::Move { volume, from, to, rate }).await
+}
+
+pub(super) async fn rename(
+    state: State,
+    caller: Caller,
+    Path(volume): Path<String>,
+    body: JsonBody,
+) -> Result<(), ApiError> {
+    let api::RenameRequest { name } = parse(&body)?;
+    check_standalone_users(&state, &volume)
+        .map_err(|_| ApiError::conflict(format!("volume {volume} is in use by a container: remove that first")))?;
+    start(&state, &caller, VolumeCommand::Rename { volume, new_name: name }).await.map(drop)
 }
 
 pub(super) async fn promote(

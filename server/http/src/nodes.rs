@@ -104,6 +104,7 @@ pub(super) async fn drain(
     body: JsonBody,
 ) -> Result<Json<Started>, ApiError> {
     let mode = match parse(&body)? {
+        api::DrainRequest { move_volumes: true, force: true } => DrainMode::MoveOrLeave,
         api::DrainRequest { move_volumes: true, .. } => DrainMode::Move,
         api::DrainRequest { force: true, .. } => DrainMode::Leave,
         api::DrainRequest { .. } => DrainMode::Refuse,

@@ -90,6 +90,7 @@ fn describe(tables: &Tables, operation: &Operation, progress: Option<Progress>) 
         pause: operation.pause,
         progress,
         backups: backups_of(tables, operation).into_iter().map(Into::into).collect(),
+        left_directories: skep_manager_core::managed_volumes::directories::left_directories(tables, operation),
     }
 }
 

@@ -329,6 +329,10 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     if spec.prefer.is_none() && is_kept("Prefer") {
         spec.prefer = before.prefer;
     }
+    let has_files = spec.task_template.container.mounts.iter().any(Mount::binds_host_files);
+    if spec.task_template.files_node.is_none() && has_files && is_kept("FilesNode") {
+        Arc::make_mut(&mut spec.task_template).files_node = before.task_template.files_node;
+    }
     if before.task_template.exclusive && is_kept("Exclusive") {
         Arc::make_mut(&mut spec.task_template).exclusive = true;
     }

@@ -213,4 +213,6 @@ routes! {
     /// Starts to make a standby or outdated copy the current one.
     post "/volumes/{name}/promote" => managed_volumes::promote
         [body: api::managed_volume::PromoteRequest, returns: api::operation::Started];
+    /// Renames a volume with its copies and backups. The services that mount it restart.
+    post "/volumes/{name}/rename" => managed_volumes::rename [body: api::managed_volume::RenameRequest];
 }

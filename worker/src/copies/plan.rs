@@ -1,11 +1,12 @@
 //! Decides how the node's copies of volumes must change to match the leader's orders.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use skep_engine::{CopyInventory, LocalVolume};
 use skep_model::managed_volume::{CopyId, CopyReport, CopyState};
 use skep_model::units::ByteSize;
-use skep_model::work::CopyOrder;
+use skep_model::work::{CopyOrder, CopyOrigin};
 
 /// The highest number of copies in a node's description. Copies without an order are left out first.
 const REPORTS_MAX: usize = 2000;
@@ -17,6 +18,10 @@ pub(super) enum Change {
     Assign,
     /// An empty volume is created with the order's id.
     Create,
+    /// A copy is created with the files of the order's image. That can take long, and is done separately.
+    Seed,
+    /// The volume gets the new path of the user's directory.
+    SetDirectory(PathBuf),
     SetAside {
         volume: String,
         copy: CopyId,
@@ -37,7 +42,11 @@ pub(super) fn next_change(
     let CopyOrder { id, volume: name, .. } = order;
     if let Some(visible) = inventory.volumes.iter().find(|volume| volume.copy == Some(*id)) {
         let is_in_place = order.state == CopyState::Current && visible.name == *name;
-        return Ok((!is_in_place).then(|| Change::SetAside { volume: visible.name.clone(), copy: *id }));
+        return Ok(match (&order.origin, &visible.directory) {
+            _ if !is_in_place => Some(Change::SetAside { volume: visible.name.clone(), copy: *id }),
+            (CopyOrigin::Directory(new), Some(old)) if old != Path::new(new) => Some(Change::SetDirectory(new.into())),
+            _ => None,
+        });
     }
     let is_aside = inventory.set_aside.contains(id);
     let is_deleted = inventory.tombstones.contains(id);
@@ -62,7 +71,9 @@ pub(super) fn next_change(
             "the data of volume {name} is missing on this node: 'skep why' on a manager shows how to go on"
         )),
         CopyState::Current => match volume.map(|volume| volume.copy) {
-            None => Ok(Some(if is_aside { Change::PutInPlace } else { Change::Create })),
+            None if is_aside => Ok(Some(Change::PutInPlace)),
+            None if matches!(order.origin, CopyOrigin::Image(_)) => Ok(Some(Change::Seed)),
+            None => Ok(Some(Change::Create)),
             Some(Some(copy)) if state_of(copy) != Some(CopyState::Current) => {
                 Ok(Some(Change::SetAside { volume: name.clone(), copy }))
             }
@@ -108,8 +119,18 @@ mod tests {
     const UNLISTED: CopyId = CopyId::from_u128(3);
 
     fn order(id: CopyId, state: CopyState, is_unconfirmed: bool) -> CopyOrder {
-        let (labels, options, generation) = Default::default();
-        CopyOrder { id, volume: "data".into(), state, is_unconfirmed, labels, options, generation }
+        let (labels, options, generation, origin, creates_subpaths) = Default::default();
+        CopyOrder {
+            id,
+            volume: "data".into(),
+            state,
+            is_unconfirmed,
+            labels,
+            options,
+            generation,
+            origin,
+            creates_subpaths,
+        }
     }
 
     fn with_volume(copy: Option<CopyId>) -> CopyInventory {

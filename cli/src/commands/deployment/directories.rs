@@ -2,7 +2,7 @@
 //!
 //! Each becomes an image with one layer, which nodes fetch from each other like any other image. The
 //! client computes its digest from the content, so an unchanged directory is not sent again and
-//! restarts no task.
+//! restarts no task. The first files of a writable directory reach its volume in the same way.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,18 +13,15 @@ use anyhow::Context as _;
 use serde::Serialize;
 use skep_compose::project::ComposeProject;
 use skep_dockerfile::ignore::IgnoreRules;
+use skep_model::project::{FILES_REPOSITORY, FILES_SUBPATH};
 
 use crate::client::Client;
 use crate::file_tree::{self, HashWriter, TreeEntry, plain_header};
 use crate::local_files::LocalFiles;
-use crate::output::print_line;
+use crate::output::{bytes, print_line};
 use crate::pipes::streamed_body;
 use crate::progress::for_each_message;
 
-/// The name of the images. No registry can have this domain (RFC 2606).
-const REPOSITORY: &str = "skep.invalid/files";
-/// The path of the content in the image. A mounted image has other files at its root, such as `/dev`.
-const SUBPATH: &str = "files";
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Replaces the read-only bind mounts of the project's directories and large files with mounts of
@@ -46,9 +43,23 @@ pub(super) async fn upload(client: &Client, project: &mut ComposeProject, is_dry
             print_line(&format!("Uploading {}", source.display()))?;
             load(client, image).await.with_context(|| format!("cannot upload {}", source.display()))?;
         }
-        project.mount_image(&source, &name, SUBPATH);
+        project.mount_image(&source, &name, FILES_SUBPATH);
     }
     Ok(())
+}
+
+/// Loads an image with the content of a writable directory into the daemon, and returns its name.
+pub(super) async fn upload_seed(client: &Client, source: &Path) -> anyhow::Result<String> {
+    let uploading = async {
+        let entries = file_tree::list(source, Path::new(""), &IgnoreRules::default())?;
+        let size: u64 = entries.iter().map(|entry| entry.metadata.len()).sum();
+        print_line(&format!("Uploading {} ({})", source.display(), bytes(size)))?;
+        let image = FilesImage::new(entries, exact_header)?;
+        let name = image.name();
+        load(client, image).await.map(|()| name)
+    };
+    let hint = "stop the programs that write to it, or move it away to start with an empty volume";
+    uploading.await.with_context(|| format!("cannot upload {}: {hint}", source.display()))
 }
 
 async fn load(client: &Client, image: FilesImage) -> anyhow::Result<()> {
@@ -61,10 +72,14 @@ async fn load(client: &Client, image: FilesImage) -> anyhow::Result<()> {
 /// An OCI image with the content of one directory or file.
 struct FilesImage {
     entries: Vec<TreeEntry>,
+    header: HeaderOf,
     layer: Descriptor,
     config: (Descriptor, String),
     manifest: (Descriptor, String),
 }
+
+/// A function that returns the mode, the owner and the time that a file has in an image.
+type HeaderOf = fn(&TreeEntry) -> anyhow::Result<tar::Header>;
 
 /// A reference to a blob, as in the OCI image specification.
 #[derive(Clone, Serialize)]
@@ -102,8 +117,12 @@ impl FilesImage {
         if matches!(&entries[..], [root] if root.metadata.is_dir()) || entries.iter().any(TreeEntry::is_special) {
             return Ok(None);
         }
+        Self::new(entries, portable_header).map(Some)
+    }
+
+    fn new(entries: Vec<TreeEntry>, header: HeaderOf) -> anyhow::Result<Self> {
         let mut content = HashWriter::default();
-        write_layer(&entries, &mut content)?;
+        write_layer(&entries, header, &mut content)?;
         let layer = Descriptor::new("application/vnd.oci.image.layer.v1.tar", content);
         // Any change of these texts changes all digests, and so restarts the services.
         let rootfs = format!(r#"{{"type":"layers","diff_ids":["{}"]}}"#, layer.digest);
@@ -114,11 +133,11 @@ impl FilesImage {
             serde_json::to_string(&config.0)?,
             serde_json::to_string(&layer)?
         );
-        Ok(Some(Self { entries, layer, config, manifest: Descriptor::of_text(MANIFEST_TYPE, manifest)? }))
+        Ok(Self { entries, header, layer, config, manifest: Descriptor::of_text(MANIFEST_TYPE, manifest)? })
     }
 
     fn name(&self) -> String {
-        format!("{REPOSITORY}@{}", self.manifest.0.digest)
+        format!("{FILES_REPOSITORY}@{}", self.manifest.0.digest)
     }
 
     /// Writes the image as a tar archive of an OCI image layout.
@@ -129,7 +148,7 @@ impl FilesImage {
         to.write_all(header.as_bytes())?;
         // The layer is a tar archive itself, so it needs no padding. If the files have changed in the
         // meantime, the daemon finds that they do not match the digest.
-        write_layer(&self.entries, to)?;
+        write_layer(&self.entries, self.header, to)?;
         let annotations = [("io.containerd.image.name", self.name())].into();
         let entry = serde_json::to_string(&Descriptor { annotations, ..self.manifest.0.clone() })?;
         let mut archive = tar::Builder::new(to);
@@ -145,24 +164,38 @@ impl FilesImage {
     }
 }
 
-/// Writes the files without what differs between two checkouts: times, owners and the effect of the
-/// umask. A file that not everybody may read, such as a private key, keeps its owner and mode.
-fn write_layer(entries: &[TreeEntry], to: &mut dyn Write) -> anyhow::Result<()> {
+fn write_layer(entries: &[TreeEntry], header: HeaderOf, to: &mut dyn Write) -> anyhow::Result<()> {
     let mut archive = tar::Builder::new(to);
     for entry in entries {
-        let mut header = plain_header(0);
-        let mode = entry.metadata.mode();
-        if mode & 0o004 == 0 {
-            header.set_mode(mode & 0o777);
-            header.set_uid(entry.metadata.uid().into());
-            header.set_gid(entry.metadata.gid().into());
-        } else if mode & 0o100 != 0 {
-            header.set_mode(0o755);
-        }
-        header.set_mtime(time_from_content(entry)?);
-        entry.append_to(&mut archive, SUBPATH, header)?;
+        entry.append_to(&mut archive, FILES_SUBPATH, header(entry)?)?;
     }
     Ok(archive.finish()?)
+}
+
+/// Describes a file without what differs between two checkouts: times, owners and the effect of the
+/// umask. A file that not everybody may read, such as a private key, keeps its owner and mode.
+fn portable_header(entry: &TreeEntry) -> anyhow::Result<tar::Header> {
+    let mut header = plain_header(0);
+    let mode = entry.metadata.mode();
+    if mode & 0o004 == 0 {
+        header.set_mode(mode & 0o777);
+        header.set_uid(entry.metadata.uid().into());
+        header.set_gid(entry.metadata.gid().into());
+    } else if mode & 0o100 != 0 {
+        header.set_mode(0o755);
+    }
+    header.set_mtime(time_from_content(entry)?);
+    Ok(header)
+}
+
+/// Describes a file as a bind mount would show it.
+fn exact_header(entry: &TreeEntry) -> anyhow::Result<tar::Header> {
+    let mut header = plain_header(0);
+    header.set_mode(entry.metadata.mode() & 0o7777);
+    header.set_uid(entry.metadata.uid().into());
+    header.set_gid(entry.metadata.gid().into());
+    header.set_mtime(entry.metadata.mtime().max(0).try_into()?);
+    Ok(header)
 }
 
 /// Returns a Unix time in the years 2001 to 2010 that depends on the content of a file. Web servers

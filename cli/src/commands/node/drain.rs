@@ -11,16 +11,17 @@ use skep_model::{Availability, TaskState};
 
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
+use crate::commands::volume::bind_mounts;
 use crate::operations::{self, BatchView, DetachArg, POLL_INTERVAL, get_with_retries, print_escaped};
-use crate::output::{Filters, escape_controls, print_line};
+use crate::output::{Filters, escape_controls, print_line, print_warning};
 
 #[derive(clap::Args)]
 pub(crate) struct NodeDrainArgs {
     /// Move the volumes of services to other nodes first
     #[arg(long)]
     move_volumes: bool,
-    /// Leave the volumes on the node; their services stop until it is active again
-    #[arg(short, long, conflicts_with = "move_volumes")]
+    /// Leave the volumes and bind mounts that are not moved; their services stop until the node is active again
+    #[arg(short, long)]
     force: bool,
     /// Maximum time to wait until the tasks have stopped, after the volumes have moved
     #[arg(long, value_name = "TIME", default_value = "5m")]
@@ -35,7 +36,9 @@ pub(super) async fn run(client: &Client, args: NodeDrainArgs) -> anyhow::Result<
     let timeout = Nanos(duration(&args.timeout)?).duration();
     let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
     let request = DrainRequest { move_volumes: args.move_volumes, force: args.force };
+    let left = bind_mounts::describe(client, Some(&node.id)).await?;
     let started: Started = client.post_json(&format!("/skep/v1/nodes/{}/drain", node.id), &request).await?;
+    left.iter().for_each(|list| print_warning(format!("the files of these bind mounts do not move: {list}")));
     if args.wait.detach {
         return print_line(&started.batch);
     }

@@ -11,6 +11,7 @@ use skep_model::units::Nanos;
 use super::{drain, roles};
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
+use crate::commands::volume::bind_mounts;
 use crate::commands::volume::copies::managed_volumes;
 use crate::output::{CollectedErrors, escape_controls, print_line, print_note, print_warning};
 
@@ -23,7 +24,7 @@ pub(crate) struct NodeRemoveArgs {
     /// Maximum time to wait until the tasks of a node have stopped [default: 5m, or 0s with --force]
     #[arg(long, value_name = "TIME")]
     timeout: Option<String>,
-    /// Give up the data that services have in the node's volumes, and do not wait for its tasks
+    /// Give up the data that services have in the node's volumes and bind mounts, and do not wait for its tasks
     #[arg(short, long)]
     force: bool,
     /// Move the volumes of services to other nodes first
@@ -50,7 +51,9 @@ async fn remove(client: &Client, node: &str, request: &RemovalRequest) -> anyhow
     let node: Node = client.get(&format!("/nodes/{}", escape(node))).await?;
     let before: Vec<Node> = client.get("/nodes").await?;
     let volumes = managed_volumes(client).await?;
+    let bound = bind_mounts::describe(client, Some(&node.id)).await?;
     let started = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), request).await?;
+    bound.iter().for_each(|list| print_warning(format!("the files of these bind mounts leave the cluster: {list}")));
     if request.move_volumes {
         drain::wait_for_volumes(client, &node, &started).await?;
     }

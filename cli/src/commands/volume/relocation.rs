@@ -141,6 +141,7 @@ pub(super) async fn promote(client: &Client, args: PromoteArgs) -> anyhow::Resul
     for Operation { volumes, node, .. } in operations::succeeded(&ended) {
         print_escaped(&format!("Promoted the copy of {} on {node}.", volumes.join(", ")))?;
     }
+    ended.iter().try_for_each(operations::print_left_directories)?;
     watch.report(client, ended.iter().flat_map(|operation| &operation.volumes)).await;
     operations::check(&ended)
 }

@@ -13,7 +13,7 @@ use skep_host_files::mounts::unmount_below;
 use skep_model::managed_volume::CopyId;
 use skep_model::with_causes;
 
-use super::{DATA, LocalVolume, RECORD, RemovedVolume, VolumeError, VolumeStore, check_options, is_name};
+use super::{DATA, LocalVolume, RECORD, RemovedVolume, VolumeError, VolumeStore, check_options, is_name, populate};
 
 pub(super) const COPIES: &str = ".copies";
 /// The directory with an empty file for each copy that was deleted on purpose.
@@ -125,6 +125,18 @@ impl VolumeStore {
             .map_err(failed)
     }
 
+    /// Creates a copy that is set aside, with the files in `from`. After a crash, it is complete or missing.
+    pub(crate) fn create_aside_from(&self, id: CopyId, volume: &LocalVolume, from: &Path) -> io::Result<()> {
+        let staging = self.create_staging_dir()?;
+        let dir = staging.path().join("copy");
+        fs::create_dir_all(dir.join(DATA))?;
+        populate(&dir.join(DATA), from)?;
+        disk::write_whole(&dir.join(RECORD), &serde_json::to_vec(&LocalVolume { copy: Some(id), ..volume.clone() })?)?;
+        nix::unistd::syncfs(fs::File::open(&dir)?)?;
+        self.ensure_copies_dir()?;
+        rename(&dir, &self.aside_dir(id))
+    }
+
     fn ensure_copies_dir(&self) -> io::Result<()> {
         // Other users of the host must not reach the setuid programs and devices of another node.
         skep_durable_file::create_directory(&self.dir.join(COPIES), 0o700)
@@ -142,6 +154,7 @@ impl VolumeStore {
     pub(crate) fn put_in_place(&self, id: CopyId, name: &str) -> io::Result<()> {
         let dir = self.named_dir(name)?;
         let record = self.get_aside(id).ok_or(io::ErrorKind::NotFound)?;
+        self.require_free_directory(&record)?;
         if record.name != name {
             let record = serde_json::to_vec(&LocalVolume { name: name.to_owned(), ..record })?;
             disk::write_whole(&self.aside_dir(id).join(RECORD), &record)?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skep_image_spec::name::{familiar, repository};
 use skep_model::owner::{Author, Grants};
-use skep_model::{Application, Network, Object, Owner, Service, ServiceSpec, User};
+use skep_model::{Application, ManagedVolume, Network, Object, Owner, Service, ServiceSpec, User};
 use skep_tables::{Action, Tables, Transaction};
 
 use super::{Rights, check_change};
@@ -33,6 +33,7 @@ pub(super) fn check(user: &User, before: &Tables, after: &Tables, transaction: &
 
         match (&old, &new) {
             (Some(Object::Application(old)), Some(Object::Application(new))) => check_application(old, new)?,
+            (Some(Object::ManagedVolume(old)), Some(Object::ManagedVolume(new))) if starts_directory(old, new) => {}
             (Some(_), _) if matches!(object, Object::ManagedVolume(_)) => {
                 return Err(format!("only admins may change volume {name}"));
             }
@@ -69,6 +70,13 @@ fn is_bookkeeping(old: &Object, new: &Object) -> bool {
         (Object::Network(old), Object::Network(new)) => Network { cursor: old.cursor, ..Network::clone(&new) } == **old,
         (_, same) => same == *old,
     }
+}
+
+/// Returns whether a change only makes a volume stand for a directory of the project, and gives it a first copy.
+fn starts_directory(old: &ManagedVolume, new: &ManagedVolume) -> bool {
+    let ManagedVolume { meta, project_path, seed, labels, copies, .. } = old.clone();
+    let keeps_data = new.copies == old.copies || !old.has_data() && new.copies.starts_with(&old.copies);
+    keeps_data && ManagedVolume { meta, project_path, seed, labels, copies, ..new.clone() } == *old
 }
 
 fn name_of(object: &Object) -> &str {

@@ -12,9 +12,10 @@ use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions};
 use super::services::{self, Direction};
-use super::versions;
+use super::{directories, predecessors, versions};
 use crate::access::{self, Rights};
 use crate::draft::Draft;
+use crate::managed_volumes::rename;
 use crate::orchestrator::readiness::{self, Readiness};
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::ownership::{deployers, ensure_application};
@@ -49,17 +50,49 @@ pub(crate) fn deploy(
     }
     versions::resolve_all(draft, owner, rights.author(), &mut spec, &deployment.secrets, &deployment.configs)?;
     let removed = orphans_to_remove(tables, &application, deployment, notes);
+    let kept = predecessors::resolve(draft, &application, deployment, &spec, rights.author(), notes)?;
     let mut watched = services::apply(draft, &application, &spec, &removed, Direction::Forward)?;
     if deployment.trust || (application.trust == Trust::Trusted && deployers(tables, owner).next().is_some()) {
         replace_confined_tasks(draft, &spec, &mut watched)?;
     }
     services::check_orphans(tables, draft.tables(), &application, &spec)?;
 
+    // Give the new volumes their data.
+    kept.directories.iter().try_for_each(|(volume, place)| directories::adopt(draft, volume, place))?;
+    directories::settle(draft, &application, deployment, notes)?;
+    if rights.author() == Author::Admin {
+        remember_project(draft, &application, &deployment.project.id)?;
+    }
+
+    // The release copies its fallback from the state before the renames, so these come last.
+    release_changes(draft, id, &application, deployment, &spec, watched)?;
+    kept.renamed.iter().try_for_each(|(old, new)| rename::update_specs(draft, old, new))
+}
+
+fn remember_project(draft: &mut Draft<'_>, application: &Application, id: &str) -> Result<(), ControlError> {
+    match draft.tables().applications.get(application.id) {
+        Some(changed) if !id.is_empty() && changed.project_id != id => {
+            draft.put(Application { project_id: id.to_owned(), ..Application::clone(changed) })
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Creates the release `id` if the application needs one. `watched` are the services that `draft` has changed.
+fn release_changes(
+    draft: &mut Draft<'_>,
+    id: ReleaseId,
+    application: &Application,
+    deployment: &Deployment,
+    spec: &ApplicationSpec,
+    mut watched: BTreeSet<String>,
+) -> Result<(), ControlError> {
+    let tables = draft.base();
     // Decide which services the rollout waits for. A problem of an unchanged service must not block the update
     // of another one. It only counts if the application has not worked yet, or if nothing else is to be done.
-    let current = release(tables, &application, application.current);
-    let known: Vec<&ApplicationSpec> = std::iter::once(&spec).chain(current.map(|found| &*found.spec)).collect();
-    let snapshot = services::snapshot(draft.tables(), &application, &known);
+    let current = release(tables, application, application.current);
+    let known: Vec<&ApplicationSpec> = std::iter::once(spec).chain(current.map(|found| &*found.spec)).collect();
+    let snapshot = services::snapshot(draft.tables(), application, &known);
     let version = match current {
         Some(current) if watched.is_empty() && current.spec.services == snapshot.services => Version::Same,
         Some(_) | None => Version::New,
@@ -68,7 +101,7 @@ pub(crate) fn deploy(
     match (version, current.map(|current| &current.state)) {
         (Version::Same, Some(ReleaseState::Deploying)) if !deployment.force => return Ok(()),
         (Version::Same, Some(ReleaseState::Succeeded)) => {
-            restart_stalled(draft, &spec, version, &mut watched)?;
+            restart_stalled(draft, spec, version, &mut watched)?;
             if watched.is_empty() {
                 watched.extend(names.filter(|name| !is_up(tables, name, draft.now())).cloned());
             }
@@ -76,19 +109,19 @@ pub(crate) fn deploy(
                 return Ok(());
             }
         }
-        (Version::New, Some(ReleaseState::Succeeded)) => restart_stalled(draft, &spec, version, &mut watched)?,
+        (Version::New, Some(ReleaseState::Succeeded)) => restart_stalled(draft, spec, version, &mut watched)?,
         (_, _) => {
-            restart_stalled(draft, &spec, version, &mut watched)?;
+            restart_stalled(draft, spec, version, &mut watched)?;
             watched.extend(names.cloned());
         }
     }
 
     if !deployment.force {
-        check_no_rollout(tables, &application, "wait until it has ended, or add --force to replace it")?;
-        check_no_newer_release(tables, &application, deployment.based_on)?;
+        check_no_rollout(tables, application, "wait until it has ended, or add --force to replace it")?;
+        check_no_newer_release(tables, application, deployment.based_on)?;
     }
     let new = NewRelease { id, spec: snapshot, reason: ReleaseReason::Deployment, services: watched };
-    start_release(draft, &application, new, &deployment.options)
+    start_release(draft, application, new, &deployment.options)
 }
 
 /// How a deployment compares with the current release and with the services.

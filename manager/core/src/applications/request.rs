@@ -1,20 +1,22 @@
 //! A request to deploy an application, and the choices that the leader makes for it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::application::{ApplicationService, ApplicationSpec, Origin};
 use skep_model::container::{Mount, MountKind};
 use skep_model::owner::{Author, Trust};
+use skep_model::project::{Project, VolumeQuestion};
 use skep_model::service::{UpdateConfig, UpdateOrder};
 use skep_model::units::Nanos;
 use skep_model::{
-    Application, ConfigSpec, CsiVolumeSpec, Extensible, NetworkSpec, Node, SecretSpec, ServiceMode, ServiceSpec,
-    Timestamp,
+    Application, ConfigSpec, CsiVolumeSpec, Extensible, NetworkSpec, Node, NodeId, SecretSpec, ServiceMode,
+    ServiceSpec, Timestamp,
 };
 use skep_tables::Tables;
 
-use super::host_files::{self, HostFiles};
+use super::directory_mounts::DirectoryVolumes;
+use super::host_files;
 use crate::access;
 use crate::objects::network::PREDEFINED;
 use crate::outcome::ControlError;
@@ -37,7 +39,13 @@ pub struct Deployment {
     pub configs: Vec<ConfigSpec>,
     /// The local volumes that some node must have. A node would create a missing one without data.
     pub external_volumes: BTreeSet<String>,
-    pub host_files: HostFiles,
+    /// The node on which an admin has read the Compose files, if any.
+    pub host_node: Option<NodeId>,
+    pub project: Project,
+    /// Whether the client can answer [`Notes::questions`]. Otherwise they are warnings.
+    pub answers_questions: bool,
+    /// The source of the predecessor that each new volume continues with, or `None` if it starts without one.
+    pub answers: BTreeMap<String, Option<String>>,
     /// Whether services without registry credentials keep those that they have.
     pub keep_registry_auth: bool,
     /// The number of the newest release when the client began, or 0. If there is a newer one, the
@@ -63,7 +71,7 @@ pub struct ServiceRequest {
     pub automatic_order: bool,
     /// Whether the user has chosen the platforms in the spec. Otherwise they are those of its image.
     pub requires_platform: bool,
-    /// Whether the service needs files of the host in [`Deployment::host_files`].
+    /// Whether the service needs files of the host in [`Deployment::host_node`].
     pub needs_host_files: bool,
 }
 
@@ -90,6 +98,19 @@ pub struct Notes {
     pub warnings: Vec<String>,
     /// The services that keep the files of an earlier deployment, and ignore those of this one.
     pub kept_files: BTreeSet<String>,
+    /// Sentences that say where the files of volumes are.
+    pub files: Vec<String>,
+    pub questions: Vec<VolumeQuestion>,
+    /// The paths of the project's directories whose content the client has to upload.
+    pub missing_seeds: BTreeSet<String>,
+}
+
+impl Notes {
+    /// Returns whether the deployment has to wait for an answer or an upload of the client.
+    #[must_use]
+    pub fn needs_client(&self) -> bool {
+        !self.questions.is_empty() || !self.missing_seeds.is_empty()
+    }
 }
 
 /// Returns the service of a release whose image stays in use for `tag`, such as `shop-web:latest`.
@@ -138,8 +159,8 @@ pub(super) fn complete(
         }
     }
 
-    let running: Vec<&ServiceSpec> = services_of(tables, application).map(|service| &service.spec).collect();
-    let orphans: Vec<&ServiceSpec> = running.iter().copied().filter(|it| !deployment.contains(&it.name)).collect();
+    let running: Vec<_> = services_of(tables, application).collect();
+    let directories = DirectoryVolumes::new(&application.name, &deployment.project)?;
     let built = deployment.services.iter().filter(|service| service.build_digest.is_some());
     let built: Vec<&str> = built.map(|service| service.spec.task_template.container.image.as_str()).collect();
     let mut names = BTreeSet::new();
@@ -153,7 +174,8 @@ pub(super) fn complete(
             check_platform(tables, &spec)?;
         }
         check_external_networks(tables, deployment, &spec)?;
-        let before = running.iter().copied().find(|before| before.name == spec.name);
+        directories.replace_binds(&mut spec)?;
+        let before = running.iter().map(|service| &service.spec).find(|before| before.name == spec.name);
 
         let tag = &request.spec.task_template.container.image;
         let build_digest = request.build_digest.as_deref();
@@ -166,8 +188,10 @@ pub(super) fn complete(
         } else if access::has_image_from_deployer(tables, &spec, &built) {
             spec.author = Author::Deployer;
         }
-        let host = &deployment.host_files;
-        if let Some(node) = host_files::place(tables, host, request.needs_host_files, &mut spec, before, &orphans) {
+        let mut earlier = running.clone();
+        earlier.retain(|old| old.spec.name == spec.name || !deployment.contains(&old.spec.name));
+        let found_on = deployment.host_node.filter(|_| request.needs_host_files);
+        if let Some(node) = host_files::place(tables, found_on, &mut spec, &earlier) {
             let name = &spec.name;
             let host = node.display_name();
             notes.warnings.push(format!("service {name} keeps the files that it uses on node {host}"));

@@ -8,7 +8,8 @@ use skep_model::container::Mount;
 use skep_model::managed_volume::{CopyReport, CopyState, VolumeCopy, VolumeUser};
 use skep_model::task::Slot;
 use skep_model::{
-    BackupTarget, CopyId, ManagedVolume, ManagedVolumeId, Node, NodeId, NodeState, Object, ObjectKey, Task, TaskState,
+    BackupTarget, CopyId, ManagedVolume, ManagedVolumeId, Node, NodeId, NodeState, Object, ObjectKey, ServiceMode,
+    Task, TaskState,
 };
 use skep_tables::{Key, Tables, Transaction};
 
@@ -219,6 +220,8 @@ impl<'a> Catalog<'a> {
         if volume.owner.is_none() {
             volume.owner = Some(foreign_volume_owner(tables, name, task.owner).unwrap_or(task.owner));
         }
+        volume.targets.retain(|service, _| tables.services.by_name(service).is_some());
+        volume.targets.insert(task.service_name.clone(), mount.target.clone());
         if let Some(options) = &mount.volume_options {
             // A service that only refers to the volume must not take it from its application.
             if volume.labels.is_empty() {
@@ -259,6 +262,8 @@ impl<'a> Catalog<'a> {
                     copy.generation = copy.generation.max(report.generation);
                     !report.is_deleted
                 }
+                // The deployment has chosen the node for a directory of its project.
+                (Some(_), None) if volume.project_path.is_some() && copy.state == CopyState::Current => true,
                 // Forget a copy that was never created, because its task failed before that.
                 (Some(node), None) => {
                     !copy.is_unconfirmed
@@ -269,6 +274,9 @@ impl<'a> Catalog<'a> {
             });
             if copies != volume.copies {
                 Arc::make_mut(volume).copies = copies;
+            }
+            if volume.seed.is_some() && !needs_seed(tables, volume) {
+                Arc::make_mut(volume).seed = None;
             }
         }
     }
@@ -288,6 +296,14 @@ impl<'a> Catalog<'a> {
             }
         }
     }
+}
+
+/// Returns whether a node may still create the first copy of a volume, or one for a global service.
+fn needs_seed(tables: &Tables, volume: &ManagedVolume) -> bool {
+    let has_files = volume.copies_in(CopyState::Current).any(|copy| !copy.is_unconfirmed);
+    let mut services = tables.services.find(Key::Mounts(volume.name.clone()));
+    volume.copies_in(CopyState::Current).any(|copy| copy.is_unconfirmed)
+        || services.any(|it| !has_files || matches!(it.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob))
 }
 
 /// Returns whether a record without data is still needed for its owner: a service has yet to create the volume,

@@ -58,6 +58,15 @@ pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user
     if let Some(copy) = own.filter(counts) {
         return require(copy);
     }
+    // As in Compose, all replicas share a directory of the project. A global service has further copies.
+    let is_shared = |copy: &&VolumeCopy| {
+        let is_adopted = volume.adopted.as_ref().is_some_and(|adopted| adopted.copy == copy.id);
+        (copy.users.iter().any(|user| is_replica(&user.slot)), copy.users.is_empty() || is_adopted)
+    };
+    let shared = volume.copies_in(CopyState::Current).filter(counts).max_by_key(is_shared);
+    if let Some(copy) = shared.filter(|_| volume.project_path.is_some()) {
+        return require(copy);
+    }
     let is_sibling = |other: &VolumeUser| other.service == user.service && other.slot != user.slot;
     let current = volume.copies_in(CopyState::Current).filter(counts);
     let (taken, free): (Vec<_>, Vec<_>) = current.partition(|copy| copy.users.iter().any(is_sibling));

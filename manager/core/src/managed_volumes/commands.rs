@@ -95,6 +95,11 @@ pub enum VolumeCommand {
         node: NodeId,
         is_allowed: bool,
     },
+    /// Gives a volume another name. The services that mount it restart.
+    Rename {
+        volume: String,
+        new_name: String,
+    },
 }
 
 /// The copies of a volume that a command deletes.
@@ -163,6 +168,10 @@ pub(crate) fn execute(
             let groups = trash::select(tables, &volumes, &id)?;
             let first = groups.iter().filter_map(|group| group.first());
             first.map(|entry| Request::Promote { volume: entry.volume.name.clone(), copy: entry.copy.id }).collect()
+        }
+        VolumeCommand::Rename { volume, new_name } => {
+            super::rename::execute(&mut draft, &volume, &new_name)?;
+            return Ok((draft.transaction(), Outcome::Done));
         }
         VolumeCommand::Cancel { batch } => return cancel(draft, batch).map(|transaction| (transaction, Outcome::Done)),
         VolumeCommand::Drain { node, mode } => {

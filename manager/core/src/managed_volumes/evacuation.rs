@@ -24,6 +24,8 @@ pub enum DrainMode {
     Move,
     /// The tasks with volumes stop, and wait for the node.
     Leave,
+    /// Like `Move`, but the tasks that need a bind mount of the node stop, and wait for it.
+    MoveOrLeave,
 }
 
 /// Returns the copies that services could not do without if a node were drained.
@@ -72,8 +74,11 @@ pub(crate) fn outcome(node: &Node, new: u128) -> Outcome {
 pub(super) fn drain(tables: &Tables, id: NodeId, mode: DrainMode, batch: u128) -> Result<Node, ControlError> {
     let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
     let volumes = in_the_way(tables, node);
+    if mode == DrainMode::Move || mode == DrainMode::Refuse && volumes.is_empty() {
+        crate::bind_mounts::check_node_is_free(tables, node, "stop these services until the node is active again")?;
+    }
     match mode {
-        DrainMode::Move => begin(tables, node, batch, None),
+        DrainMode::Move | DrainMode::MoveOrLeave => begin(tables, node, batch, None),
         DrainMode::Refuse if !volumes.is_empty() => {
             let describe =
                 |(name, copy): &(String, &VolumeCopy)| skep_model::cluster::describe_volume(name, &copy.services());

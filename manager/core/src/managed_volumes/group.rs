@@ -14,6 +14,7 @@ use skep_tables::Tables;
 use super::catalog::stored;
 use super::choice::{is_replica, violated_constraint};
 use super::mounts::{expand_for, names_in_spec};
+use crate::bind_mounts;
 
 /// Returns the policies that services have for a volume.
 #[must_use]
@@ -143,8 +144,11 @@ impl Group {
             view.add_task(node.id, &TaskRequirements { service: task.service_id, spec, ports, assigned });
         }
         let replicas = self.users.iter().filter(|user| is_replica(&user.slot));
-        for service in replicas.filter_map(|user| tables.services.by_name(&user.service)) {
+        for (service, slot) in replicas.filter_map(|user| Some((tables.services.by_name(&user.service)?, user.slot))) {
             let name = &service.spec.name;
+            if let Some((_, source)) = bind_mounts::home(tables, service, slot).filter(|(home, _)| *home != node.id) {
+                return Err(format!("service {name} needs the bind mount {source} on another node"));
+            }
             if let Some(constraint) = violated_constraint(&service.spec, node) {
                 return Err(format!("service {name} has the constraint {constraint}"));
             }

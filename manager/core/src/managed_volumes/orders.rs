@@ -38,6 +38,8 @@ pub fn of_node(tables: &Tables, node: NodeId) -> VolumeOrders {
             labels: volume.labels.clone(),
             options: volume.options.clone(),
             generation: copy.generation,
+            origin: super::directories::origin(volume, copy),
+            creates_subpaths: volume.project_path.is_some(),
         })
     });
     let work = unfinished(tables).filter(|operation| awaits_result(operation)).filter_map(|operation| {

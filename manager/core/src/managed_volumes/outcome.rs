@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::backup::{Attempt, Backup};
 use skep_model::id::is_container_id;
-use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeUser};
+use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeUser, follow_renames};
 use skep_model::operation::{Part, Phase, Request};
 use skep_model::task::Slot;
 use skep_model::work::{WorkOutput, WorkResult};
@@ -191,7 +191,9 @@ pub(super) fn set_target(draft: &mut Draft<'_>, operation: &Operation, output: W
     let Request::SetTarget { location, key } = &operation.request else { return Ok(()) };
     let mut found: BTreeMap<String, Vec<Backup>> = BTreeMap::new();
     found.extend(draft.tables().managed_volumes.iter().map(|volume| (volume.name.clone(), Vec::new())));
-    for backup in output.backups.into_iter().filter(is_valid) {
+    let mut listing = output.backups;
+    follow_renames(&mut listing, draft.tables().managed_volumes.iter().map(AsRef::as_ref));
+    for backup in listing.into_iter().filter(is_valid) {
         found.entry(backup.volume.clone()).or_default().push(backup);
     }
     draft.put(BackupTarget {

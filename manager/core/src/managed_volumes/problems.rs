@@ -244,6 +244,7 @@ fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = (C
             new.node_name,
             minute(new.data_time)
         );
-        Some((old.id, cause))
+        let left = super::directories::left_directories(tables, operation);
+        Some((old.id, left.iter().fold(cause, |cause, sentence| format!("{cause}. {sentence}"))))
     })
 }

@@ -3,6 +3,7 @@
 mod backup_plans;
 mod backups;
 mod copies;
+mod directories;
 mod moves;
 mod remedies;
 mod reverted;

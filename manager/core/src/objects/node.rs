@@ -5,6 +5,7 @@ use skep_model::node::{NodeRemoval, RemovalRequest};
 use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
+use crate::bind_mounts;
 use crate::managed_volumes::{Catalog, choice, evacuation, trash};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::quorum::Quorum;
@@ -98,6 +99,7 @@ pub(crate) fn start_removal(
         )));
     }
     if let Some(batch) = moves {
+        check_bind_mounts(tables, &node, request.force)?;
         let node = evacuation::begin(tables, &node, batch, Some(request))?;
         let outcome = evacuation::outcome(&node, batch);
         tx.update(node);
@@ -127,11 +129,19 @@ pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
     Ok(Outcome::Done)
 }
 
-/// Fails if the node's volumes have the data of services, unless `force` is set.
+fn check_bind_mounts(tables: &Tables, node: &Node, force: bool) -> Result<(), ControlError> {
+    if force {
+        Ok(())
+    } else {
+        bind_mounts::check_node_is_free(tables, node, "let these services go on without the files")
+    }
+}
+
+/// Fails if the node's volumes or bind mounts have the data of services, unless `force` is set.
 pub(crate) fn check_volumes(tables: &Tables, node: &Node, force: bool) -> Result<(), ControlError> {
     let lost = if force { Vec::new() } else { volumes_of_services(tables, node, Timestamp::NEVER) };
     if lost.is_empty() {
-        return Ok(());
+        return check_bind_mounts(tables, node, force);
     }
     let volumes: Vec<String> = lost.iter().map(|lost| describe_volume(&lost.volume, &lost.services)).collect();
     let name = node.display_name();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use skep_model::container::{MountKind, Privileges};
+use skep_model::container::Privileges;
 use skep_model::managed_volume::VolumeUser;
 use skep_model::owner::{Author, NAMESPACE_LABEL, requested_application};
 use skep_model::service::{Endpoint, UpdateState};
@@ -79,6 +79,7 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
     let is_unchanged = service.is_some_and(|service| {
         let before = &service.spec.task_template;
         before.placement.constraints == placement.constraints
+            && before.files_node == spec.task_template.files_node
             && before.container.mounts == spec.task_template.container.mounts
     });
     if is_unchanged || spec.fresh_volumes || !matches!(spec.mode, ServiceMode::Replicated { .. }) {
@@ -103,6 +104,7 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
             }
         }
         has_known_copy |= !nodes.is_empty();
+        check_files_node(tables, spec, volume, &nodes)?;
         // If replicas use the volume, the constraints must allow every node on which such a replica
         // runs. If no replica uses it, they must allow at least one node that has the volume.
         let mut refusals =
@@ -114,31 +116,39 @@ fn check_volumes(tables: &Tables, service: Option<&Arc<Service>>, spec: &Service
             first.filter(|_| refusals.all(|refusal| refusal.is_some()))
         };
         if let Some((node, constraint)) = refusal {
-            return Err(excluded_volume(tables, spec, volume, node, constraint));
+            return Err(excluded_volume(volume, node, constraint));
         }
     }
     // In the other cases, the scheduler decides, and a task that has to wait shows the reason.
     unclear.filter(|_| service.is_none() && !has_known_copy).map_or(Ok(()), |reason| Err(ControlError::invalid(reason)))
 }
 
+/// Fails if the bind mounts of a service are on another node than its volume, which is on `nodes`.
+fn check_files_node(
+    tables: &Tables,
+    spec: &ServiceSpec,
+    volume: &str,
+    nodes: &[&Arc<Node>],
+) -> Result<(), ControlError> {
+    let files_node = spec.task_template.files_node.and_then(|id| tables.nodes.get(id));
+    let (Some(files_node), Some(first)) = (files_node, nodes.first()) else { return Ok(()) };
+    if nodes.iter().any(|node| node.id == files_node.id) {
+        return Ok(());
+    }
+    let host = first.display_name();
+    let other = files_node.display_name();
+    Err(ControlError::invalid(format!(
+        "volume {volume:?} is on node {host}, but the bind mounts are on node {other}: deploy on {host}, or run \
+         'skep volume move {volume} {other}'"
+    )))
+}
+
 /// Returns the error for a volume on a node that `constraint` excludes.
-fn excluded_volume(tables: &Tables, spec: &ServiceSpec, volume: &str, node: &Node, constraint: &str) -> ControlError {
-    // `skep up` adds such a constraint for bind mounts, so the user's files do not have it.
-    let pinned = constraint.strip_prefix("node.id==").and_then(|id| tables.nodes.get(id.parse().ok()?));
-    let bind = spec.task_template.container.mounts.iter().find(|mount| mount.kind == MountKind::Bind);
-    let host = node.display_name();
-    let conflict = match pinned.zip(bind) {
-        Some((pinned, bind)) => {
-            let source = &bind.source;
-            let other = pinned.display_name();
-            format!("but the bind mount {source} is on node {other}: deploy on {host}, make the bind mount read-only")
-        }
-        None => format!(
-            "which the constraint {constraint:?} excludes: remove the constraint (you can then use 'skep volume move')"
-        ),
-    };
+fn excluded_volume(volume: &str, node: &Node, constraint: &str) -> ControlError {
     ControlError::invalid(format!(
-        "volume {volume:?} is on node {host}, {conflict}, or set the service's label skep.fresh-volumes=true to start with an empty volume"
+        "volume {volume:?} is on node {}, which the constraint {constraint:?} excludes: remove the constraint (you can \
+         then use 'skep volume move'), or set the service's label skep.fresh-volumes=true to start with an empty volume",
+        node.display_name()
     ))
 }
 

@@ -50,6 +50,8 @@ pub(super) struct VolumeAffinity {
     /// The existing volumes that the task must use, as pairs of a volume name and the nodes on
     /// which the task can use that volume. Empty if no volume ties the task to a node.
     required_volumes: Vec<(String, Vec<NodeId>)>,
+    /// The entry of `required_volumes` that is the source of a bind mount, if any.
+    bind_source: Option<String>,
     /// The reason why the task must wait until the user chooses among the copies of a volume.
     unclear: Option<String>,
     /// Nodes that the scheduler avoids if possible. Each has a volume with a name that both this
@@ -106,6 +108,14 @@ impl VolumeAffinity {
         affinity
     }
 
+    /// Keeps the task on the node that has the source of one of its bind mounts.
+    pub(super) fn stay_with_bind_mount(&mut self, node: NodeId, source: &str) {
+        let is_possible = !self.is_required() || self.nodes.contains(&node);
+        self.nodes = if is_possible { vec![node] } else { Vec::new() };
+        self.required_volumes.push((source.to_owned(), vec![node]));
+        self.bind_source = Some(source.to_owned());
+    }
+
     /// Returns whether the task must run on one of `self.nodes`, and has to wait if none of them
     /// can take it.
     pub(super) const fn is_required(&self) -> bool {
@@ -132,7 +142,11 @@ impl VolumeAffinity {
                     (None, None) => format!("on node {host}"),
                 }
             });
-            format!("volume {volume:?} is {}", nodes.collect::<Vec<_>>().join("; "))
+            let places = nodes.collect::<Vec<_>>().join("; ");
+            match self.bind_source.as_ref() == Some(volume) {
+                true => format!("the bind mount {volume} is {places}"),
+                false => format!("volume {volume:?} is {places}"),
+            }
         };
         if self.nodes.is_empty() {
             if let Some(reason) = &self.unclear {

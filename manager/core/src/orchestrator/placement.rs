@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use skep_model::container::MountKind;
 use skep_model::generic_resource::{self, GenericResource};
+use skep_model::managed_volume::VolumeUser;
 use skep_model::task::{Slot, TaskStatus, VolumeAttachment};
 use skep_model::{NodeId, Service, ServiceId, Task, TaskId, TaskSpec, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node, place as schedule};
@@ -13,6 +14,7 @@ use skep_tables::Key;
 use super::colocation::{Colocation, RequiredNodes};
 use super::local_volumes::{LostVolume, VolumeAffinity};
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies, one_off};
+use crate::bind_mounts;
 use crate::managed_volumes::Catalog;
 
 /// Number of task failures after which the scheduler avoids a node for a service. Only failures of
@@ -162,15 +164,19 @@ fn place_on_one_of(
     Err(format!("{}: {refusal}", required.reason))
 }
 
-/// Returns the nodes with a task's local volumes. A one-off container uses those of its service.
+/// Returns the nodes with a task's local volumes and bind mounts. A one-off container uses those of its service.
 fn locate_volumes(
     cluster: &ClusterSnapshot<'_>,
     volumes: &Catalog<'_>,
     service: &Service,
     task: &Task,
 ) -> VolumeAffinity {
-    let origin = one_off::origin(cluster.tables, service);
-    VolumeAffinity::new(volumes, origin.map_or(&service.spec, |origin| &origin.spec), task)
+    let service: &Service = one_off::origin(cluster.tables, service).map_or(service, |origin| origin);
+    let mut affinity = VolumeAffinity::new(volumes, &service.spec, task);
+    if let Some((node, source)) = bind_mounts::home(cluster.tables, service, VolumeUser::of(task).slot) {
+        affinity.stay_with_bind_mount(node, source);
+    }
+    affinity
 }
 
 /// Returns the priority of each slot that has or had a task on an available node.

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use skep_model::constraint::Constraint;
 use skep_model::container::{Mount, MountKind};
 use skep_model::{NodeId, NodeRole, Owner, ServiceMode, ServiceSpec};
 use skep_tables::Tables;
@@ -63,9 +62,7 @@ fn registers_with_proxy(spec: &ServiceSpec) -> bool {
 
 /// Returns the nodes that satisfy the constraints of a service.
 fn allowed_nodes(tables: &Tables, spec: &ServiceSpec) -> BTreeSet<NodeId> {
-    let constraints = spec.task_template.placement.constraints.iter();
-    let constraints: Vec<Constraint> = constraints.filter_map(|text| text.parse().ok()).collect();
-    let allowed = tables.nodes.iter().filter(|node| constraints.iter().all(|rule| rule.is_satisfied_by(node)));
+    let allowed = tables.nodes.iter().filter(|node| crate::bind_mounts::allows(tables, &spec.task_template, node));
     allowed.map(|node| node.id).collect()
 }
 

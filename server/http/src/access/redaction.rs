@@ -422,7 +422,9 @@ fn volumes(list: VolumeList) -> VolumeList {
 }
 
 fn managed_volumes(mut list: ManagedVolumeList) -> ManagedVolumeList {
+    list.bind_mounts = Vec::new();
     for volume in &mut list.volumes {
+        volume.directory = None;
         volume.labels = BTreeMap::new();
         volume.options = BTreeMap::new();
         for backup in volume.policies.values_mut().filter_map(|policy| policy.backup.as_mut()) {

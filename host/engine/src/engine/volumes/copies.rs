@@ -1,7 +1,8 @@
 //! Volumes as *copies*: several versions of a volume, of which at most one is visible.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use skep_model::managed_volume::{CopyId, Generation};
@@ -136,6 +137,26 @@ impl VolumeCopies<'_> {
         volume.created = now();
         volume.options.retain(|_, value| !value.is_empty());
         self.0.store.ensure_aside(id, &volume)?;
+        self.0.changes.send_replace(());
+        Ok(())
+    }
+
+    /// Creates a copy that is set aside, with the files of the directory `subpath` in the tree `root`.
+    pub fn create_aside_from(self, id: CopyId, volume: LocalVolume, root: &Path, subpath: &str) -> io::Result<()> {
+        if self.0.store.get_aside(id).is_none() {
+            let opened = skep_host_files::root::open_in_root(root, Path::new(subpath))?;
+            let from = Path::new("/proc/self/fd").join(opened.as_raw_fd().to_string());
+            self.0.store.create_aside_from(id, &LocalVolume { created: now(), ..volume }, &from)?;
+            self.0.changes.send_replace(());
+        }
+        Ok(())
+    }
+
+    /// Records that the user has moved the directory of the volume `name`.
+    pub fn set_directory(self, name: &str, directory: &Path) -> Result<(), EngineError> {
+        let _guard = self.0.lock_for_removal();
+        let volume = LocalVolume { directory: Some(directory.to_owned()), ..self.0.get(name)? };
+        self.0.store.save(&volume).map_err(disk_error(format!("saving volume {name}")))?;
         self.0.changes.send_replace(());
         Ok(())
     }

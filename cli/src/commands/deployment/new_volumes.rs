@@ -1,0 +1,136 @@
+//! Gives the leader what it needs to create volumes: the user's answers, and the content of directories (ADR 64).
+
+use std::io::{IsTerminal as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::{Context as _, bail};
+use skep_api_types::application::{Application, Changes, DeployRequest};
+use skep_compose::project::ComposeProject;
+use skep_model::project::{Project, ProjectDirectory, VolumeQuestion};
+
+use super::directories::upload_seed;
+use crate::client::Client;
+use crate::file_tree::HashWriter;
+use crate::local_files::LocalFiles;
+use crate::output::{escape_controls, print_note};
+
+/// The user's choice for new volumes that seem to have a predecessor.
+#[derive(Clone, Copy, Default, clap::Args)]
+pub(in crate::commands) struct PredecessorArgs {
+    /// If a new volume seems to replace one with data, as after a rename, continue with that data
+    #[arg(long)]
+    keep_data: bool,
+    /// Create such a volume without that data, which stays where it is
+    #[arg(long, conflicts_with = "keep_data")]
+    new_volumes: bool,
+}
+
+/// Returns a text that identifies a project, and stays the same when its directory is renamed.
+pub(in crate::commands) fn project_id(dir: &Path, files: &[PathBuf]) -> io::Result<String> {
+    let metadata = fs::metadata(dir)?;
+    let names: Vec<_> = files.iter().take(1).filter_map(|file| file.file_name()).collect();
+    let mut hash = HashWriter::default();
+    write!(hash, "{:?} {} {:?} {names:?}", nix::unistd::gethostname()?, metadata.ino(), metadata.created().ok())?;
+    Ok(hash.finish())
+}
+
+/// Describes the directories that are volumes. With `creates`, creates the missing ones, as Compose does.
+pub(super) fn take_directories(
+    project: &mut ComposeProject,
+    application: Option<&Application>,
+    creates: bool,
+) -> anyhow::Result<Project> {
+    let existing = application.iter().flat_map(|found| found.directories.values());
+    let paths = project.take_directories(&LocalFiles, existing)?;
+    let mut directories = Vec::new();
+    for path in &paths {
+        let dir = project.dir.join(path);
+        // Nothing is created in a directory that a container controls.
+        if creates && !paths.iter().any(|other| other != path && Path::new(path).starts_with(other)) {
+            // Ignore errors: the node creates the directory of a new volume, and a task reports any other.
+            drop(fs::create_dir_all(&dir));
+        }
+        let has_files = match fs::read_dir(&dir) {
+            Ok(mut entries) => entries.next().is_some(),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        };
+        directories.push(ProjectDirectory { path: path.clone(), has_files, ..ProjectDirectory::default() });
+    }
+    Ok(Project { path: project.dir.display().to_string(), directories, ..Project::default() })
+}
+
+/// Uploads the directories that a response asks for, and adds them to the request.
+pub(super) async fn upload_seeds(
+    client: &Client,
+    request: &mut DeployRequest,
+    changes: &Changes,
+) -> anyhow::Result<()> {
+    let project = &mut request.project;
+    for path in &changes.missing_seeds {
+        let directory = project.directories.iter_mut().find(|it| it.path == *path && it.seed.is_none());
+        let directory = directory.with_context(|| format!("the cluster asks for an unexpected directory {path:?}"))?;
+        directory.seed = Some(upload_seed(client, &Path::new(&project.path).join(path)).await?);
+    }
+    Ok(())
+}
+
+impl PredecessorArgs {
+    pub(super) const fn has_answer(self) -> bool {
+        self.keep_data || self.new_volumes
+    }
+
+    /// Adds the answers to the request. Without an option or a terminal, fails with the commands for both choices.
+    pub(super) async fn answer(self, request: &mut DeployRequest, questions: &[VolumeQuestion]) -> anyhow::Result<()> {
+        for question in questions {
+            let answer = match &question.predecessors[..] {
+                _ if self.new_volumes => None,
+                [only] if self.keep_data => Some(only.source.clone()),
+                _ if io::stdin().is_terminal() => ask(question).await?,
+                _ => bail!("nothing was deployed\n{}", questions.iter().map(explain).collect::<Vec<_>>().join("\n")),
+            };
+            let volume = &question.volume;
+            let is_repeated = request.answers.insert(volume.clone(), answer).is_some();
+            anyhow::ensure!(!is_repeated, "the cluster has not accepted the answer for volume {volume:?}");
+        }
+        Ok(())
+    }
+}
+
+fn introduce(question: &VolumeQuestion) -> String {
+    let mut lines = vec![format!("Volume {} is new, and would start without the data of", question.volume)];
+    lines.extend((1..).zip(&question.predecessors).map(|(number, it)| format!("  {number}. {}", it.description)));
+    lines.iter().map(|line| escape_controls(line)).collect::<Vec<_>>().join("\n")
+}
+
+/// Describes a question, and the commands that answer it.
+pub(super) fn explain(question: &VolumeQuestion) -> String {
+    let keep = match question.predecessors.len() {
+        1 => "To keep the data, run 'skep up --keep-data'.".to_owned(),
+        _ => format!(
+            "To keep the data of one, run 'skep volume rename OLD {}' first.",
+            escape_controls(&question.volume)
+        ),
+    };
+    format!("{}\n{keep} To start without it, run 'skep up --new-volumes'.", introduce(question))
+}
+
+async fn ask(question: &VolumeQuestion) -> anyhow::Result<Option<String>> {
+    print_note(introduce(question));
+    let is_single = question.predecessors.len() == 1;
+    let keep = if is_single { "'yes' to keep this data" } else { "the number of the data to keep" };
+    write!(io::stderr(), "Enter {keep}, or 'new' to start without it: ")?;
+
+    // A thread of its own lets Ctrl-C end the command.
+    let (sender, line) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || drop(sender.send(io::stdin().lines().next())));
+    let line = line.await?.transpose()?.unwrap_or_default().trim().to_lowercase();
+    let number: usize = match line.as_str() {
+        "new" => return Ok(None),
+        "y" | "yes" if is_single => 1,
+        other => other.parse().unwrap_or_default(),
+    };
+    let chosen = number.checked_sub(1).and_then(|index| question.predecessors.get(index));
+    Ok(Some(chosen.context("cancelled: nothing was deployed")?.source.clone()))
+}

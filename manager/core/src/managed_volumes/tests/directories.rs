@@ -1,0 +1,264 @@
+//! Tests the directories of projects, bind mounts, and the renaming of volumes.
+
+use skep_model::container::MountKind;
+use skep_model::owner::{NAMESPACE_LABEL, Trust};
+use skep_model::project::{NodePath, Project, ProjectDirectory};
+use skep_model::user::Principal;
+use skep_model::work::CopyOrigin;
+
+use super::super::DrainMode;
+use super::super::catalog::stored;
+use super::*;
+use crate::applications::{Deployment, Notes, ServiceRequest, preview};
+
+const DATA: &str = "shop_dir.data";
+const SEED: &str = "skep.invalid/files@sha256:1";
+
+/// Returns a service with mounts such as `/p/data:/data` or `shop_data:/data`.
+fn service(name: &str, mounts: &[&str]) -> ServiceSpec {
+    let mut spec = spec(name, 1, None);
+    let parse = |text: &&str| {
+        let (source, target) = text.split_once(':').unwrap();
+        let mut mount = Mount { source: source.into(), target: target.into(), ..Mount::default() };
+        if source.starts_with('/') {
+            mount.kind = MountKind::Bind;
+        } else {
+            mount.volume_options.get_or_insert_default().labels.insert(NAMESPACE_LABEL.into(), String::new());
+        }
+        mount
+    };
+    Arc::make_mut(&mut spec.task_template).container.mounts = mounts.iter().map(parse).collect();
+    spec
+}
+
+/// Returns a deployment from the project `/p`, on a node or from a laptop.
+fn deployment(application: &str, host: Option<u128>, directories: &[&str], services: &[ServiceSpec]) -> Deployment {
+    let directory = |path: &&str| ProjectDirectory {
+        path: (*path).to_owned(),
+        has_files: true,
+        seed: Some(SEED.into()),
+        on_node: host.map(|it| NodePath {
+            node: node(it),
+            path: format!("/p/{path}"),
+            inode: Some((path.len() as u64, 1)),
+        }),
+    };
+    let request = |spec: &ServiceSpec| ServiceRequest { spec: spec.clone(), ..ServiceRequest::default() };
+    Deployment {
+        application: application.into(),
+        services: services.iter().map(request).collect(),
+        host_node: host.map(node),
+        project: Project {
+            path: "/p".into(),
+            id: String::new(),
+            directories: directories.iter().map(directory).collect(),
+        },
+        answers_questions: true,
+        force: true,
+        ..Deployment::default()
+    }
+}
+
+/// Returns the deployment of a database that writes to `./data`.
+fn with_data(application: &str, host: Option<u128>) -> Deployment {
+    deployment(application, host, &["data"], &[service(&format!("{application}_db"), &["/p/data:/data"])])
+}
+
+impl Lab {
+    fn notes(&self, deployment: &Deployment) -> Notes {
+        preview(&self.world.tables, Principal::Root, deployment, self.world.now).unwrap().notes
+    }
+
+    /// Returns the sources of the predecessors that a deployment would ask about.
+    fn predecessors(&self, deployment: &Deployment) -> Vec<String> {
+        self.notes(deployment).questions.into_iter().flat_map(|it| it.predecessors).map(|it| it.source).collect()
+    }
+
+    /// Deploys an application, and returns the origins in the first orders for its new copies.
+    fn deploy(&mut self, deployment: Deployment) -> Result<Vec<CopyOrigin>, String> {
+        let command = Command::Deploy { deployment: Box::new(deployment) };
+        let tables = &self.world.tables;
+        let changed =
+            change(tables, &Default::default(), RequestId::random(), Principal::Root, command, self.world.now);
+        self.world.write(changed.map_err(|error| error.message)?.0.actions);
+        let orders = (1..=3).flat_map(|number| orders::of_node(&self.world.tables, node(number)).copies);
+        let origins = orders.filter(|order| order.is_unconfirmed).map(|order| order.origin).collect();
+        self.pass(20);
+        Ok(origins)
+    }
+
+    fn mounts(&self, service: &str) -> Vec<String> {
+        let describe = |mount: &Mount| {
+            let subpath = mount.volume_options.as_ref().map_or("", |options| &options.subpath);
+            format!("{}/{subpath}:{}", mount.source, mount.target)
+        };
+        let service = self.world.tables.services.by_name(service).unwrap();
+        service.spec.task_template.container.mounts.iter().map(describe).collect()
+    }
+
+    fn drain(&mut self, number: u128, mode: DrainMode) -> Result<(), String> {
+        self.run(VolumeCommand::Drain { node: node(number), mode })
+    }
+
+    fn remove_application(&mut self, name: &str) {
+        self.execute(Command::RemoveApplication { name: name.into(), volumes: Default::default() }).unwrap();
+        self.pass(20);
+    }
+}
+
+#[test]
+fn directory_on_a_node_is_the_first_copy_and_moves_like_any_volume() {
+    let mut lab = Lab::new();
+    assert_eq!(lab.deploy(with_data("shop", Some(2))), Ok(vec![CopyOrigin::Directory("/p/data".into())]));
+    assert_eq!((lab.slots(), lab.notes(&with_data("shop", Some(2))).files), (vec![2], Vec::new()));
+    assert_eq!(lab.world.tables.applications.by_name("shop").unwrap().trust, Trust::Confined);
+    assert!(lab.drain(2, DrainMode::Refuse).unwrap_err().contains("shop_dir.data (of shop_db)"));
+
+    lab.drain(2, DrainMode::Move).unwrap();
+    lab.pass(20);
+    let tables = &lab.world.tables;
+    let left: Vec<_> =
+        tables.operations.iter().flat_map(|it| super::super::directories::left_directories(tables, it)).collect();
+    assert!(left.concat().starts_with("The directory /p/data is no longer used"), "{left:?}");
+    assert!(lab.notes(&with_data("shop", Some(2))).files.concat().contains("whose files are on node n1."));
+    assert_eq!(lab.deploy(with_data("shop", Some(2))), Ok(Vec::new()));
+    assert_eq!(lab.slots(), [1]);
+}
+
+#[test]
+fn other_application_neither_shares_nor_copies_a_directory() {
+    let mut lab = Lab::new();
+    lab.deploy(with_data("shop", Some(2))).unwrap();
+    assert!(lab.notes(&with_data("staging", Some(2))).warnings.concat().contains("belongs to volume shop_dir.data"));
+    assert_eq!(lab.deploy(with_data("staging", Some(2))), Ok(vec![CopyOrigin::Empty]));
+}
+
+#[test]
+fn directory_of_a_laptop_fills_one_copy_once() {
+    let mut lab = Lab::new();
+    let replicas =
+        ServiceSpec { mode: ServiceMode::Replicated { replicas: 2 }, ..service("shop_web", &["/p/data/www:/www"]) };
+    let mut db = service("shop_db", &["/p/data:/data"]);
+    Arc::make_mut(&mut db.task_template).placement.constraints.push("node.hostname==n3".into());
+    let shop = deployment("shop", None, &["data"], &[replicas, db]);
+    let mut without_seed = shop.clone();
+    without_seed.project.directories[0].seed = None;
+    assert_eq!(lab.notes(&without_seed).missing_seeds, ["data".to_owned()].into());
+    lab.deploy(without_seed.clone()).unwrap_err();
+
+    assert_eq!(lab.deploy(shop), Ok(vec![CopyOrigin::Image(SEED.into())]));
+    assert_eq!((lab.slots(), lab.mounts("shop_web")), (vec![3, 3, 3], vec!["shop_dir.data/www:/www".to_owned()]));
+    assert_eq!(stored(&lab.world.tables, DATA).unwrap().seed, None);
+    assert_eq!(lab.deploy(without_seed), Ok(Vec::new()));
+}
+
+#[test]
+fn mount_of_a_parent_shows_the_volume_in_it() {
+    let mut lab = Lab::new();
+    lab.deploy(deployment("shop", Some(2), &["data/sub"], &[service("shop_db", &["/p/data/sub:/data/sub"])])).unwrap();
+    lab.deploy(deployment("shop", Some(2), &["data", "data/sub"], &[service("shop_db", &["/p/data:/data"])])).unwrap();
+    assert_eq!(lab.mounts("shop_db"), ["shop_dir.data/:/data", "shop_dir.data.sub/:/data/sub"]);
+    assert_eq!(lab.slots(), [2]);
+}
+
+#[test]
+fn earlier_bind_mount_becomes_the_first_copy() {
+    for host in [Some(1), Some(2), None] {
+        let mut lab = Lab::new();
+        let mut earlier = deployment("shop", Some(2), &[], &[service("shop_db", &["/p/data:/data"])]);
+        earlier.services[0].needs_host_files = true;
+        lab.deploy(earlier).unwrap();
+        let mut shop = with_data("shop", host);
+        assert_eq!(lab.predecessors(&shop).is_empty(), host == Some(2));
+        shop.answers.insert(DATA.into(), Some("/p/data".into()));
+        assert_eq!(lab.deploy(shop), Ok(vec![CopyOrigin::Directory("/p/data".into())]));
+        assert_eq!(lab.slots(), [2]);
+    }
+}
+
+#[test]
+fn other_bind_mount_stays_on_its_node() {
+    for host in [Some(3), None] {
+        let mut lab = Lab::new();
+        let mut shop = deployment("shop", host, &[], &[service("shop_db", &["/srv/db:/data"])]);
+        shop.services[0].needs_host_files = host.is_some();
+        lab.deploy(shop.clone()).unwrap();
+        let home = lab.slots();
+        lab.deploy(Deployment { host_node: Some(node(2)), ..shop }).unwrap();
+        for mode in [DrainMode::Refuse, DrainMode::Move] {
+            assert!(lab.drain(home[0], mode).unwrap_err().contains("/srv/db (of shop_db)"));
+        }
+        lab.drain(home[0], DrainMode::Leave).unwrap();
+        lab.pass(60);
+        assert!(
+            lab.slots().is_empty() && lab.messages().contains("the bind mount /srv/db is on"),
+            "{}",
+            lab.messages()
+        );
+        assert!(lab.remove_node(home[0], false).unwrap_err().contains("/srv/db (of shop_db)") || home == [1]);
+    }
+}
+
+#[test]
+fn new_volume_asks_for_what_looks_like_its_predecessor() {
+    let shop =
+        |services: &[ServiceSpec]| Deployment { remove_orphans: true, ..deployment("shop", None, &[], services) };
+    let mut lab = Lab::new();
+    let mut first = shop(&[service("shop_db", &["shop_old:/data", "shop_logs:/logs"])]);
+    first.project.id = "directory".into();
+    lab.deploy(first).unwrap();
+    let moved = |id: &str| {
+        let mut other = deployment("store", None, &[], &[service("store_db", &["store_old:/data"])]);
+        other.project.id = id.into();
+        other
+    };
+    let cases = [
+        (shop(&[service("shop_db", &["shop_new:/data", "shop_logs:/logs"])]), vec!["shop_old"]),
+        (shop(&[service("shop_db", &["shop_new:/new", "shop_logs:/logs"])]), vec!["shop_old"]),
+        (shop(&[service("shop_pg", &["shop_new:/data"])]), vec!["shop_old"]),
+        (shop(&[service("shop_db", &["shop_a:/data", "shop_b:/logs"])]), vec!["shop_old", "shop_logs"]),
+        (shop(&[service("shop_db", &["shop_old:/data"]), service("shop_cache", &["shop_new:/data"])]), vec![]),
+        (with_data("shop", Some(1)), vec!["shop_old"]),
+        (moved("directory"), vec!["shop_old"]),
+        (moved("another"), vec![]),
+        (moved(""), vec![]),
+    ];
+    for _ in ["running", "removed"] {
+        for (deployment, expected) in &cases {
+            assert_eq!(lab.predecessors(deployment), *expected, "{deployment:?}");
+        }
+        lab.remove_application("shop");
+    }
+}
+
+#[test]
+fn kept_data_survives_a_rollback() {
+    let mut lab = Lab::new();
+    lab.deploy(deployment("shop", None, &[], &[service("shop_db", &["shop_old:/data"])])).unwrap();
+    let copy = stored(&lab.world.tables, "shop_old").unwrap().copies[0].id;
+    let mut renamed = deployment("shop", None, &[], &[service("shop_db", &["shop_new:/data"])]);
+    lab.deploy(renamed.clone()).unwrap_err();
+    renamed.answers.insert("shop_new".into(), Some("shop_old".into()));
+    lab.deploy(renamed).unwrap();
+    lab.execute(Command::RollBackApplication { name: "shop".into(), to: Some(1), options: Default::default() })
+        .unwrap();
+    lab.pass(20);
+    assert_eq!((lab.mounts("shop_db"), lab.slots().len()), (vec!["shop_new/:/data".to_owned()], 1));
+    let volumes = lab.world.tables.managed_volumes.iter();
+    assert_eq!(volumes.flat_map(|volume| &volume.copies).map(|copy| copy.id).collect::<Vec<_>>(), [copy]);
+}
+
+#[test]
+fn renamed_volume_keeps_its_backups_when_the_target_is_read_again() {
+    let mut lab = backups::with_backups();
+    let rename = |new: &str| VolumeCommand::Rename { volume: "data".into(), new_name: new.into() };
+    lab.run(rename("data")).unwrap_err();
+    lab.run(rename("rows")).unwrap();
+    lab.pass(20);
+    assert_eq!((lab.slots(), lab.copies("rows"), lab.copies("data")), (vec![2], "n2:Current".into(), String::new()));
+
+    let location = super::super::target(&lab.world.tables).unwrap().location.clone();
+    lab.run(VolumeCommand::SetTarget { location, key: Default::default() }).unwrap();
+    assert_eq!(stored(&lab.world.tables, "rows").unwrap().backups[0].volume, "rows");
+    assert!(stored(&lab.world.tables, "data").is_none());
+}

@@ -1,0 +1,171 @@
+//! The directories of a Compose project that are volumes, and the questions about new volumes (ADR 64).
+
+use std::path::{Component, Path};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use skep_encoding::Extensible;
+
+use crate::container::{Mount, MountKind};
+use crate::id::NodeId;
+use crate::managed_volume::CopyId;
+
+/// The name of the images with files of a project. No registry can have this domain (RFC 2606).
+pub const FILES_REPOSITORY: &str = "skep.invalid/files";
+/// The path of the content in such an image. A mounted image has other files at its root, such as `/dev`.
+pub const FILES_SUBPATH: &str = "files";
+/// The directories that every host has, and whose content belongs to the host.
+const SYSTEM_DIRS: [&str; 7] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/var/run"];
+/// The highest number of characters of a directory's path in the name of its volume.
+const PATH_IN_NAME_LEN_MAX: usize = 100;
+
+/// The directory from which a client deploys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Project {
+    /// The absolute path on the client's host.
+    pub path: String,
+    /// A text that stays the same when the directory is renamed. Empty if the user has chosen the name of the
+    /// application on the command line.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The directories that are volumes. The cluster replaces all bind mounts of them, and of the paths in them.
+    pub directories: Vec<ProjectDirectory>,
+}
+
+/// A directory in a project that services write to, such as `./data`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ProjectDirectory {
+    /// The path in the project, such as `data`.
+    pub path: String,
+    /// Whether the directory exists, and is not empty.
+    pub has_files: bool,
+    /// An image of `skep.invalid/files` with the content. Only needed if a response has asked for it.
+    pub seed: Option<String>,
+    /// The directory as the daemon sees it, if an admin deploys on a node.
+    #[serde(skip)]
+    pub on_node: Option<NodePath>,
+}
+
+/// A directory on a node.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct NodePath {
+    pub node: NodeId,
+    pub path: String,
+    /// The inode and its time of creation, which stay the same after `mv`. `None` if they are unknown.
+    pub inode: Option<(u64, i64)>,
+}
+
+/// A user's directory that is, or was, the first copy of a volume. Skep never deletes or overwrites its files.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct AdoptedDirectory {
+    pub copy: CopyId,
+    pub place: NodePath,
+}
+
+/// A volume that would be created, although the cluster has data that looks like its predecessor.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct VolumeQuestion {
+    pub volume: String,
+    pub predecessors: Vec<Predecessor>,
+}
+
+/// Data that a new volume can continue with.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Predecessor {
+    /// The answer that selects this data: the name of a volume, or the path of a bind mount.
+    pub source: String,
+    /// A phrase for people, such as "volume shop_data on node n1, which shop_db has used at /data".
+    pub description: String,
+}
+
+impl ProjectDirectory {
+    /// Returns whether the path is relative, and has no `.` or `..`.
+    #[must_use]
+    pub fn has_valid_path(&self) -> bool {
+        let is_name = |part: &str| matches!(Path::new(part).components().next(), Some(Component::Normal(_)));
+        self.path.split('/').all(is_name)
+    }
+}
+
+/// Returns the name of the volume for a directory of a project: `shop_dir.db.data` for `./db/data`. If the name
+/// would be ambiguous, it ends with a hash of the path.
+#[must_use]
+pub fn directory_volume(application: &str, path: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '/');
+    let plain: String = path.chars().map(|c| if is_plain(c) { c } else { '-' }).take(PATH_IN_NAME_LEN_MAX).collect();
+    let name = format!("{application}_dir.{}", plain.replace('/', "."));
+    // A number after the last dot would stand for a replica.
+    if plain == path && crate::anonymous_volumes::without_replica(&name) == name {
+        return name;
+    }
+    let hash: String = Sha256::digest(path)[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{name}.h{hash}")
+}
+
+/// Returns whether every host has a path, such as `/var/run/docker.sock`.
+#[must_use]
+pub fn is_system_path(path: &Path) -> bool {
+    path == Path::new("/") || SYSTEM_DIRS.iter().any(|dir| path.starts_with(dir))
+}
+
+impl Mount {
+    /// Returns whether this is a bind mount of files that other hosts may not have.
+    #[must_use]
+    pub fn binds_host_files(&self) -> bool {
+        self.kind == MountKind::Bind && !is_system_path(Path::new(&self.source))
+    }
+
+    /// Returns whether this is a bind mount in which a service may keep data.
+    #[must_use]
+    pub fn binds_data(&self) -> bool {
+        self.binds_host_files() && !self.read_only && !self.source.ends_with(".sock")
+    }
+}
+
+impl NodePath {
+    /// Returns whether both are the same directory, or one is inside the other.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let (own_path, other_path) = (Path::new(&self.path), Path::new(&other.path));
+        self.is_same_inode(other)
+            || self.node == other.node && (own_path.starts_with(other_path) || other_path.starts_with(own_path))
+    }
+
+    #[must_use]
+    pub fn is_same_inode(&self, other: &Self) -> bool {
+        self.node == other.node && self.inode.is_some() && self.inode == other.inode
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::anonymous_volumes::without_replica;
+
+    #[test]
+    fn each_directory_gets_its_own_volume() {
+        assert_eq!(directory_volume("shop", "db/pg_data"), "shop_dir.db.pg_data");
+        let long = "x".repeat(300);
+        let paths = ["a/b", "a-b", "a.b", "a b", "a_b", "a", "a/1", "1", ".a", "ä", &long, &long[1..]];
+        let names: BTreeSet<_> = paths.iter().map(|path| directory_volume("shop", path)).collect();
+        assert_eq!(names.len(), paths.len(), "{names:?}");
+        assert!(names.iter().all(|name| name.is_ascii() && name.len() < 255 && without_replica(name) == name));
+    }
+
+    #[test]
+    fn path_of_a_directory_stays_in_its_project() {
+        let is_valid = |path: &str| ProjectDirectory { path: path.into(), ..Default::default() }.has_valid_path();
+        assert!(is_valid("a/.b"));
+        assert!(!["", "/a", "a/", "a//b", ".", "a/../b"].into_iter().any(is_valid));
+    }
+}
