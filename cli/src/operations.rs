@@ -151,6 +151,7 @@ fn subject(operation: &Operation) -> String {
         OperationKind::SetTarget => "setup of the backup target".to_owned(),
         OperationKind::Prune => "pruning of backups".to_owned(),
         OperationKind::Verify => "check of the backups".to_owned(),
+        OperationKind::TestCommand => "command of a backup test".to_owned(),
     }
 }
 

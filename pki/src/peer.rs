@@ -53,6 +53,11 @@ impl PeerIdentity {
         self.subject.role
     }
 
+    #[must_use]
+    pub const fn cluster(&self) -> skep_model::ClusterId {
+        self.subject.cluster
+    }
+
     /// Returns whether the certificate is valid at `now`. A connection can outlive its certificate.
     #[must_use]
     pub fn is_valid_at(&self, now: SystemTime) -> bool {

@@ -332,6 +332,13 @@ impl UnverifiedServer {
         let name = ServerName::try_from("swarm-manager").expect("a valid name");
         Ok(verifier.verify_server_cert(certificate, intermediates, &name, &[], now).is_ok())
     }
+
+    /// Returns the cluster that the server's certificate names. Nothing proves this claim.
+    #[must_use]
+    pub fn claimed_cluster(&self) -> Option<skep_model::ClusterId> {
+        let chain = self.chain.lock().expect("no thread panics while holding the lock");
+        crate::PeerIdentity::from_certificate(chain.first()?).ok().map(|peer| peer.cluster())
+    }
 }
 
 impl ServerCertVerifier for UnverifiedServer {

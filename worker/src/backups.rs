@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use skep_backup::{Destination, Job, Request, permanent, temporary};
+use skep_backup::{Destination, Job, Request, Server, permanent, temporary};
 use skep_host_files::removal::remove_tree;
 use skep_model::backup::Backup;
 use skep_model::units::Nanos;
-use skep_model::work::{Access, Action, Consistency, Hook, Place, Repository, WorkError, WorkOutput, WorkResult};
+use skep_model::work::{Action, Consistency, Hook, Place, Repository, WorkError, WorkOutput, WorkResult};
 use skep_model::{CopyId, SecretBytes, Timestamp, with_causes};
 
 use crate::work::{BackupRunner, WorkContext};
@@ -85,18 +85,22 @@ impl Backups {
                 }
                 run_in(context, &repository, Job::Restore(destinations)).await
             }
-            Action::ServeRepository { path, access, .. } => {
-                serve(context, Path::new(&path), access).await;
+            Action::ServeRepository { place, access, expected, .. } => {
+                serve(context, &Server::new(place, access, expected)).await;
                 Ok(WorkOutput::default())
             }
             Action::OpenRepository { place, key } => {
                 run(context, Request { place, key, job: Job::Open { may_create: true } }).await
             }
-            Action::BackUpCluster { repository, key, time, is_manual } => {
-                self.back_up_cluster(context, &repository, &key, Backup { time, is_manual, ..Backup::default() }).await
+            Action::BackUpCluster { repository, key, backup } => {
+                let recent = run_in(context, &repository, Job::ListRecent).await?.backups;
+                Ok(WorkOutput { recent, ..self.back_up_cluster(context, &repository, &key, backup).await? })
             }
             Action::Prune { repository, snapshots } => run_in(context, &repository, Job::Prune(snapshots)).await,
-            Action::Verify { repository } => run_in(context, &repository, Job::Verify).await,
+            Action::Verify { repository, share, may_repair } => {
+                run_in(context, &repository, Job::Verify { share, may_repair }).await
+            }
+            Action::TestCommand(hook) => hooks::run_test(context, &hook).await.map(|()| WorkOutput::default()),
             Action::Send { .. } | Action::Receive { .. } => Err(permanent("this work does not use a repository")),
         }
     }
@@ -166,15 +170,14 @@ async fn back_up(
     Ok(WorkOutput { pause, ..run_in(context, repository, job).await? })
 }
 
-/// Serves one stream at a time, which limits the memory that a client can use. A new stream replaces
-/// the previous one, whose client may have crashed.
-async fn serve(context: &WorkContext, dir: &Path, access: Access) {
+/// Serves one stream at a time. A new stream replaces the previous one, whose client may have crashed.
+async fn serve(context: &WorkContext, server: &Server) {
     let mut next = context.accept().await;
     while let Some(stream) = next {
         let mut accepted = std::pin::pin!(context.accept());
         next = tokio::select! {
             next = &mut accepted => next,
-            error = skep_backup::serve(stream, dir, access) => {
+            error = server.serve(stream) => {
                 tracing::debug!(error = with_causes(&error), "a client of the backup repository has disconnected");
                 accepted.await
             }

@@ -169,7 +169,10 @@ fn restore(host: &Host, target: &str, key: &str) {
     assert!(files.join("volumes/shop_pgdata/hooked").exists());
 
     let restore = |key| {
-        skep_with_credentials(host, &["restore", "--from", target, "--key-file", key, "--advertise-addr", host.addr()])
+        skep_with_credentials(
+            host,
+            &["restore", "--from", target, "--key-file", key, "--take-over", "--advertise-addr", host.addr()],
+        )
     };
     let wrong = host.dir().join("wrong").display().to_string();
     fs::write(&wrong, "wax").unwrap();

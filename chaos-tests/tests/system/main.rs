@@ -9,6 +9,7 @@ mod applications;
 mod attachable;
 mod attackers;
 mod attacks;
+mod backups;
 mod bridges;
 mod buildkit;
 mod builds;

@@ -1,12 +1,16 @@
 //! `skep backup …`
 
+pub(crate) mod clusters;
 mod plan;
 pub(crate) mod repository;
+mod testing;
 
 use hyper::Method;
 use repository::RepositoryArgs;
 use serde::Serialize;
-use skep_api_types::backup::{Backup, BackupKey, BackupList, BackupLocation, BackupRequest, TargetRequest};
+use skep_api_types::backup::{
+    AdoptionRequest, Backup, BackupKey, BackupList, BackupLocation, BackupRequest, PruneRequest, TargetRequest,
+};
 use skep_api_types::managed_volume::ManagedVolume;
 use skep_api_types::operation::{Operation, OperationKind};
 use skep_model::managed_volume::CopyState;
@@ -15,6 +19,7 @@ use super::service::schedule::format_time;
 use super::volume::bind_mounts;
 use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
+use crate::confirmation::confirm;
 use crate::operations::{self, DetachArg, format_duration, print_escaped};
 use crate::output::{ListArgs, bytes, escape_controls, print_line, print_note, print_warning};
 
@@ -63,10 +68,41 @@ pub(crate) enum BackupCommand {
     /// A deployment can extend the plan of a volume with x-backup. Only this command shortens it.
     Plan(plan::PlanArgs),
     /// Read all data of the backups, and check it
+    ///
+    /// The cluster also reads a share of the data every day. Later backups upload damaged data again.
     Verify(DetachArg),
+    /// Start a temporary copy of an application on its latest backups, and see whether it works
+    ///
+    /// The copy has no routes, published ports, jobs or mounts of the host, and cannot connect to anything
+    /// else. The test passes once all services are healthy and the command has succeeded. The copy is then
+    /// removed.
+    Test(testing::TestArgs),
     /// Delete expired backups, and free their space
-    Prune(DetachArg),
-    /// Cancel the backups, restores and checks that are in progress
+    Prune {
+        /// Delete the backups that cannot be restored instead
+        #[arg(long)]
+        damaged: bool,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        wait: DetachArg,
+    },
+    /// End a drill, so that this cluster replaces the one from which it was restored
+    TakeOver {
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Treat the backups of another cluster in the target as this cluster's
+    Adopt {
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+        /// ID of the other cluster, from 'skep backup ls'
+        cluster: String,
+    },
+    /// Cancel the backups, restores, checks and tests that are in progress
     Cancel,
 }
 
@@ -83,13 +119,18 @@ pub(crate) async fn run(client: &Client, command: BackupCommand) -> anyhow::Resu
             let ended = maintain(client, wait, "verify").await?;
             ended.iter().try_for_each(|it| print_line(&format!("The backups are intact: {} checked.", bytes(it.bytes))))
         }
-        BackupCommand::Prune(wait) => {
+        BackupCommand::Test(args) => testing::run(client, args).await,
+        BackupCommand::TakeOver { yes } => take_over(client, yes).await,
+        BackupCommand::Adopt { yes, cluster } => adopt(client, yes, cluster).await,
+        BackupCommand::Prune { damaged: true, yes, wait } => prune_damaged(client, yes, wait).await,
+        BackupCommand::Prune { wait, .. } => {
             maintain(client, wait, "prune").await?.iter().try_for_each(|_| print_line("Pruned the backups."))
         }
         BackupCommand::Cancel => {
             use OperationKind::{Move, Promote, UpdateStandby};
+            let had_tests = testing::cancel_all(client).await?;
             let found = operations::cancel(client, |it| !matches!(it.kind, Move | Promote | UpdateStandby)).await?;
-            anyhow::ensure!(found, "no backup, restore or check is in progress");
+            anyhow::ensure!(found || had_tests, "no backup, restore, check or test is in progress");
             Ok(())
         }
     }
@@ -109,11 +150,65 @@ async fn init(client: &Client, request: &TargetRequest) -> anyhow::Result<()> {
         let names = escape_controls(&found.into_iter().map(|volume| volume.name).collect::<Vec<_>>().join(", "));
         print_note(format!("The target already has backups of {names}. 'skep restore' brings them back."));
     }
+    print_state(&client.get(BACKUPS_PATH).await?);
     if matches!(location, BackupLocation::Directory { .. }) {
         print_warning("a directory on a node is lost with that node: copy it elsewhere, or use S3");
     }
     print_warning("never run 'restic prune' on this repository: it can delete data of a backup that is in progress");
     Ok(())
+}
+
+/// Says whether the cluster is a drill, and names the other clusters that have backups in the target.
+fn print_state(list: &BackupList) {
+    if list.is_drill {
+        print_note("This cluster is a drill. It makes no backups until 'skep backup take-over'.");
+    }
+    for (id, &last) in &list.other_clusters {
+        print_note(escape_controls(&format!(
+            "The target also has backups of another cluster, up to {}. This one neither restores nor deletes them, \
+             unless you run 'skep backup adopt {id}'.",
+            format_time(last)
+        )));
+    }
+}
+
+async fn take_over(client: &Client, is_confirmed: bool) -> anyhow::Result<()> {
+    let list: BackupList = client.get(BACKUPS_PATH).await?;
+    if !list.is_drill {
+        return print_line("This cluster is not a drill.");
+    }
+    let consequence = "This cluster then makes backups, runs scheduled jobs, orders certificates and sends alerts. The \
+                       original cluster must be gone for good, and what it has stored since the restore is not here.";
+    confirm(is_confirmed, consequence)?;
+    client.post(&format!("{BACKUPS_PATH}/take-over")).await?;
+    print_line("This cluster has taken over, and is no longer a drill.")
+}
+
+async fn adopt(client: &Client, is_confirmed: bool, cluster: String) -> anyhow::Result<()> {
+    let consequence =
+        format!("This cluster then restores the backups of {cluster}, and deletes them when they expire.");
+    confirm(is_confirmed, &consequence)?;
+    let started = client.post_json(&format!("{BACKUPS_PATH}/adopt"), &AdoptionRequest { cluster }).await?;
+    operations::check(&DetachArg { detach: false }.watch(client, &started, CANCEL_COMMAND).await?)?;
+    print_line("Adopted the backups: 'skep backup ls' lists them.")
+}
+
+async fn prune_damaged(client: &Client, is_confirmed: bool, wait: DetachArg) -> anyhow::Result<()> {
+    let BackupList { backups, damaged, .. } = client.get(BACKUPS_PATH).await?;
+    if damaged.is_empty() {
+        return print_line("No backup is known to be damaged.");
+    }
+    for id in &damaged {
+        print_note(match backups.iter().find(|backup| backup.id == *id).map(BackupRow::from) {
+            Some(BackupRow { id, volume, time, .. }) => format!("{id}: {volume} of {time}"),
+            None => escape_controls(&format!("{id:.8}: not listed by this cluster")),
+        });
+    }
+    confirm(is_confirmed, "This deletes these backups, including their files that restic could still restore.")?;
+    let started = client.post_json(&format!("{BACKUPS_PATH}/prune-damaged"), &PruneRequest { damaged }).await?;
+    let ended = wait.watch(client, &started, CANCEL_COMMAND).await?;
+    operations::check(&ended)?;
+    ended.iter().try_for_each(|_| print_line("Deleted the damaged backups."))
 }
 
 async fn print_key(client: &Client) -> anyhow::Result<()> {
@@ -165,6 +260,8 @@ struct BackupRow {
     size: String,
     added: String,
     pause: String,
+    cluster: String,
+    state: &'static str,
 }
 
 impl From<&Backup> for BackupRow {
@@ -177,21 +274,25 @@ impl From<&Backup> for BackupRow {
             size: bytes(backup.size),
             added: bytes(backup.added),
             pause: format_duration(backup.pause.duration()),
+            cluster: escape_controls(&format!("{:.12}", backup.cluster)),
+            state: if backup.is_damaged { "damaged" } else { "ok" },
         }
     }
 }
 
 async fn list(client: &Client, quiet: bool, format: Option<String>, volume: Option<&str>) -> anyhow::Result<()> {
-    let BackupList { target, is_read_only, backups } = client.get(BACKUPS_PATH).await?;
-    let selected = backups.iter().filter(|backup| volume.is_none_or(|name| name == backup.volume));
+    let list: BackupList = client.get(BACKUPS_PATH).await?;
+    let selected = list.backups.iter().filter(|backup| volume.is_none_or(|name| name == backup.volume));
     let rows: Vec<BackupRow> = selected.map(BackupRow::from).collect();
     if quiet {
         return rows.iter().try_for_each(|row| print_line(&row.id));
     }
-    let access = if is_read_only { " (read-only)" } else { "" };
-    match target {
+    match &list.target {
         None => print_note("The cluster has no backup target. Choose one with 'skep backup init TARGET'."),
-        Some(target) if format.is_none() => print_note(escape_controls(&format!("Target: {target}{access}"))),
+        Some(target) if format.is_none() => {
+            print_note(escape_controls(&format!("Target: {target}")));
+            print_state(&list);
+        }
         Some(_) => {}
     }
     let columns = [
@@ -202,6 +303,8 @@ async fn list(client: &Client, quiet: bool, format: Option<String>, volume: Opti
         ("Size", "SIZE"),
         ("Added", "ADDED"),
         ("Pause", "PAUSE"),
+        ("Cluster", "CLUSTER"),
+        ("State", "STATE"),
     ];
     ListArgs::with_format(format).print(&columns, &rows)
 }

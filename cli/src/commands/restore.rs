@@ -2,12 +2,13 @@
 
 use std::io::IsTerminal as _;
 
-use skep_api_types::backup::{Backup, ClusterRestoreRequest, ClusterRestoreSummary, RestoreRequest};
+use skep_api_types::backup::{BackedUpCluster, Backup, ClusterRestoreRequest, ClusterRestoreSummary, RestoreRequest};
 use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
 use skep_api_types::operation::Started;
 use skep_model::SecretBytes;
 use skep_model::managed_volume::CopyState;
 
+use super::backup::clusters::{DRILL_LIMITS, PurposeArgs};
 use super::backup::repository::RepositoryArgs;
 use super::backup::{BACKUPS_PATH, CANCEL_COMMAND};
 use super::service::schedule::format_time;
@@ -60,9 +61,8 @@ struct ClusterRestoreArgs {
     from: Option<String>,
     #[command(flatten)]
     repository: RepositoryArgs,
-    /// Never write to the target, for a drill while the original cluster runs
-    #[arg(long)]
-    read_only: bool,
+    #[command(flatten)]
+    purpose: PurposeArgs,
     /// Address at which other nodes reach this host: IP[:PORT] or INTERFACE[:PORT]
     #[arg(long, value_name = "ADDR")]
     advertise_addr: Option<String>,
@@ -74,8 +74,8 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> anyhow::Result<()
         return restore_cluster(client, target, &args).await;
     }
     anyhow::ensure!(
-        !cluster.repository.is_used() && !cluster.read_only && cluster.advertise_addr.is_none(),
-        "--key-file, --region, --endpoint, --read-only and --advertise-addr need --from"
+        !cluster.repository.is_used() && !cluster.purpose.is_used() && cluster.advertise_addr.is_none(),
+        "--key-file, --region, --endpoint, --cluster, --drill, --take-over and --advertise-addr need --from"
     );
     // An unset variable in a script must not turn a copy into a replacement.
     anyhow::ensure!(args.new_name.as_deref() != Some(""), "the name after --as is empty");
@@ -160,18 +160,23 @@ async fn restore_cluster(client: &Client, target: &str, args: &RestoreArgs) -> a
     if repository.key.is_empty() {
         repository.key = SecretBytes::new(ask_for_key()?.trim().into());
     }
+    print_note(format!("Reading the cluster's state and images from {}", repository.location));
+    let clusters: Vec<BackedUpCluster> = client.post_json(&format!("{BACKUPS_PATH}/clusters"), &repository).await?;
+    let original = args.cluster.purpose.choose(&clusters)?;
     let request = ClusterRestoreRequest {
         repository,
+        cluster: Some(original.id.clone()),
         backup: args.backup.clone(),
-        read_only: args.cluster.read_only,
+        take_over: args.cluster.purpose.takes_over(original, args.yes)?,
         advertise_addr: args.cluster.advertise_addr.clone().unwrap_or_default(),
     };
-    print_note(format!("Reading the cluster's state and images from {}", request.repository.location));
     let summary: ClusterRestoreSummary = client.post_json(&format!("{BACKUPS_PATH}/restore-cluster"), &request).await?;
     // The daemon only reports this once, so print it before the user can press Ctrl-C.
     print_summary(&summary)?;
-    if request.read_only {
-        print_note("The target is read-only: this cluster makes no backups until 'skep backup init TARGET'.");
+    if !request.take_over {
+        print_warning(format!(
+            "this cluster is a drill: it {DRILL_LIMITS}. If the original is gone for good, run 'skep backup take-over'"
+        ));
     }
     if summary.batch.is_empty() { Ok(()) } else { watch(client, args.wait, &Started { batch: summary.batch }).await }
 }

@@ -13,6 +13,9 @@ const EVENTS_MAX: usize = 20;
 
 /// Adds an event to all receivers.
 pub(crate) fn queue(tables: &Tables, tx: &mut Transaction, event: &Problem) {
+    if tables.is_drill() {
+        return;
+    }
     for receiver in tables.alert_receivers.iter().filter(|receiver| receiver.spec.format != AlertFormat::Heartbeat) {
         let mut receiver = AlertReceiver::clone(receiver);
         if receiver.events.len() >= EVENTS_MAX {

@@ -8,6 +8,7 @@
 //! - [`rollout`] decides when a release has succeeded or failed.
 //! - `probation` finds the services that crash soon after their release has succeeded.
 //! - `removal` removes an application with its networks, secrets and configs.
+//! - `temporary` creates an isolated copy of an application, and removes it.
 //! - [`preview()`] predicts the effect of a deployment.
 
 pub(crate) mod deployment;
@@ -22,6 +23,7 @@ mod request;
 pub mod rollout;
 pub(crate) mod rotation;
 mod services;
+pub(crate) mod temporary;
 #[cfg(test)]
 mod tests;
 mod versions;

@@ -14,6 +14,7 @@ use skep_model::owner::{Author, Trust, domain_covers};
 use skep_model::{Application, Object, Owner, Service, ServiceSpec};
 use skep_tables::{Action, Key, Tables, Transaction};
 
+pub(crate) use self::settings::allows_ulimit;
 use crate::routes;
 
 /// Returns why an application cannot be confined, such as "service shop_web is privileged".

@@ -28,8 +28,9 @@ use crate::access::{self, AccessChange, AccessCommand, Rights};
 use crate::alerts::{self, AlertCommand};
 use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal, rotation};
 use crate::autoscaling::{self, ServiceLoad};
+use crate::backup_tests::{self, TestCommand};
 use crate::draft::Draft;
-use crate::managed_volumes::{self, VolumeCommand};
+use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
 pub use crate::objects::service::ServiceChange;
 use crate::objects::{cluster, csi_volume, managers, network, node, one_off, payload, service, service_state};
 use crate::orchestrator::rebalance;
@@ -227,6 +228,13 @@ pub enum Command {
     Autoscale {
         loads: Vec<ServiceLoad>,
     },
+    BackupTarget {
+        command: TargetCommand,
+    },
+    BackupTest {
+        application: String,
+        command: TestCommand,
+    },
 }
 
 impl Command {
@@ -250,6 +258,8 @@ impl Command {
             | Self::SetDashboardRoute { .. }
             | Self::RetryCertificate { .. }
             | Self::Volumes { .. }
+            | Self::BackupTarget { .. }
+            | Self::BackupTest { .. }
             | Self::Access { .. }
             | Self::UpdateAccess { .. }
             | Self::ClaimImage { .. }
@@ -399,6 +409,8 @@ fn apply(
         }
         Command::ClaimImage { tag } => access::claim_image(draft, rights, &tag).map(|()| Outcome::Done),
         Command::Access { command } => access::execute(draft, new, command),
+        Command::BackupTarget { command } => managed_volumes::target_commands::execute(draft, new, command),
+        Command::BackupTest { application, command } => backup_tests::execute(draft, new, &application, command),
         other => draft.change(|tables, tx| fill(tables, tx, quorum, new, other)),
     }
 }
@@ -480,6 +492,8 @@ fn fill(
         | Command::RotateSecret { .. }
         | Command::Access { .. }
         | Command::UpdateAccess { .. }
+        | Command::BackupTarget { .. }
+        | Command::BackupTest { .. }
         | Command::ClaimImage { .. } => unreachable!("`apply` handles the commands that concern an owner"),
     }
 }

@@ -12,6 +12,7 @@ pub mod access;
 pub mod alerts;
 pub mod applications;
 pub mod autoscaling;
+pub mod backup_tests;
 pub mod node_removal;
 
 // Single objects, and what is wrong with them.

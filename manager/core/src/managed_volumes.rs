@@ -9,7 +9,9 @@
 //! - `backup_plans` and `backup_sets` decide when backups are made, of what, and for how long they stay.
 //! - `trash` keeps what was removed or replaced. `reverted` notices disks that have returned to an earlier state.
 //! - `directories` places the volumes that stand for a project's directory, and `rename` renames volumes.
-//! - `orders` tells the nodes what to do, and stores their results.
+//! - `orders` tells the nodes what to do, and stores their results. `relay` keeps credentials away from workers.
+//! - `findings` records damage and other clusters in the target, and `target_commands` lets the user act on that.
+//! - `temporary` fills and deletes the volumes of a temporary application.
 
 mod backup_plans;
 mod backup_sets;
@@ -19,23 +21,27 @@ pub(crate) mod commands;
 pub mod directories;
 pub(crate) mod evacuation;
 mod failed_restore;
+pub(crate) mod findings;
 mod group;
 pub(crate) mod holds;
 pub(crate) mod mounts;
 pub mod orders;
 mod outcome;
 mod problems;
+mod relay;
 pub(crate) mod rename;
 mod reverted;
 mod schedule;
 mod start;
 mod steps;
+pub(crate) mod target_commands;
+pub(crate) mod temporary;
 #[cfg(test)]
 mod tests;
 pub(crate) mod trash;
 
 pub use backup_plans::{backup_plan, plan_warnings, requested_plan};
-pub use catalog::{Catalog, target};
+pub use catalog::{Catalog, history, target};
 pub use commands::{CopySelection, RecoveredCopy, RestoreScope, VolumeCommand, recovered_copies, restored_backups};
 pub use evacuation::DrainMode;
 pub use group::policies;
@@ -45,6 +51,7 @@ pub use reverted::reverted_to;
 use skep_model::{Timestamp, with_causes};
 use skep_tables::{Tables, Transaction};
 pub use steps::{needed_nodes, unfinished};
+pub use target_commands::TargetCommand;
 pub use trash::TRASH_ID_LEN;
 
 use crate::wakeup::NextWakeup;

@@ -15,6 +15,9 @@ use crate::outcome::{ControlError, ControlErrorKind};
 /// Returns the application with this name, and creates it if it does not exist.
 pub(crate) fn ensure_application(draft: &mut Draft<'_>, name: &str) -> Result<Arc<Application>, ControlError> {
     if let Some(found) = draft.tables().applications.by_name(name) {
+        if found.copy_of.is_some() {
+            return Err(ControlError::invalid(format!("application {name} is temporary: choose another name")));
+        }
         return Ok(found.clone());
     }
     check_object_name("application", name.trim_end_matches(['-', '_'])).map_err(ControlError::invalid)?;

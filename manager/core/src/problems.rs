@@ -3,6 +3,7 @@
 //! [`find`] is a pure function of the store. `skep status`, `skep why`, `skep up`, the dashboard and
 //! alerts all show its texts.
 
+mod backups;
 mod failures;
 mod nodes;
 mod placement;
@@ -17,6 +18,7 @@ mod undecided;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use backups::backup_notes;
 pub use failures::interruption_note;
 pub use nodes::{network_problems, single_point_of_failure};
 pub use services::{TaskCounts, of_service, task_counts, waiting_reason};
@@ -42,10 +44,12 @@ pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<P
 pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = nodes::find(tables, reachable);
     let mut all: Vec<_> = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none()).collect();
+    all.retain(|service| !tables.is_temporary(service.owner));
     all.sort_by_key(|service| &service.spec.name);
     let refusals = placement::Refusals::default();
     problems.extend(all.into_iter().flat_map(|service| services::find(tables, service, &refusals, now)));
     problems.extend(managed_volumes::problems(tables, now));
+    problems.extend(backups::find(tables, now));
     problems.extend(of_certificates(tables, now));
     for receiver in tables.alert_receivers.iter() {
         let Some(error) = &receiver.error else { continue };

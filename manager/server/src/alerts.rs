@@ -72,6 +72,10 @@ struct Watcher<'a> {
 
 impl Watcher<'_> {
     async fn check(&mut self) {
+        // Even a heartbeat would do harm: it hides a failure of the real cluster.
+        if self.manager.stale_view().is_drill() {
+            return;
+        }
         let current = self.manager.read().await;
         let tables = self.manager.stale_view();
         self.paused_until.retain(|_, until| *until > Instant::now());

@@ -10,7 +10,7 @@ use skep_manager_core::leases::LeaseTimers;
 use skep_manager_core::objects::managers;
 use skep_manager_core::orchestrator::{Planner, rebalance};
 use skep_manager_core::outcome::ControlError;
-use skep_manager_core::{cluster_version, node_removal, ownership};
+use skep_manager_core::{backup_tests, cluster_version, node_removal, ownership};
 use skep_model::{TaskId, Timestamp, encoding};
 use skep_raft_store::{Key, Store, Transaction};
 use tokio::time::Instant;
@@ -55,6 +55,7 @@ pub(crate) async fn lead(
         () = watch_leases(&store) => {}
         () = reconcile_nodes(&store) => {}
         () = watch_rollouts(&store, &dispatcher) => {}
+        () = watch_backup_tests(&store) => {}
         () = csi_volumes::reconcile(&store, &drivers) => {}
         () = certificates::reconcile(&store, &dispatcher, acme) => {}
     }
@@ -111,6 +112,22 @@ async fn watch_rollouts(store: &Store, dispatcher: &Dispatcher) {
         if store.view().applications.has(Key::Changing) {
             tokio::time::sleep(DEBOUNCE).await;
         }
+    }
+}
+
+/// Starts the scheduled tests of backups, and takes all tests from phase to phase.
+async fn watch_backup_tests(store: &Store) {
+    let mut applied = store.applied();
+    loop {
+        applied.mark_unchanged();
+        let now = Timestamp::from_system(SystemTime::now());
+        let written = store.update(|tables| Ok::<_, ControlError>(backup_tests::plan(tables, now))).await;
+        let next_run = written.map_or(RETRY_DELAY, |next| next.time().map_or(IDLE_INTERVAL, |at| at.since(now)));
+        // A long wait is cut short, because the clock may be set meanwhile.
+        if let Ok(Err(_)) = tokio::time::timeout(next_run.min(IDLE_INTERVAL), applied.changed()).await {
+            return;
+        }
+        tokio::time::sleep(DEBOUNCE).await;
     }
 }
 

@@ -47,6 +47,7 @@ impl ClusterSettings {
 /// Returns the objects that a backup of the cluster contains.
 pub fn backed_up_objects(tables: &Tables) -> impl Iterator<Item = Object> {
     tables.objects().filter(|object| match object {
+        _ if object.owner().is_some_and(|owner| tables.is_temporary(owner)) => false,
         Object::Service(service) => !service.removed && service.one_off.is_none(),
         Object::CsiVolume(volume) => !volume.pending_delete,
         Object::Secret(_)
@@ -74,9 +75,9 @@ pub fn backed_up_objects(tables: &Tables) -> impl Iterator<Item = Object> {
 pub struct Recovery {
     /// The result of [`backed_up_objects`].
     pub objects: Vec<Object>,
-    /// All backups in the repository, oldest first.
+    /// The backups of the restored cluster's history, oldest first.
     pub listing: Vec<Backup>,
-    /// The new cluster's target. Its backups and attempts are filled in.
+    /// The new cluster's target. Its backups are filled in.
     pub target: BackupTarget,
     /// The ID of the first operation. The others get the following IDs.
     pub batch: u128,
@@ -148,8 +149,6 @@ impl Recovery {
                     report.route_constraint = unsatisfied(&settings.spec.constraints, node);
                     first.push(object);
                 }
-                // A drill must not send the heartbeats of the real cluster.
-                Object::AlertReceiver(_) if self.target.is_read_only => {}
                 other => first.push(other),
             }
         }
@@ -159,15 +158,14 @@ impl Recovery {
         services.iter().for_each(|service| report.add_service(service, node));
         reset_services(&mut services, self.now, &mut report);
         let operations = self.operations(&volumes, &mut report);
-        // A backup or a check right now would only compete with the restore.
-        let attempt = Attempt { at: self.now, error: None };
         let target = BackupTarget {
             cluster_backups: self.listing.into_iter().filter(|backup| backup.volume.is_empty()).collect(),
-            cluster_attempt: attempt.clone(),
-            prune_attempt: attempt,
+            // A backup right now would only compete with the restore.
+            cluster_attempt: Attempt { at: self.now, error: None },
             ..self.target
         };
-        first.push(target.into());
+        // The target says whether this is a drill, so it comes before certificates and receivers of alerts.
+        first.insert(0, target.into());
         first.extend(volumes.into_iter().map(Object::from).chain(services.into_iter().map(Object::from)));
         first.extend(last.into_iter().chain(operations.into_iter().map(Object::from)));
         (first, report)
@@ -191,7 +189,7 @@ impl Recovery {
             let name = volume.name.clone();
             let replica = copy.replica();
             let is_global = matches!(copy.users.iter().map(|user| user.slot).min(), Some(Slot::Node(_)));
-            match volume.backups.iter().rfind(|backup| backup.replica == replica) {
+            match volume.backup_to_restore(&replica, volumes.iter()) {
                 None => drop(report.empty_volumes.insert(name)),
                 Some(_) if is_global => drop(report.skipped_volumes.insert(name)),
                 Some(backup) => {

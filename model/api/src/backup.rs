@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use skep_model::backup_test::{TestPhase, TestSpec};
 use skep_model::units::Nanos;
 use skep_model::{SecretBytes, Timestamp};
 
@@ -14,10 +15,14 @@ use skep_model::{SecretBytes, Timestamp};
 pub struct BackupList {
     /// Missing if the cluster has no target.
     pub target: Option<BackupLocation>,
-    /// Whether the cluster only restores from the target.
-    pub is_read_only: bool,
-    /// The backups, oldest first.
+    /// Whether the cluster is a drill, which only restores from the target.
+    pub is_drill: bool,
+    /// The backups of this cluster and of those from which it was restored, oldest first.
     pub backups: Vec<Backup>,
+    /// The IDs of the snapshots that cannot be restored. They need not be in `Backups`.
+    pub damaged: BTreeSet<String>,
+    /// The IDs of the other clusters with backups in the target, each with the time of its latest one.
+    pub other_clusters: BTreeMap<String, Timestamp>,
 }
 
 /// The place of a restic repository.
@@ -112,6 +117,10 @@ pub struct Backup {
     pub pause: Nanos,
     /// Whether a user requested the backup.
     pub is_manual: bool,
+    /// The ID of the cluster that has made the backup. May be empty.
+    pub cluster: String,
+    /// Whether the target lacks data of the backup.
+    pub is_damaged: bool,
 }
 
 impl Backup {
@@ -133,6 +142,8 @@ impl From<&skep_model::backup::Backup> for Backup {
             added: backup.added.0.try_into().unwrap_or_default(),
             pause: backup.pause,
             is_manual: backup.is_manual,
+            cluster: backup.cluster.map(|id| id.to_string()).unwrap_or_default(),
+            is_damaged: backup.is_damaged,
         }
     }
 }
@@ -166,18 +177,125 @@ pub struct RestoreRequest {
     pub backups: Vec<String>,
 }
 
+/// A request to delete expired backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PruneRequest {
+    /// The IDs of damaged snapshots to delete as well.
+    pub damaged: BTreeSet<String>,
+}
+
+/// A request to make the backups of another cluster part of this cluster's history.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AdoptionRequest {
+    /// The ID of the other cluster, or its start.
+    pub cluster: String,
+}
+
+/// A request to test the backups of an application.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TestRequest {
+    pub spec: TestSpec,
+    /// A cron expression. If it is set, the test runs at these times instead of now.
+    pub schedule: Option<String>,
+    /// The time zone of the schedule. Empty for UTC.
+    pub time_zone: String,
+}
+
+/// The tests of an application's backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Tests {
+    pub application: String,
+    /// The time of the next scheduled test.
+    pub next_run: Option<Timestamp>,
+    /// The tests whose temporary application still exists.
+    pub runs: Vec<TestRun>,
+    pub last: Option<TestResult>,
+    pub last_success: Option<TestResult>,
+}
+
+/// The response to a [`TestRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TestStarted {
+    /// Empty if the test was only scheduled.
+    #[serde(rename = "ID")]
+    pub id: String,
+}
+
+/// A test that is in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase")]
+pub struct TestRun {
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The name of the temporary application.
+    pub name: String,
+    pub phase: TestPhase,
+    /// The differences from the original application that may change the result.
+    pub omissions: Vec<String>,
+    /// The last lines of the log of a task that has failed the test.
+    pub log: Vec<String>,
+}
+
+/// The result of a test.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TestResult {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub ended_at: Timestamp,
+    /// The time of the oldest backup that the test has restored.
+    pub backup_time: Timestamp,
+    /// Missing if the test has succeeded.
+    pub error: Option<String>,
+}
+
+/// A cluster that can be restored from a repository.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackedUpCluster {
+    /// Empty if the backups name no cluster.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The IDs of the clusters from which it was restored.
+    pub ancestors: Vec<String>,
+    /// Whether another cluster has taken over from this one, and has inherited all of its backups.
+    pub is_replaced: bool,
+    pub last_backup: Timestamp,
+    /// The addresses of its managers.
+    pub managers: Vec<String>,
+    /// Whether one of them has answered. If not, the cluster may still run behind a firewall.
+    pub is_running: bool,
+    pub applications: Vec<String>,
+}
+
 /// A request to create a cluster from a backup, on a host that is in no cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct ClusterRestoreRequest {
     pub repository: Repository,
-    /// The start of the ID of a backup of the cluster's state. By default, the newest intact one.
+    /// The start of the ID of the cluster to restore. Required if the repository has several histories.
+    #[serde(default)]
+    pub cluster: Option<String>,
+    /// The start of the ID of a backup of the cluster's state. By default, its newest intact one.
     #[serde(default)]
     pub backup: Option<String>,
-    /// Whether the new cluster must not write to the repository, as in a drill.
+    /// Whether the new cluster replaces the original one. Otherwise, it is a drill.
     #[serde(default)]
-    pub read_only: bool,
+    pub take_over: bool,
     /// The address at which other nodes reach this host.
     #[serde(default)]
     pub advertise_addr: String,

@@ -58,4 +58,5 @@ pub enum OperationKind {
     SetTarget,
     Prune,
     Verify,
+    TestCommand,
 }

@@ -15,7 +15,7 @@ use crate::{ServiceMode, ServiceSpec};
 /// The label of an anonymous volume that has got a name. Its value is the name of its service.
 pub const SERVICE_LABEL: &str = "skep.anonymous-volume-of";
 /// A template for the end of a volume's name. It is empty for the first replica.
-const REPLICA_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}.{{.Task.Slot}}{{end}}"#;
+pub const REPLICA_SUFFIX: &str = r#"{{if ne .Task.Slot "1"}}.{{.Task.Slot}}{{end}}"#;
 
 /// The error for an anonymous volume whose generated name is already in use.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

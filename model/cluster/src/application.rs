@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
+use crate::backup_test::{BackupTests, TestRun};
 use crate::id::{TaskId, ids};
 use crate::meta::Meta;
 use crate::owner::{ApplicationId, Grants, Owner, Trust};
@@ -50,6 +51,15 @@ pub struct Application {
     /// The [`Project::id`](crate::project::Project::id) of an admin's last deployment that had one.
     #[added]
     pub project_id: String,
+    /// The original, if this is a temporary copy of another application. Such a copy has no backups and no
+    /// problems, and its data is deleted with it.
+    #[added]
+    pub copy_of: Option<ApplicationId>,
+    /// The test for which this copy exists.
+    #[added]
+    pub test_run: Option<TestRun>,
+    #[added]
+    pub backup_tests: BackupTests,
 }
 
 impl Application {
@@ -67,6 +77,9 @@ impl Application {
             probations: Vec::new(),
             removal: None,
             project_id: String::new(),
+            copy_of: None,
+            test_run: None,
+            backup_tests: BackupTests::default(),
         }
     }
 

@@ -1,12 +1,12 @@
 //! The target of backups, and the records of the backups in it (ADR 52).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use skep_encoding::Extensible;
 
-use crate::id::{NodeId, OperationId, ids};
+use crate::id::{ClusterId, NodeId, OperationId, ids};
 use crate::meta::Meta;
 use crate::units::{ByteSize, Nanos};
 use crate::volume_policy::Retention;
@@ -34,17 +34,114 @@ pub struct BackupTarget {
     /// The repository's master key, in restic's JSON format. A node gets it while it makes or
     /// restores a backup. It does not decrypt the cluster's state.
     pub master_key: SecretBytes,
-    /// Whether the cluster only restores from the target, as in a drill.
-    pub is_read_only: bool,
+    /// Whether the cluster is a drill: a restored copy of a cluster that may still run. It writes nothing to the
+    /// target, runs no scheduled jobs, orders no certificates and sends no alerts.
+    pub is_drill: bool,
     /// The backups of the cluster's state and images, oldest first.
     pub cluster_backups: Vec<Backup>,
     pub cluster_attempt: Attempt,
     pub prune_attempt: Attempt,
     pub verify_attempt: Attempt,
+    /// See [`History::ancestors`].
+    #[added]
+    pub ancestors: BTreeMap<ClusterId, Timestamp>,
+    /// The clusters whose backups are in the target, but not in this cluster's history. Each has the time of its
+    /// latest backup.
+    #[added]
+    pub other_clusters: BTreeMap<ClusterId, Timestamp>,
+    #[added]
+    pub checks: Checks,
 }
 
 impl BackupTarget {
     pub const ID: BackupTargetId = BackupTargetId::from_u128(1);
+
+    /// Returns a target without backups. Its first pruning and its first check are a day after `now`.
+    #[must_use]
+    pub fn new(location: Location, key: SecretBytes, master_key: SecretBytes, now: Timestamp) -> Self {
+        Self {
+            id: Self::ID,
+            meta: Meta::default(),
+            location,
+            key,
+            master_key,
+            is_drill: false,
+            cluster_backups: Vec::new(),
+            cluster_attempt: Attempt::default(),
+            prune_attempt: Attempt { at: now, error: None },
+            verify_attempt: Attempt { at: now, error: None },
+            ancestors: BTreeMap::new(),
+            other_clusters: BTreeMap::new(),
+            checks: Checks::default(),
+        }
+    }
+}
+
+/// The backups that count as those of one cluster: its own, and those that it has inherited (ADR 65).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct History {
+    /// `None` in a backup from before backups named their cluster.
+    pub cluster: Option<ClusterId>,
+    /// The clusters from which this one was restored, directly or not. Each has the time of the last backup that it
+    /// had made by then. If it makes another one, the history has forked.
+    pub ancestors: BTreeMap<ClusterId, Timestamp>,
+}
+
+impl History {
+    /// Returns whether a backup is part of the history. One that names no cluster is part of every history.
+    #[must_use]
+    pub fn contains(&self, backup: &Backup) -> bool {
+        let Some(cluster) = backup.cluster else { return true };
+        self.cluster == Some(cluster) || self.ancestors.get(&cluster).is_some_and(|&last| backup.time <= last)
+    }
+
+    /// Returns the clusters that have made the other backups in `listing`, each with the time of its latest one.
+    #[must_use]
+    pub fn others(&self, listing: &[Backup]) -> BTreeMap<ClusterId, Timestamp> {
+        let mut others = BTreeMap::new();
+        for backup in listing.iter().filter(|backup| !self.contains(backup)) {
+            if let Some(cluster) = backup.cluster {
+                let latest = others.entry(cluster).or_insert(backup.time);
+                *latest = backup.time.max(*latest);
+            }
+        }
+        others
+    }
+}
+
+/// The progress and the results of the checks of a target.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct Checks {
+    /// The part of the data that the next scheduled check reads.
+    pub next_share: Share,
+    /// Whether a check must run before its usual time, because a backup has noticed or repaired damage.
+    pub is_due: bool,
+    /// The IDs of the snapshots that cannot be restored, including those of which the cluster has no record.
+    pub damaged_snapshots: BTreeSet<String>,
+    /// The last time at which a check has found lost or damaged files.
+    pub damage_found_at: Option<Timestamp>,
+}
+
+/// One of the equal parts into which the daily checks divide the data of a repository.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct Share {
+    number: u8,
+}
+
+impl Share {
+    /// The number of shares, and so of the days in which all data is read.
+    pub const COUNT: u8 = 32;
+
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self { number: self.number.wrapping_add(1) % Self::COUNT }
+    }
+
+    /// Returns whether the file with this hash is in the share.
+    #[must_use]
+    pub const fn contains(self, hash: &[u8; 32]) -> bool {
+        hash[0] % Self::COUNT == self.number
+    }
 }
 
 /// The place of a repository.
@@ -97,6 +194,12 @@ pub struct Backup {
     /// [`Retention`] of its own volume.
     #[added]
     pub is_companion: bool,
+    /// The cluster that has made the backup. `None` in a backup from before backups named their cluster.
+    #[added]
+    pub cluster: Option<ClusterId>,
+    /// Whether the last check has found that the target lacks data of the backup.
+    #[added]
+    pub is_damaged: bool,
 }
 
 impl Backup {
@@ -109,7 +212,8 @@ impl Backup {
 
 impl Retention {
     /// Returns the backups that are no longer needed. `backups` must be sorted oldest first. The
-    /// backups of each replica count separately, and the newest one is always kept.
+    /// backups of each replica count separately, and the newest one is always kept. A damaged
+    /// backup never takes the place of an intact one.
     #[must_use]
     pub fn expired(self, backups: &[Backup], now: Timestamp) -> Vec<&Backup> {
         let replicas: BTreeSet<&str> = backups.iter().map(|backup| backup.replica.as_str()).collect();
@@ -119,14 +223,18 @@ impl Retention {
             let mut rules = counts.map(|count| (count, None));
             let own = backups.iter().rev().filter(|backup| backup.replica == replica);
             expired.extend(own.clone().skip(1).filter(|backup| backup.is_companion));
-            for (index, backup) in own.filter(|backup| !backup.is_companion).enumerate() {
-                let mut is_kept = index < self.last.max(1) as usize;
+            let mut newer = 0;
+            for backup in own.filter(|backup| !backup.is_companion) {
+                let mut is_kept = newer < self.last.max(1);
+                newer += u32::from(!backup.is_damaged);
                 is_kept |= backup.is_manual && now.since(backup.time) < MANUAL_KEPT_FOR;
                 for ((left, last), period) in rules.iter_mut().zip(periods(backup.time)) {
                     if *left > 0 && *last != Some(period) {
-                        *left -= 1;
-                        *last = Some(period);
                         is_kept = true;
+                        if !backup.is_damaged {
+                            *left -= 1;
+                            *last = Some(period);
+                        }
                     }
                 }
                 if !is_kept {
@@ -169,6 +277,14 @@ mod tests {
         let expired = keep.expired(&backups, backups.last().unwrap().time);
         let expired: BTreeSet<_> = expired.into_iter().map(|backup| backup.time).collect();
         backups.iter().map(|backup| backup.time).filter(|time| !expired.contains(time)).collect()
+    }
+
+    #[test]
+    fn damaged_backup_does_not_replace_an_intact_one() {
+        let backup = |time, is_damaged| Backup { time: Timestamp::from_nanos(time), is_damaged, ..Backup::default() };
+        let backups = [backup(1, true), backup(2, false), backup(3, true)];
+        let keep = Retention { last: 1, daily: 1, ..Retention::default() };
+        assert_eq!(keep.expired(&backups, Timestamp::from_nanos(4)), [&backups[0]]);
     }
 
     #[test]

@@ -20,6 +20,7 @@ pub mod application;
 pub mod attachment;
 pub mod backup;
 pub mod backup_plan;
+pub mod backup_test;
 pub mod certificate;
 pub mod cluster;
 pub mod config;

@@ -276,6 +276,18 @@ impl ManagedVolume {
         self.copies_in(CopyState::Current).find(|copy| copy.node == node)
     }
 
+    /// Returns the backup of a replica that a restore reads by default: the latest one whose set is not known to be
+    /// damaged, if there is such a one. `all` are the volumes that may have other members of the set.
+    #[must_use]
+    pub fn backup_to_restore<'a>(&self, replica: &str, all: impl Iterator<Item = &'a Self>) -> Option<&Backup> {
+        let damaged = all.flat_map(|volume| &volume.backups).filter(|backup| backup.is_damaged);
+        let damaged_sets: BTreeSet<_> = damaged.filter_map(|backup| backup.set).collect();
+        let is_intact =
+            |backup: &&Backup| !backup.is_damaged && backup.set.is_none_or(|set| !damaged_sets.contains(&set));
+        let own = || self.backups.iter().rev().filter(|backup| backup.replica == replica);
+        own().find(is_intact).or_else(|| own().next())
+    }
+
     /// Returns the copy with the data of a replica.
     #[must_use]
     pub fn copy_of(&self, user: &VolumeUser) -> Option<&VolumeCopy> {

@@ -11,7 +11,7 @@ use crate::id::{NodeId, OperationId};
 use crate::managed_volume::{CopyId, VolumeUser};
 use crate::meta::Meta;
 use crate::units::{ByteSize, Nanos};
-use crate::work::WorkResult;
+use crate::work::{Hook, WorkResult};
 use crate::{SecretBytes, Timestamp};
 
 /// A request, and its progress. It is kept for a while after it has ended, for clients.
@@ -45,6 +45,9 @@ pub struct Operation {
     pub bytes: ByteSize,
     /// The time for which services were frozen or stopped.
     pub pause: Nanos,
+    /// The manager that passes the requests of `node` on to S3, because only managers have the credentials.
+    #[added]
+    pub relay: Option<NodeId>,
 }
 
 /// The goal of an [`Operation`].
@@ -85,8 +88,10 @@ pub enum Request {
     BackUpCluster,
     /// Deletes expired backups, and the data that no backup needs any more.
     Prune { snapshots: Vec<String> },
-    /// Reads all data of the repository, and checks it.
+    /// Checks the repository. Reads all data if a user has asked for it, and otherwise the next share.
     Verify,
+    /// Runs the command of a backup test.
+    TestCommand(Hook),
 }
 
 /// One volume of a restore.
@@ -163,6 +168,7 @@ impl Operation {
             message: String::new(),
             bytes: ByteSize::default(),
             pause: Nanos::default(),
+            relay: None,
         }
     }
 
@@ -176,7 +182,11 @@ impl Operation {
             }
             Request::BackUp { volumes: named, .. } => volumes.extend(named.iter().map(String::as_str)),
             Request::Restore { volumes: named, .. } => volumes.extend(named.iter().map(|it| it.volume.as_str())),
-            Request::SetTarget { .. } | Request::BackUpCluster | Request::Prune { .. } | Request::Verify => {}
+            Request::SetTarget { .. }
+            | Request::BackUpCluster
+            | Request::Prune { .. }
+            | Request::Verify
+            | Request::TestCommand(_) => {}
         }
         volumes
     }

@@ -98,6 +98,14 @@ pub enum ProblemKind {
     Subnet,
     Certificate,
     Delivery,
+
+    /// The cluster is a drill.
+    Drill,
+    /// Backups lack data.
+    Damage,
+    /// Another cluster writes to the backup target.
+    OtherCluster,
+    BackupTest,
 }
 
 impl ProblemKey {

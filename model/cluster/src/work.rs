@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 
 use skep_encoding::Extensible;
 
-use crate::backup::{Backup, S3Location};
+use crate::SecretBytes;
+use crate::backup::{Backup, S3Location, Share};
 use crate::id::{NodeId, OperationId, TaskId};
 use crate::managed_volume::{CopyId, CopyState, Generation};
 use crate::units::{ByteSize, Nanos};
-use crate::{SecretBytes, Timestamp};
 
 /// All orders for one node.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
@@ -87,7 +87,7 @@ pub enum Action {
     /// Makes one backup of each copy. The result lists them in the same order.
     BackUp {
         repository: Repository,
-        /// The copies, each with the fields `volume`, `replica`, `time` and `is_manual` of its backup.
+        /// The copies, each with the fields `volume`, `replica`, `time`, `is_manual` and `cluster` of its backup.
         copies: Vec<(CopyId, Backup)>,
         consistency: Consistency,
         before: Vec<Hook>,
@@ -95,17 +95,27 @@ pub enum Action {
     },
     /// Fills each copy with the files of a snapshot, and writes them to disk.
     Restore { repository: Repository, copies: Vec<(CopyId, String)> },
-    /// Lets another node use a repository in a directory of this one.
-    ServeRepository { path: String, client: NodeId, access: Access },
+    /// Lets another node use a repository in a directory of this one, or in S3.
+    ServeRepository { place: Place, client: NodeId, access: Access, expected: Option<ExpectedBackups> },
     /// Opens a repository with the user's key, or creates it if the place is empty. The result has
     /// its master key and all its backups. Only for managers, like the remaining actions.
     OpenRepository { place: Place, key: SecretBytes },
     /// Backs up the store, encrypted with `key`, and the images that no registry has.
-    BackUpCluster { repository: Repository, key: SecretBytes, time: Timestamp, is_manual: bool },
+    BackUpCluster { repository: Repository, key: SecretBytes, backup: Backup },
     /// Deletes snapshots, and data that no snapshot needs. The result lists the remaining backups.
     Prune { repository: Repository, snapshots: Vec<String> },
-    /// Reads and checks all data. The result lists all backups.
-    Verify { repository: Repository },
+    /// Checks that no backup lacks data, and reads one share of the data, or else all. The result lists all backups.
+    Verify { repository: Repository, share: Option<Share>, may_repair: bool },
+    /// Runs the command of a backup test, on any node.
+    TestCommand(Hook),
+}
+
+/// The only snapshots that the client of [`Action::ServeRepository`] may add, each of them once.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct ExpectedBackups {
+    /// The key with which the server reads the snapshots. Only a manager gets it for this purpose.
+    pub master_key: SecretBytes,
+    pub backups: Vec<Backup>,
 }
 
 /// The way in which a node reads copies that containers may write to.
@@ -153,8 +163,9 @@ pub struct Repository {
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub enum Place {
     Directory(String),
-    /// A directory of another node, which has the matching [`Action::ServeRepository`].
+    /// The repository that another node serves. That node has the matching [`Action::ServeRepository`].
     Peer(Peer),
+    /// Only for managers.
     S3(S3Location),
 }
 
@@ -182,6 +193,24 @@ pub struct WorkOutput {
     pub pause: Nanos,
     pub backups: Vec<Backup>,
     pub master_key: SecretBytes,
+    /// For a backup of the cluster, the latest backups in the repository. They show who else writes to it.
+    #[added]
+    pub recent: Vec<Backup>,
+    #[added]
+    pub damage: Damage,
+}
+
+/// The damage that work has found in a repository.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct Damage {
+    /// The paths of the files that are lost or damaged, up to [`Self::FILES_MAX`].
+    pub files: Vec<String>,
+    /// The IDs of the snapshots that cannot be restored. Only checks and pruning look for them.
+    pub snapshots: Vec<String>,
+}
+
+impl Damage {
+    pub const FILES_MAX: usize = 100;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]

@@ -52,6 +52,8 @@ pub enum Key {
     Autoscaled,
     /// The applications that are being deployed or removed, or have a release on probation.
     Changing,
+    /// The applications that exist for a test of backups, or have a schedule for such tests.
+    Testing,
     /// The networks that are not encrypted.
     Unencrypted,
 }
@@ -157,7 +159,8 @@ impl Indexed for ManagedVolume {
 impl Indexed for Application {
     fn keys(&self) -> Vec<Key> {
         let is_changing = self.removal.is_some() || self.rollout.is_some() || !self.probations.is_empty();
-        those_that_apply([(is_changing, Key::Changing)]).collect()
+        let is_testing = self.test_run.is_some() || self.backup_tests.scheduled.is_some();
+        those_that_apply([(is_changing, Key::Changing), (is_testing, Key::Testing)]).collect()
     }
 }
 

@@ -231,6 +231,18 @@ impl Tables {
         self.application(owner).is_some_and(|application| application.trust == Trust::Confined)
     }
 
+    /// Returns whether an owner is a temporary copy of an application.
+    #[must_use]
+    pub fn is_temporary(&self, owner: Owner) -> bool {
+        self.application(owner).is_some_and(|application| application.copy_of.is_some())
+    }
+
+    /// Returns whether the cluster is a [drill](skep_model::BackupTarget::is_drill).
+    #[must_use]
+    pub fn is_drill(&self) -> bool {
+        self.backup_targets.iter().any(|target| target.is_drill)
+    }
+
     /// Returns the service that a release or another service of `owner` means by this name. A name never leads to
     /// the service of another owner.
     #[must_use]

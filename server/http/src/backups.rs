@@ -1,15 +1,18 @@
 //! Endpoints for backups and restores.
 
+pub(super) mod testing;
+
 use axum::Json;
 use skep_api_types::backup::{self as api, BackupLocation, Repository};
 use skep_api_types::operation::Started;
-use skep_manager_core::managed_volumes::{RestoreScope, VolumeCommand, restored_backups, target};
+use skep_manager_core::control::Command;
+use skep_manager_core::managed_volumes::{RestoreScope, TargetCommand, VolumeCommand, restored_backups, target};
 use skep_membership::{InitRequest, RestoreRequest, RestoreSource, RestoreSummary};
 use skep_model::backup::{Location, S3Location};
 use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, parse};
-use crate::operations::{find_node, start};
+use crate::operations::{find_node, start, started};
 use crate::{ApiError, Caller, State, swarm};
 
 /// Converts a location for a client, without its credentials.
@@ -59,8 +62,13 @@ pub(super) async fn list(state: State) -> Result<Json<api::BackupList>, ApiError
     let backups = tables.managed_volumes.iter().flat_map(|volume| &volume.backups).chain(&target.cluster_backups);
     let mut backups: Vec<api::Backup> = backups.map(Into::into).collect();
     backups.sort_by(|a, b| (a.time, &a.volume).cmp(&(b.time, &b.volume)));
-    let location = Some(describe(&tables, &target.location));
-    Ok(Json(api::BackupList { target: location, is_read_only: target.is_read_only, backups }))
+    Ok(Json(api::BackupList {
+        target: Some(describe(&tables, &target.location)),
+        is_drill: target.is_drill,
+        backups,
+        damaged: target.checks.damaged_snapshots.clone(),
+        other_clusters: target.other_clusters.iter().map(|(id, last)| (id.to_string(), *last)).collect(),
+    }))
 }
 
 pub(super) async fn key(state: State) -> Result<Json<api::BackupKey>, ApiError> {
@@ -100,6 +108,24 @@ pub(super) async fn prune(state: State, caller: Caller) -> Result<Json<Started>,
     start(&state, &caller, VolumeCommand::Prune).await
 }
 
+pub(super) async fn prune_damaged(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
+    let api::PruneRequest { damaged } = parse(&body)?;
+    execute(&state, &caller, TargetCommand::PruneDamaged { snapshots: damaged }).await
+}
+
+pub(super) async fn adopt(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
+    let api::AdoptionRequest { cluster } = parse(&body)?;
+    execute(&state, &caller, TargetCommand::Adopt { cluster }).await
+}
+
+pub(super) async fn take_over(state: State, caller: Caller) -> Result<(), ApiError> {
+    execute(&state, &caller, TargetCommand::TakeOver).await.map(drop)
+}
+
+async fn execute(state: &State, caller: &Caller, command: TargetCommand) -> Result<Json<Started>, ApiError> {
+    Ok(started(state.swarm.manager().await?.execute(caller.principal(), Command::BackupTarget { command }).await?))
+}
+
 pub(super) async fn verify(state: State, caller: Caller) -> Result<Json<Started>, ApiError> {
     start(&state, &caller, VolumeCommand::Verify).await
 }
@@ -136,19 +162,43 @@ pub(super) async fn restore(state: State, caller: Caller, body: JsonBody) -> Res
     start(&state, &caller, VolumeCommand::Restore { scope, node }).await
 }
 
+/// Validates the location of a repository for a host that is in no cluster.
+fn read_source(repository: &Repository) -> Result<RestoreSource, ApiError> {
+    match read_location(repository)? {
+        (source, node) if node.is_empty() => Ok(source),
+        (_, node) => Err(ApiError::bad_request(format!(
+            "cannot read a directory of node {node}: copy it to this host, and restore from /PATH"
+        ))),
+    }
+}
+
+pub(super) async fn clusters(state: State, body: JsonBody) -> Result<Json<Vec<api::BackedUpCluster>>, ApiError> {
+    let repository: Repository = parse(&body)?;
+    let found = state.swarm.backed_up_clusters(&read_source(&repository)?, &repository.key).await?;
+    let running = futures::future::join_all(found.iter().map(|it| it.is_running()).collect::<Vec<_>>()).await;
+    let mut clusters = Vec::new();
+    for (cluster, is_running) in found.into_iter().zip(running) {
+        clusters.push(api::BackedUpCluster {
+            id: cluster.id(),
+            ancestors: cluster.history.ancestors.keys().map(ToString::to_string).collect(),
+            is_replaced: cluster.is_replaced,
+            last_backup: cluster.last_backup,
+            managers: cluster.managers,
+            is_running,
+            applications: cluster.applications,
+        });
+    }
+    Ok(Json(clusters))
+}
+
 pub(super) async fn restore_cluster(
     state: State,
     body: JsonBody,
 ) -> Result<Json<api::ClusterRestoreSummary>, ApiError> {
-    let api::ClusterRestoreRequest { repository, backup, read_only, advertise_addr } = parse(&body)?;
-    let (source, node) = read_location(&repository)?;
-    if !node.is_empty() {
-        return Err(ApiError::bad_request(format!(
-            "cannot read a directory of node {node}: copy it to this host, and restore from /PATH"
-        )));
-    }
+    let api::ClusterRestoreRequest { repository, cluster, backup, take_over, advertise_addr } = parse(&body)?;
+    let source = read_source(&repository)?;
     let init = InitRequest { advertise: swarm::advertised(&state, advertise_addr), ..InitRequest::default() };
-    let request = RestoreRequest { source, key: repository.key, snapshot: backup, is_read_only: read_only, init };
+    let request = RestoreRequest { source, key: repository.key, cluster, snapshot: backup, is_drill: !take_over, init };
     // A client that disconnects must not stop the creation of the cluster halfway.
     let swarm = state.swarm.clone();
     let restoring = tokio::spawn(async move { swarm.restore(request).await });

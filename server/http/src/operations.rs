@@ -76,6 +76,7 @@ fn describe(tables: &Tables, operation: &Operation, progress: Option<Progress>) 
         Request::SetTarget { .. } => OperationKind::SetTarget,
         Request::Prune { .. } => OperationKind::Prune,
         Request::Verify => OperationKind::Verify,
+        Request::TestCommand(_) => OperationKind::TestCommand,
     };
     let node = operation.node.and_then(|id| tables.nodes.get(id));
     api::Operation {

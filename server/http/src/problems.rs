@@ -49,6 +49,7 @@ pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> 
         explanation.notes.extend(skep_manager_core::managed_volumes::backup_note(&tables));
         explanation.notes.extend(rebalance::describe(tables.services.iter()));
         explanation.notes.extend(compute(|| service_notes(&tables, tables.services.iter())));
+        explanation.notes.extend(problems::backup_notes(&tables, now()));
         explanation.totals = Some(compute(|| totals(&tables)));
     }
     if is_on(&query.logs) {

@@ -75,10 +75,17 @@ routes! {
     get "/backups" => backups::list [returns: api::backup::BackupList];
     /// Starts backups of volumes and of the cluster's state.
     post "/backups" => backups::create [body: api::backup::BackupRequest, returns: api::operation::Started];
+    /// Starts to make the backups of another cluster in the target part of this cluster's history.
+    post "/backups/adopt" => backups::adopt [body: api::backup::AdoptionRequest, returns: api::operation::Started];
+    /// Lists the clusters that have backups in a repository, on a host that is in no cluster.
+    post "/backups/clusters" => backups::clusters [body: api::backup::Repository, returns: Vec<api::backup::BackedUpCluster>];
     /// Returns the key that decrypts all backups.
     get "/backups/key" => backups::key [returns: api::backup::BackupKey];
     /// Starts to delete expired backups, and the data that no backup needs.
     post "/backups/prune" => backups::prune [returns: api::operation::Started];
+    /// Starts to delete backups that cannot be restored.
+    post "/backups/prune-damaged" => backups::prune_damaged
+        [body: api::backup::PruneRequest, returns: api::operation::Started];
     /// Starts to restore volumes from their backups.
     post "/backups/restore" => backups::restore [body: api::backup::RestoreRequest, returns: api::operation::Started];
     /// Creates a cluster from a backup, on a host that is in no cluster.
@@ -87,8 +94,18 @@ routes! {
     /// Returns the backups that a restore would read.
     post "/backups/restore-plan" => backups::plan_restore
         [body: api::backup::RestoreRequest, returns: Vec<api::backup::Backup>];
+    /// Ends a drill, so that this cluster replaces the one from which it was restored.
+    post "/backups/take-over" => backups::take_over [];
     /// Starts to open or create a repository, which then becomes the target of all backups.
     post "/backups/target" => backups::set_target [body: api::backup::TargetRequest, returns: api::operation::Started];
+    /// Lists the tests of backups, with their schedules and results.
+    get "/backups/tests" => backups::testing::list [returns: Vec<api::backup::Tests>];
+    /// Starts or schedules a test of an application's backups.
+    post "/backups/tests/{name}" => backups::testing::start [body: api::backup::TestRequest, returns: api::backup::TestStarted];
+    /// Ends the test of an application's backups without a result.
+    post "/backups/tests/{name}/cancel" => backups::testing::cancel [];
+    /// Removes the schedule for tests of an application's backups.
+    delete "/backups/tests/{name}/schedule" => backups::testing::unschedule [];
     /// Starts to read and check all data of the backups.
     post "/backups/verify" => backups::verify [returns: api::operation::Started];
     /// Cancels the operations of a batch that have not replaced a copy yet.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustls::pki_types::UnixTime;
 use skep_manager::transport::{Channels, channel};
-use skep_model::NodeRole;
+use skep_model::{ClusterId, NodeRole};
 use skep_pki::{CaDigest, JoinToken, NodeIdentity, PendingIdentity, pinned_client_config};
 use skep_rpc::grpc::node_ca_client::NodeCaClient;
 use skep_rpc::grpc::{CertificateRequest, RootCertificateRequest};
@@ -18,6 +18,8 @@ use super::{CONTROL_PORT, SwarmError, failed};
 
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time in which a manager must answer to count as running.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Obtains the certificate for a new node. Retries with all managers until `timeout`.
 pub(super) async fn join(
@@ -101,6 +103,15 @@ async fn try_join(
     let identity = pending.certified(&certificate, &root_pem).map_err(|error| fatal(&error))?;
     let data_path_port = u16::try_from(issued.data_path_port).map_err(|error| fatal(&error))?;
     Ok(JoinResponse { identity, data_path_port })
+}
+
+/// Returns the cluster of the manager that answers at `addr`, if any.
+pub(super) async fn cluster_at(addr: &str) -> Option<ClusterId> {
+    let (config, seen) = pinned_client_config(&[b"h2"]).ok()?;
+    let mut client = NodeCaClient::new(channel(addr, Arc::new(config)));
+    // Only the handshake matters. A manager without a quorum may refuse the call, but its services still run.
+    drop(tokio::time::timeout(PROBE_TIMEOUT, client.get_root_certificate(RootCertificateRequest {})).await);
+    seen.claimed_cluster()
 }
 
 /// Waits for a call with a time limit. Classifies errors as fatal or retryable.

@@ -14,7 +14,8 @@ use skep_images::sharing::directory;
 use skep_manager::Manager;
 use skep_manager::recovery::{ClusterSettings, backed_up_objects};
 use skep_manager_core::images::service_images;
-use skep_manager_core::routes;
+use skep_manager_core::{managed_volumes, routes};
+use skep_model::backup::History;
 use skep_model::encoding::{Decode, decode, encode};
 use skep_model::work::WorkError;
 use skep_model::{ClusterVersion, Extensible, Object, SecretBytes, Timestamp, with_causes};
@@ -37,6 +38,11 @@ pub(super) struct Summary {
     pub(super) images: Vec<BackedUpImage>,
     /// The images that neither a node nor a public registry had.
     pub(super) missing_images: Vec<String>,
+    #[added]
+    pub(super) history: History,
+    /// The control addresses of the managers, at which a restore looks for the cluster.
+    #[added]
+    pub(super) managers: Vec<String>,
 }
 
 #[derive(Debug, Extensible)]
@@ -101,8 +107,14 @@ impl ClusterExporter for Exporter {
             let manager = self.manager.borrow().clone().ok_or_else(|| temporary("this node is not a manager"))?;
             let tables = manager.read().await.map_err(|error| temporary(with_causes(&error)))?;
             let cluster = tables.cluster().ok_or_else(|| temporary("this manager has no state yet"))?;
-            let settings = ClusterSettings::of(cluster);
-            let mut summary = Summary { time, settings, images: Vec::new(), missing_images: Vec::new() };
+            let mut summary = Summary {
+                time,
+                settings: ClusterSettings::of(cluster),
+                images: Vec::new(),
+                missing_images: Vec::new(),
+                history: managed_volumes::history(&tables),
+                managers: tables.nodes.iter().filter_map(|node| Some(node.raft.as_ref()?.addr.clone())).collect(),
+            };
             self.add_images(&tables, dir, &mut summary).await?;
             let state = ClusterState { summary, objects: backed_up_objects(&tables).collect() };
             let version = cluster.version;

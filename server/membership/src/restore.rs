@@ -3,6 +3,8 @@
 //! The agent only starts once all objects are stored. If the daemon stops before that, it deletes
 //! the new cluster at its next start, and the user repeats the command.
 
+mod histories;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,10 +16,12 @@ use skep_images::sharing::directory::DirectoryPeer;
 use skep_images::sharing::{ImagePeer, PeerPull};
 use skep_images::store::ManifestsAndConfigs;
 use skep_manager::recovery::{Recovery, RecoveryReport};
-use skep_model::backup::{Attempt, Backup, Location, S3Location};
+use skep_model::backup::{Backup, History, Location, S3Location};
 use skep_model::work::{Place, WorkError, WorkOutput};
-use skep_model::{BackupTarget, Meta, NodeId, Object, SecretBytes, Timestamp, with_causes};
+use skep_model::{BackupTarget, NodeId, Object, SecretBytes, Timestamp, with_causes};
 
+pub use self::histories::BackedUpCluster;
+use self::histories::Survey;
 use super::cluster_backup::{BackedUpImage, ClusterState, STATE_FILE};
 use super::{InitRequest, Swarm, SwarmError, failed};
 
@@ -40,10 +44,12 @@ pub struct RestoreRequest {
     pub source: RestoreSource,
     /// The key that the user has kept.
     pub key: SecretBytes,
-    /// The ID of a backup of the cluster, or its beginning. `None`: the newest one that is intact.
+    /// The ID of the cluster to restore, or its beginning. `None` requires that the repository has one history.
+    pub cluster: Option<String>,
+    /// The ID of a backup of the cluster, or its beginning. `None`: its newest one that is intact.
     pub snapshot: Option<String>,
-    /// See [`BackupTarget::is_read_only`].
-    pub is_read_only: bool,
+    /// See [`BackupTarget::is_drill`].
+    pub is_drill: bool,
     /// The addresses and the availability of the node. The spec and the address pools come from the
     /// backup, and so does the port of the data path if it is zero here.
     pub init: InitRequest,
@@ -63,32 +69,38 @@ pub struct RestoreSummary {
 }
 
 impl Swarm {
+    /// Returns the clusters that this host could restore from a repository.
+    pub async fn backed_up_clusters(
+        &self,
+        source: &RestoreSource,
+        key: &SecretBytes,
+    ) -> Result<Vec<BackedUpCluster>, SwarmError> {
+        let _guard = self.membership_lock.lock().await;
+        let reader = self.open_repository(source, key).await?;
+        Ok(Survey::read(&reader).await.map_err(to_error)?.clusters)
+    }
+
     /// Creates a new cluster with this node as its first manager, and with the objects and images of
     /// a backup. Changes nothing if the request, the key or the backup is wrong.
     pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreSummary, SwarmError> {
         let _guard = self.membership_lock.lock().await;
-        self.require_not_member().await.map_err(|error| match error {
-            SwarmError::AlreadyMember => SwarmError::Invalid(
-                "--from needs a host that is in no cluster: to restore this cluster's volumes, use --all".to_owned(),
-            ),
-            other => other,
-        })?;
-        let RestoreRequest { source, key, snapshot, is_read_only, init } = request;
-        let place = match &source {
-            RestoreSource::Directory(path) if Path::new(path).is_absolute() => Place::Directory(path.clone()),
-            RestoreSource::Directory(path) => {
-                return Err(SwarmError::Invalid(format!("{path} is not an absolute path")));
+        let RestoreRequest { source, key, cluster, snapshot, is_drill, init } = request;
+        let reader = self.open_repository(&source, &key).await?;
+
+        // Choose the history, and the state in it.
+        let Survey { clusters, mut states, unusable: mut unusable_backups } =
+            Survey::read(&reader).await.map_err(to_error)?;
+        let chosen = histories::choose(&clusters, cluster.as_deref()).map_err(to_error)?;
+        let inherited = History { cluster: None, ancestors: clusters[chosen].inheritance() };
+        let (backup, ClusterState { summary, objects }) = match snapshot {
+            Some(id) => {
+                unusable_backups.clear();
+                reader.state_with_id(&inherited, &id).await.map_err(to_error)?
             }
-            RestoreSource::S3(location) => Place::S3(location.clone()),
+            None => states.swap_remove(chosen),
         };
-        let program = self.engine.program().to_owned();
-        let dir = self.engine.data_dir().join(TEMPORARY_DIR);
-        let mut reader = Reader { program, dir, place, key: key.clone() };
-        let opened = reader.run(Job::Open { may_create: false }).await.map_err(to_error)?;
-        reader.key = opened.master_key.clone();
-        let mut unusable_backups = Vec::new();
-        let found = reader.find_state(&opened.backups, snapshot.as_deref(), &key, &mut unusable_backups).await;
-        let (backup, ClusterState { summary, objects }) = found.map_err(to_error)?;
+        drop(states);
+
         self.require_no_volumes(&objects)?;
         let settings = summary.settings;
         let mut cluster = self.prepare_cluster(InitRequest {
@@ -102,28 +114,45 @@ impl Swarm {
             summary.missing_images.iter().map(|it| format!("{it}: not in the backup")).collect();
         missing_images.extend(self.import_images(&reader, &backup, summary.images).await?);
         let node = cluster.first.id;
-        let target = BackupTarget {
-            id: BackupTarget::ID,
-            meta: Meta::default(),
-            location: match source {
-                RestoreSource::Directory(path) => Location::Directory { node, path },
-                RestoreSource::S3(location) => Location::S3(location),
-            },
-            key,
-            master_key: opened.master_key,
-            is_read_only,
-            cluster_backups: Vec::new(),
-            cluster_attempt: Attempt::default(),
-            prune_attempt: Attempt::default(),
-            verify_attempt: Attempt::default(),
+        let location = match source {
+            RestoreSource::Directory(path) => Location::Directory { node, path },
+            RestoreSource::S3(location) => Location::S3(location),
         };
-        let batch = rand::random();
         let now = Timestamp::from_system(SystemTime::now());
-        let (objects, report) = Recovery { objects, listing: opened.backups, target, batch, now }.plan(&cluster.first);
+        let listing = reader.listing.iter().filter(|backup| inherited.contains(backup)).cloned().collect();
+        let target = BackupTarget {
+            is_drill,
+            other_clusters: inherited.others(&reader.listing),
+            ancestors: inherited.ancestors,
+            ..BackupTarget::new(location, key, reader.master_key.clone(), now)
+        };
+        let (objects, report) = Recovery { objects, listing, target, batch: rand::random(), now }.plan(&cluster.first);
         cluster.restored = Some(objects);
         self.create_cluster(cluster).await?;
         tracing::info!(backup = backup.short_id(), time = %backup.time, "restored the cluster from a backup");
         Ok(RestoreSummary { node, backup, unusable_backups, missing_images, report })
+    }
+
+    /// Opens a repository and lists its backups. The caller must hold the membership lock.
+    async fn open_repository(&self, source: &RestoreSource, key: &SecretBytes) -> Result<Reader, SwarmError> {
+        self.require_not_member().await.map_err(|error| match error {
+            SwarmError::AlreadyMember => SwarmError::Invalid(
+                "--from needs a host that is in no cluster: to restore this cluster's volumes, use --all".to_owned(),
+            ),
+            other => other,
+        })?;
+        let place = match source {
+            RestoreSource::Directory(path) if Path::new(path).is_absolute() => Place::Directory(path.clone()),
+            RestoreSource::Directory(path) => {
+                return Err(SwarmError::Invalid(format!("{path} is not an absolute path")));
+            }
+            RestoreSource::S3(location) => Place::S3(location.clone()),
+        };
+        let program = self.engine.program().to_owned();
+        let request = Request { place: place.clone(), key: key.clone(), job: Job::Open { may_create: false } };
+        let WorkOutput { master_key, backups: listing, .. } = run(&program, &request).await.map_err(to_error)?;
+        let dir = self.engine.data_dir().join(TEMPORARY_DIR);
+        Ok(Reader { program, dir, place, key: key.clone(), master_key, listing })
     }
 
     /// Fails if this host has a volume that a restored one would replace.
@@ -183,59 +212,72 @@ struct Reader {
     program: PathBuf,
     dir: PathBuf,
     place: Place,
-    /// The user's key, and the master key once the repository is open.
+    /// The user's key.
     key: SecretBytes,
+    master_key: SecretBytes,
+    /// All backups in the repository, oldest first.
+    listing: Vec<Backup>,
+}
+
+async fn run(program: &Path, request: &Request) -> Result<WorkOutput, WorkError> {
+    skep_backup::run(program, request, None::<tokio::io::Empty>, |_| (), std::future::pending()).await
 }
 
 impl Reader {
-    async fn run(&self, job: Job) -> Result<WorkOutput, WorkError> {
-        let request = Request { place: self.place.clone(), key: self.key.clone(), job };
-        skep_backup::run(&self.program, &request, None::<tokio::io::Empty>, |_| (), std::future::pending()).await
-    }
-
     /// Replaces the content of the directory with these files of a backup.
     async fn fetch(&self, backup: &Backup, names: Vec<String>) -> Result<(), WorkError> {
         let created = skep_durable_file::create_directory(&self.dir, 0o700);
         created.map_err(|error| permanent(format!("cannot create {}: {}", self.dir.display(), with_causes(&error))))?;
         let destination = Destination { snapshot: backup.snapshot.clone(), dir: self.dir.clone(), only: Some(names) };
-        self.run(Job::Restore(vec![destination])).await.map(drop)
+        let job = Job::Restore(vec![destination]);
+        run(&self.program, &Request { place: self.place.clone(), key: self.master_key.clone(), job }).await.map(drop)
     }
 
-    /// Returns the newest intact backup whose ID starts with `wanted`. Adds newer ones to `unusable`.
+    /// Returns the newest intact state in `backups`. Adds newer ones to `unusable`.
     async fn find_state(
         &self,
-        listing: &[Backup],
-        wanted: Option<&str>,
-        key: &SecretBytes,
+        backups: &[&Backup],
         unusable: &mut Vec<String>,
-    ) -> Result<(Backup, ClusterState), WorkError> {
-        let prefix = wanted.unwrap_or_default();
-        let candidates: Vec<_> =
-            listing.iter().filter(|it| it.volume.is_empty() && it.snapshot.starts_with(prefix)).collect();
-        if wanted.is_some() && candidates.len() > 1 {
-            return Err(permanent(format!("the IDs of several backups start with {prefix:?}")));
-        }
-        for backup in candidates.into_iter().rev() {
+    ) -> Result<Option<(Backup, ClusterState)>, WorkError> {
+        for &backup in backups.iter().rev() {
+            if !backup.volume.is_empty() {
+                continue;
+            }
             let reason = match self.fetch(backup, vec![STATE_FILE.to_owned()]).await {
                 Err(error) if error.is_temporary => return Err(error),
                 Err(error) => error.message,
-                Ok(()) => match self.unseal(key).await? {
-                    Some(state) if state.summary.time == backup.time => return Ok((backup.clone(), state)),
+                Ok(()) => match self.unseal().await? {
+                    Some(state)
+                        if state.summary.time == backup.time && state.summary.history.cluster == backup.cluster =>
+                    {
+                        return Ok(Some((backup.clone(), state)));
+                    }
                     _ => "a manager with this key has not made it".to_owned(),
                 },
             };
             unusable.push(format!("{}: {reason}", backup.short_id()));
         }
-        Err(permanent(match (unusable.first(), wanted) {
-            (Some(newest), _) => format!("cannot use backup {newest}"),
-            (None, Some(id)) => format!("the repository has no backup of a cluster with the ID {id:?}"),
-            (None, None) => "the repository has no backup of a cluster".to_owned(),
-        }))
+        Ok(None)
     }
 
-    async fn unseal(&self, key: &SecretBytes) -> Result<Option<ClusterState>, WorkError> {
+    /// Returns the state in a history whose ID starts with `id`.
+    async fn state_with_id(&self, history: &History, id: &str) -> Result<(Backup, ClusterState), WorkError> {
+        let is_it = |it: &&Backup| it.volume.is_empty() && it.snapshot.starts_with(id) && history.contains(it);
+        let candidates: Vec<&Backup> = self.listing.iter().filter(is_it).collect();
+        if candidates.len() > 1 {
+            return Err(permanent(format!("the IDs of several backups start with {id:?}")));
+        }
+        let mut unusable = Vec::new();
+        let found = self.find_state(&candidates, &mut unusable).await?;
+        found.ok_or_else(|| match unusable.first() {
+            Some(reason) => permanent(format!("cannot use backup {reason}")),
+            None => permanent(format!("the cluster has no backup of its state with the ID {id:?}")),
+        })
+    }
+
+    async fn unseal(&self) -> Result<Option<ClusterState>, WorkError> {
         let path = self.dir.join(STATE_FILE);
-        let key = key.clone();
+        let key = self.key.clone();
         let unsealed = tokio::task::spawn_blocking(move || {
             // A forged backup can have a symlink or a device here.
             if !path.symlink_metadata().is_ok_and(|meta| meta.is_file() && meta.len() <= STATE_LEN_MAX) {

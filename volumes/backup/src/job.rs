@@ -4,19 +4,22 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use skep_model::backup::Backup;
+use skep_model::backup::{Backup, Share};
 use skep_model::units::ByteSize;
 use skep_model::work::{Place, WorkOutput};
 use skep_model::{Extensible, OperationId, SecretBytes};
 
+use crate::index::Index;
 use crate::outcome::{Result, Status};
-use crate::repository::Repository;
+use crate::reader::Reader;
+use crate::repository::{Repository, SEARCHED_SNAPSHOTS_MAX};
 use crate::restore::Destination;
 use crate::storage::Storage;
 use crate::storage::directory::Directory;
 use crate::storage::remote::Remote;
 use crate::storage::s3::S3;
-use crate::{archive, restore, verify};
+use crate::verify::{Selection, verify};
+use crate::{archive, restore};
 
 /// A job, and the repository that it uses.
 #[derive(Clone, Debug, Extensible)]
@@ -44,16 +47,22 @@ pub enum Job {
         is_live: bool,
     },
     Restore(Vec<Destination>),
-    /// Deletes these snapshots and unused data, and lists the remaining backups.
+    /// Deletes these snapshots, and lists the remaining backups. Also deletes unused data, unless a snapshot is
+    /// damaged: the rest of its data could look unused.
     Prune(Vec<String>),
-    /// Reads and checks all data, and lists all backups.
-    Verify,
+    /// Checks that no snapshot lacks data, reads one share of the data or else all, and lists all backups.
+    Verify {
+        share: Option<Share>,
+        /// Whether to remove lost and damaged packs from the index, so that backups upload their data again.
+        may_repair: bool,
+    },
+    /// Lists the backups that were written last.
+    ListRecent,
 }
 
 impl Request {
     /// Does the job in this process. `peer` is the connection for [`Place::Peer`].
     pub(crate) fn execute(&self, peer: UnixStream, status: &Arc<Status>) -> Result<WorkOutput> {
-        const LOAD_INDEX: &str = "read the repository's index";
         let storage: Box<dyn Storage> = match &self.place {
             Place::Directory(path) => Box::new(Directory(path.into())),
             Place::Peer(node) => Box::new(Remote::new(&node.name, peer)?),
@@ -73,25 +82,35 @@ impl Request {
             }
             Job::Find(operation) => output.backups = repository.backups_of(*operation)?,
             Job::BackUp { operation, dirs, is_live } => {
-                let repository = repository.map(LOAD_INDEX, rustic_core::Repository::to_indexed_ids)?;
+                // The backup only reuses data whose packs are in the target.
+                let index = Index::load(&repository)?;
+                output.damage.files = index.damaged_files();
+                let backend = repository.backend.clone();
+                let repository = backend.with_index(index.into_usable_files(&repository), || {
+                    repository.map("read the repository's index", rustic_core::Repository::to_indexed_ids)
+                })?;
                 output.backups = archive::back_up(&repository, *operation, dirs, *is_live)?;
                 bytes = output.backups.iter().map(|backup| backup.added.0.unsigned_abs()).sum();
             }
             Job::Restore(destinations) => {
-                let repository = repository.map(LOAD_INDEX, rustic_core::Repository::to_indexed)?;
-                bytes = destinations.iter().map(|it| restore::restore(&repository, it)).sum::<Result<u64>>()?;
+                let mut index = Index::load(&repository)?;
+                index.add_unindexed_packs(&repository)?;
+                let reader = Reader::new(&repository, index);
+                bytes = destinations.iter().map(|it| restore::restore(&reader, it)).sum::<Result<u64>>()?;
             }
             Job::Prune(snapshots) => {
-                repository.prune(snapshots)?;
-                output.backups = repository.snapshots(usize::MAX)?.into_backups();
+                repository.delete_snapshots(snapshots)?;
+                (output.backups, output.damage) = verify(&repository, Selection::Duplicates, true)?;
+                if output.damage.snapshots.is_empty() {
+                    repository.free_space()?;
+                }
             }
-            Job::Verify => {
-                // A backup that ends meanwhile writes its index first, so the snapshots are read first.
-                let snapshots = repository.snapshots(usize::MAX)?;
-                let repository = repository.map(LOAD_INDEX, rustic_core::Repository::to_indexed)?;
-                output.backups = verify::verify(&repository, snapshots)?;
+            Job::Verify { share, may_repair } => {
+                let selection = share.map_or(Selection::All, Selection::Share);
+                (output.backups, output.damage) = verify(&repository, selection, *may_repair)?;
                 bytes = status.progress().done_bytes;
             }
+            Job::ListRecent => output.backups = repository.snapshots(SEARCHED_SNAPSHOTS_MAX)?.into_backups(),
         }
         Ok(WorkOutput { bytes: ByteSize(bytes.try_into().unwrap_or(i64::MAX)), ..output })
     }

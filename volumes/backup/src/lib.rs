@@ -1,11 +1,13 @@
 //! Backups in restic's format, in a directory, on another node, or in S3 (ADR 52).
 //!
 //! The daemon passes a [`Request`] to [`run`], which starts a helper process. Only that process
-//! uses `rustic_core`. This crate knows nothing of containers or of the cluster's store.
+//! opens a repository with `rustic_core`. This crate knows nothing of containers or of the cluster's store.
 //!
 //! - `job` and `helper`: the requests, and the process that carries them out.
 //! - `storage`: the places of a repository. `backend` adapts them to `rustic_core`.
-//! - `repository`: opens, lists and prunes a repository, and reads its data.
+//! - `server`: lets another node use a repository, with limited rights.
+//! - `repository`: opens, lists and prunes a repository. `cipher` and `pack` have restic's formats.
+//! - `index` compares the index with the packs in the target, and `reader` reads blobs.
 //! - `archive`, `restore` and `verify`: the jobs that handle the files of volumes.
 //! - [`seal`]: encrypts the cluster's state with a key that workers never get.
 //!
@@ -16,13 +18,18 @@
 
 mod archive;
 mod backend;
+mod cipher;
 mod frames;
 mod helper;
+mod index;
 mod job;
 mod outcome;
+mod pack;
+mod reader;
 mod repository;
 mod restore;
 pub mod seal;
+mod server;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -32,4 +39,4 @@ pub use helper::{helper_main, run};
 pub use job::{Job, Request};
 pub use outcome::{permanent, temporary};
 pub use restore::Destination;
-pub use storage::remote::serve;
+pub use server::Server;

@@ -1,13 +1,12 @@
-//! Opens, lists and prunes a repository, and reads its blobs.
+//! Opens, lists and prunes a repository.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
-use rustic_core::repofile::{BlobType, SnapshotFile, SnapshotId, Tree};
+use rustic_core::repofile::{SnapshotFile, SnapshotId};
 use rustic_core::{
-    BlobId, ConfigOptions, Credentials, FileType, Id, IndexedFullStatus, KeyOptions, Open, OpenStatus, PruneOptions,
-    RepositoryBackends, RepositoryOptions, RusticError, TreeId, jiff,
+    ConfigOptions, Credentials, Id, KeyOptions, Open, OpenStatus, PruneOptions, RepositoryBackends, RepositoryOptions,
+    RusticError, jiff,
 };
 use sha2::{Digest as _, Sha256};
 use skep_model::backup::Backup;
@@ -15,14 +14,15 @@ use skep_model::units::{ByteSize, Nanos};
 use skep_model::work::WorkError;
 use skep_model::{OperationId, SecretBytes, Timestamp};
 
-use crate::backend::{self, Backend, lock};
+use crate::backend::{Backend, lock};
+use crate::cipher::Cipher;
 use crate::outcome::{Result, Status, permanent};
 use crate::storage::{Kind, Storage};
 
 /// The number of files that are read from the repository at the same time.
 const READERS: usize = 6;
-/// The number of newest snapshots that are searched for the results of an earlier attempt.
-const SEARCHED_SNAPSHOTS_MAX: usize = 32;
+/// The number of newest snapshots that are searched for the results of an earlier attempt, and for other clusters.
+pub(crate) const SEARCHED_SNAPSHOTS_MAX: usize = 32;
 /// The maximum length of a tag's value. Snapshots with longer ones are not listed.
 const TAG_LEN_MAX: usize = 255;
 /// The size of packs in a new repository. It grows with the repository, up to the limit. Several
@@ -37,6 +37,8 @@ pub(crate) struct Repository<S> {
     pub(crate) rustic: rustic_core::Repository<S>,
     pub(crate) backend: Arc<Backend>,
     pub(crate) status: Arc<Status>,
+    /// Has a key of zeros until the repository is open.
+    pub(crate) cipher: Cipher,
 }
 
 impl Repository<()> {
@@ -44,7 +46,8 @@ impl Repository<()> {
         let backend = Arc::new(Backend::new(storage, status.clone()));
         let options = RepositoryOptions::default().no_cache(true);
         let rustic = rustic_core::Repository::new(&options, &RepositoryBackends::new(backend.clone(), None));
-        Ok(Self { rustic: rustic.map_err(explain(&status, "open the repository"))?, backend, status })
+        let rustic = rustic.map_err(explain(&status, "open the repository"))?;
+        Ok(Self { rustic, backend, status, cipher: Cipher::default() })
     }
 
     /// Opens the repository with the user's key. If `may_create` is set, creates it in an empty place.
@@ -68,7 +71,8 @@ impl Repository<()> {
         let mut config = ConfigOptions::default();
         config.set_datapack_size = PACK_SIZE.parse().ok();
         config.set_datapack_size_limit = PACK_SIZE_LIMIT.parse().ok();
-        self.map("create the repository", |rustic| rustic.init(&credentials, &KeyOptions::default(), &config))
+        self.map("create the repository", |rustic| rustic.init(&credentials, &KeyOptions::default(), &config))?
+            .with_cipher()
     }
 
     pub(crate) fn open_with_master_key(self, key: &SecretBytes) -> Result<Repository<OpenStatus>> {
@@ -77,13 +81,13 @@ impl Repository<()> {
     }
 
     fn open(self, credentials: &Credentials) -> Result<Repository<OpenStatus>> {
-        let Self { rustic, backend, status } = self;
+        let Self { rustic, backend, status, cipher } = self;
         let place = backend.storage().describe();
         if backend.storage().list(Kind::Config)?.is_empty() {
             return Err(permanent(format!("there is no repository in {place}")));
         }
         match rustic.open(credentials) {
-            Ok(rustic) => Ok(Repository { rustic, backend, status }),
+            Ok(rustic) => Repository { rustic, backend, status, cipher }.with_cipher(),
             Err(error) if error.is_incorrect_password() => Err(permanent(format!(
                 "wrong key for the repository in {place}: name the file with its key in --key-file"
             ))),
@@ -103,7 +107,7 @@ impl<S> Repository<S> {
         change: impl FnOnce(rustic_core::Repository<S>) -> rustic_core::RusticResult<rustic_core::Repository<T>>,
     ) -> Result<Repository<T>> {
         let rustic = change(self.rustic).map_err(explain(&self.status, action))?;
-        Ok(Repository { rustic, backend: self.backend, status: self.status })
+        Ok(Repository { rustic, backend: self.backend, status: self.status, cipher: self.cipher })
     }
 }
 
@@ -112,17 +116,28 @@ impl<S> Repository<S> {
 pub(crate) struct Snapshots {
     /// The snapshots that Skep has made, oldest first.
     pub(crate) own: Vec<(Backup, SnapshotFile)>,
-    /// The paths of the files that cannot be decoded.
-    pub(crate) damaged: Vec<String>,
+    /// The snapshots that other programs have made.
+    others: Vec<SnapshotFile>,
+    /// The snapshots that cannot be decoded.
+    pub(crate) damaged: Vec<Id>,
 }
 
 impl Snapshots {
+    /// Returns the snapshots that can be decoded.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &SnapshotFile> {
+        self.own.iter().map(|(_, snapshot)| snapshot).chain(&self.others)
+    }
+
     pub(crate) fn into_backups(self) -> Vec<Backup> {
         self.own.into_iter().map(|(backup, _)| backup).collect()
     }
 }
 
 impl<S: Open + Sync> Repository<S> {
+    fn with_cipher(self) -> Result<Self> {
+        Ok(Self { cipher: Cipher::new(&self.master_key())?, ..self })
+    }
+
     pub(crate) fn master_key(&self) -> SecretBytes {
         SecretBytes::new(serde_json::to_vec(&self.rustic.key()).expect("a key can be written as JSON"))
     }
@@ -141,8 +156,11 @@ impl<S: Open + Sync> Repository<S> {
         let snapshots = Mutex::new(Snapshots::default());
         in_parallel(&files, |file| {
             match self.snapshot(&hex::encode(file.name.id)) {
-                Ok(snapshot) => lock(&snapshots).own.extend(to_backup(&snapshot).map(|backup| (backup, snapshot))),
-                Err(_) => lock(&snapshots).damaged.push(file.name.path()),
+                Ok(snapshot) => match to_backup(&snapshot) {
+                    Some(backup) => lock(&snapshots).own.push((backup, snapshot)),
+                    None => lock(&snapshots).others.push(snapshot),
+                },
+                Err(_) => lock(&snapshots).damaged.push(Id::new(file.name.id)),
             }
             self.status.check()
         })?;
@@ -158,42 +176,19 @@ impl<S: Open + Sync> Repository<S> {
         Ok(snapshots.into_backups())
     }
 
-    /// Deletes snapshots. Marks the data that no snapshot needs, and deletes the data that was marked
-    /// 23 hours ago, unless a backup that ran at the time has used it again.
-    pub(crate) fn prune(&self, snapshots: &[String]) -> Result<()> {
-        let failed = explain(&self.status, "prune the repository");
+    pub(crate) fn delete_snapshots(&self, snapshots: &[String]) -> Result<()> {
         let ids: Vec<SnapshotId> = snapshots.iter().filter_map(|id| id.parse::<Id>().ok().map(Into::into)).collect();
-        self.rustic.delete_snapshots(&ids).map_err(&failed)?;
+        self.rustic.delete_snapshots(&ids).map_err(explain(&self.status, "delete backups"))
+    }
+
+    /// Marks the data that no snapshot needs. Deletes the data that was marked 23 hours ago, unless a backup that ran
+    /// at the time has used it again. This trusts the index, so a check must come first.
+    pub(crate) fn free_space(&self) -> Result<()> {
+        let failed = explain(&self.status, "prune the repository");
         let options = PruneOptions::default();
         self.rustic.prune(&options, self.rustic.prune_plan(&options).map_err(&failed)?).map_err(&failed)?;
         self.status.check()
     }
-}
-
-impl Repository<IndexedFullStatus> {
-    /// Returns a blob after checking its hash. Any node can add an index that points to other data.
-    pub(crate) fn blob(&self, kind: BlobType, id: Id) -> Result<Bytes> {
-        let content = self.rustic.get_blob_cached(&BlobId::from(id), kind).ok();
-        self.status.check()?;
-        content.filter(|content| hash(content) == id).ok_or_else(|| {
-            let entry = match kind {
-                BlobType::Tree => self.rustic.get_index_entry(&TreeId::from(id)),
-                BlobType::Data => self.rustic.get_index_entry(&rustic_core::DataId::from(id)),
-            };
-            let Ok(entry) = entry else { return missing_blob(id) };
-            let path = backend::name(FileType::Pack, &entry.pack).path();
-            permanent(format!("the repository's file {path} is damaged or missing"))
-        })
-    }
-
-    pub(crate) fn tree(&self, id: TreeId) -> Result<Tree> {
-        let content = self.blob(BlobType::Tree, *id)?;
-        serde_json::from_slice(&content).map_err(|error| permanent(format!("directory {id} is damaged: {error}")))
-    }
-}
-
-pub(crate) fn missing_blob(id: Id) -> WorkError {
-    permanent(format!("the repository is damaged: its index lacks blob {id}"))
 }
 
 pub(crate) fn hash(content: &[u8]) -> Id {
@@ -247,6 +242,7 @@ pub(crate) fn to_snapshot(backup: &Backup, operation: OperationId) -> SnapshotFi
     let tags = [
         Some(format!("operation={operation}")),
         Some(if backup.volume.is_empty() { "cluster".to_owned() } else { format!("volume={}", backup.volume) }),
+        backup.cluster.map(|cluster| format!("made-by={cluster}")),
         (!backup.replica.is_empty()).then(|| format!("replica={}", backup.replica)),
         (!backup.pause.is_zero()).then(|| format!("pause-ns={}", backup.pause.0)),
         backup.is_manual.then(|| "manual".to_owned()),
@@ -277,5 +273,7 @@ pub(crate) fn to_backup(snapshot: &SnapshotFile) -> Option<Backup> {
         is_manual: snapshot.tags.contains("manual"),
         set: tag("operation=").and_then(|text| text.parse().ok()),
         is_companion: snapshot.tags.contains("companion"),
+        cluster: tag("made-by=").map(str::parse).transpose().ok()?,
+        is_damaged: false,
     })
 }

@@ -15,12 +15,13 @@ use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::time::TimeSpec;
 use rustic_core::repofile::{BlobType, Node, NodeType};
-use rustic_core::{FileType, Id, IndexedFullStatus, ReadBackend as _};
+use rustic_core::{FileType, Id, ReadBackend as _};
 use skep_model::Extensible;
 
 use crate::archive::{PATH_LEN_MAX, SPECIAL_MODE_BITS, belongs_to_host};
 use crate::outcome::{Result, cannot, permanent};
-use crate::repository::{Repository, hash, in_parallel, missing_blob, path_in_snapshot, to_backup};
+use crate::reader::{Location, Reader};
+use crate::repository::{hash, in_parallel, path_in_snapshot, to_backup};
 
 /// The maximum number of files in a snapshot. A forged one can describe any number in a few bytes.
 const FILES_MAX: usize = 20_000_000;
@@ -81,11 +82,11 @@ struct Plan {
 }
 
 /// Restores a snapshot and writes it to disk. Returns the total size of the files in bytes.
-pub(crate) fn restore(repository: &Repository<IndexedFullStatus>, destination: &Destination) -> Result<u64> {
+pub(crate) fn restore(reader: &Reader<'_>, destination: &Destination) -> Result<u64> {
     let dir = &destination.dir;
     let mut plan = Plan::default();
-    plan.add_files(repository, destination)?;
-    plan.add_blobs(repository)?;
+    plan.add_files(reader, destination)?;
+    plan.add_blobs(reader)?;
     empty(dir).map_err(cannot("empty", dir))?;
     let disk = nix::sys::statvfs::statvfs(dir).map_err(cannot("measure", dir))?;
     let free = disk.blocks_available().saturating_mul(disk.fragment_size());
@@ -97,7 +98,7 @@ pub(crate) fn restore(repository: &Repository<IndexedFullStatus>, destination: &
         )));
     }
     let total = plan.entries.iter().fold(0, |sum, entry| entry.len.saturating_add(sum));
-    repository.status.add_total(total);
+    reader.repository.status.add_total(total);
     for entry in &plan.entries[1..] {
         let path = dir.join(&entry.path);
         let created = match entry.link_to {
@@ -106,7 +107,7 @@ pub(crate) fn restore(repository: &Repository<IndexedFullStatus>, destination: &
         };
         created.map_err(cannot("create", &entry.path))?;
     }
-    in_parallel(&plan.ranges(), |blobs| plan.write_range(repository, dir, blobs))?;
+    in_parallel(&plan.ranges(), |blobs| plan.write_range(reader, dir, blobs))?;
     // Directories come last: they must not pass on default ACLs, or get a new time.
     for entry in plan.entries.iter().rev().filter(|entry| entry.link_to.is_none()) {
         set_attributes(&dir.join(&entry.path), &entry.node).map_err(cannot("set the attributes of", &entry.path))?;
@@ -116,15 +117,15 @@ pub(crate) fn restore(repository: &Repository<IndexedFullStatus>, destination: &
 }
 
 impl Plan {
-    fn add_files(&mut self, repository: &Repository<IndexedFullStatus>, destination: &Destination) -> Result<()> {
-        let root = find_root(repository, &destination.snapshot)?;
+    fn add_files(&mut self, reader: &Reader<'_>, destination: &Destination) -> Result<()> {
+        let root = find_root(reader, &destination.snapshot)?;
         self.entries.push(Entry { path: PathBuf::new(), node: root, len: 0, link_to: None });
         let mut links = BTreeMap::new();
         for index in 0.. {
             let Some(parent) = self.entries.get(index) else { break };
             let Some(tree) = parent.node.subtree.filter(|_| parent.node.is_dir()) else { continue };
             let dir = parent.path.clone();
-            for node in repository.tree(tree)?.nodes {
+            for node in reader.tree(tree)?.nodes {
                 if index == 0 && destination.only.as_ref().is_some_and(|only| !only.contains(&node.name)) {
                     continue;
                 }
@@ -149,17 +150,15 @@ impl Plan {
         Ok(())
     }
 
-    fn add_blobs(&mut self, repository: &Repository<IndexedFullStatus>) -> Result<()> {
+    fn add_blobs(&mut self, reader: &Reader<'_>) -> Result<()> {
         let zeros = hash(&vec![0; ZERO_BLOB_LEN]);
         let is_file = |(_, entry): &(usize, &mut Entry)| entry.node.is_file() && entry.link_to.is_none();
         for (index, entry) in self.entries.iter_mut().enumerate().filter(is_file) {
             for id in entry.node.content.take().into_iter().flatten() {
-                let found = repository.rustic.get_index_entry(&id).map_err(|_| missing_blob(*id))?;
-                let offset = found.location.offset;
-                let packed_len = found.location.length;
-                let len = found.data_length();
+                let Location { pack, blob, .. } = reader.locate(*id)?;
+                let len = blob.content_len();
                 if *id != zeros {
-                    let blob = Blob { pack: *found.pack, offset, packed_len, id: *id, len };
+                    let blob = Blob { pack, offset: blob.offset, packed_len: blob.length, id: *id, len };
                     self.blobs.entry(blob).or_default().push((index, entry.len));
                     self.space += u64::from(len).next_multiple_of(BLOCK_LEN as u64);
                 }
@@ -187,20 +186,20 @@ impl Plan {
         ranges
     }
 
-    fn write_range(&self, repository: &Repository<IndexedFullStatus>, dir: &Path, blobs: &[Blob]) -> Result<()> {
+    fn write_range(&self, reader: &Reader<'_>, dir: &Path, blobs: &[Blob]) -> Result<()> {
         let (Blob { pack, offset, .. }, end) = (blobs[0], blobs[blobs.len() - 1].end());
         // After an error here, reading the first blob fails with a better message.
-        let range = repository.backend.read_partial(FileType::Pack, &pack, false, offset, end - offset);
-        repository.backend.with_window(pack, offset, range.unwrap_or_default(), || {
+        let range = reader.repository.backend.read_partial(FileType::Pack, &pack, false, offset, end - offset);
+        reader.repository.backend.with_window(pack, offset, range.unwrap_or_default(), || {
             for blob in blobs {
-                let content = repository.blob(BlobType::Data, blob.id)?;
+                let content = reader.blob(BlobType::Data, blob.id)?;
                 if content.len() != blob.len as usize {
                     return Err(permanent(format!("the repository's index has a wrong length for blob {}", blob.id)));
                 }
                 for &(index, offset) in &self.blobs[blob] {
                     let path = &self.entries[index].path;
                     write_sparse(&dir.join(path), offset, &content).map_err(cannot("write", path))?;
-                    repository.status.add_done(blob.len.into());
+                    reader.repository.status.add_done(blob.len.into());
                 }
             }
             Ok(())
@@ -209,14 +208,14 @@ impl Plan {
 }
 
 /// Returns the directory of a snapshot that has the files of the volume or the cluster.
-fn find_root(repository: &Repository<IndexedFullStatus>, snapshot: &str) -> Result<Node> {
-    let snapshot = repository.snapshot(snapshot)?;
+fn find_root(reader: &Reader<'_>, snapshot: &str) -> Result<Node> {
+    let snapshot = reader.repository.snapshot(snapshot)?;
     let foreign = || permanent(format!("snapshot {} was not made by Skep", snapshot.id));
     let path = path_in_snapshot(&to_backup(&snapshot).ok_or_else(foreign)?);
     let mut tree = snapshot.tree;
     let mut root = None;
     for name in Path::new(&path).iter().skip(1) {
-        let found = repository.tree(tree)?.nodes.into_iter().find(|node| node.is_dir() && node.name() == name);
+        let found = reader.tree(tree)?.nodes.into_iter().find(|node| node.is_dir() && node.name() == name);
         tree = found.as_ref().and_then(|node| node.subtree).ok_or_else(foreign)?;
         root = found;
     }

@@ -1,5 +1,7 @@
 //! Tests of whole jobs. They need root, to set the owners of files.
 
+mod damage;
+
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::os::unix::ffi::OsStrExt as _;
@@ -13,7 +15,7 @@ use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
 use skep_model::backup::Backup;
-use skep_model::work::{Access, Peer, Place, WorkOutput};
+use skep_model::work::{Access, ExpectedBackups, Peer, Place, WorkOutput};
 use skep_model::{NodeId, OperationId, SecretBytes, Timestamp};
 use tempfile::TempDir;
 
@@ -22,9 +24,10 @@ use crate::repository::{Repository, to_snapshot};
 use crate::storage::directory::Directory;
 use crate::storage::remote::Remote;
 use crate::storage::{Kind, Storage as _};
-use crate::{Destination, Job, Request};
+use crate::{Destination, Job, Request, Server};
 
 const OPERATION: OperationId = OperationId::from_u128(7);
+const VERIFY: Job = Job::Verify { share: None, may_repair: true };
 
 /// A repository and a volume in a temporary directory.
 struct Setup {
@@ -74,21 +77,24 @@ impl Setup {
         request.execute(UnixStream::pair().unwrap().0, &Arc::default())
     }
 
-    fn serve(&self, access: Access) -> UnixStream {
-        let ((client, server), dir) = (UnixStream::pair().unwrap(), self.path("repository"));
-        server.set_nonblocking(true).unwrap();
+    fn serve(&self, access: Access, expected: Option<ExpectedBackups>) -> UnixStream {
+        let (client, stream) = UnixStream::pair().unwrap();
+        let server = Server::new(Place::Directory(self.storage().describe()), access, expected);
+        stream.set_nonblocking(true).unwrap();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime
-                .block_on(async { crate::serve(tokio::net::UnixStream::from_std(server).unwrap(), &dir, access).await })
+            runtime.block_on(async { server.serve(tokio::net::UnixStream::from_std(stream).unwrap()).await })
         });
         client
     }
 
     fn run_remotely(&self, access: Access, job: Job) -> Result<WorkOutput> {
+        self.run_through(self.serve(access, None), job)
+    }
+
+    fn run_through(&self, server: UnixStream, job: Job) -> Result<WorkOutput> {
         let peer = Peer { node: NodeId::from_u128(1), name: "n1".into(), addr: "10.0.0.1:7946".parse().unwrap() };
-        let request = Request { place: Place::Peer(peer), key: self.master_key.clone(), job };
-        request.execute(self.serve(access), &Arc::default())
+        Request { place: Place::Peer(peer), key: self.master_key.clone(), job }.execute(server, &Arc::default())
     }
 
     fn backup_job(&self, volume: &str) -> Job {
@@ -198,7 +204,7 @@ fn second_backup_only_adds_changes_even_if_size_and_time_are_the_same() {
     }
     setup.run(setup.restore_job(&second.snapshot)).unwrap();
     assert_eq!(describe(&setup.path("restored")), describe(&setup.path("volume")));
-    assert_eq!(setup.run(Job::Verify).unwrap().backups, [second]);
+    assert_eq!(setup.run(VERIFY).unwrap().backups, [second]);
 }
 
 #[test]
@@ -211,23 +217,26 @@ fn unreadable_file_fails_the_backup_and_leaves_no_snapshot() {
 }
 
 #[test]
-fn damaged_pack_fails_the_restore_and_verify_names_its_backups() {
+fn server_only_accepts_the_snapshots_that_were_ordered() {
     let setup = Setup::new();
-    let damaged = setup.back_up("pgdata");
-    let pack = setup.storage().list(Kind::Pack).unwrap().into_iter().max_by_key(|file| file.size_bytes).unwrap().name;
-    fs::write(setup.path("volume/table"), "other data").unwrap();
-    let intact = setup.back_up("uploads");
-    let file = File::options().write(true).open(setup.path("repository").join(pack.path())).unwrap();
-    file.write_all_at(b"damaged!", 1000).unwrap();
-    let error = setup.run(setup.restore_job(&damaged.snapshot)).unwrap_err();
-    assert!(error.message.contains(&pack.path()) && !error.is_temporary, "{error:?}");
-    let message = setup.run(Job::Verify).unwrap_err().message;
-    assert!(
-        message.contains(&pack.path()) && message.contains(&format!("{} (pgdata)", damaged.short_id())),
-        "{message}"
-    );
-    assert!(!message.contains(intact.short_id()), "{message}");
-    setup.run(setup.restore_job(&intact.snapshot)).unwrap();
+    let job = setup.backup_job("pgdata");
+    let Job::BackUp { dirs, .. } = &job else { unreachable!() };
+    let ordered = Backup { set: Some(OPERATION), ..dirs[0].1.clone() };
+    let serve = |backup: Backup| {
+        let expected = ExpectedBackups { master_key: setup.master_key.clone(), backups: vec![backup] };
+        setup.serve(Access::Append, Some(expected))
+    };
+    for other in [
+        Backup { volume: "uploads".into(), ..ordered.clone() },
+        Backup { time: Timestamp::from_nanos(1), ..ordered.clone() },
+        Backup { cluster: Some(skep_model::ClusterId::from_u128(1)), ..ordered.clone() },
+    ] {
+        assert!(setup.run_through(serve(other), job.clone()).unwrap_err().message.contains("not allowed"));
+    }
+    let server = serve(ordered);
+    setup.run_through(server.try_clone().unwrap(), job.clone()).unwrap();
+    setup.run_through(server, job).unwrap_err();
+    assert_eq!(setup.storage().list(Kind::Snapshot).unwrap().len(), 1);
 }
 
 #[test]
@@ -237,7 +246,7 @@ fn server_enforces_the_access_of_its_client() {
     assert!(is_refused(setup.run_remotely(Access::Read, setup.backup_job("pgdata"))));
     let backup = setup.run_remotely(Access::Append, setup.backup_job("pgdata")).unwrap().backups.remove(0);
     assert!(is_refused(setup.run_remotely(Access::Append, Job::Prune(vec![backup.snapshot.clone()]))));
-    let client = Remote::new("n1", setup.serve(Access::Append)).unwrap();
+    let client = Remote::new("n1", setup.serve(Access::Append, None)).unwrap();
     for kind in [Kind::Config, Kind::Snapshot, Kind::Index, Kind::Pack] {
         client.write(client.list(kind).unwrap()[0].name, "other content".into()).unwrap_err();
     }

@@ -1,134 +1,163 @@
-//! Reads all data of a repository, and finds the backups that cannot be restored.
+//! Checks a repository, repairs its index, and finds the snapshots that cannot be restored (ADR 65).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
 use rustic_core::repofile::BlobType;
-use rustic_core::{DataId, FileType, Id, IndexedFullStatus, ReadBackend as _, TreeId};
-use skep_model::backup::Backup;
+use rustic_core::{FileType, Id, OpenStatus, TreeId};
+use skep_model::backup::{Backup, Share};
+use skep_model::work::Damage;
 
 use crate::backend::{self, lock};
-use crate::outcome::{Result, permanent};
-use crate::repository::{Repository, Snapshots, in_parallel};
-use crate::storage::Kind;
+use crate::index::{Entry, Index};
+use crate::outcome::Result;
+use crate::pack::{self, Blob};
+use crate::reader::Reader;
+use crate::repository::{Repository, hash, in_parallel};
+use crate::storage::FILE_LEN_MAX;
 
-/// The maximum number of files, and of backups, that an error names.
-const NAMED_MAX: usize = 5;
-
-/// The directories and data that the snapshots need.
-#[derive(Default)]
-struct Needs {
-    /// Each directory, with the directories that contain it.
-    parents: BTreeMap<TreeId, Vec<TreeId>>,
-    /// The blobs with the content of files, by pack.
-    blobs: BTreeMap<Id, BTreeSet<DataId>>,
+/// The packs that a check reads, in addition to those with directories and those that look damaged.
+#[derive(Clone, Copy)]
+pub(crate) enum Selection {
+    All,
+    Share(Share),
+    /// The packs with a blob that the index lists more than once. Pruning keeps only one of its copies, so a forged
+    /// entry must be found before that.
+    Duplicates,
 }
 
-#[derive(Default)]
-struct Damage {
-    /// The paths of damaged or missing files.
-    files: BTreeSet<String>,
-    trees: BTreeSet<TreeId>,
-    blobs: BTreeSet<DataId>,
-}
-
-/// Checks the hash of each pack, and decodes all data that backups need. Returns the backups.
-pub(crate) fn verify(repository: &Repository<IndexedFullStatus>, snapshots: Snapshots) -> Result<Vec<Backup>> {
-    let mut damage = Damage { files: snapshots.damaged.iter().cloned().collect(), ..Damage::default() };
-    let needs = read_trees(repository, &snapshots, &mut damage)?;
-    let mut damage = read_packs(repository, &needs, damage)?;
-    if damage.files.is_empty() && damage.trees.is_empty() && damage.blobs.is_empty() {
-        return Ok(snapshots.into_backups());
+/// Returns all backups and the damage. With `may_repair`, later backups no longer rely on damaged packs.
+pub(crate) fn verify(
+    repository: &Repository<OpenStatus>,
+    selection: Selection,
+    may_repair: bool,
+) -> Result<(Vec<Backup>, Damage)> {
+    // A backup that ends meanwhile writes its index first, so the snapshots are read first.
+    let snapshots = repository.snapshots(usize::MAX)?;
+    let mut index = Index::load(repository)?;
+    index.add_unindexed_packs(repository)?;
+    let packs = select(&index, selection);
+    read_packs(repository, &mut index, &packs, may_repair)?;
+    if may_repair {
+        index.repair(repository)?;
     }
-    mark_affected_trees(repository, &needs, &mut damage);
-    repository.status.check()?;
-    let affected = snapshots.own.iter().rev().filter(|(_, snapshot)| damage.trees.contains(&snapshot.tree));
-    let describe = |backup: &Backup| {
-        format!("{} ({})", backup.short_id(), if backup.volume.is_empty() { "the cluster" } else { &backup.volume })
-    };
-    let affected: Vec<String> = affected.map(|(backup, _)| describe(backup)).collect();
-    let files: Vec<String> = damage.files.into_iter().collect();
-    let cause = if files.is_empty() { "its index is wrong".to_owned() } else { format!("check {}", join(&files)) };
-    Err(permanent(match affected.is_empty() {
-        true => format!("the repository is damaged: {cause}. All listed backups can still be restored"),
-        false => format!(
-            "the repository is damaged: {cause}. These backups cannot be restored: {}. New backups may share the \
-             damaged data, so change to a new target",
-            join(&affected)
-        ),
-    }))
+
+    let mut files = index.damaged_files();
+    files.extend(snapshots.damaged.iter().map(|id| backend::name(FileType::Snapshot, id).path()));
+    files.truncate(Damage::FILES_MAX);
+    let trees = damaged_trees(&Reader::new(repository, index), snapshots.all().map(|snapshot| snapshot.tree))?;
+    let affected = snapshots.all().filter(|snapshot| trees.contains(&snapshot.tree)).map(|snapshot| *snapshot.id);
+    let ids = affected.chain(snapshots.damaged.iter().copied()).map(|id| id.to_hex().as_str().to_owned()).collect();
+    Ok((snapshots.into_backups(), Damage { files, snapshots: ids }))
 }
 
-fn read_trees(repository: &Repository<IndexedFullStatus>, snapshots: &Snapshots, damage: &mut Damage) -> Result<Needs> {
-    let mut needs = Needs::default();
-    needs.parents.extend(snapshots.own.iter().map(|(_, snapshot)| (snapshot.tree, Vec::new())));
-    let mut unread: Vec<TreeId> = needs.parents.keys().copied().collect();
-    while let Some(id) = unread.pop() {
-        let Ok(tree) = repository.tree(id) else {
-            repository.status.check()?;
-            damage.trees.insert(id);
-            // Reading the pack shows whether it is the cause.
-            if let Ok(entry) = repository.rustic.get_index_entry(&id) {
-                needs.blobs.entry(*entry.pack).or_default();
+/// Returns the packs to read, each with the positions of its entries in the index.
+fn select(index: &Index, selection: Selection) -> Vec<(Id, Vec<usize>)> {
+    let mut copies: BTreeMap<Id, usize> = BTreeMap::new();
+    if matches!(selection, Selection::Duplicates) {
+        for blob in index.entries.iter().flat_map(|entry| &entry.pack.blobs) {
+            *copies.entry(blob.id).or_default() += 1;
+        }
+    }
+    let is_selected = |entry: &Entry| match selection {
+        _ if !entry.is_usable || entry.pack.blobs.iter().any(Blob::is_tree) => true,
+        Selection::All => true,
+        Selection::Share(share) => share.contains(&backend::id_bytes(&entry.pack.id)),
+        Selection::Duplicates => entry.pack.blobs.iter().any(|blob| copies[&blob.id] > 1),
+    };
+
+    let mut packs: BTreeMap<Id, Vec<usize>> = BTreeMap::new();
+    for (position, entry) in index.entries.iter().enumerate().filter(|(_, entry)| !entry.is_leftover()) {
+        packs.entry(entry.pack.id).or_default().push(position);
+    }
+    // Of two entries for one pack, pruning also keeps only one.
+    packs.retain(|_, positions| positions.len() > 1 || is_selected(&index.entries[positions[0]]));
+    packs.retain(|id, _| index.sizes.get(id).is_some_and(|&size| size <= FILE_LEN_MAX as u64));
+    packs.into_iter().collect()
+}
+
+/// Finds out whether the entries of these packs are usable. Adds entries for the intact blobs of the others.
+fn read_packs(
+    repository: &Repository<OpenStatus>,
+    index: &mut Index,
+    packs: &[(Id, Vec<usize>)],
+    may_repair: bool,
+) -> Result<()> {
+    let Repository { backend, cipher, status, .. } = repository;
+    status.add_total(packs.iter().map(|(id, _)| index.sizes[id]).sum());
+    let verdicts = Mutex::new(Vec::new());
+    let rescued = Mutex::new(Vec::new());
+    in_parallel(packs, |(id, positions)| {
+        let content = backend.storage().read(backend::name(FileType::Pack, id), None)?.unwrap_or_default();
+        let is_intact = hash(&content) == *id;
+        for &position in positions {
+            let entry = &index.entries[position];
+            let is_right = |blob: &&Blob| blob.cut(&content).and_then(|stored| blob.decode(cipher, stored)).is_some();
+            let right: Vec<Blob> = entry.pack.blobs.iter().filter(is_right).copied().collect();
+            let is_usable = is_intact
+                && (entry.is_usable || entry.file.is_none())
+                && right.len() == entry.pack.blobs.len()
+                && pack::expected_size(&right) == Some(content.len() as u64);
+            lock(&verdicts).push((position, is_usable));
+
+            // A damaged pack stays in the target without an entry. An earlier check has rescued its blobs then.
+            if !is_usable && !right.is_empty() && entry.file.is_some() {
+                let entry =
+                    if may_repair { rescue(repository, &content, right)? } else { Entry::new(*id, right, true) };
+                lock(&rescued).push(entry);
             }
+        }
+        status.add_done(content.len() as u64);
+        Ok(())
+    })?;
+
+    for &(position, is_usable) in &*lock(&verdicts) {
+        index.entries[position].is_usable = is_usable;
+    }
+    index.entries.append(&mut lock(&rescued));
+    Ok(())
+}
+
+/// Copies the intact blobs of a damaged pack into a new pack, and returns its entry.
+fn rescue(repository: &Repository<OpenStatus>, damaged: &[u8], mut blobs: Vec<Blob>) -> Result<Entry> {
+    let mut seen = BTreeSet::new();
+    blobs.retain(|blob| seen.insert(blob.offset));
+    let content = pack::rebuild(&repository.cipher, damaged, &mut blobs);
+    let id = hash(&content);
+    repository.backend.storage().write(backend::name(FileType::Pack, &id), content.into())?;
+    Ok(Entry::new(id, blobs, true))
+}
+
+/// Returns the directories that lack data, directly or in a subdirectory.
+fn damaged_trees(reader: &Reader<'_>, roots: impl Iterator<Item = TreeId>) -> Result<BTreeSet<TreeId>> {
+    // Each directory, with the directories that contain it.
+    let mut parents: BTreeMap<TreeId, Vec<TreeId>> = roots.map(|id| (id, Vec::new())).collect();
+    let mut unread: Vec<TreeId> = parents.keys().copied().collect();
+    let mut unmarked = Vec::new();
+    while let Some(id) = unread.pop() {
+        let tree = reader.has(BlobType::Tree, *id).then(|| reader.tree(id).ok()).flatten();
+        reader.repository.status.check()?;
+        let Some(tree) = tree else {
+            unmarked.push(id);
             continue;
         };
         for child in tree.nodes.iter().filter_map(|node| node.subtree) {
-            if !needs.parents.contains_key(&child) {
+            if !parents.contains_key(&child) {
                 unread.push(child);
             }
-            needs.parents.entry(child).or_default().push(id);
+            parents.entry(child).or_default().push(id);
         }
-        for blob in tree.nodes.iter().flat_map(|node| node.content.iter().flatten()) {
-            match repository.rustic.get_index_entry(blob) {
-                Ok(entry) => needs.blobs.entry(*entry.pack).or_default().insert(*blob),
-                Err(_) => damage.blobs.insert(*blob),
-            };
+        let mut blobs = tree.nodes.iter().flat_map(|node| node.content.iter().flatten());
+        if !blobs.all(|blob| reader.has(BlobType::Data, **blob)) {
+            unmarked.push(id);
         }
     }
-    Ok(needs)
-}
 
-fn read_packs(repository: &Repository<IndexedFullStatus>, needs: &Needs, damage: Damage) -> Result<Damage> {
-    let listed = repository.backend.storage().list(Kind::Pack)?;
-    listed.iter().for_each(|file| repository.status.add_total(file.size_bytes));
-    let packs: BTreeSet<Id> =
-        listed.iter().map(|file| Id::new(file.name.id)).chain(needs.blobs.keys().copied()).collect();
-    let damage = Mutex::new(damage);
-    in_parallel(&Vec::from_iter(packs), |pack| {
-        let content = repository.backend.read_full(FileType::Pack, pack).unwrap_or_else(|_| {
-            lock(&damage).files.insert(backend::name(FileType::Pack, pack).path());
-            // The blobs are then read one by one, because most of them may be intact.
-            bytes::Bytes::new()
-        });
-        repository.status.add_done(content.len() as u64);
-        let blobs = needs.blobs.get(pack).into_iter().flatten().copied();
-        let is_damaged = |blob: &DataId| repository.blob(BlobType::Data, **blob).is_err();
-        let damaged: Vec<_> = repository.backend.with_window(*pack, 0, content, || blobs.filter(is_damaged).collect());
-        lock(&damage).blobs.extend(damaged);
-        repository.status.check()
-    })?;
-    Ok(damage.into_inner().expect("no thread panics while holding the lock"))
-}
-
-/// Adds all directories that contain damaged data, directly or not, to `damage.trees`.
-fn mark_affected_trees(repository: &Repository<IndexedFullStatus>, needs: &Needs, damage: &mut Damage) {
-    let has_damaged_file = |id: &TreeId| {
-        let nodes = repository.tree(*id).map(|tree| tree.nodes).unwrap_or_default();
-        nodes.iter().flat_map(|node| node.content.iter().flatten()).any(|blob| damage.blobs.contains(blob))
-    };
-    let mut unmarked: Vec<TreeId> = needs.parents.keys().copied().filter(has_damaged_file).collect();
-    unmarked.extend(std::mem::take(&mut damage.trees));
+    let mut damaged = BTreeSet::new();
     while let Some(id) = unmarked.pop() {
-        if damage.trees.insert(id) {
-            unmarked.extend(&needs.parents[&id]);
+        if damaged.insert(id) {
+            unmarked.extend(&parents[&id]);
         }
     }
-}
-
-fn join(names: &[String]) -> String {
-    match names.split_at(names.len().min(NAMED_MAX)) {
-        (named, []) => named.join(", "),
-        (named, rest) => format!("{} and {} more", named.join(", "), rest.len()),
-    }
+    Ok(damaged)
 }

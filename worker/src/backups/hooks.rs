@@ -1,4 +1,4 @@
-//! Runs the commands that a service wants before and after its backup, such as `pg_dump`.
+//! Runs the commands that a service wants before and after its backup, such as `pg_dump`, and those of backup tests.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const OUTPUT_LEN_MAX: usize = 1024;
 /// Runs the commands until one fails.
 pub(super) async fn run_before(context: &WorkContext, hooks: &[Hook]) -> Result<(), WorkError> {
     for hook in hooks {
-        run(&context.engine, "before", hook, context.cancelled.cancelled()).await?;
+        run(&context.engine, "the backup's 'before' command", hook, context.cancelled.cancelled()).await?;
     }
     Ok(())
 }
@@ -35,15 +35,20 @@ pub(super) async fn run_after(context: &WorkContext, hooks: &[Hook]) -> Result<(
             context.cancelled.cancelled().await;
             tokio::time::sleep(GRACE_PERIOD).await;
         };
-        let ended = run(&context.engine, "after", hook, cancelled).await;
+        let ended = run(&context.engine, "the backup's 'after' command", hook, cancelled).await;
         result = result.and(ended);
     }
     result
 }
 
+/// Runs the command of a backup test.
+pub(super) async fn run_test(context: &WorkContext, hook: &Hook) -> Result<(), WorkError> {
+    run(&context.engine, "the command", hook, context.cancelled.cancelled()).await
+}
+
 async fn run(engine: &Engine, name: &str, hook: &Hook, cancelled: impl Future<Output = ()>) -> Result<(), WorkError> {
     let task = hook.task.to_string();
-    let subject = format!("the backup's '{name}' command in task {task}");
+    let subject = format!("{name} in task {task}");
     let mut containers = engine.containers().list().into_iter();
     let container = containers.find(|container| container.config.labels.get(TASK_ID_LABEL) == Some(&task));
     let container = container.ok_or_else(|| temporary(format!("cannot run {subject}: it has no container")))?.id;

@@ -207,6 +207,10 @@ impl Planner<'_> {
             certificate.failure = None;
             certificate.refusals = Vec::new();
         }
+        // A drill must not use up the rate limits of the real cluster's names.
+        if self.tables.is_drill() && !is_private_name(&certificate.host) {
+            return None;
+        }
         let current = certificate.issued.as_ref().filter(|issued| issued.directory == certificate.directory);
         if self.waits_until(current.map(|issued| issued.renew_at)) {
             schedule::end_attempt(certificate);

@@ -352,3 +352,16 @@ fn own_certificate_is_checked_and_its_end_is_reported() {
     world.now = world.now.plus(10 * DAY);
     world.expect(HOST, Failed, "the certificate in secret tls has expired: replace it");
 }
+
+#[test]
+fn drill_orders_no_certificate() {
+    let mut world = World::with_route(HOST);
+    assert!(is_check(&world.next_request()));
+    let location = skep_model::backup::Location::S3(Default::default());
+    let target = skep_model::BackupTarget::new(location, SecretBytes::default(), SecretBytes::default(), world.now);
+    let mut tx = Transaction::new(world.now);
+    tx.create(skep_model::BackupTarget { is_drill: true, ..target });
+    world.write(tx);
+    world.now = world.now.plus(DAY);
+    assert!(world.settle().0.is_none());
+}

@@ -19,6 +19,10 @@ const LOG_DRIVERS: [&str; 5] = ["", "json-file", "local", "journald", "none"];
 /// The limits with which a process cannot take over the node's scheduler.
 const ULIMITS: [&str; 6] = ["core", "fsize", "memlock", "nofile", "nproc", "stack"];
 
+pub(crate) fn allows_ulimit(name: &str) -> bool {
+    ULIMITS.contains(&name)
+}
+
 fn refuse_if(condition: bool, reason: impl ToString) -> Result<(), String> {
     if condition { Err(reason.to_string()) } else { Ok(()) }
 }
@@ -122,7 +126,7 @@ fn check_container(tables: &Tables, own: Owner, container: &ContainerSpec) -> Re
     refuse_if(!Privileges::are_default(rest.as_ref()), "changes its seccomp, AppArmor or SELinux profile")?;
     refuse_if(*oom_score_adj < 0, "has a negative oom_score_adj")?;
     for limit in ulimits {
-        refuse_if(!ULIMITS.contains(&limit.name.as_str()), format!("changes the ulimit {}", limit.name))?;
+        refuse_if(!allows_ulimit(&limit.name), format!("changes the ulimit {}", limit.name))?;
     }
     for used in secrets {
         require_own(own, "secret", tables.secrets.get(used.secret_id).map(|it| (it.owner, &it.spec.name)))?;

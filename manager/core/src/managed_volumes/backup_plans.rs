@@ -8,7 +8,7 @@ use skep_model::volume_policy::BackupPolicy;
 use skep_model::{ManagedVolume, Service, ServiceSpec, Timestamp};
 use skep_tables::{Tables, Transaction};
 
-use super::catalog::{edit, stored};
+use super::catalog::{edit, is_temporary, stored};
 use super::group::policies;
 use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind};
@@ -32,10 +32,10 @@ fn services<'a>(tables: &'a Tables, volume: &ManagedVolume) -> impl Iterator<Ite
     services.filter(|service| !service.removed && service.one_off.is_none())
 }
 
-/// Returns the plan that the services of a volume ask for, or `None` if it has no services.
+/// Returns the plan that the services of a volume ask for, or `None` if it has no services, or is temporary.
 #[must_use]
 pub fn requested_plan(tables: &Tables, volume: &ManagedVolume) -> Option<BackupPlan> {
-    services(tables, volume).next()?;
+    services(tables, volume).next().filter(|_| !is_temporary(tables, volume))?;
     Some(BackupPlan::requested(backup_policy(tables, volume), &backup_plan(volume)))
 }
 

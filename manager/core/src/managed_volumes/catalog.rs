@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
+use skep_model::backup::History;
 use skep_model::container::Mount;
 use skep_model::managed_volume::{CopyReport, CopyState, VolumeCopy, VolumeUser};
 use skep_model::task::Slot;
@@ -41,6 +42,13 @@ pub fn target(tables: &Tables) -> Option<&Arc<BackupTarget>> {
     tables.backup_targets.get(BackupTarget::ID)
 }
 
+/// Returns the history of the cluster's backups.
+#[must_use]
+pub fn history(tables: &Tables) -> History {
+    let ancestors = target(tables).map(|target| target.ancestors.clone()).unwrap_or_default();
+    History { cluster: tables.cluster().map(|cluster| cluster.id), ancestors }
+}
+
 /// Returns a new ID that workers cannot guess. The same state and label give the same ID, which
 /// keeps plans repeatable.
 pub(super) fn derive_id(tables: &Tables, label: std::fmt::Arguments<'_>) -> u128 {
@@ -57,6 +65,11 @@ pub(super) fn new_copy(tables: &Tables, volume: &str, node: &Node, state: CopySt
 /// Returns whether the data of a lost copy can be recovered, at least in part.
 pub(super) fn is_recoverable(volume: &ManagedVolume, lost: &VolumeCopy) -> bool {
     volume.backups.iter().any(|backup| backup.replica == lost.replica()) || older_copies(volume).next().is_some()
+}
+
+/// Returns whether a volume belongs to a temporary copy of an application.
+pub(super) fn is_temporary(tables: &Tables, volume: &ManagedVolume) -> bool {
+    volume.owner.is_some_and(|owner| tables.is_temporary(owner))
 }
 
 /// Returns the copies that a user can promote.
@@ -307,8 +320,11 @@ fn needs_seed(tables: &Tables, volume: &ManagedVolume) -> bool {
 }
 
 /// Returns whether a record without data is still needed for its owner: a service has yet to create the volume,
-/// or the volume mounts a device.
+/// the volume mounts a device, or it must be deleted with a temporary application.
 fn keeps_owner(tables: &Tables, volume: &ManagedVolume) -> bool {
+    if is_temporary(tables, volume) {
+        return true;
+    }
     let mut on_nodes = tables.nodes.find(Key::Volumes).filter_map(|node| node.description.volume(&volume.name));
     tables.services.has(Key::Mounts(volume.name.clone())) || on_nodes.any(|found| found.has_device)
 }

@@ -172,7 +172,7 @@ pub(super) fn ways_out(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCop
 }
 
 /// Formats a time for messages: `2026-12-28 03:41 UTC`.
-pub(super) fn minute(time: Timestamp) -> String {
+pub(crate) fn minute(time: Timestamp) -> String {
     let text = time.to_string();
     format!("{} UTC", text.get(..16).unwrap_or(&text).replace('T', " "))
 }

@@ -373,10 +373,11 @@ fn backups(tables: &Tables, names: &[String]) -> Result<Vec<Request>, ControlErr
     Ok(requests)
 }
 
-/// Returns the latest backup of each replica.
-fn latest(volume: &ManagedVolume) -> Vec<&Backup> {
-    let latest: BTreeMap<_, _> = volume.backups.iter().map(|backup| (&backup.replica, backup)).collect();
-    latest.into_values().collect()
+/// Returns the latest backup of each replica that can be restored.
+fn latest<'a>(tables: &Tables, volume: &'a ManagedVolume) -> Vec<&'a Backup> {
+    let replicas: BTreeSet<&String> = volume.backups.iter().map(|backup| &backup.replica).collect();
+    let all = || tables.managed_volumes.iter().map(AsRef::as_ref);
+    replicas.into_iter().filter_map(|replica| volume.backup_to_restore(replica, all())).collect()
 }
 
 fn restored(backup: &Backup) -> RestoredVolume {
@@ -395,7 +396,12 @@ pub fn restored_backups<'a>(
             || services().any(|it| names_in_spec(&it.spec).contains(&volume.name))
     };
     let of = |is_wanted: &dyn Fn(&ManagedVolume) -> bool| -> Vec<&'a Backup> {
-        tables.managed_volumes.iter().filter(|volume| is_wanted(volume)).flat_map(|volume| latest(volume)).collect()
+        tables
+            .managed_volumes
+            .iter()
+            .filter(|volume| is_wanted(volume))
+            .flat_map(|volume| latest(tables, volume))
+            .collect()
     };
     let (mut backups, subject) = match scope {
         RestoreScope::Volume { name, backup, new_name } => {
@@ -465,7 +471,7 @@ fn restores(tables: &Tables, scope: &RestoreScope, node: Option<NodeId>) -> Resu
 fn one_volume<'a>(tables: &'a Tables, name: &str, id: &str, new_name: &str) -> Result<Vec<&'a Backup>, ControlError> {
     let volume = find(tables, name)?;
     let matching = || volume.backups.iter().filter(|backup| backup.snapshot.starts_with(id)).collect();
-    let backups: Vec<&Backup> = if id.is_empty() { latest(volume) } else { matching() };
+    let backups: Vec<&Backup> = if id.is_empty() { latest(tables, volume) } else { matching() };
     let is_of_other = |backup: &&Backup| backups.is_empty() && !id.is_empty() && backup.snapshot.starts_with(id);
     if let Some(Backup { volume: other, .. }) = all_backups(tables).find(is_of_other) {
         let owner = if other.is_empty() { "the cluster's state".to_owned() } else { format!("volume {other}") };

@@ -1,7 +1,7 @@
 //! Derives the orders for a node from the store, and stores the node's results.
 //!
-//! Invariant: a node only gets the credentials of the backup target while it works with it, and only
-//! a manager gets the user's key.
+//! Invariant: only a manager gets the user's key, or the credentials for S3. A worker only gets the
+//! master key while it works with the target.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -11,8 +11,8 @@ use skep_model::operation::{Phase, Request};
 use skep_model::units::ByteSize;
 use skep_model::volume_policy::{BackupPolicy, PAUSE_MAX_DEFAULT};
 use skep_model::work::{
-    Access, Action, Consistency, CopyOrder, Hook, NeededImage, Peer, Place, Repository, VolumeOrders, Work, WorkId,
-    WorkResult,
+    Access, Action, Consistency, CopyOrder, Damage, ExpectedBackups, Hook, NeededImage, Peer, Place, Repository,
+    VolumeOrders, Work, WorkId, WorkOutput, WorkResult,
 };
 use skep_model::{NodeId, NodeRole, NodeState, Operation, Service, TaskState, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
@@ -21,6 +21,7 @@ use super::catalog::{stored, target};
 use super::group::{Group, policies, standby_policy, tasks_of};
 use super::holds::old_node;
 use super::outcome::planned_backup;
+use super::relay::is_manager;
 use super::start::location;
 use super::steps::{needed_nodes, unfinished};
 
@@ -78,20 +79,24 @@ fn peer(tables: &Tables, id: NodeId) -> Option<Peer> {
 /// Returns the part of a node in the current step of an operation.
 fn action(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action> {
     let worker = operation.node?;
+    if let Request::TestCommand(hook) = &operation.request {
+        return Some(Action::TestCommand(hook.clone()));
+    }
     let Some(location) = location(tables, &operation.request).ok()? else { return transfer(tables, operation, node) };
-    let place = match location {
-        Location::S3(location) => Place::S3(location.clone()),
-        Location::Directory { path, .. } if node != worker => {
-            let access = match operation.request {
-                Request::Restore { .. } | Request::Verify => Access::Read,
-                Request::SetTarget { .. } | Request::Prune { .. } => Access::Full,
-                _ => Access::Append,
-            };
-            return Some(Action::ServeRepository { path: path.clone(), client: worker, access });
+
+    // One node reaches the target. If that is not the one with the work, it serves the other.
+    let (server, place) = match location {
+        Location::Directory { node, path } => (*node, Place::Directory(path.clone())),
+        Location::S3(location) => {
+            let server = Some(operation.relay.unwrap_or(worker)).filter(|&server| is_manager(tables, server))?;
+            (server, Place::S3(location.clone()))
         }
-        Location::Directory { node: owner, path } if *owner == node => Place::Directory(path.clone()),
-        Location::Directory { node: owner, .. } => Place::Peer(peer(tables, *owner)?),
     };
+    if node != worker {
+        return (node == server).then(|| serve(tables, operation, node, place))?;
+    }
+    let place = if node == server { place } else { Place::Peer(peer(tables, server)?) };
+
     let as_manager = |action| tables.nodes.get(node).filter(|node| node.role() == NodeRole::Manager).map(|_| action);
     if let Request::SetTarget { key, .. } = &operation.request {
         return as_manager(Action::OpenRepository { place, key: key.clone() });
@@ -108,16 +113,37 @@ fn action(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action
             })
         }
         Request::BackUpCluster => {
-            let time = operation.since;
-            let is_manual = !operation.is_automatic;
-            as_manager(Action::BackUpCluster { repository, key: target.key.clone(), time, is_manual })
+            let backup = planned_backup(tables, operation, "");
+            as_manager(Action::BackUpCluster { repository, key: target.key.clone(), backup })
         }
         Request::Prune { snapshots } => as_manager(Action::Prune { repository, snapshots: snapshots.clone() }),
-        Request::Verify => as_manager(Action::Verify { repository }),
-        Request::Move { .. } | Request::Promote { .. } | Request::UpdateStandby { .. } | Request::SetTarget { .. } => {
-            None
+        Request::Verify => {
+            let share = operation.is_automatic.then_some(target.checks.next_share);
+            as_manager(Action::Verify { repository, share, may_repair: !target.is_drill })
         }
+        Request::Move { .. }
+        | Request::Promote { .. }
+        | Request::UpdateStandby { .. }
+        | Request::SetTarget { .. }
+        | Request::TestCommand(_) => None,
     }
+}
+
+/// Returns the order to serve the target to the node of an operation, with no more rights than that needs.
+fn serve(tables: &Tables, operation: &Operation, server: NodeId, place: Place) -> Option<Action> {
+    let access = match operation.request {
+        Request::BackUp { .. } | Request::BackUpCluster => Access::Append,
+        Request::SetTarget { .. } | Request::Prune { .. } => Access::Full,
+        Request::Verify if !tables.is_drill() => Access::Full,
+        _ => Access::Read,
+    };
+    let mut expected = None;
+    if matches!(operation.request, Request::BackUp { .. }) && is_manager(tables, server) {
+        let backups = operation.parts.iter().map(|part| planned_backup(tables, operation, &part.volume)).collect();
+        expected = Some(ExpectedBackups { master_key: target(tables)?.master_key.clone(), backups });
+    }
+    let client = operation.node.filter(|&client| access != Access::Full || is_manager(tables, client))?;
+    Some(Action::ServeRepository { place, client, access, expected })
 }
 
 fn transfer(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action> {
@@ -167,7 +193,8 @@ fn backup(tables: &Tables, operation: &Operation, repository: Repository) -> Act
         _ if !found.is_empty() && found.iter().all(|(_, policy)| policy.live) => Consistency::Live,
         max_pause => Consistency::Frozen(max_pause.unwrap_or(PAUSE_MAX_DEFAULT)),
     };
-    let copies = operation.parts.iter().filter_map(|part| Some((part.old?, planned_backup(operation, &part.volume))));
+    let copies =
+        operation.parts.iter().filter_map(|part| Some((part.old?, planned_backup(tables, operation, &part.volume))));
     let (before, after) = (hooks(|policy| &policy.before), hooks(|policy| &policy.after));
     Action::BackUp { repository, copies: copies.collect(), consistency, before, after }
 }
@@ -181,10 +208,18 @@ pub fn record_result(tables: &Tables, node: NodeId, mut result: WorkResult, now:
         |it: &&std::sync::Arc<Operation>| awaits_result(it) && it.step == result.id.step && it.node == Some(node);
     let Some(operation) = operation.filter(is_awaited) else { return transaction };
     match &mut result.outcome {
-        Ok(output) if operation.parts.is_empty() => output.backups.truncate(WorkResult::BACKUPS_MAX),
+        Ok(output) if matches!(operation.request, Request::TestCommand(_)) => *output = WorkOutput::default(),
+        Ok(output) if operation.parts.is_empty() => {
+            output.backups.truncate(WorkResult::BACKUPS_MAX);
+            output.damage.snapshots.truncate(WorkResult::BACKUPS_MAX);
+        }
         // Only the IDs and sizes of a worker's backups are used.
         Ok(output) => {
             output.master_key = skep_model::SecretBytes::default();
+            output.recent.clear();
+            // A worker's word is only enough for a check, which finds the files itself.
+            let files = output.damage.files.iter().take(1).map(|_| String::new()).collect();
+            output.damage = Damage { files, snapshots: Vec::new() };
             output.backups.truncate(operation.parts.len());
             for backup in &mut output.backups {
                 backup.volume = String::new();

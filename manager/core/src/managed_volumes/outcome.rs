@@ -8,10 +8,10 @@ use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeUser, fo
 use skep_model::operation::{Part, Phase, Request};
 use skep_model::task::Slot;
 use skep_model::work::{WorkOutput, WorkResult};
-use skep_model::{BackupTarget, Meta, NodeState, Operation};
+use skep_model::{BackupTarget, NodeState, Operation};
 
 pub(super) use super::catalog::edit;
-use super::catalog::target;
+use super::catalog::{history, target};
 use super::choice::is_replica;
 use super::failed_restore;
 use crate::draft::Draft;
@@ -42,7 +42,11 @@ pub(super) fn edit_attempts(
         Request::BackUpCluster => edit_target(draft, |target| change(&mut target.cluster_attempt)),
         Request::Prune { .. } => edit_target(draft, |target| change(&mut target.prune_attempt)),
         Request::Verify => edit_target(draft, |target| change(&mut target.verify_attempt)),
-        Request::Move { .. } | Request::Promote { .. } | Request::Restore { .. } | Request::SetTarget { .. } => Ok(()),
+        Request::Move { .. }
+        | Request::Promote { .. }
+        | Request::Restore { .. }
+        | Request::SetTarget { .. }
+        | Request::TestCommand(_) => Ok(()),
     }
 }
 
@@ -146,11 +150,12 @@ pub(super) fn replace_standby(draft: &mut Draft<'_>, operation: &Operation) -> R
 }
 
 /// Returns the backup that a node should make. `volume` is empty for the cluster's state.
-pub(super) fn planned_backup(operation: &Operation, volume: &str) -> Backup {
+pub(super) fn planned_backup(tables: &skep_tables::Tables, operation: &Operation, volume: &str) -> Backup {
     let mut backup = Backup {
         volume: volume.to_owned(),
         time: operation.since,
         is_manual: !operation.is_automatic,
+        cluster: history(tables).cluster,
         ..Backup::default()
     };
     if let Request::BackUp { replica, companions, .. } = &operation.request {
@@ -180,34 +185,35 @@ pub(super) fn add_backups(
         let size = made.size;
         let added = made.added;
         let pause = output.pause;
-        let backup = Backup { snapshot, size, added, pause, ..planned_backup(operation, volume) };
+        let backup = Backup { snapshot, size, added, pause, ..planned_backup(draft.tables(), operation, volume) };
         edit_backups(draft, volume, |backups| backups.push(backup))?;
     }
     Ok(())
 }
 
-/// Makes a repository the cluster's target, and replaces all records of backups by its content.
+/// Makes a repository the cluster's target, and replaces all records of backups by those of the cluster's
+/// history in it.
 pub(super) fn set_target(draft: &mut Draft<'_>, operation: &Operation, output: WorkOutput) -> Result<(), ControlError> {
     let Request::SetTarget { location, key } = &operation.request else { return Ok(()) };
     let mut found: BTreeMap<String, Vec<Backup>> = BTreeMap::new();
     found.extend(draft.tables().managed_volumes.iter().map(|volume| (volume.name.clone(), Vec::new())));
     let mut listing = output.backups;
     follow_renames(&mut listing, draft.tables().managed_volumes.iter().map(AsRef::as_ref));
-    for backup in listing.into_iter().filter(is_valid) {
+    let history = history(draft.tables());
+    let mut new = BackupTarget::new(location.clone(), key.clone(), output.master_key, draft.now());
+    new.other_clusters = history.others(&listing);
+    new.ancestors.clone_from(&history.ancestors);
+    if let Some(old) = target(draft.tables()) {
+        new.is_drill = old.is_drill;
+        new.checks.next_share = old.checks.next_share;
+        // The next check marks the damaged backups again.
+        new.checks.is_due = !old.checks.damaged_snapshots.is_empty();
+    }
+    draft.put(new)?;
+
+    for backup in listing.into_iter().filter(|backup| is_valid(backup) && history.contains(backup)) {
         found.entry(backup.volume.clone()).or_default().push(backup);
     }
-    draft.put(BackupTarget {
-        id: BackupTarget::ID,
-        meta: Meta::default(),
-        location: location.clone(),
-        key: key.clone(),
-        master_key: output.master_key,
-        is_read_only: false,
-        cluster_backups: Vec::new(),
-        cluster_attempt: Attempt::default(),
-        prune_attempt: Attempt { at: draft.now(), error: None },
-        verify_attempt: Attempt::default(),
-    })?;
     for (volume, mut listed) in found {
         listed.sort_by_key(|backup| backup.time);
         edit_backups(draft, &volume, |backups| *backups = listed)?;

@@ -14,7 +14,7 @@ use skep_model::{CopyId, ManagedVolume, ManagedVolumeId, NodeState, Operation, S
 use skep_tables::Tables;
 
 use super::backup_plans::{backup_plan, backup_policy};
-use super::catalog::{is_recoverable, stored, target};
+use super::catalog::{is_recoverable, is_temporary, stored, target};
 use super::choice::{explain_loss, minute, ways_out};
 use super::group::{only_copy, standby_policy};
 use super::mounts::names_in_spec;
@@ -32,6 +32,7 @@ const LOSS_REPORT_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Returns the problems of volumes and backups.
 pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut volumes: Vec<&ManagedVolume> = tables.managed_volumes.iter().map(AsRef::as_ref).collect();
+    volumes.retain(|volume| !is_temporary(tables, volume));
     volumes.sort_by_key(|volume| &volume.name);
     let mut problems = Vec::new();
     for volume in volumes {
@@ -117,6 +118,7 @@ pub fn backup_note(tables: &Tables) -> Option<String> {
     };
     let mut volumes: Vec<&ManagedVolume> =
         tables.managed_volumes.iter().map(AsRef::as_ref).filter(lacks_backup).collect();
+    volumes.retain(|volume| !is_temporary(tables, volume));
     volumes.sort_by_key(|volume| &volume.name);
     let is_off = |volume: &ManagedVolume| backup_plan(volume).schedule.is_none();
     let name = |it: &&ManagedVolume| format!("{}{}", it.name, if is_off(it) { " (x-backup: false)" } else { "" });
@@ -171,7 +173,7 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
     }
     let failure = error.as_ref().map(|error| format!("the last backup of volume {name:?} has failed: {error}"));
     // Without a target, a volume whose services have asked for nothing only gets a note.
-    let has_target = target(tables).is_some_and(|target| !target.is_read_only);
+    let has_target = target(tables).is_some_and(|target| !target.is_drill);
     let is_expected = backup_plan(volume).schedule.is_some()
         && volume.copies_in(CopyState::Current).next().is_some()
         && (has_target || backup_policy(tables, volume).is_some_and(|policy| !policy.disabled));
@@ -183,11 +185,8 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
         None => {
             return Some(format!("volume {name:?} is not backed up: choose a target with 'skep backup init TARGET'"));
         }
-        Some(target) if target.is_read_only => {
-            return Some(format!(
-                "volume {name:?} is not backed up: the target is read-only until 'skep backup init TARGET'"
-            ));
-        }
+        // The drill is a problem of its own.
+        Some(target) if target.is_drill => return None,
         Some(_) => {}
     }
     if failure.is_some() {

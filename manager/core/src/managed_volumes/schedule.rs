@@ -1,4 +1,4 @@
-//! Creates the operations that are due: failovers, updates of standby copies, backups and pruning.
+//! Creates the operations that are due: failovers, updates of standby copies, backups, pruning and checks.
 //! Also deletes the copies and operations that are no longer needed.
 
 use std::collections::BTreeSet;
@@ -37,7 +37,7 @@ const ENDED_MAX: usize = 200;
 pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> Result<Transaction, ControlError> {
     let mut draft = Draft::new(tables, now);
     let mut requests = plan_standby_copies(&mut draft, wakeup)?;
-    if let Some(target) = target(tables).filter(|target| !target.is_read_only) {
+    if let Some(target) = target(tables).filter(|target| !target.is_drill) {
         requests.extend(due_backups(tables, target, now, wakeup));
     }
     if !requests.is_empty() {
@@ -209,9 +209,21 @@ fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &
         let interval = if snapshots.len() >= EXPIRED_MAX { BACKUP_RETRY_DELAY } else { DAY };
         if !snapshots.is_empty() && wakeup.has_passed(attempt.at, interval, now) {
             requests.push(Request::Prune { snapshots });
+        } else if is_check_due(target, now, wakeup) {
+            requests.push(Request::Verify);
         }
     }
     requests
+}
+
+/// Returns whether it is time to read the next share of the target's data.
+fn is_check_due(target: &BackupTarget, now: Timestamp, wakeup: &mut NextWakeup) -> bool {
+    let Attempt { at, error } = &target.verify_attempt;
+    match (target.checks.is_due, error) {
+        (true, None) => true,
+        (true, Some(_)) => wakeup.has_passed(*at, BACKUP_RETRY_DELAY, now),
+        (false, _) => !target.cluster_backups.is_empty() && wakeup.has_passed(*at, DAY, now),
+    }
 }
 
 /// Deletes periodic operations once their batch has ended, and others after a day.

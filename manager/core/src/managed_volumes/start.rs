@@ -33,6 +33,11 @@ pub(super) fn prepare(tables: &Tables, request: &Request) -> Result<Start, Contr
         Request::UpdateStandby { volume } => prepare_standby(tables, volume),
         Request::BackUp { volumes, replica, .. } => prepare_backup(tables, volumes, replica),
         Request::Restore { volumes, node } => prepare_restore(tables, volumes, *node),
+        Request::TestCommand(hook) => {
+            let node = tables.tasks.get(hook.task).and_then(|task| task.node_id);
+            let node = ready_node(tables, node.ok_or_else(|| ControlError::not_found("task", hook.task))?)?.id;
+            Ok(Start { node, parts: Vec::new(), users: BTreeSet::new() })
+        }
         Request::SetTarget { .. } | Request::BackUpCluster | Request::Prune { .. } | Request::Verify => {
             let own = match location(tables, request)? {
                 Some(Location::Directory { node, .. }) => Some(*node),
@@ -50,15 +55,17 @@ pub(super) fn prepare(tables: &Tables, request: &Request) -> Result<Start, Contr
 /// Returns the repository that a request uses, if any.
 pub(super) fn location<'a>(tables: &'a Tables, request: &'a Request) -> Result<Option<&'a Location>, ControlError> {
     let writes = match request {
-        Request::Move { .. } | Request::Promote { .. } | Request::UpdateStandby { .. } => return Ok(None),
+        Request::Move { .. } | Request::Promote { .. } | Request::UpdateStandby { .. } | Request::TestCommand(_) => {
+            return Ok(None);
+        }
         Request::SetTarget { location, .. } => return Ok(Some(location)),
         Request::Restore { .. } | Request::Verify => false,
         Request::BackUp { .. } | Request::BackUpCluster | Request::Prune { .. } => true,
     };
     match target(tables) {
         None => Err(ControlError::invalid("the cluster has no backup target: run 'skep backup init TARGET'")),
-        Some(target) if target.is_read_only && writes => Err(ControlError::invalid(
-            "the backup target is read-only for this cluster: run 'skep backup init TARGET' to write to it",
+        Some(target) if target.is_drill && writes => Err(ControlError::invalid(
+            "this cluster is a drill, and writes no backups: 'skep backup take-over' makes it the real one",
         )),
         Some(target) => Ok(Some(&target.location)),
     }

@@ -26,7 +26,7 @@ use super::group::{is_lost, tasks_of};
 use super::holds::{is_in_the_way, old_node};
 use super::outcome::{self, edit, end};
 use super::start::{self, Start};
-use super::{reverted, trash};
+use super::{findings, relay, reverted, trash};
 use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::wakeup::NextWakeup;
@@ -85,13 +85,17 @@ pub fn needed_nodes(tables: &Tables, operation: &Operation) -> BTreeSet<NodeId> 
     {
         nodes.insert(*node);
     }
+    nodes.extend(operation.relay.filter(|_| operation.phase == Phase::Copying));
     nodes
 }
 
 /// Returns whether `waiting` must not start while `running` runs.
 fn conflicts(waiting: &Operation, running: &Operation) -> bool {
-    use Request::{BackUp, BackUpCluster, Move, Promote, Prune, Restore, SetTarget, UpdateStandby, Verify};
+    use Request::{
+        BackUp, BackUpCluster, Move, Promote, Prune, Restore, SetTarget, TestCommand, UpdateStandby, Verify,
+    };
     match (&waiting.request, &running.request) {
+        (TestCommand(_), _) | (_, TestCommand(_)) => false,
         // Both only read the current copy, and a long upload must not delay the standby copy.
         (BackUp { .. }, UpdateStandby { .. }) | (UpdateStandby { .. }, BackUp { .. }) => false,
         (Move { .. } | Promote { .. } | UpdateStandby { .. }, _)
@@ -152,6 +156,9 @@ impl Step<'_, '_> {
     fn enter(&mut self, phase: Phase) -> Result<(), ControlError> {
         if self.operation.phase.stops_users() {
             self.add_pause(self.now);
+        }
+        if phase == Phase::Copying {
+            self.operation.relay = relay::choose(self.tables, &self.operation);
         }
         let operation = &mut self.operation;
         operation.phase = phase;
@@ -291,6 +298,7 @@ impl Step<'_, '_> {
                     !error.is_temporary || self.wakeup.has_passed(self.operation.meta.updated_at, delay, self.now);
                 return if is_due { self.retry(error) } else { Ok(()) };
             }
+            None if relay::must_change(self.tables, &self.operation) => return self.enter(Phase::Copying),
             None => {}
         }
         let Some((name, since)) = self.down_node()? else {
@@ -322,17 +330,13 @@ impl Step<'_, '_> {
         match &operation.request {
             Request::Move { .. } | Request::Restore { .. } | Request::Promote { .. } => return self.stop_users(),
             Request::UpdateStandby { .. } => outcome::replace_standby(draft, operation)?,
-            Request::BackUp { .. } | Request::BackUpCluster => outcome::add_backups(draft, operation, &output)?,
-            Request::SetTarget { .. } => outcome::set_target(draft, operation, output)?,
-            Request::Prune { .. } | Request::Verify => {
-                let missing = outcome::forget_missing(draft, operation, &output.backups)?;
-                if missing > 0 {
-                    let error = format!(
-                        "{missing} backups have disappeared from the target: make new ones with 'skep backup now'"
-                    );
-                    return end(draft, operation.clone(), Err(error));
-                }
+            Request::BackUp { .. } | Request::BackUpCluster => {
+                findings::after_backup(draft, operation, &output)?;
+                outcome::add_backups(draft, operation, &output)?;
             }
+            Request::SetTarget { .. } => outcome::set_target(draft, operation, output)?,
+            Request::Prune { .. } | Request::Verify => return findings::end_check(draft, operation, &output),
+            Request::TestCommand(_) => {}
         }
         self.succeed()
     }

@@ -7,6 +7,8 @@ mod directories;
 mod moves;
 mod remedies;
 mod reverted;
+mod target;
+mod temporary;
 mod trash;
 
 use std::collections::BTreeMap;

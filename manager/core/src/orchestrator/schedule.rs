@@ -66,7 +66,7 @@ fn start_due_run(plan: &mut ServicePlan, schedule: &Schedule, cluster: &ClusterS
     let service = plan.service.clone();
     let now = cluster.now;
     let status = &service.schedule_status;
-    if service.stopped {
+    if service.stopped || cluster.tables.is_drill() {
         if status.next_run.is_some() {
             Arc::make_mut(&mut plan.service).schedule_status.next_run = None;
         }

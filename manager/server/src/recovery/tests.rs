@@ -7,18 +7,8 @@ use skep_model::{CopyId, Meta, SecretBytes, ServiceId, ServiceMode, ServiceSpec}
 use super::*;
 
 fn plan(objects: Vec<Object>, listing: Vec<Backup>) -> (Vec<Object>, RecoveryReport) {
-    let target = BackupTarget {
-        id: BackupTarget::ID,
-        meta: Meta::default(),
-        location: Location::Directory { node: NodeId::from_u128(9), path: "/backups".into() },
-        key: SecretBytes::default(),
-        master_key: SecretBytes::default(),
-        is_read_only: false,
-        cluster_backups: Vec::new(),
-        cluster_attempt: Attempt::default(),
-        prune_attempt: Attempt::default(),
-        verify_attempt: Attempt::default(),
-    };
+    let location = Location::Directory { node: NodeId::from_u128(9), path: "/backups".into() };
+    let target = BackupTarget::new(location, SecretBytes::default(), SecretBytes::default(), Timestamp::NEVER);
     Recovery { objects, listing, target, batch: 100, now: Timestamp::from_nanos(1000) }.plan(&testing::node(9))
 }
 

@@ -1,0 +1,130 @@
+//! `skep backup test`
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use hyper::Method;
+use skep_api_types::backup::{TestRequest, TestResult, TestStarted, Tests};
+use skep_model::backup_test::{TestPhase, TestSpec};
+use skep_model::units::Nanos;
+
+use super::CANCEL_COMMAND;
+use crate::client::{Client, escape};
+use crate::commands::service::schedule::format_time;
+use crate::commands::values::duration;
+use crate::operations::{DetachArg, POLL_INTERVAL, get_with_retries, print_escaped, until_interrupted};
+use crate::output::{escape_controls, print_line, print_note, print_warning};
+
+const TESTS_PATH: &str = "/skep/v1/backups/tests";
+/// How long the client waits until the temporary application is gone. That takes longer while a node is down.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(clap::Args)]
+pub(crate) struct TestArgs {
+    /// Service in which the command runs [default: the only one that writes to a volume]
+    #[arg(long, value_name = "NAME", requires = "command")]
+    service: Option<String>,
+    /// Time that the services have to become healthy, and the command after that [default: 10m]
+    #[arg(long, value_name = "TIME")]
+    timeout: Option<String>,
+    /// Run the test at the times of a cron expression, such as "0 5 * * 1", instead of now
+    #[arg(long, value_name = "CRON")]
+    schedule: Option<String>,
+    /// Time zone of the schedule, such as Europe/Berlin [default: UTC]
+    #[arg(long, value_name = "ZONE", requires = "schedule")]
+    schedule_timezone: Option<String>,
+    /// Remove the schedule, and forget a failed test
+    #[arg(long, conflicts_with_all = ["schedule", "command", "timeout"])]
+    no_schedule: bool,
+    #[command(flatten)]
+    wait: DetachArg,
+    /// Name of the application
+    application: String,
+    /// Command that must succeed in the copy
+    #[arg(last = true)]
+    command: Vec<String>,
+}
+
+pub(super) async fn run(client: &Client, args: TestArgs) -> anyhow::Result<()> {
+    let name = &args.application;
+    let path = format!("{TESTS_PATH}/{}", escape(name));
+    if args.no_schedule {
+        client.send(Method::DELETE, &format!("{path}/schedule")).await?;
+        return print_line(&format!("The backups of {name} are no longer tested on a schedule."));
+    }
+
+    let timeout = args.timeout.as_deref().map(duration).transpose()?.map(Nanos);
+    let request = TestRequest {
+        spec: TestSpec { command: args.command, service: args.service, timeout },
+        schedule: args.schedule,
+        time_zone: args.schedule_timezone.unwrap_or_default(),
+    };
+    let TestStarted { id } = client.post_json(&path, &request).await?;
+    if request.schedule.is_some() {
+        return match fetch(client, name).await?.next_run {
+            Some(time) => print_line(&format!("The backups of {name} are next tested at {}.", format_time(time))),
+            None => print_line("The schedule is stored. It begins once the cluster is no longer a drill."),
+        };
+    } else if args.wait.detach {
+        return print_line(&id);
+    }
+
+    let result = until_interrupted(watch(client, name, &id), CANCEL_COMMAND).await?;
+    match result.error {
+        Some(error) => anyhow::bail!("the test of the backups of {name} has failed: {}", escape_controls(&error)),
+        None => print_line(&format!(
+            "The test has passed: {name} works with its backup of {}.",
+            format_time(result.backup_time)
+        )),
+    }
+}
+
+async fn fetch(client: &Client, application: &str) -> anyhow::Result<Tests> {
+    let all: Vec<Tests> = get_with_retries(client, TESTS_PATH).await?.unwrap_or_default();
+    Ok(all.into_iter().find(|tests| tests.application.eq_ignore_ascii_case(application)).unwrap_or_default())
+}
+
+/// Shows the phases of a test. Returns its result once the temporary application is gone.
+async fn watch(client: &Client, application: &str, id: &str) -> anyhow::Result<TestResult> {
+    let mut shown = None;
+    let mut since = Instant::now();
+    let mut result = None;
+    loop {
+        let Tests { runs, last, .. } = fetch(client, application).await?;
+        result = result.or(last.filter(|last| last.id == id));
+        let Some(run) = runs.into_iter().find(|run| run.id == id) else { break };
+        if shown.is_none() {
+            run.omissions.iter().for_each(|text| print_warning(escape_controls(text)));
+        }
+        if shown.replace(run.phase) != Some(run.phase) {
+            since = Instant::now();
+            if !run.log.is_empty() {
+                print_note("The end of the log of the failed task:");
+                run.log.iter().for_each(|line| print_note(format!("  {}", escape_controls(line))));
+            }
+            print_note(match run.phase {
+                TestPhase::Restoring => format!("Restoring the backups into the temporary application {}", run.name),
+                TestPhase::Starting => "Waiting until its services are healthy".to_owned(),
+                TestPhase::Checking => "Running the command".to_owned(),
+                TestPhase::Removing => format!("Removing {}", run.name),
+            });
+        }
+        if run.phase == TestPhase::Removing && since.elapsed() > REMOVAL_TIMEOUT {
+            print_note("The removal continues in the cluster.");
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    result.context("the test was cancelled")
+}
+
+/// Cancels all tests that are in progress. Returns whether there were any.
+pub(super) async fn cancel_all(client: &Client) -> anyhow::Result<bool> {
+    let mut all: Vec<Tests> = client.get(TESTS_PATH).await?;
+    all.retain(|tests| tests.runs.iter().any(|run| run.phase != TestPhase::Removing));
+    for Tests { application, .. } in &all {
+        client.post(&format!("{TESTS_PATH}/{}/cancel", escape(application))).await?;
+        print_escaped(&format!("Cancelled the test of the backups of {application}."))?;
+    }
+    Ok(!all.is_empty())
+}

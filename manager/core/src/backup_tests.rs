@@ -1,0 +1,355 @@
+//! Tests the backups of an application: restores them into a temporary copy, and sees whether that works (ADR 65).
+//!
+//! ```text
+//! Restoring ▶ Starting ▶ Checking, if there is a command ▶ Removing
+//! ```
+//!
+//! A failure leads straight to `Removing`. The result is stored in the original application on entering that phase.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::backup_test::{ScheduledTest, TEST_TIMEOUT_DEFAULT, TestPhase, TestResult, TestRun, TestSpec};
+use skep_model::name::scoped_service_name;
+use skep_model::operation::{Phase, Request};
+use skep_model::schedule::Schedule;
+use skep_model::units::describe_duration;
+use skep_model::work::Hook;
+use skep_model::{
+    Application, ApplicationId, Extensible, ObjectKey, Operation, OperationId, Service, TaskId, TaskState, Timestamp,
+    encoding, with_causes,
+};
+use skep_tables::{Key, Tables, Transaction};
+
+use crate::applications::{Readiness, progress, temporary};
+use crate::draft::Draft;
+use crate::entry_limits::ENTRY_LEN_MAX;
+use crate::managed_volumes;
+use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::releases::services_of;
+use crate::wakeup::NextWakeup;
+
+/// The longest time for restoring the volumes.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The time that a client gets to read the log of a failed task before it is removed.
+const LOG_DELAY: Duration = Duration::from_secs(2);
+
+/// A command for the tests of an application's backups.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum TestCommand {
+    /// The outcome is the ID of the test.
+    Start(TestSpec),
+    Schedule(Schedule, TestSpec),
+    /// Removes the schedule, and forgets a failure.
+    Unschedule,
+    Cancel,
+}
+
+/// Makes the changes of a command for the application `name`. `id` becomes the ID of a new test.
+pub(crate) fn execute(
+    draft: &mut Draft<'_>,
+    id: u128,
+    name: &str,
+    command: TestCommand,
+) -> Result<Outcome, ControlError> {
+    let tables = draft.base();
+    let found = tables.applications.by_name(name).filter(|found| found.copy_of.is_none());
+    let application = found.ok_or_else(|| ControlError::not_found("application", name))?;
+    let refuse = |error: ControlError| {
+        ControlError::new(error.reason, format!("cannot test the backups of application {name}: {error}"))
+    };
+    let mut changed = Application::clone(application);
+    match command {
+        TestCommand::Start(spec) => {
+            let id = ApplicationId::from_u128(id);
+            start(draft, application, id, spec).map_err(refuse)?;
+            return Ok(Outcome::Created(id.to_string()));
+        }
+        TestCommand::Cancel => {
+            if let Some((copy, _)) = running(tables, application) {
+                enter(draft, copy, TestPhase::Removing, None)?;
+            }
+            return Ok(Outcome::Done);
+        }
+        TestCommand::Schedule(schedule, spec) => {
+            schedule.next_after(draft.now())?;
+            check_spec(tables, application, &spec).map_err(refuse)?;
+            changed.backup_tests.scheduled = Some(ScheduledTest { schedule, spec, done_until: draft.now() });
+        }
+        TestCommand::Unschedule => {
+            changed.backup_tests.scheduled = None;
+            changed.backup_tests.last.clone_from(&application.backup_tests.last_success);
+        }
+    }
+    draft.put(changed).map(|()| Outcome::Done)
+}
+
+/// Returns the temporary copies that exist for tests of an application.
+pub fn runs<'a>(tables: &'a Tables, original: &Application) -> Vec<(&'a Application, &'a TestRun)> {
+    let copies = tables.applications.find(Key::Testing).filter(|copy| copy.copy_of == Some(original.id));
+    copies.filter_map(|copy| Some((&**copy, copy.test_run.as_ref()?))).collect()
+}
+
+fn running<'a>(tables: &'a Tables, original: &Application) -> Option<(&'a Application, &'a TestRun)> {
+    runs(tables, original).into_iter().find(|(_, run)| run.phase != TestPhase::Removing)
+}
+
+/// Checks the settings of a test. Returns the service in which its command runs, if it has one.
+fn check_spec<'a>(
+    tables: &'a Tables,
+    application: &Application,
+    spec: &TestSpec,
+) -> Result<Option<&'a Service>, ControlError> {
+    let mut services = temporary::copied_services(tables, application);
+    if managed_volumes::target(tables).is_none() {
+        return Err(ControlError::invalid("the cluster has no backup target: run 'skep backup init TARGET'"));
+    } else if services.is_empty() {
+        return Err(ControlError::invalid("it has no running services"));
+    } else if spec.timeout.is_some_and(|timeout| timeout.0 <= 0) {
+        return Err(ControlError::invalid("the timeout must be positive"));
+    } else if spec.command.is_empty() {
+        return spec.service.as_ref().map_or(Ok(None), |_| Err(ControlError::invalid("--service needs a command")));
+    }
+
+    let names = services.iter().map(|service| service.spec.name.as_str()).collect::<Vec<_>>().join(", ");
+    services.retain(|service| match &spec.service {
+        Some(name) => [name, &scoped_service_name(&application.name, name)].contains(&&service.spec.name),
+        None => {
+            service.spec.task_template.container.mounts.iter().any(|it| it.local_volume().is_some() && !it.read_only)
+        }
+    });
+    match services[..] {
+        [only] => Ok(Some(only)),
+        _ => Err(ControlError::invalid(format!("choose the service for the command with --service: one of {names}"))),
+    }
+}
+
+/// Creates the temporary copy `id`, and starts to restore its volumes.
+fn start(
+    draft: &mut Draft<'_>,
+    original: &Application,
+    id: ApplicationId,
+    mut spec: TestSpec,
+) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let service = check_spec(tables, original, &spec)?;
+    if running(tables, original).is_some() {
+        let message = "another test is in progress: wait for it, or run 'skep backup cancel'";
+        return Err(ControlError::new(ControlErrorKind::Conflict, message));
+    }
+
+    let mut copy = temporary::create(draft, original, id, "test")?;
+    let restores = managed_volumes::temporary::restore(draft, batch_of(id), &copy.volumes)?;
+    copy.omissions.extend(restores.empty.iter().map(|name| format!("volume {name} has no backups, and starts empty")));
+    spec.service = service.map(|service| copy.services[&service.spec.name].clone());
+    let run = TestRun {
+        spec,
+        phase: TestPhase::Restoring,
+        since: draft.now(),
+        backup_time: restores.backup_time,
+        omissions: copy.omissions,
+        failed_task: None,
+    };
+    draft.put(Application { test_run: Some(run), ..copy.application })?;
+    // Writing the original makes one of two tests fail that start at the same time.
+    draft.put(original.clone())?;
+
+    if encoding::encode(&draft.transaction()).len() > 2 * ENTRY_LEN_MAX {
+        return Err(ControlError::invalid("its secrets and configs are too large to be copied"));
+    }
+    Ok(())
+}
+
+/// Returns the batch of the operations of a test.
+fn batch_of(test: ApplicationId) -> OperationId {
+    OperationId::from_u128(u128::from_be_bytes(test.to_bytes()))
+}
+
+/// Returns the next step of one test, or the start of one that is due.
+pub fn plan(tables: &Tables, now: Timestamp) -> (Transaction, NextWakeup) {
+    let mut wakeup = NextWakeup::default();
+    for application in tables.applications.find(Key::Testing) {
+        let mut draft = Draft::new(tables, now);
+        let step = match &application.test_run {
+            Some(run) => advance(&mut draft, application, run, &mut wakeup),
+            None => start_if_due(&mut draft, application, &mut wakeup),
+        };
+        match step.map(|()| draft.transaction()) {
+            Ok(transaction) if transaction.is_empty() => {}
+            Ok(transaction) => return (transaction, wakeup),
+            Err(error) => tracing::error!(application.name, error = with_causes(&error), "cannot plan a backup test"),
+        }
+    }
+    (Transaction::new(now), wakeup)
+}
+
+/// Returns the time of the next scheduled test of an application, which may have passed.
+#[must_use]
+pub fn next_run(tables: &Tables, application: &Application, now: Timestamp) -> Option<Timestamp> {
+    let scheduled = application.backup_tests.scheduled.as_ref().filter(|_| !tables.is_drill())?;
+    services_of(tables, application).next()?;
+    // `done_until` is in the future if the clock was set back.
+    scheduled.schedule.next_after(scheduled.done_until.min(now)).ok()
+}
+
+fn start_if_due(draft: &mut Draft<'_>, application: &Application, wakeup: &mut NextWakeup) -> Result<(), ControlError> {
+    let now = draft.now();
+    let Some(due) = next_run(draft.base(), application, now) else { return Ok(()) };
+    if now < due {
+        wakeup.request(due);
+        return Ok(());
+    }
+    let mut changed = application.clone();
+    let Some(scheduled) = changed.backup_tests.scheduled.as_mut() else { return Ok(()) };
+    scheduled.done_until = now;
+
+    // A test that is still running stands in for this one.
+    if running(draft.base(), application).is_none() {
+        let id = ApplicationId::random();
+        let mut attempt = draft.clone();
+        match start(&mut attempt, application, id, scheduled.spec.clone()) {
+            Ok(()) => *draft = attempt,
+            Err(error) => {
+                let error = Some(error.message);
+                changed.backup_tests.last =
+                    Some(TestResult { id, ended_at: now, backup_time: Timestamp::NEVER, error });
+            }
+        }
+    }
+    draft.put(changed)
+}
+
+/// The state of the current phase of a test.
+enum Progress {
+    /// The phase goes on. The text says what it waits for.
+    Waiting(String, Option<TaskId>),
+    Done,
+    Failed(String, Option<TaskId>),
+}
+
+fn advance(
+    draft: &mut Draft<'_>,
+    copy: &Application,
+    run: &TestRun,
+    wakeup: &mut NextWakeup,
+) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let now = draft.now();
+    let limit = run.spec.timeout.unwrap_or(TEST_TIMEOUT_DEFAULT).duration();
+    let (progress, timeout) = match run.phase {
+        TestPhase::Removing => return remove(draft, copy, run, wakeup),
+        TestPhase::Restoring => (of_operations(tables, copy, "the restore"), RESTORE_TIMEOUT),
+        TestPhase::Starting => (of_services(tables, copy, now, wakeup), limit),
+        TestPhase::Checking => (of_operations(tables, copy, "the command"), limit),
+    };
+    match (progress, run.phase) {
+        (Progress::Waiting(reason, task), _) if wakeup.has_passed(run.since, timeout, now) => {
+            end(draft, copy, run, Some(format!("timed out after {}: {reason}", describe_duration(timeout))), task)
+        }
+        (Progress::Waiting(..), _) => Ok(()),
+        (Progress::Failed(error, task), _) => end(draft, copy, run, Some(error), task),
+        (Progress::Done, TestPhase::Restoring) => enter(draft, copy, TestPhase::Starting, None),
+        (Progress::Done, TestPhase::Starting) if !run.spec.command.is_empty() => start_command(draft, copy, run),
+        (Progress::Done, _) => end(draft, copy, run, None, None),
+    }
+}
+
+fn operations<'a>(tables: &'a Tables, copy: &Application) -> Vec<&'a Arc<Operation>> {
+    tables.operations.iter().filter(|operation| operation.batch == batch_of(copy.id)).collect()
+}
+
+/// Returns the progress of a phase that consists of operations. `subject` names them for messages.
+fn of_operations(tables: &Tables, copy: &Application, subject: &str) -> Progress {
+    let operations = operations(tables, copy);
+    if let Some(failed) = operations.iter().find(|operation| operation.phase == Phase::Failed) {
+        return Progress::Failed(format!("{subject} has failed: {}", failed.message), None);
+    }
+    match operations.iter().all(|operation| operation.phase == Phase::Succeeded) {
+        _ if operations.is_empty() => Progress::Failed(format!("the result of {subject} is no longer known"), None),
+        true => Progress::Done,
+        false => Progress::Waiting(format!("{subject} has not ended"), None),
+    }
+}
+
+fn of_services(tables: &Tables, copy: &Application, now: Timestamp, wakeup: &mut NextWakeup) -> Progress {
+    let mut all = progress(tables, copy, now);
+    // Report a service that has a problem before one that only waits for it.
+    all.sort_by_key(|(service, _)| service.awaits_dependencies);
+    if all.is_empty() || all.iter().any(|(service, _)| service.stopped) {
+        return Progress::Failed("a user has removed or stopped its services".to_owned(), None);
+    }
+    if let Some((service, failed)) = all.iter().find(|(_, progress)| progress.readiness == Readiness::Failed) {
+        let error = format!("service {} has failed: {}", service.spec.name, failed.detail);
+        return Progress::Failed(error, failed.failed.last().map(|task| task.id));
+    }
+
+    all.iter().filter_map(|(_, progress)| progress.stable_at).for_each(|at| wakeup.request(at));
+    let mut unready = all.iter().filter(|(_, progress)| !progress.readiness.is_up() || progress.stable_at.is_some());
+    let Some((service, waiting)) = unready.next() else { return Progress::Done };
+    let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.created_at);
+    let reason = format!("service {} is not healthy: {}", service.spec.name, waiting.detail);
+    Progress::Waiting(reason, waiting.failed.last().or(newest).map(|task| task.id))
+}
+
+fn start_command(draft: &mut Draft<'_>, copy: &Application, run: &TestRun) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let name = run.spec.service.as_deref().unwrap_or_default();
+    let tasks = tables.service_of(copy.owner(), name).into_iter().flat_map(|it| tables.tasks_of_service(it.id));
+    let running = tasks.filter(|task| task.is_runnable() && task.status.state == TaskState::Running);
+    let Some(task) = running.min_by_key(|task| task.slot) else {
+        return end(draft, copy, run, Some(format!("service {name} has no running task for the command")), None);
+    };
+
+    // Only the command's operation may decide the next phase.
+    operations(tables, copy).iter().try_for_each(|restore| draft.delete(ObjectKey::Operation(restore.id)))?;
+    let request = Request::TestCommand(Hook { task: task.id, command: run.spec.command.clone() });
+    draft.create(Operation {
+        batch: batch_of(copy.id),
+        ..Operation::new(OperationId::random(), request, draft.now())
+    })?;
+    enter(draft, copy, TestPhase::Checking, None)
+}
+
+fn enter(
+    draft: &mut Draft<'_>,
+    copy: &Application,
+    phase: TestPhase,
+    failed_task: Option<TaskId>,
+) -> Result<(), ControlError> {
+    let test_run = copy.test_run.clone().map(|run| TestRun { phase, since: draft.now(), failed_task, ..run });
+    draft.put(Application { test_run, ..copy.clone() })
+}
+
+/// Stores the result of a test, and begins to remove its copy.
+fn end(
+    draft: &mut Draft<'_>,
+    copy: &Application,
+    run: &TestRun,
+    error: Option<String>,
+    failed_task: Option<TaskId>,
+) -> Result<(), ControlError> {
+    if let Some(original) = copy.copy_of.and_then(|id| draft.base().applications.get(id)) {
+        let result = TestResult { id: copy.id, ended_at: draft.now(), backup_time: run.backup_time, error };
+        let mut original = Application::clone(original);
+        if result.error.is_none() {
+            original.backup_tests.last_success = Some(result.clone());
+        }
+        original.backup_tests.last = Some(result);
+        draft.put(original)?;
+    }
+    enter(draft, copy, TestPhase::Removing, failed_task)
+}
+
+fn remove(
+    draft: &mut Draft<'_>,
+    copy: &Application,
+    run: &TestRun,
+    wakeup: &mut NextWakeup,
+) -> Result<(), ControlError> {
+    if run.failed_task.is_some() && !wakeup.has_passed(run.since, LOG_DELAY, draft.now()) {
+        return Ok(());
+    }
+    // A node cancels the work of an operation that no longer exists.
+    operations(draft.base(), copy).iter().try_for_each(|operation| draft.delete(ObjectKey::Operation(operation.id)))?;
+    temporary::remove(draft, copy)
+}

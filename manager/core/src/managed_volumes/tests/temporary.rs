@@ -1,0 +1,174 @@
+//! Tests `skep backup test`, and the temporary copy of an application that it needs.
+
+use skep_model::backup::Location;
+use skep_model::backup_test::TestSpec;
+use skep_model::container::{FileTarget, MountKind, SecretReference, VolumeOptions};
+use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::port::{PortConfig, PublishMode};
+use skep_model::schedule::Schedule;
+use skep_model::service::{Dependency, DependencyCondition};
+use skep_model::units::Nanos;
+use skep_model::{ObjectKey, SecretBytes, SecretSpec, Service};
+
+use super::*;
+use crate::backup_tests::{self, TestCommand};
+
+fn after(service: &str, condition: DependencyCondition) -> Vec<Dependency> {
+    vec![Dependency { service: service.into(), condition, optional: false }]
+}
+
+/// Returns a cluster with a backup of the application `shop`: a database, a migration and a web server.
+fn shop() -> Lab {
+    let mut lab = Lab::new();
+    lab.world.outcome = |task| if task.job_iteration.is_some() { TaskState::Complete } else { TaskState::Running };
+    let application = Some("shop".to_owned());
+    let secret = SecretSpec { name: "word".into(), data: SecretBytes::new("honey".into()), ..SecretSpec::default() };
+    lab.execute(Command::CreateSecret { application: application.clone(), spec: secret }).unwrap();
+    let secret_id = lab.world.tables.secrets.by_name("word").unwrap().id;
+
+    let mut db = spec("shop_db", 1, Some(2));
+    let container = &mut Arc::make_mut(&mut db.task_template).container;
+    let labels = [(NAMESPACE_LABEL.to_owned(), "shop".to_owned())].into();
+    container.mounts[0].volume_options = Some(VolumeOptions { labels, ..VolumeOptions::default() });
+    container.mounts.push(Mount {
+        kind: MountKind::Bind,
+        source: "/etc".into(),
+        target: "/host".into(),
+        ..Mount::default()
+    });
+    container.privileged = true;
+    let file = FileTarget { name: "word".into(), ..FileTarget::default() };
+    container.secrets.push(SecretReference { file, secret_id, secret_name: "word".into() });
+
+    let stateless = |name, depends_on| {
+        let mut spec = ServiceSpec { depends_on, ..spec(name, 2, None) };
+        Arc::make_mut(&mut spec.task_template).container.mounts.clear();
+        spec
+    };
+    let mut migration = stateless("shop_migrate", after("shop_db", DependencyCondition::ServiceHealthy));
+    migration.mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    let mut web = stateless("shop_web", after("shop_migrate", DependencyCondition::ServiceCompletedSuccessfully));
+    let port =
+        PortConfig { target_port: 80, published_port: 80, publish_mode: PublishMode::Host, ..PortConfig::default() };
+    web.endpoint_spec.get_or_insert_default().ports.push(port);
+    for spec in [db, migration, web] {
+        lab.execute(Command::CreateService { application: application.clone(), spec }).unwrap();
+    }
+
+    let location = Location::Directory { node: node(1), path: "/backups".into() };
+    lab.run(VolumeCommand::SetTarget { location, key: SecretBytes::default() }).unwrap();
+    assert!(lab.test(TestCommand::Start(TestSpec::default())).unwrap_err().contains("data has no backup"));
+    lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
+    lab
+}
+
+impl Lab {
+    fn test(&mut self, command: TestCommand) -> Result<(), String> {
+        self.execute(Command::BackupTest { application: "shop".into(), command })
+    }
+
+    fn run_tests(&mut self, seconds: u32) {
+        for _ in 0..seconds {
+            self.world.write(backup_tests::plan(&self.world.tables, self.world.now).0.actions);
+            self.pass(1);
+        }
+    }
+
+    /// Returns the objects that belong to any application, and the copies on the nodes.
+    fn inventory(&self) -> (Vec<ObjectKey>, Vec<Vec<NodeVolume>>) {
+        let tables = &self.world.tables;
+        let owned = tables.objects().filter(|object| object.owner().is_some()).map(|object| object.key());
+        (owned.collect(), tables.nodes.iter().map(|node| node.description.volumes.clone()).collect())
+    }
+}
+
+fn with_command() -> TestSpec {
+    TestSpec { command: vec!["check".into()], timeout: Some(Nanos::from_secs(30)), service: None }
+}
+
+#[test]
+fn copy_is_isolated_and_leaves_nothing_behind() {
+    let mut lab = shop();
+    let before = (lab.inventory(), super::super::catalog::stored(&lab.world.tables, "data").cloned());
+    lab.test(TestCommand::Start(with_command())).unwrap();
+    assert!(lab.test(TestCommand::Start(with_command())).unwrap_err().contains("in progress"));
+
+    let tables = lab.world.tables.clone();
+    let mut services: Vec<&Service> = tables.services.iter().map(AsRef::as_ref).collect();
+    services.retain(|service| tables.is_temporary(service.owner));
+    services.sort_by_key(|service| &service.spec.name);
+    let [db, web] = services[..] else { panic!("{services:#?}") };
+    assert_eq!(web.spec.depends_on, after(&db.spec.name, DependencyCondition::ServiceHealthy));
+    assert!(tables.is_confined(db.owner) && web.endpoint.ports.is_empty());
+    let network = &db.spec.task_template.networks[0];
+    assert!(
+        network.aliases == ["shop_db"] && tables.networks.get(network.target.parse().unwrap()).unwrap().spec.internal
+    );
+    let [mount] = &db.spec.task_template.container.mounts[..] else { panic!("{db:#?}") };
+    assert_eq!(lab.copies(&mount.source), "n2:Current");
+
+    let backups = lab.repository.len();
+    lab.run(VolumeCommand::BackUp { volumes: vec![] }).unwrap();
+    assert!(lab.repository[backups..].iter().all(|backup| backup.volume != mount.source));
+    lab.run_tests(20);
+    assert!(lab.status().contains("the backups of shop last passed a test"), "{}", lab.status());
+    assert_eq!(lab.inventory(), before.0);
+    assert_eq!(super::super::catalog::stored(&lab.world.tables, "data").unwrap().copies, before.1.unwrap().copies);
+}
+
+#[test]
+fn each_kind_of_failure_is_a_problem_and_removes_the_copy() {
+    type Fault = fn(&mut Lab);
+    fn refusal() -> WorkError {
+        WorkError { message: "no".into(), is_temporary: false }
+    }
+    let cases: [(Fault, &str); 4] = [
+        (|lab| lab.error = |_, _| Some(refusal()), "the restore has failed: node n2: no"),
+        (
+            |lab| lab.error = |work, _| matches!(work.action, WorkAction::TestCommand(_)).then(refusal),
+            "the command has failed: node n2: no",
+        ),
+        (
+            |lab| {
+                lab.world.outcome =
+                    |task| if task.service_name.contains("-test-") { TaskState::Failed } else { TaskState::Running };
+            },
+            "_db ",
+        ),
+        (|lab| lab.is_slow = true, "timed out"),
+    ];
+    for (index, (fault, expected)) in cases.into_iter().enumerate() {
+        let mut lab = shop();
+        let before = lab.inventory();
+        // The slow nodes must get as far as the command.
+        if index < 3 {
+            fault(&mut lab);
+        }
+        lab.test(TestCommand::Start(with_command())).unwrap();
+        fault(&mut lab);
+        lab.run_tests(60);
+        let status = lab.status();
+        assert!(
+            status.contains("the last test of the backups of shop has failed") && status.contains(expected),
+            "{status}"
+        );
+        assert_eq!(lab.inventory(), before);
+    }
+}
+
+#[test]
+fn schedule_starts_tests_and_a_cancelled_one_has_no_result() {
+    let mut lab = shop();
+    let before = lab.inventory();
+    lab.test(TestCommand::Start(TestSpec::default())).unwrap();
+    lab.test(TestCommand::Cancel).unwrap();
+    lab.run_tests(10);
+    assert!(lab.inventory() == before && !lab.status().contains("test"), "{}", lab.status());
+
+    let schedule = Schedule { cron: "* * * * *".into(), ..Schedule::default() };
+    let unknown = TestSpec { service: Some("migrate".into()), ..with_command() };
+    lab.test(TestCommand::Schedule(schedule.clone(), unknown)).unwrap_err();
+    lab.test(TestCommand::Schedule(schedule, TestSpec { service: Some("web".into()), ..with_command() })).unwrap();
+    lab.run_tests(75);
+    assert!(lab.status().contains("last passed a test"), "{}", lab.status());
+}
