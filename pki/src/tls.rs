@@ -337,7 +337,7 @@ impl UnverifiedServer {
     #[must_use]
     pub fn claimed_cluster(&self) -> Option<skep_model::ClusterId> {
         let chain = self.chain.lock().expect("no thread panics while holding the lock");
-        crate::PeerIdentity::from_certificate(chain.first()?).ok().map(|peer| peer.cluster())
+        PeerIdentity::from_certificate(chain.first()?).ok().map(|peer| peer.cluster())
     }
 }
 

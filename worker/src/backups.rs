@@ -9,10 +9,9 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use skep_backup::{Destination, Job, Request, Server, permanent, temporary};
+use skep_backup::{Destination, Job, Reading, Request, Server, permanent, temporary};
 use skep_host_files::removal::remove_tree;
 use skep_model::backup::Backup;
-use skep_model::units::Nanos;
 use skep_model::work::{Action, Consistency, Hook, Place, Repository, WorkError, WorkOutput, WorkResult};
 use skep_model::{CopyId, SecretBytes, Timestamp, with_causes};
 
@@ -117,15 +116,16 @@ impl Backups {
         // A crash may have left the directory.
         delete(dir.clone()).await;
         let result = async {
-            let created = tokio::fs::DirBuilder::new().mode(0o700).create(&dir).await;
+            let files = dir.join("files");
+            let created = tokio::fs::DirBuilder::new().recursive(true).mode(0o700).create(&files).await;
             created.map_err(|error| permanent(format!("cannot create {}: {}", dir.display(), with_causes(&error))))?;
             context
                 .cancelled
-                .run_until_cancelled(exporter.export(&dir, key, backup.time))
+                .run_until_cancelled(exporter.export(&files, key, backup.time))
                 .await
                 .ok_or_else(cancelled)??;
-            let job =
-                Job::BackUp { operation: context.id.operation, dirs: vec![(dir.clone(), backup)], is_live: false };
+            let reading = Reading { states: vec![dir.join("state")], ..Reading::default() };
+            let job = Job::BackUp { operation: context.id.operation, dirs: vec![(files, backup)], reading };
             run_in(context, repository, job).await
         };
         let result = result.await;
@@ -162,12 +162,12 @@ async fn back_up(
 ) -> Result<WorkOutput, WorkError> {
     hooks::run_before(context, before).await?;
     let (copies, backups): (Vec<CopyId>, Vec<Backup>) = copies.into_iter().unzip();
-    let snapshot = context.snapshot(&copies, consistency).await?;
-    let pause = Nanos(snapshot.pause.as_nanos().try_into().unwrap_or(i64::MAX));
-    let dirs =
-        snapshot.dirs.iter().cloned().zip(backups.into_iter().map(|backup| Backup { pause, ..backup })).collect();
-    let job = Job::BackUp { operation: context.id.operation, dirs, is_live: consistency == Consistency::Live };
-    Ok(WorkOutput { pause, ..run_in(context, repository, job).await? })
+    let run = async |dirs: Vec<PathBuf>, reading| {
+        let job =
+            Job::BackUp { operation: context.id.operation, dirs: dirs.into_iter().zip(backups).collect(), reading };
+        run_in(context, repository, job).await
+    };
+    context.read_for_backup(copies, consistency, run).await
 }
 
 /// Serves one stream at a time. A new stream replaces the previous one, whose client may have crashed.

@@ -93,6 +93,14 @@ impl CopyKeeper {
         self.orders.borrow().as_ref()?.iter().find(|order| order.id == copy).cloned()
     }
 
+    /// Returns this node's standby copy of the volume that `copy` belongs to.
+    pub(crate) fn standby_beside(&self, copy: CopyId) -> Option<CopyId> {
+        let volume = self.order(copy)?.volume;
+        let orders = self.orders.borrow();
+        let is_standby = |order: &&CopyOrder| order.volume == volume && order.state == CopyState::Standby;
+        orders.as_ref()?.iter().find(is_standby).map(|order| order.id).filter(|&id| id != copy)
+    }
+
     /// Returns the reports for the node's description.
     pub(crate) fn reports(&self) -> Vec<CopyReport> {
         let orders = self.orders.borrow().clone();
@@ -357,7 +365,7 @@ fn new_volume(order: &CopyOrder) -> LocalVolume {
 }
 
 /// An observer that ignores the progress.
-pub(crate) struct UntilCancelled(pub(crate) CancellationToken);
+struct UntilCancelled(CancellationToken);
 
 impl Observer for UntilCancelled {
     fn is_cancelled(&self) -> bool {

@@ -24,6 +24,7 @@ mod runner;
 mod shutdown;
 pub mod step;
 mod stopping;
+mod tracking;
 mod volumes;
 mod work;
 
@@ -41,4 +42,4 @@ pub use proxy::{
 pub use reporter::TaskStatusReporter;
 pub use shutdown::ShutdownNotice;
 pub use volumes::ClusterVolumeMounter;
-pub use work::{BackupRunner, PeerConnector, PeerStream, Snapshot, VolumeWork, WorkContext};
+pub use work::{BackupRunner, PeerConnector, PeerStream, VolumeWork, WorkContext};

@@ -12,12 +12,12 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-pub use context::{Snapshot, WorkContext};
+pub use context::WorkContext;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use skep_engine::Engine;
 use skep_model::id::OperationId;
-use skep_model::managed_volume::{CopyId, CopyState};
+use skep_model::managed_volume::CopyId;
 use skep_model::work::{Action, Progress, VolumeOrders, Work, WorkError, WorkId, WorkOutput, WorkResult};
 use skep_model::{NodeId, encoding};
 pub use streams::{PeerConnector, PeerStream};
@@ -108,6 +108,7 @@ impl VolumeWork {
             () = self.0.copies.fill_from_seeds(&self.0.images) => {}
             () = self.0.copies.measure_sizes(&stop) => {}
             () = self.0.copies.raise_generations() => {}
+            () = crate::tracking::clean_up(&self.0.engine) => {}
             () = stop.cancelled() => {}
         }
         self.0.stop.cancel();
@@ -149,9 +150,6 @@ impl VolumeWork {
             old.context.cancelled.cancel();
         }
         self.0.copies.set_orders(copies);
-        self.0.receiver.retain_hashes(|copy| {
-            self.0.copies.order(copy).is_some_and(|it| matches!(it.state, CopyState::Incomplete | CopyState::Standby))
-        });
         for work in work {
             listed.entry(work.id).or_insert_with(|| self.start(work));
         }
@@ -206,12 +204,15 @@ impl VolumeWork {
 
     async fn perform(&self, action: Action, context: &WorkContext) -> Result<WorkOutput, WorkError> {
         let claimed: Vec<CopyId> = match &action {
-            Action::Receive { copies, .. } => copies.clone(),
+            // A transfer reads the standby copies, so they must not be promoted or deleted meanwhile.
+            Action::Receive { copies, .. } => {
+                copies.iter().flat_map(|&copy| [Some(copy), self.0.copies.standby_beside(copy)]).flatten().collect()
+            }
             Action::BackUp { copies, .. } => copies.iter().map(|(copy, _)| *copy).collect(),
             Action::Restore { copies, .. } => copies.iter().map(|(copy, _)| *copy).collect(),
             _ => Vec::new(),
         };
-        let Some(_claim) = context.cancelled.run_until_cancelled(self.0.copies.claim(claimed.clone())).await else {
+        let Some(_claim) = context.cancelled.run_until_cancelled(self.0.copies.claim(claimed)).await else {
             return Ok(WorkOutput::default());
         };
         match action {
@@ -220,10 +221,7 @@ impl VolumeWork {
                 Ok(WorkOutput::default())
             }
             Action::Receive { from, copies, images } => self.0.receiver.receive(context, &from, &copies, &images).await,
-            other => {
-                self.0.receiver.retain_hashes(|copy| !claimed.contains(&copy));
-                self.0.backups.run(other, context.clone()).await
-            }
+            other => self.0.backups.run(other, context.clone()).await,
         }
     }
 

@@ -282,7 +282,8 @@ def log_in_as_a_viewer_through_a_route():
 
 def lose_managers_while_looking():
     browser.get(site)
-    see("No problems")
+    # This note takes the place of "No problems".
+    see("This volume has no backup: shop_data")
     os.kill(DAEMONS[2], signal.SIGKILL)
     see("ode n3 is down")
     os.kill(DAEMONS[1], signal.SIGSTOP)

@@ -76,6 +76,7 @@ mod udp_senders;
 mod uninstall;
 mod user_namespaces;
 mod versions;
+mod volume_disk;
 mod volumes;
 mod why;
 mod zero_downtime;

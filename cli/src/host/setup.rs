@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use skep_config::Roots;
-use skep_daemon::{Finding, Severity, check_host};
+use skep_daemon::{Finding, Severity, VolumeDisk, VolumeDiskPlan, check_host};
 
 use self::files::InstallLayout;
+use crate::confirmation::confirm;
 use crate::output::{print_findings, print_line, print_note};
 
 #[derive(clap::Args)]
@@ -23,8 +24,15 @@ pub(crate) struct SetupArgs {
     /// Continue although 'skep check' finds errors
     #[arg(long)]
     force: bool,
+    /// Put volumes on XFS, where backups and copies only pause a service for a moment: on a blank disk such as
+    /// /dev/sdb, or in a new file of a size such as 50G, in which synced writes are about half as fast
+    #[arg(long, value_name = "DEVICE|SIZE")]
+    volume_disk: Option<VolumeDisk>,
+    /// Do not ask before --volume-disk erases the device or stops containers
+    #[arg(short, long, requires = "volume_disk")]
+    yes: bool,
     /// For packagers: write the installation files to this directory instead of installing them
-    #[arg(long, value_name = "DIR", hide = true, conflicts_with_all = ["as_docker", "no_start"])]
+    #[arg(long, value_name = "DIR", hide = true, conflicts_with_all = ["as_docker", "no_start", "volume_disk"])]
     package: Option<PathBuf>,
 }
 
@@ -61,6 +69,7 @@ pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()
     if args.as_docker {
         layout.check_docker_paths()?;
     }
+    let volume_disk = args.volume_disk.clone().map(|disk| plan_volume_disk(disk, args.yes)).transpose()?.flatten();
     let is_new = layout.write(command)?;
     if args.as_docker {
         layout.add_docker_paths()?;
@@ -68,14 +77,28 @@ pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()
     }
     let version = skep_model::VERSION;
     print_line(&format!("Installed Skep {version} as {}.", layout.program().display()))?;
+    // The copy continues even if standard output is closed.
+    let moved = volume_disk.map_or(Ok(()), |plan| plan.apply(&|text| drop(print_line(text))));
     if args.no_start {
-        return Ok(());
+        return moved;
     }
-    start::start(layout.program(), is_new || args.as_docker)?;
+    // The daemon must run again, also if the volumes could not move.
+    let started = start::start(layout.program(), is_new || args.as_docker);
+    moved.and(started)?;
     print_line(match Roots::find(None, None, None)?.has_cluster_data() {
         true => "The daemon is running. 'skep upgrade' installs this version on the other nodes of the cluster.",
         false => "The daemon is running.\n\nRun 'skep init' to create a cluster, or use this host alone: 'skep run …'.",
     })
+}
+
+/// Checks the disk for volumes, and asks the user. Returns `None` if the volumes are on it already.
+fn plan_volume_disk(disk: VolumeDisk, is_confirmed: bool) -> anyhow::Result<Option<VolumeDiskPlan>> {
+    let plan = VolumeDiskPlan::new(disk, Roots::find(None, None, None)?);
+    let plan = plan.context("cannot set up the disk for volumes; nothing was changed")?;
+    if let Some(consequence) = plan.as_ref().and_then(VolumeDiskPlan::consequence) {
+        confirm(is_confirmed, &consequence)?;
+    }
+    Ok(plan)
 }
 
 fn run_host_checks() -> anyhow::Result<Vec<Finding>> {

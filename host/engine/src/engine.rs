@@ -229,6 +229,12 @@ impl Engine {
         &self.config.mounts_dir
     }
 
+    /// Returns the directory for files that do not outlast the host's uptime.
+    #[must_use]
+    pub fn run_dir(&self) -> &Path {
+        &self.config.run_dir
+    }
+
     /// Returns the directory where CSI drivers mount cluster volumes.
     #[must_use]
     pub fn cluster_volumes_dir(&self) -> PathBuf {

@@ -54,4 +54,4 @@ pub use skep_local_net::{
 };
 pub use sys::{HeapTrimmer, host_name, memory_total, release_code_pages, reset_time_slice, set_short_time_slice};
 pub use uninstall::Uninstaller;
-pub use volume::{LocalVolume, StagingDir, VolumeError};
+pub use volume::{LocalVolume, TRACKING_DIR, VolumeError};

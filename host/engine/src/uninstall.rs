@@ -97,6 +97,11 @@ impl Uninstaller {
         unmount_below(&[&self.run_dir, &self.mounts_dir, &own[0], &own[1]])
     }
 
+    /// Unmounts the data directories that containers in user namespaces see. The next daemon mounts them again.
+    pub fn unmount_id_maps(&self) -> io::Result<()> {
+        unmount_below(&[&self.mounts_dir.join("id-maps")])
+    }
+
     /// Removes all local networks and their firewall rules. Keeps bridges to which other programs
     /// have attached interfaces, and returns their names.
     pub async fn remove_networks(&self) -> io::Result<Vec<String>> {

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::{fs, io};
 
-pub use copies::StagingDir;
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 use skep_host_files::mounts::{is_mounted, unmount, unmount_below};
@@ -90,6 +89,9 @@ pub(crate) struct VolumeStore {
 
 /// The first file system project id for volume quotas, chosen to avoid the ids of other programs.
 const FIRST_PROJECT: u32 = 0x736b_0000;
+
+/// The directory in the data root for what the worker remembers about copies of volumes. It is on their file system.
+pub const TRACKING_DIR: &str = "volumes/.tracking";
 
 /// The file and the directory of each volume.
 const RECORD: &str = "volume.json";

@@ -114,14 +114,16 @@ fn check_spec<'a>(
     let names = services.iter().map(|service| service.spec.name.as_str()).collect::<Vec<_>>().join(", ");
     services.retain(|service| match &spec.service {
         Some(name) => [name, &scoped_service_name(&application.name, name)].contains(&&service.spec.name),
-        None => {
-            service.spec.task_template.container.mounts.iter().any(|it| it.local_volume().is_some() && !it.read_only)
-        }
+        None => writes_to_volume(service),
     });
     match services[..] {
         [only] => Ok(Some(only)),
         _ => Err(ControlError::invalid(format!("choose the service for the command with --service: one of {names}"))),
     }
+}
+
+fn writes_to_volume(service: &Service) -> bool {
+    service.spec.task_template.container.mounts.iter().any(|mount| mount.local_volume().is_some() && !mount.read_only)
 }
 
 /// Creates the temporary copy `id`, and starts to restore its volumes.
@@ -273,8 +275,8 @@ fn of_operations(tables: &Tables, copy: &Application, subject: &str) -> Progress
 
 fn of_services(tables: &Tables, copy: &Application, now: Timestamp, wakeup: &mut NextWakeup) -> Progress {
     let mut all = progress(tables, copy, now);
-    // Report a service that has a problem before one that only waits for it.
-    all.sort_by_key(|(service, _)| service.awaits_dependencies);
+    // Report a service that has a problem before one that only waits for it, and one with restored data first.
+    all.sort_by_key(|(service, _)| (service.awaits_dependencies, !writes_to_volume(service)));
     if all.is_empty() || all.iter().any(|(service, _)| service.stopped) {
         return Progress::Failed("a user has removed or stopped its services".to_owned(), None);
     }

@@ -11,6 +11,7 @@
 //! - `directories` places the volumes that stand for a project's directory, and `rename` renames volumes.
 //! - `orders` tells the nodes what to do, and stores their results. `relay` keeps credentials away from workers.
 //! - `findings` records damage and other clusters in the target, and `target_commands` lets the user act on that.
+//! - `readings` records the pauses and differences that copies and backups have seen.
 //! - `temporary` fills and deletes the volumes of a temporary application.
 
 mod backup_plans;
@@ -28,6 +29,7 @@ pub(crate) mod mounts;
 pub mod orders;
 mod outcome;
 mod problems;
+mod readings;
 mod relay;
 pub(crate) mod rename;
 mod reverted;
@@ -47,6 +49,7 @@ pub use evacuation::DrainMode;
 pub use group::policies;
 pub(crate) use problems::problems;
 pub use problems::{backup_note, empty_start_warnings};
+pub use readings::pause_note;
 pub use reverted::reverted_to;
 use skep_model::{Timestamp, with_causes};
 use skep_tables::{Tables, Transaction};

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use skep_model::Timestamp;
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::{CopyState, TrashReason};
+use skep_model::units::Nanos;
 use skep_model::volume_policy::VolumePolicy;
 
 /// The volumes of all nodes, except for CSI volumes and volumes that mount a device.
@@ -58,6 +59,8 @@ pub struct ManagedVolume {
     pub backup_count: usize,
     /// The time of the latest backup.
     pub last_backup: Option<Timestamp>,
+    /// The time for which the last update of the standby copy froze the services, in nanoseconds.
+    pub standby_pause: Nanos,
     /// The times of backups, and the ones that are kept.
     #[cfg_attr(feature = "schema", schemars(with = "crate::EngineApiObject"))]
     pub backup_plan: BackupPlan,

@@ -33,6 +33,7 @@ pub mod meta;
 pub mod mode;
 pub mod network;
 pub mod node;
+pub mod node_path;
 pub mod object;
 pub mod one_off;
 pub mod operation;

@@ -16,10 +16,10 @@ use crate::backup_plan::BackupPlan;
 use crate::encoding::{Decode, Encode};
 use crate::id::{NodeId, ids};
 use crate::meta::Meta;
+use crate::node_path::NodePath;
 use crate::owner::Owner;
-use crate::project::AdoptedDirectory;
 use crate::task::{Slot, Task};
-use crate::units::ByteSize;
+use crate::units::{ByteSize, Nanos};
 
 ids! {
     /// The ID of a managed volume. It is derived from the name.
@@ -77,6 +77,15 @@ pub struct ManagedVolume {
     /// The earlier names, each with the time of its end. The snapshots in the backup target keep these names.
     #[added]
     pub former_names: Vec<(String, Timestamp)>,
+    #[added]
+    pub findings: Findings,
+}
+
+/// A user's directory that is, or was, the first copy of a volume. Skep never deletes or overwrites its files.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct AdoptedDirectory {
+    pub copy: CopyId,
+    pub place: NodePath,
 }
 
 /// The files of a volume on one node.
@@ -203,6 +212,32 @@ impl VolumeUser {
     }
 }
 
+/// The interval at which a backup or a standby copy is compared with all content of its volume. In between, files
+/// that seem unchanged are not read.
+pub const COMPARISON_INTERVAL: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The facts that the last backup and the last copy have shown about a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct Findings {
+    /// The times for which the writers were frozen.
+    pub backup_pause: Nanos,
+    pub standby_pause: Nanos,
+    /// Whether the volume's file system clones files.
+    pub can_clone: bool,
+    /// The last difference that a full comparison has found, and repaired.
+    pub difference: Option<Difference>,
+}
+
+/// A file that differed from its copy, although it seemed unchanged.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct Difference {
+    pub found_at: Timestamp,
+    /// The path in the volume of the first such file. It comes from a node.
+    pub path: String,
+    /// Whether the copy was a backup, instead of a copy on another node.
+    pub is_of_backup: bool,
+}
+
 /// A node's report about one of its copies.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct CopyReport {
@@ -247,6 +282,7 @@ impl ManagedVolume {
             seed: None,
             targets: BTreeMap::new(),
             former_names: Vec::new(),
+            findings: Findings::default(),
         }
     }
 

@@ -106,6 +106,8 @@ pub enum ProblemKind {
     /// Another cluster writes to the backup target.
     OtherCluster,
     BackupTest,
+    /// A volume differed from its backup or its copy.
+    Difference,
 }
 
 impl ProblemKey {

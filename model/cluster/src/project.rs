@@ -7,8 +7,7 @@ use sha2::{Digest as _, Sha256};
 use skep_encoding::Extensible;
 
 use crate::container::{Mount, MountKind};
-use crate::id::NodeId;
-use crate::managed_volume::CopyId;
+use crate::node_path::NodePath;
 
 /// The name of the images with files of a project. No registry can have this domain (RFC 2606).
 pub const FILES_REPOSITORY: &str = "skep.invalid/files";
@@ -48,22 +47,6 @@ pub struct ProjectDirectory {
     /// The directory as the daemon sees it, if an admin deploys on a node.
     #[serde(skip)]
     pub on_node: Option<NodePath>,
-}
-
-/// A directory on a node.
-#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
-pub struct NodePath {
-    pub node: NodeId,
-    pub path: String,
-    /// The inode and its time of creation, which stay the same after `mv`. `None` if they are unknown.
-    pub inode: Option<(u64, i64)>,
-}
-
-/// A user's directory that is, or was, the first copy of a volume. Skep never deletes or overwrites its files.
-#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
-pub struct AdoptedDirectory {
-    pub copy: CopyId,
-    pub place: NodePath,
 }
 
 /// A volume that would be created, although the cluster has data that looks like its predecessor.
@@ -127,21 +110,6 @@ impl Mount {
     #[must_use]
     pub fn binds_data(&self) -> bool {
         self.binds_host_files() && !self.read_only && !self.source.ends_with(".sock")
-    }
-}
-
-impl NodePath {
-    /// Returns whether both are the same directory, or one is inside the other.
-    #[must_use]
-    pub fn overlaps(&self, other: &Self) -> bool {
-        let (own_path, other_path) = (Path::new(&self.path), Path::new(&other.path));
-        self.is_same_inode(other)
-            || self.node == other.node && (own_path.starts_with(other_path) || other_path.starts_with(own_path))
-    }
-
-    #[must_use]
-    pub fn is_same_inode(&self, other: &Self) -> bool {
-        self.node == other.node && self.inode.is_some() && self.inode == other.inode
     }
 }
 

@@ -198,6 +198,12 @@ pub struct WorkOutput {
     pub recent: Vec<Backup>,
     #[added]
     pub damage: Damage,
+    /// Whether the file system of the copies that were read clones files.
+    #[added]
+    pub can_clone: bool,
+    /// For each copy that was read, the first file that a full comparison has found to differ.
+    #[added]
+    pub differences: Vec<Option<String>>,
 }
 
 /// The damage that work has found in a repository.

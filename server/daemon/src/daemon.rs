@@ -86,6 +86,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "the daemon must run as root: start it with sudo");
     create_dirs(&config)?;
     let _lock = lock(&config.data_root)?;
+    crate::volume_mount::require_mounted(&config.data_root)?;
     // Open the sockets first: the engine starts containers that mount them. Clients that connect now
     // get a response once the daemon is ready.
     let sockets = listeners::open(&config).await?;
@@ -215,7 +216,7 @@ async fn release_memory(stop: CancellationToken) {
 pub(crate) const LOCK_FILE: &str = "daemon.lock";
 
 /// Locks the data root, so that no second daemon can use and corrupt it.
-fn lock(data_root: &Path) -> anyhow::Result<std::fs::File> {
+pub(crate) fn lock(data_root: &Path) -> anyhow::Result<std::fs::File> {
     let path = data_root.join(LOCK_FILE);
     // Avoid opening the file for writing: the file system may be read-only after a disk error.
     let file = std::fs::File::open(&path).or_else(|_| std::fs::File::options().create(true).append(true).open(&path));

@@ -9,9 +9,12 @@ mod metrics;
 mod shutdown;
 mod tls_listener;
 mod uninstall;
+mod volume_disk;
+mod volume_mount;
 
 pub use daemon::run;
 pub use host_check::{Finding, Severity, check_host};
 pub use shutdown::shut_down;
 pub use skep_membership::supported_version;
 pub use uninstall::{daemon_pid, uninstall};
+pub use volume_disk::{VolumeDisk, VolumeDiskPlan};

@@ -51,6 +51,7 @@ pub async fn uninstall(roots: &Roots, delete_data: bool, report_progress: &dyn F
         report_progress(&format!("Kept bridges that still have other interfaces: {}.", bridges.join(", ")));
     }
     if delete_data {
+        crate::volume_mount::remove(&roots.data)?;
         cleanup.delete_data()?;
         report_progress(&format!("Deleted {data}."));
     } else if roots.data.exists() {

@@ -92,6 +92,7 @@ fn describe(tables: &Tables, catalog: &Catalog<'_>, name: &str) -> api::ManagedV
         backup_count: volume.backups.len(),
         last_backup: volume.backups.last().map(|backup| backup.time),
         backup_plan: backup_plan(volume),
+        standby_pause: volume.findings.standby_pause,
         shorter_plan: shorter_plan(tables, volume),
     }
 }

@@ -66,6 +66,7 @@ fn service_notes<'a>(tables: &Tables, services: impl Iterator<Item = &'a Arc<Ser
         [
             problems::interruption_note(tables, service, now()),
             problems::socket_warning(tables, service.owner, &service.spec),
+            skep_manager_core::managed_volumes::pause_note(tables, service),
         ]
     });
     skep_model::list::shortened(notes.flatten())

@@ -1,6 +1,6 @@
 //! Adapts a [`Storage`] to `rustic_core`. Checks the files that are read, and saves round trips.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -18,16 +18,14 @@ pub(crate) struct Backend {
     tree_packs: Mutex<VecDeque<(Id, Bytes)>>,
     /// The parts of packs that threads are working on, each with its offset.
     windows: Mutex<Vec<(Id, u32, Bytes)>>,
-    /// The snapshots that [`Self::commit`] will write. `rustic_core` also saves a snapshot that lacks files.
+    /// The snapshots that [`Self::commit`] will write, so that a backup saves all of them or none.
     held_snapshots: Mutex<Vec<(Name, Bytes)>>,
-    /// The index files that `rustic_core` sees instead of the stored ones, if any.
-    index_files: Mutex<Option<BTreeMap<Id, Bytes>>>,
 }
 
 impl Backend {
     pub(crate) fn new(storage: Box<dyn Storage>, status: Arc<Status>) -> Self {
-        let (tree_packs, windows, held_snapshots, index_files) = Default::default();
-        Self { storage, status, tree_packs, windows, held_snapshots, index_files }
+        let (tree_packs, windows, held_snapshots) = Default::default();
+        Self { storage, status, tree_packs, windows, held_snapshots }
     }
 
     pub(crate) fn storage(&self) -> &dyn Storage {
@@ -46,14 +44,6 @@ impl Backend {
         lock(&self.windows).push((pack, offset, content));
         let result = work();
         lock(&self.windows).retain(|window| (window.0, window.1) != (pack, offset));
-        result
-    }
-
-    /// Calls `work`, and meanwhile shows `files` as the repository's index.
-    pub(crate) fn with_index<T>(&self, files: BTreeMap<Id, Bytes>, work: impl FnOnce() -> T) -> T {
-        *lock(&self.index_files) = Some(files);
-        let result = work();
-        *lock(&self.index_files) = None;
         result
     }
 
@@ -94,18 +84,12 @@ impl ReadBackend for Backend {
     }
 
     fn list_with_size(&self, file_type: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        if let (FileType::Index, Some(files)) = (file_type, &*lock(&self.index_files)) {
-            return Ok(files.iter().map(|(id, content)| (*id, content.len() as u32)).collect());
-        }
         let files = self.call(|storage| storage.list(kind(file_type)))?;
         Ok(files.iter().map(|file| (Id::new(file.name.id), file.size_bytes.try_into().unwrap_or(u32::MAX))).collect())
     }
 
     fn read_full(&self, file_type: FileType, id: &Id) -> RusticResult<Bytes> {
         let name = name(file_type, id);
-        if let (FileType::Index, Some(files)) = (file_type, &*lock(&self.index_files)) {
-            return files.get(id).cloned().ok_or_else(|| damage(name, "is missing"));
-        }
         Some(self.read(name, None)?).filter(|content| name.matches(content)).ok_or_else(|| damage(name, "is damaged"))
     }
 
@@ -132,7 +116,8 @@ impl ReadBackend for Backend {
 impl WriteBackend for Backend {
     fn write_bytes(&self, file_type: FileType, id: &Id, _is_tree: bool, content: BytesList) -> RusticResult<()> {
         let name = name(file_type, id);
-        let content = Bytes::from(content.into_vec().concat());
+        let mut parts = content.into_vec();
+        let content = if parts.len() == 1 { parts.remove(0) } else { Bytes::from(parts.concat()) };
         if name.kind == Kind::Snapshot {
             lock(&self.held_snapshots).push((name, content));
             return Ok(());

@@ -17,7 +17,7 @@ const NONCE_LEN: usize = 16;
 /// The number of bytes that the encryption adds: a nonce and a tag.
 pub(crate) const OVERHEAD_LEN: usize = 32;
 /// The first byte of a file whose JSON is compressed.
-const COMPRESSED: u8 = 2;
+pub(crate) const COMPRESSED: u8 = 2;
 
 /// The master key of a repository.
 pub(crate) struct Cipher(Zeroizing<[u8; 64]>);

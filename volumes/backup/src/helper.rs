@@ -26,8 +26,6 @@ use crate::outcome::{Result, Status, permanent, temporary};
 /// The interval of progress events. The helper exits when it cannot send one, so it outlives the
 /// daemon by at most this long.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// The nice value of all jobs except restores. Linux derives the I/O priority from it.
-const NICENESS: i32 = 10;
 
 #[derive(Debug, Extensible)]
 enum Event {
@@ -101,11 +99,11 @@ fn serve_daemon() -> io::Result<()> {
     // If memory runs out, the kernel should kill this process rather than a service.
     drop(std::fs::write("/proc/self/oom_score_adj", "1000"));
     if !matches!(request.job, Job::Restore(_)) {
-        lower_priority();
+        crate::priority::lower();
     }
     let (status, (sender, ended)) = (Arc::<Status>::default(), mpsc::channel());
     let shared = status.clone();
-    std::thread::spawn(move || sender.send(request.execute(socket, &shared)));
+    std::thread::spawn(move || drop(sender.send(request.execute(socket, &shared))));
     let result = loop {
         match ended.recv_timeout(REPORT_INTERVAL) {
             Ok(result) => break result,
@@ -121,11 +119,4 @@ fn serve_daemon() -> io::Result<()> {
         }
     };
     frames::write(&mut io::stdout(), &encode(&Event::Ended(result)))
-}
-
-/// Lowers the priority of this thread, and of the threads that it starts later.
-#[expect(unsafe_code, reason = "nix does not have this system call")]
-fn lower_priority() {
-    // SAFETY: the call has no pointers. If it fails, the priority stays as it is.
-    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
 }

@@ -69,8 +69,6 @@ pub(crate) struct Index {
     pub(crate) entries: Vec<Entry>,
     /// The size of each pack in the target.
     pub(crate) sizes: BTreeMap<Id, u64>,
-    /// The index files as they are stored.
-    files: BTreeMap<Id, Bytes>,
     /// The index files that cannot be decoded.
     unreadable: BTreeSet<Id>,
 }
@@ -84,9 +82,9 @@ impl Index {
             let id = Id::new(listed.name.id);
             let read = || repository.backend.read_full(FileType::Index, &id).ok();
             let stored = (listed.size_bytes <= FILE_LEN_MAX as u64).then(read).flatten();
-            let decoded = stored.as_ref().and_then(|stored| repository.cipher.decode_file(stored, FILE_LEN_MAX));
-            match stored.zip(decoded.filter(IndexFile::has_valid_times)) {
-                Some((stored, file)) => lock(&index).add_file(id, stored, file),
+            let decoded = stored.and_then(|stored| repository.cipher.decode_file(&stored, FILE_LEN_MAX));
+            match decoded.filter(IndexFile::has_valid_times) {
+                Some(file) => lock(&index).add_file(id, file),
                 None => drop(lock(&index).unreadable.insert(id)),
             }
             repository.status.check()
@@ -104,8 +102,7 @@ impl Index {
         Ok(index)
     }
 
-    fn add_file(&mut self, id: Id, stored: Bytes, file: IndexFile) {
-        self.files.insert(id, stored);
+    fn add_file(&mut self, id: Id, file: IndexFile) {
         for (packs, is_marked) in [(file.packs, false), (file.packs_to_delete, true)] {
             let entry = |pack| Entry { pack, file: Some(id), is_marked, is_usable: false };
             self.entries.extend(packs.into_iter().map(entry));
@@ -135,13 +132,9 @@ impl Index {
         packs.chain(files).collect::<BTreeSet<_>>().into_iter().take(Damage::FILES_MAX).collect()
     }
 
-    /// Returns the readable index files with only their usable entries. A backup that reads these uploads all other
-    /// data again.
-    pub(crate) fn into_usable_files(mut self, repository: &Repository<OpenStatus>) -> BTreeMap<Id, Bytes> {
-        for (id, file) in self.corrected_files() {
-            self.files.insert(id, file.encode(repository));
-        }
-        self.files
+    /// Returns the blobs that a new backup may refer to. It uploads all other data again.
+    pub(crate) fn reusable_blobs(&self) -> impl Iterator<Item = &Blob> {
+        self.entries.iter().filter(|entry| entry.is_usable && !entry.is_marked).flat_map(|entry| &entry.pack.blobs)
     }
 
     /// Returns the new content of each index file that has an entry that is not usable.
@@ -185,6 +178,14 @@ impl IndexFile {
     fn encode(&self, repository: &Repository<OpenStatus>) -> Bytes {
         repository.cipher.encrypt(&serde_json::to_vec(self).expect("an index can be written as JSON")).into()
     }
+}
+
+/// Returns the content of an index file for packs that were just written.
+pub(crate) fn to_json(packs: Vec<(Id, Vec<Blob>)>) -> Vec<u8> {
+    // Pruning leaves recent packs alone.
+    let time = Some(jiff::Timestamp::now().to_string());
+    let packs = packs.into_iter().map(|(id, blobs)| Pack { id, blobs, time: time.clone(), size: None }).collect();
+    serde_json::to_vec(&IndexFile { packs, ..IndexFile::default() }).expect("an index can be written as JSON")
 }
 
 fn read_header(repository: &Repository<OpenStatus>, pack: Id, size: u64) -> Option<Vec<Blob>> {

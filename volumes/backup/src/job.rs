@@ -9,6 +9,7 @@ use skep_model::units::ByteSize;
 use skep_model::work::{Place, WorkOutput};
 use skep_model::{Extensible, OperationId, SecretBytes};
 
+use crate::archive::Reading;
 use crate::index::Index;
 use crate::outcome::{Result, Status};
 use crate::reader::Reader;
@@ -43,8 +44,7 @@ pub enum Job {
     BackUp {
         operation: OperationId,
         dirs: Vec<(PathBuf, Backup)>,
-        /// Whether containers write to the directories, so that files may vanish.
-        is_live: bool,
+        reading: Reading,
     },
     Restore(Vec<Destination>),
     /// Deletes these snapshots, and lists the remaining backups. Also deletes unused data, unless a snapshot is
@@ -81,15 +81,12 @@ impl Request {
                 output.backups = repository.snapshots(usize::MAX)?.into_backups();
             }
             Job::Find(operation) => output.backups = repository.backups_of(*operation)?,
-            Job::BackUp { operation, dirs, is_live } => {
+            Job::BackUp { operation, dirs, reading } => {
                 // The backup only reuses data whose packs are in the target.
                 let index = Index::load(&repository)?;
-                output.damage.files = index.damaged_files();
-                let backend = repository.backend.clone();
-                let repository = backend.with_index(index.into_usable_files(&repository), || {
-                    repository.map("read the repository's index", rustic_core::Repository::to_indexed_ids)
-                })?;
-                output.backups = archive::back_up(&repository, *operation, dirs, *is_live)?;
+                let damaged_files = index.damaged_files();
+                output = archive::back_up(&repository, index, *operation, dirs, reading)?;
+                output.damage.files = damaged_files;
                 bytes = output.backups.iter().map(|backup| backup.added.0.unsigned_abs()).sum();
             }
             Job::Restore(destinations) => {

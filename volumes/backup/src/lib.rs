@@ -9,6 +9,7 @@
 //! - `repository`: opens, lists and prunes a repository. `cipher` and `pack` have restic's formats.
 //! - `index` compares the index with the packs in the target, and `reader` reads blobs.
 //! - `archive`, `restore` and `verify`: the jobs that handle the files of volumes.
+//! - `pause`: lets the helper ask the daemon to freeze the writers.
 //! - [`seal`]: encrypts the cluster's state with a key that workers never get.
 //!
 //! Nothing that is read is trusted: a container controls the files of its volume, and each node
@@ -25,6 +26,8 @@ mod index;
 mod job;
 mod outcome;
 mod pack;
+mod pause;
+mod priority;
 mod reader;
 mod repository;
 mod restore;
@@ -35,8 +38,10 @@ mod storage;
 mod tests;
 mod verify;
 
+pub use archive::Reading;
 pub use helper::{helper_main, run};
 pub use job::{Job, Request};
 pub use outcome::{permanent, temporary};
+pub use pause::PauseServer;
 pub use restore::Destination;
 pub use server::Server;

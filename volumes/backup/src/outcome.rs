@@ -44,6 +44,12 @@ impl Status {
         self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// Sets the progress, but never lowers the bytes that are done.
+    pub(crate) fn raise_to(&self, done_bytes: u64, total_bytes: u64) {
+        self.done_bytes.fetch_max(done_bytes, Ordering::Relaxed);
+        self.total_bytes.store(total_bytes, Ordering::Relaxed);
+    }
+
     pub(crate) fn progress(&self) -> Progress {
         let [done_bytes, total_bytes] = [&self.done_bytes, &self.total_bytes].map(|it| it.load(Ordering::Relaxed));
         Progress { done_bytes, total_bytes }

@@ -108,15 +108,20 @@ pub(crate) fn parse_header(cipher: &Cipher, stored: &[u8]) -> Option<Vec<Blob>> 
 /// Returns a new pack with these blobs of the pack `source`, and moves them to their places in it.
 pub(crate) fn rebuild(cipher: &Cipher, source: &[u8], blobs: &mut [Blob]) -> Vec<u8> {
     let mut pack = Vec::new();
-    let mut header = Vec::new();
-    for blob in blobs {
+    for blob in &mut *blobs {
         let stored = blob.cut(source).expect("the caller has decoded the blob");
         blob.offset = pack.len() as u32;
-        blob.write_header_entry(&mut header);
         pack.extend(stored);
     }
+    append_header(cipher, blobs, &mut pack);
+    pack
+}
+
+/// Completes a pack that has the content of `blobs`, in their order.
+pub(crate) fn append_header(cipher: &Cipher, blobs: &[Blob], pack: &mut Vec<u8>) {
+    let mut header = Vec::new();
+    blobs.iter().for_each(|blob| blob.write_header_entry(&mut header));
     let header = cipher.encrypt(&header);
     pack.extend(&header);
     pack.extend((header.len() as u32).to_le_bytes());
-    pack
 }

@@ -17,8 +17,9 @@ use nix::sys::time::TimeSpec;
 use rustic_core::repofile::{BlobType, Node, NodeType};
 use rustic_core::{FileType, Id, ReadBackend as _};
 use skep_model::Extensible;
+use skep_volume_copy::belongs_to_host;
 
-use crate::archive::{PATH_LEN_MAX, SPECIAL_MODE_BITS, belongs_to_host};
+use crate::archive::{PATH_LEN_MAX, SPECIAL_MODE_BITS};
 use crate::outcome::{Result, cannot, permanent};
 use crate::reader::{Location, Reader};
 use crate::repository::{hash, in_parallel, path_in_snapshot, to_backup};
@@ -231,7 +232,7 @@ fn empty(dir: &Path) -> io::Result<()> {
         }
     }
     // Not every file system has attributes.
-    let mut names = xattr::list(dir).into_iter().flatten().filter(|name| !belongs_to_host(name));
+    let mut names = xattr::list(dir).into_iter().flatten().filter(|name| !belongs_to_host(name.as_bytes()));
     names.try_for_each(|name| xattr::remove(dir, name))
 }
 
@@ -270,7 +271,7 @@ fn set_attributes(path: &Path, node: &Node) -> io::Result<()> {
     let meta = &node.meta;
     // The owner comes first, because changing it clears capabilities and the set-user-ID bit.
     lchown(path, meta.uid, meta.gid)?;
-    for attribute in meta.extended_attributes.iter().filter(|attribute| !belongs_to_host(&attribute.name)) {
+    for attribute in meta.extended_attributes.iter().filter(|attribute| !belongs_to_host(attribute.name.as_bytes())) {
         xattr::set(path, &attribute.name, attribute.value.as_deref().unwrap_or_default())?;
     }
     if !node.is_symlink() {

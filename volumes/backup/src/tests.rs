@@ -15,6 +15,7 @@ use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use rustic_core::repofile::{Metadata, Node, NodeType};
 use rustic_core::{BackupOptions, ReadSource, ReadSourceEntry, RusticResult};
 use skep_model::backup::Backup;
+use skep_model::units::Nanos;
 use skep_model::work::{Access, ExpectedBackups, Peer, Place, WorkOutput};
 use skep_model::{NodeId, OperationId, SecretBytes, Timestamp};
 use tempfile::TempDir;
@@ -24,7 +25,7 @@ use crate::repository::{Repository, to_snapshot};
 use crate::storage::directory::Directory;
 use crate::storage::remote::Remote;
 use crate::storage::{Kind, Storage as _};
-use crate::{Destination, Job, Request, Server};
+use crate::{Destination, Job, Reading, Request, Server};
 
 const OPERATION: OperationId = OperationId::from_u128(7);
 const VERIFY: Job = Job::Verify { share: None, may_repair: true };
@@ -100,7 +101,9 @@ impl Setup {
     fn backup_job(&self, volume: &str) -> Job {
         let time = Timestamp::from_system(std::time::SystemTime::now());
         let backup = Backup { volume: volume.into(), replica: "1".into(), time, is_manual: true, ..Backup::default() };
-        Job::BackUp { operation: OPERATION, dirs: vec![(self.path("volume"), backup)], is_live: false }
+        let comparison_interval = Nanos::from_secs(3600);
+        let reading = Reading { states: vec![self.path(format!("state-{volume}"))], comparison_interval, pause: None };
+        Job::BackUp { operation: OPERATION, dirs: vec![(self.path("volume"), backup)], reading }
     }
 
     fn back_up(&self, volume: &str) -> Backup {

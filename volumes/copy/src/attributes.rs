@@ -13,7 +13,7 @@ use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use xattr::FileExt as _;
 
-use crate::inode::proc_path;
+use crate::sys::proc_path;
 
 /// The highest total size of a file's extended attributes. A file with more fails the copy.
 const XATTRS_LEN_MAX: usize = 512 << 10;
@@ -26,19 +26,18 @@ type Xattrs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The attributes of a file of any type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Attributes {
-    uid: u32,
-    gid: u32,
-    mode: u32,
+pub struct Attributes {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
     /// Seconds and nanoseconds.
     accessed: (i64, i64),
-    modified: (i64, i64),
-    xattrs: Xattrs,
+    pub modified: (i64, i64),
+    pub xattrs: Xattrs,
 }
 
 impl Attributes {
-    /// Reads the attributes of a file. Directories and regular files must be open, and other files
-    /// must be [`Inode::handle`](crate::inode::Inode::handle)s.
+    /// Reads the attributes of a file. A directory must be open. Other files may be opened with `O_PATH`.
     pub(crate) fn read(file: &File, meta: &Metadata) -> io::Result<Self> {
         Ok(Self {
             uid: meta.uid(),
@@ -48,6 +47,12 @@ impl Attributes {
             modified: (meta.mtime(), meta.mtime_nsec()),
             xattrs: read_xattrs(file, meta)?,
         })
+    }
+
+    /// Returns whether all attributes are equal, except for the time of the last access.
+    pub(crate) fn matches(&self, other: &Self) -> bool {
+        (self.uid, self.gid, self.mode, self.modified) == (other.uid, other.gid, other.mode, other.modified)
+            && self.xattrs == other.xattrs
     }
 
     /// Gives a file these attributes. Returns whether any of them differed.
@@ -85,13 +90,14 @@ impl Attributes {
     }
 }
 
-fn belongs_to_host(name: &[u8]) -> bool {
+/// Returns whether an extended attribute belongs to the host or the file system, and not to a volume.
+#[must_use]
+pub fn belongs_to_host(name: &[u8]) -> bool {
     HOST_XATTRS.iter().any(|prefix| name.starts_with(prefix))
 }
 
 fn read_xattrs(file: &File, meta: &Metadata) -> io::Result<Xattrs> {
-    let is_open = meta.is_file() || meta.is_dir();
-    let names = match if is_open { file.list_xattr() } else { xattr::list_deref(proc_path(file)) } {
+    let names = match if meta.is_dir() { file.list_xattr() } else { xattr::list_deref(proc_path(file)) } {
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => return Ok(Xattrs::new()),
         names => names?,
     };

@@ -1,64 +1,68 @@
-//! Reads and hashes the blocks of a file, and skips its holes.
+//! Reads and hashes the parts of a file, and finds its holes.
 
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io;
 use std::num::NonZero;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::FileExt as _;
+use std::sync::LazyLock;
 
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 
-/// The unit in which files are compared. Databases change single pages of about this size.
+/// The unit in which transfers compare large files. Databases change single pages of about this size.
 pub(crate) const BLOCK_LEN: usize = 8 << 10;
 pub(crate) const BLOCK_BYTES: u64 = BLOCK_LEN as u64;
-/// The number of blocks that one thread reads at a time. They fit into the processor's cache.
-const READ_BLOCKS: usize = 32;
-/// The number of blocks for which it is worth starting a thread.
-const THREAD_BLOCKS: usize = 256;
+/// The number of bytes that are read and hashed together.
+pub(crate) const WINDOW_BYTES: u64 = 8 << 20;
+/// The length of the pieces into which a backup splits a long run of zeros, as restic does.
+pub const ZEROS_LEN: usize = 512 << 10;
+/// The number of bytes that one thread reads at a time. They fit into the processor's cache.
+const READ_LEN: usize = 256 << 10;
+/// The number of bytes for which it is worth starting a thread.
+const THREAD_LEN: usize = 2 << 20;
 const THREADS_MAX: usize = 4;
-/// The highest number of blocks in a window.
-pub(crate) const WINDOW_BLOCKS: u64 = (THREAD_BLOCKS * THREADS_MAX) as u64;
 
-/// The first 128 bits of a block's BLAKE3 hash.
-pub(crate) type BlockHash = [u8; 16];
+/// The number of threads that read at the same time.
+pub(crate) static THREADS: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX));
 
-pub(crate) fn hash(block: &[u8]) -> BlockHash {
-    *blake3::hash(block).as_bytes().first_chunk().expect("a hash has 32 bytes")
+/// The first 128 bits of a BLAKE3 hash.
+pub type BlockHash = [u8; 16];
+
+#[must_use]
+pub fn hash(bytes: &[u8]) -> BlockHash {
+    *blake3::hash(bytes).as_bytes().first_chunk().expect("a hash has 32 bytes")
 }
 
-/// Splits the parts of a file that have data into *windows*: ranges of block numbers.
-pub(crate) struct Windows<'a> {
-    file: &'a File,
-    blocks: u64,
-    /// The rest of the current range of data.
+/// Finds the parts of one file that have data, from its start to its end.
+#[derive(Default)]
+pub(crate) struct DataFinder {
+    /// The last range of data that was found. The search for its end is slow in a fragmented file.
     data: Range<u64>,
 }
 
-impl<'a> Windows<'a> {
-    pub(crate) fn new(file: &'a File, meta: &Metadata) -> Self {
-        let blocks = meta.len().div_ceil(BLOCK_BYTES);
-        // Most files are small. Do not search them for holes.
-        Self { file, blocks, data: 0..u64::from(blocks == 1 && meta.blocks() > 0) }
-    }
-
-    pub(crate) fn next(&mut self) -> io::Result<Option<Range<u64>>> {
-        if self.data.is_empty() {
-            if self.data.end >= self.blocks {
-                return Ok(None);
-            }
-            let Some(start) = self.seek(self.data.end * BLOCK_BYTES, Whence::SeekData)? else { return Ok(None) };
-            let Some(end) = self.seek(start, Whence::SeekHole)? else { return Ok(None) };
-            // The file may have changed between the two calls.
-            self.data = start / BLOCK_BYTES..end.max(start + 1).div_ceil(BLOCK_BYTES).min(self.blocks);
+impl DataFinder {
+    /// Returns the first part of `range` that has data, extended to whole blocks within `range`.
+    pub(crate) fn first_in(&mut self, file: &File, range: Range<u64>) -> io::Result<Option<Range<u64>>> {
+        if range.is_empty() {
+            return Ok(None);
         }
-        let window = self.data.start..self.data.end.min(self.data.start + WINDOW_BLOCKS);
-        self.data.start = window.end;
-        Ok(Some(window).filter(|window| !window.is_empty()))
+        if range.start >= self.data.end {
+            self.data = Self::search(file, range.start)?.unwrap_or(u64::MAX..u64::MAX);
+        }
+        Ok(Some(self.data.start.max(range.start)..self.data.end.min(range.end)).filter(|found| !found.is_empty()))
     }
 
-    fn seek(&self, offset: u64, whence: Whence) -> io::Result<Option<u64>> {
-        match lseek(self.file, offset.cast_signed(), whence) {
+    fn search(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
+        let Some(start) = Self::seek(file, offset, Whence::SeekData)? else { return Ok(None) };
+        let Some(end) = Self::seek(file, start, Whence::SeekHole)? else { return Ok(None) };
+        // The file may have changed between the two calls.
+        Ok(Some(start - start % BLOCK_BYTES..end.max(start + 1).next_multiple_of(BLOCK_BYTES)))
+    }
+
+    fn seek(file: &File, offset: u64, whence: Whence) -> io::Result<Option<u64>> {
+        match lseek(file, offset.cast_signed(), whence) {
             Ok(found) => Ok(Some(found.cast_unsigned())),
             Err(Errno::ENXIO) => Ok(None),
             Err(error) => Err(error.into()),
@@ -66,60 +70,98 @@ impl<'a> Windows<'a> {
     }
 }
 
-/// The buffers for one window.
-pub(crate) struct BlockReader {
+/// Splits a range into windows.
+pub(crate) fn windows(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    range.clone().step_by(WINDOW_BYTES as usize).map(move |start| start..range.end.min(start + WINDOW_BYTES))
+}
+
+/// Returns the lengths of the blocks in a range that starts with a block.
+pub(crate) fn block_lens(range: &Range<u64>) -> Vec<usize> {
+    range.clone().step_by(BLOCK_LEN).map(|start| (range.end - start).min(BLOCK_BYTES) as usize).collect()
+}
+
+/// The buffers of one thread that reads files.
+#[derive(Debug, Default)]
+pub struct BlockReader {
     bytes: Vec<u8>,
     hashes: Vec<BlockHash>,
-    threads: usize,
 }
 
 impl BlockReader {
-    pub(crate) fn new() -> Self {
-        let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
-        Self { bytes: vec![0; WINDOW_BLOCKS as usize * BLOCK_LEN], hashes: Vec::new(), threads }
+    /// Reads a range of a file. If the file has shrunk, the rest is zeros.
+    pub(crate) fn read(&mut self, file: &File, range: Range<u64>) -> io::Result<&[u8]> {
+        let len = (range.end - range.start) as usize;
+        #[cfg(test)]
+        read_counts::add(file, len);
+        self.bytes.resize(self.bytes.len().max(len), 0);
+        read_at(file, &mut self.bytes[..len], range.start)?;
+        Ok(&self.bytes[..len])
     }
 
-    /// Reads a window of a file that has `len` bytes. If the file has shrunk, the rest is zeros.
-    pub(crate) fn read(&mut self, file: &File, len: u64, window: &Range<u64>) -> io::Result<&[u8]> {
-        let bytes = &mut self.bytes[..window_len(len, window)];
-        read_at(file, bytes, window.start * BLOCK_BYTES)?;
-        Ok(bytes)
-    }
-
-    /// Like [`read`](Self::read), but also returns the hash of each block.
-    pub(crate) fn hash(&mut self, file: &File, len: u64, window: &Range<u64>) -> io::Result<(&[u8], &[BlockHash])> {
-        let bytes = &mut self.bytes[..window_len(len, window)];
-        self.hashes.resize(bytes.len().div_ceil(BLOCK_LEN), BlockHash::default());
-        let share = self.hashes.len().div_ceil(self.threads).max(THREAD_BLOCKS);
-        let offsets = (window.start * BLOCK_BYTES..).step_by(share * BLOCK_LEN);
-        let mut parts = bytes.chunks_mut(share * BLOCK_LEN).zip(self.hashes.chunks_mut(share)).zip(offsets);
+    /// Reads consecutive pieces with the lengths `lens`. Also returns the hash of each one.
+    pub(crate) fn hash(&mut self, file: &File, offset: u64, lens: &[usize]) -> io::Result<(&[u8], &[BlockHash])> {
+        let len: usize = lens.iter().sum();
+        #[cfg(test)]
+        read_counts::add(file, len);
+        self.bytes.resize(self.bytes.len().max(len), 0);
+        self.hashes.resize(lens.len(), BlockHash::default());
+        let mut rest = Share { offset, lens, bytes: &mut self.bytes[..len], hashes: &mut self.hashes };
+        let share_len = len.div_ceil(*THREADS).max(THREAD_LEN);
         std::thread::scope(|scope| {
-            let first = parts.next();
-            let others = parts.map(|((bytes, hashes), offset)| {
-                std::thread::Builder::new().spawn_scoped(scope, move || hash_at(file, bytes, hashes, offset))
-            });
-            let others = others.collect::<io::Result<Vec<_>>>()?;
-            first.map_or(Ok(()), |((bytes, hashes), offset)| hash_at(file, bytes, hashes, offset))?;
+            let own = rest.split_off(share_len);
+            let mut others = Vec::new();
+            while !rest.lens.is_empty() {
+                let share = rest.split_off(share_len);
+                others.push(std::thread::Builder::new().spawn_scoped(scope, move || share.hash(file))?);
+            }
+            own.hash(file)?;
             others.into_iter().try_for_each(|thread| thread.join().expect("hashing does not panic"))
         })?;
-        Ok((bytes, &self.hashes))
+        Ok((&self.bytes[..len], &self.hashes))
     }
 }
 
-fn window_len(file_len: u64, window: &Range<u64>) -> usize {
-    (file_len.min(window.end * BLOCK_BYTES) - window.start * BLOCK_BYTES) as usize
+/// Consecutive pieces of a file, and the buffers for them.
+struct Share<'a> {
+    offset: u64,
+    lens: &'a [usize],
+    bytes: &'a mut [u8],
+    hashes: &'a mut [BlockHash],
 }
 
-fn hash_at(file: &File, bytes: &mut [u8], hashes: &mut [BlockHash], mut offset: u64) -> io::Result<()> {
-    for (bytes, hashes) in bytes.chunks_mut(READ_BLOCKS * BLOCK_LEN).zip(hashes.chunks_mut(READ_BLOCKS)) {
-        read_at(file, bytes, offset)?;
-        offset += bytes.len() as u64;
-        bytes.chunks(BLOCK_LEN).zip(hashes).for_each(|(block, slot)| *slot = hash(block));
+impl Share<'_> {
+    /// Removes pieces from the start until they have at least `len_min` bytes, and returns them.
+    fn split_off(&mut self, len_min: usize) -> Self {
+        let mut count = 0;
+        let mut len = 0;
+        while count < self.lens.len() && len < len_min {
+            len += self.lens[count];
+            count += 1;
+        }
+        let (lens, other_lens) = self.lens.split_at(count);
+        let (bytes, other_bytes) = std::mem::take(&mut self.bytes).split_at_mut(len);
+        let (hashes, other_hashes) = std::mem::take(&mut self.hashes).split_at_mut(count);
+        let offset = self.offset;
+        *self = Self { offset: offset + len as u64, lens: other_lens, bytes: other_bytes, hashes: other_hashes };
+        Self { offset, lens, bytes, hashes }
     }
-    Ok(())
+
+    fn hash(mut self, file: &File) -> io::Result<()> {
+        while !self.lens.is_empty() {
+            let Self { offset, lens, bytes, hashes } = self.split_off(READ_LEN);
+            read_at(file, bytes, offset)?;
+            let mut start = 0;
+            for (len, slot) in lens.iter().zip(hashes) {
+                *slot = hash(&bytes[start..start + len]);
+                start += len;
+            }
+        }
+        Ok(())
+    }
 }
 
-fn read_at(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+/// Fills `bytes` from a file, and with zeros after its end.
+pub(crate) fn read_at(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<()> {
     let mut done = 0;
     while done < bytes.len() {
         match file.read_at(&mut bytes[done..], offset + done as u64) {
@@ -131,4 +173,35 @@ fn read_at(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<()> {
     }
     bytes[done..].fill(0);
     Ok(())
+}
+
+/// Frees the blocks of a range, which then reads as zeros.
+pub(crate) fn punch(file: &File, range: Range<u64>) -> io::Result<()> {
+    use nix::fcntl::{FallocateFlags, fallocate};
+    if range.is_empty() {
+        return Ok(());
+    }
+    let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    Ok(fallocate(file, flags, range.start.cast_signed(), (range.end - range.start).cast_signed())?)
+}
+
+/// Counts the bytes that are read from files, for each mounted file system.
+#[cfg(test)]
+pub(crate) mod read_counts {
+    use std::collections::BTreeMap;
+    use std::fs::File;
+    use std::os::unix::fs::MetadataExt as _;
+    use std::path::Path;
+    use std::sync::Mutex;
+
+    static COUNTS: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
+
+    pub(super) fn add(file: &File, len: usize) {
+        *COUNTS.lock().unwrap().entry(file.metadata().unwrap().dev()).or_default() += len as u64;
+    }
+
+    /// Returns the count for the file system of `path`, and resets it.
+    pub(crate) fn take(path: &Path) -> u64 {
+        COUNTS.lock().unwrap().remove(&path.metadata().unwrap().dev()).unwrap_or(0)
+    }
 }

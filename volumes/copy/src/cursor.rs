@@ -6,7 +6,8 @@ use std::io;
 use nix::dir::Dir;
 
 use crate::error::CopyError;
-use crate::inode::{Inode, InodeId, id_of};
+use crate::inode::Inode;
+use crate::stamp::{InodeId, id_of};
 
 /// The number of levels whose directories stay open. Deeper ones are opened again through `..`.
 const OPEN_LEVELS_MAX: usize = 32;
@@ -20,6 +21,7 @@ const NAME_OVERHEAD: usize = 48;
 pub(crate) struct Cursor {
     levels: Vec<Level>,
     memory: usize,
+    lists_names: bool,
 }
 
 struct Level {
@@ -34,10 +36,14 @@ struct Level {
 }
 
 impl Cursor {
-    pub(crate) fn new(root: File) -> io::Result<Self> {
-        let mut cursor = Self { levels: Vec::new(), memory: 0 };
-        cursor.enter(root)?;
-        Ok(cursor)
+    /// Returns a cursor that lists each directory. It has yet to enter the top one.
+    pub(crate) const fn with_names() -> Self {
+        Self { levels: Vec::new(), memory: 0, lists_names: true }
+    }
+
+    /// Returns a cursor that only visits the names that its caller knows.
+    pub(crate) const fn without_names() -> Self {
+        Self { levels: Vec::new(), memory: 0, lists_names: false }
     }
 
     /// Returns whether the cursor has left the top directory.
@@ -61,11 +67,13 @@ impl Cursor {
             Ok(())
         };
         count(size_of::<Level>() + libc::NAME_MAX as usize)?;
-        for entry in Dir::from_fd(dir.try_clone()?.into())?.iter() {
-            let name = entry?.file_name().to_bytes().to_vec();
-            if name != b"." && name != b".." {
-                count(name.len() + NAME_OVERHEAD)?;
-                names.push(name);
+        if self.lists_names {
+            for entry in Dir::from_fd(dir.try_clone()?.into())?.iter() {
+                let name = entry?.file_name().to_bytes().to_vec();
+                if name != b"." && name != b".." {
+                    count(name.len() + NAME_OVERHEAD)?;
+                    names.push(name);
+                }
             }
         }
         names.sort_unstable_by(|a, b| b.cmp(a));
@@ -92,9 +100,9 @@ impl Cursor {
         Ok(left.dir)
     }
 
-    /// Visits the next name of the current directory, if `is_wanted` accepts it.
-    pub(crate) fn next_if(&mut self, is_wanted: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
-        let name = self.levels.last_mut()?.names.pop_if(|name| is_wanted(name))?;
+    /// Visits the next name of the current directory.
+    pub(crate) fn next(&mut self) -> Option<Vec<u8>> {
+        let name = self.levels.last_mut()?.names.pop()?;
         self.visit(&name);
         Some(name)
     }

@@ -1,10 +1,10 @@
-//! The errors of transfers and snapshots.
+//! The errors of transfers and other passes.
 
 use std::error::Error as _;
 use std::io;
 use std::time::Duration;
 
-/// The reason why a transfer or a snapshot has failed.
+/// The reason why a pass has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
     #[error("cannot copy {path:?}")]
@@ -19,10 +19,20 @@ pub enum CopyError {
     #[error("no space left for the copy: the disk is almost full, or the volume has reached its size limit")]
     DiskFull,
     #[error(
-        "the last pass needs a longer pause than the limit of {0:?}: raise max-pause, or use XFS or Btrfs, which \
-         can clone files"
+        "no space left for the data that changes during the copy: free some space, or put volumes on XFS with \
+         'skep setup --volume-disk'"
+    )]
+    StagingFull,
+    #[error(
+        "the last pass needs a longer pause than the limit of {0:?}: raise max-pause, or put volumes on XFS with \
+         'skep setup --volume-disk'"
     )]
     PauseExceeded(Duration),
+    #[error(
+        "the service was not frozen, because the last pass would take about {needed:.1?}, and the limit is {limit:?}: \
+         raise max-pause, or put volumes on XFS with 'skep setup --volume-disk'"
+    )]
+    PauseRefused { needed: Duration, limit: Duration },
     #[error("the connection was lost")]
     Stream(#[source] io::Error),
     #[error("the other side sent invalid data: {0}")]
@@ -41,19 +51,22 @@ impl CopyError {
         match self {
             Self::Stream(_) | Self::Cancelled => true,
             Self::Other { is_temporary, .. } => *is_temporary,
-            Self::File { .. } | Self::NoSpace { .. } | Self::DiskFull | Self::PauseExceeded(_) | Self::Protocol(_) => {
-                false
-            }
+            Self::File { .. }
+            | Self::NoSpace { .. }
+            | Self::DiskFull
+            | Self::StagingFull
+            | Self::PauseExceeded(_)
+            | Self::PauseRefused { .. }
+            | Self::Protocol(_) => false,
         }
     }
 
     /// Returns the error for a failed operation on the file at `path`.
     pub(crate) fn of_file(path: &[u8], cause: io::Error) -> Self {
-        const SHOWN_LEN_MAX: usize = 200;
         if matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
             return Self::DiskFull;
         }
-        Self::File { path: String::from_utf8_lossy(&path[path.len().saturating_sub(SHOWN_LEN_MAX)..]).into(), cause }
+        Self::File { path: shown_path(path), cause }
     }
 
     /// Returns the error for a failed operation on a whole directory.
@@ -64,6 +77,12 @@ impl CopyError {
     pub(crate) fn with_cause(&self) -> String {
         self.source().map_or_else(|| self.to_string(), |cause| format!("{self}: {cause}"))
     }
+}
+
+/// Returns the end of a path, for a message.
+pub(crate) fn shown_path(path: &[u8]) -> String {
+    const SHOWN_LEN_MAX: usize = 200;
+    String::from_utf8_lossy(&path[path.len().saturating_sub(SHOWN_LEN_MAX)..]).into()
 }
 
 fn size(bytes: u64) -> String {

@@ -4,9 +4,9 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::sync::Mutex;
 
-use crate::protocol::{Listed, Output, Update};
-use crate::tests::{Quiet, destination};
-use crate::{Channel, Mode, receive, send};
+use crate::protocol::{Listed, Output};
+use crate::tests::{Quiet, first_pass, tracked};
+use crate::{Channel, Destination, Mode, receive, send};
 
 /// A peer that has sent all its messages, and discards the answers.
 pub(crate) struct Recorded(Mutex<io::Cursor<Vec<u8>>>);
@@ -65,19 +65,21 @@ fn fuzz_updates_of_a_sender() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("target");
         fs::create_dir(&dir).unwrap();
-        let sender = Recorded::new(&[Update::Begin { sizes: vec![0] }, Update::Pass], messages(bytes));
-        drop(receive(&sender, &mut [destination(&dir)], &Quiet));
-        assert_eq!(fs::read_dir(&parent).unwrap().count(), 1);
+        let sender = Recorded::new(&first_pass(), messages(bytes));
+        drop(receive(&sender, &[Destination { copy: tracked(&dir), standby: None }], &Quiet));
+        assert_eq!(fs::read_dir(&parent).unwrap().count(), 2, "the copy and its state");
     });
 }
 
 #[test]
 fn fuzz_listing_of_a_receiver() {
-    let dir = tempfile::tempdir().unwrap();
-    fs::create_dir(dir.path().join("a")).unwrap();
-    fs::write(dir.path().join("b"), [1; 20_000]).unwrap();
-    let dirs = [dir.path().to_owned()];
+    let parent = tempfile::tempdir().unwrap();
+    let dir = parent.path().join("source");
+    fs::create_dir_all(dir.join("a")).unwrap();
+    fs::write(dir.join("b"), [1; 20_000]).unwrap();
+    let dirs = [tracked(&dir)];
     bolero::check!().with_iterations(200).for_each(|bytes: &[u8]| {
-        drop(send(&Recorded::new(&[Listed::Ready], messages(bytes)), &dirs, Mode::Live, 0, &Quiet));
+        let receiver = Recorded::new(&[Listed::Tree { is_known: false, is_listed: true }], messages(bytes));
+        drop(send(&receiver, &dirs, Mode::Live, 0, &Quiet));
     });
 }

@@ -2,19 +2,18 @@
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 
-/// The device and the number of an inode.
-pub(crate) type InodeId = (u64, u64);
+use crate::sys::proc_path;
+use crate::tree::Special;
 
-pub(crate) fn id_of(meta: &Metadata) -> InodeId {
-    (meta.dev(), meta.ino())
-}
+/// The highest length of a path in one system call.
+const PATH_LEN_MAX: usize = 4000;
 
 /// A reference to a file of any type, which stays valid if the file is renamed or replaced.
 pub(crate) struct Inode {
@@ -37,6 +36,38 @@ impl Inode {
         Ok(Some(Self { meta: handle.metadata()?, handle }))
     }
 
+    /// Like [`find`](Self::find), for a relative path of any length without symlinks.
+    pub(crate) fn find_beneath(root: &File, path: &[u8]) -> io::Result<Option<Self>> {
+        let how = OpenHow::new()
+            .flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
+            .resolve(ResolveFlag::RESOLVE_NO_XDEV | ResolveFlag::RESOLVE_NO_SYMLINKS | ResolveFlag::RESOLVE_BENEATH);
+        let mut parent = None;
+        let mut rest = path;
+        loop {
+            let cut = rest.get(..PATH_LEN_MAX).and_then(|start| start.iter().rposition(|&byte| byte == b'/'));
+            let handle = match openat2(parent.as_ref().unwrap_or(root), &rest[..cut.unwrap_or(rest.len())], how) {
+                Ok(handle) => File::from(handle),
+                Err(Errno::ENOENT | Errno::EXDEV | Errno::ENOTDIR | Errno::ELOOP) => return Ok(None),
+                Err(error) => return Err(error.into()),
+            };
+            let Some(cut) = cut else { return Ok(Some(Self { meta: handle.metadata()?, handle })) };
+            parent = Some(handle);
+            rest = &rest[cut + 1..];
+        }
+    }
+
+    /// Describes a file that is neither a directory nor a regular file.
+    pub(crate) fn special(&self) -> io::Result<Special> {
+        Ok(match self.meta.file_type() {
+            kind if kind.is_symlink() => Special::Symlink(nix::fcntl::readlinkat(&self.handle, "")?.into_vec()),
+            kind if kind.is_fifo() => Special::Fifo,
+            kind if kind.is_socket() => Special::Socket,
+            kind if kind.is_char_device() => Special::CharacterDevice(self.meta.rdev()),
+            kind if kind.is_block_device() => Special::BlockDevice(self.meta.rdev()),
+            _ => return Err(io::Error::other("it has an unknown file type")),
+        })
+    }
+
     /// Opens a directory or a regular file for reading. Fails with `WouldBlock` while another process
     /// has a lease on the file.
     pub(crate) fn open(&self) -> io::Result<File> {
@@ -53,12 +84,12 @@ impl Inode {
     }
 }
 
-/// Returns a path that leads to an open file. If that file is a symlink, the kernel does not follow it.
-pub(crate) fn proc_path(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
-
 /// Opens the top directory of a tree.
 pub(crate) fn open_root(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOATIME).open(path)
+}
+
+/// Creates a file without a name, on the file system of a directory.
+pub(crate) fn create_unnamed(dir: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).mode(0o600).open(dir)
 }

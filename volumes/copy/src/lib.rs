@@ -1,9 +1,14 @@
-//! Makes directories equal to other directories, over any byte stream. All functions block.
+//! Finds what has changed in directories, and brings copies of them up to date (ADR 66). All functions block.
 //!
-//! A transfer consists of *passes*. In each pass, both sides walk their trees in the same order. The
-//! receiver lists the hashes of its blocks. The sender sends all names and attributes, and the blocks
-//! that differ. Neither side waits for an answer within a pass. Times and sizes never decide whether
-//! the sender reads a file.
+//! A [`Tracker`] remembers what a [`Consumer`], such as another node or a backup, has got of a directory. Each
+//! *pass* scans the directory, and gives the consumer the difference. Three filters keep a pass short:
+//!
+//! 1. `stamp`: a file whose inode, size and change time are the same is not opened.
+//! 2. `extents`: on XFS and Btrfs, blocks that a file still shares with its clone are not read.
+//! 3. `content`: parts whose hashes are the same are not passed on.
+//!
+//! `passes` chooses the passes, and freezes the writers for the last one. `sender` is the consumer for another
+//! node, where `receiver` changes the copy.
 //!
 //! Nothing is trusted. A container may change the sender's files at any time, and each side may be
 //! hostile to the other. Only the transfer may change the receiver's directories.
@@ -11,22 +16,31 @@
 #![warn(clippy::disallowed_methods)]
 
 mod attributes;
+mod block_table;
 mod blocks;
-mod clone;
+mod content;
 mod cursor;
 mod error;
-mod hash_cache;
+mod extents;
 mod inode;
 mod listing;
+mod local_copy;
+mod pass;
+mod passes;
 mod protocol;
 mod receiver;
+mod replica;
+mod scan;
 mod sender;
-mod snapshot;
-mod source;
 mod space;
+mod staging;
+mod stamp;
+mod state_dir;
 mod sys;
 mod target;
-mod transfer;
+mod tracker;
+mod tree;
+mod updates;
 mod walker;
 mod writers;
 
@@ -35,12 +49,21 @@ mod fuzz;
 #[cfg(test)]
 mod tests;
 
-pub use clone::Snapshot;
+pub use attributes::{Attributes, belongs_to_host};
+pub use blocks::{BlockHash, BlockReader, ZEROS_LEN, hash};
+pub use content::Part;
 pub use error::CopyError;
-pub use hash_cache::HashCache;
-pub use protocol::Channel;
-pub use receiver::{Destination, Received, receive};
-pub use snapshot::snapshot;
-pub use transfer::{Mode, refuse, send};
+pub use local_copy::copy_tree;
+pub use pass::{Consumed, Consumer, OpenFile, Pass};
+pub use passes::{Mode, run_passes};
+pub use protocol::{Channel, Report};
+pub use receiver::{Received, receive};
+pub use replica::Destination;
+pub use scan::ChangedFile;
+pub use sender::{refuse, send};
+pub use space::is_full;
+pub use state_dir::{forget, free_clones};
+pub use tracker::{Granularity, Tracker};
+pub use tree::{Entry, Kind, Piece, Record, Special, TrackedDir};
 pub use walker::disk_usage;
 pub use writers::{Hold, Observer, Writers};

@@ -1,177 +1,206 @@
 //! The receiver's listing of its files: how the receiver writes it, and how the sender reads it.
 //!
-//! The sender only sends an entry or a block once it has read the listing up to there. The receiver
-//! therefore never changes a part of its tree that it has yet to list.
+//! The receiver reads its whole copy for this. It only does so if the sender does not know the copy, or if a full
+//! comparison is due.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use crate::blocks::{BlockHash, BlockReader, WINDOW_BLOCKS, Windows};
-use crate::error::CopyError;
-use crate::hash_cache::{Blocks, HashCache};
-use crate::inode::{Inode, id_of};
-use crate::protocol::{Channel, Input, Listed, Output};
-use crate::walker::{Step, Walker};
-
-/// The highest number of files with hard links in a listing. Further ones are sent again in full.
-const LINKED_FILES_MAX: usize = 4 << 20;
+use crate::block_table::HOLE;
+use crate::blocks::{BLOCK_BYTES, BlockReader, DataFinder, block_lens, windows};
+use crate::content::error_at;
+use crate::error::{CopyError, shown_path};
+use crate::inode::Inode;
+use crate::pass::Source;
+use crate::protocol::{Input, Listed, Output};
+use crate::stamp::id_of;
+use crate::tracker::Tracker;
+use crate::tree::{Entry, Kind, MemoryBudget, Paths, Piece, Record, SMALL_LEN_MAX, Tree};
+use crate::walker::{DISK_BLOCK_LEN, Step, Walker};
+use crate::writers::{Observer, check};
 
 /// Sends the listing of one tree.
-pub(crate) fn list(dir: &Path, cache: &HashCache, output: &mut Output<'_>) -> Result<(), CopyError> {
+pub(crate) fn list(dir: &Path, output: &mut Output<'_>, observer: &dyn Observer) -> Result<(), CopyError> {
     let mut walker = Walker::new(dir)?;
-    let mut reader = BlockReader::new();
+    let mut reader = BlockReader::default();
     let mut linked = HashSet::new();
     while let Some(step) = walker.next()? {
+        check(observer, None)?;
         match step {
             Step::Enter(name) => output.push(&Listed::Directory(name))?,
-            Step::Leave(_) => output.push(&Listed::End)?,
-            Step::File(name, inode) => {
-                // Only list the first name of a file: the pass may be changing the file through it.
-                let meta = &inode.meta;
-                let id = id_of(&inode.meta);
-                let is_first = |linked: &mut HashSet<_>| linked.len() < LINKED_FILES_MAX && linked.insert(id);
-                if meta.is_file() && !linked.contains(&id) && (meta.nlink() == 1 || is_first(&mut linked)) {
-                    output.push(&Listed::File(name))?;
-                    list_blocks(&inode, &walker, cache, &mut reader, output)?;
-                    output.push(&Listed::End)?;
-                }
+            Step::Leave => output.push(&Listed::End)?,
+            // Only list the first name of a file: a pass may change the file through it.
+            Step::File(name, inode)
+                if inode.meta.is_file() && (inode.meta.nlink() == 1 || linked.insert(id_of(&inode.meta))) =>
+            {
+                list_file(name, &inode, &walker, &mut reader, output)?;
             }
+            Step::File(name, _) => output.push(&Listed::Other(name))?,
         }
-        if output.is_due() {
-            output.flush()?;
-        }
+        output.flush_if_due()?;
     }
     output.flush()
 }
 
-fn list_blocks(
+fn list_file(
+    name: Vec<u8>,
     inode: &Inode,
     walker: &Walker,
-    cache: &HashCache,
     reader: &mut BlockReader,
     output: &mut Output<'_>,
 ) -> Result<(), CopyError> {
-    if let Some(blocks) = cache.get(&inode.meta) {
-        return blocks.chunks(WINDOW_BLOCKS as usize).try_for_each(|part| output.push(&Listed::Blocks(part.to_vec())));
-    }
     let error = |cause| walker.cursor.error(cause);
     let file = inode.open().map_err(error)?;
-    let mut windows = Windows::new(&file, &inode.meta);
-    let mut all = Some(Blocks::new());
-    while let Some(window) = windows.next().map_err(error)? {
-        let (_, hashes) = reader.hash(&file, inode.meta.len(), &window).map_err(error)?;
-        let blocks: Blocks = window.zip(hashes.iter().copied()).collect();
-        all.take_if(|all| all.len() > HashCache::BLOCKS_MAX);
-        all.iter_mut().for_each(|all| all.extend(&blocks));
-        output.push(&Listed::Blocks(blocks))?;
-        if output.is_due() {
-            output.flush()?;
+    let len = inode.meta.len();
+    if len <= SMALL_LEN_MAX {
+        let hash = crate::blocks::hash(reader.read(&file, 0..len).map_err(error)?);
+        return output.push(&Listed::SmallFile { name, len: len as u32, hash });
+    }
+    output.push(&Listed::LargeFile { name, len })?;
+    let mut finder = DataFinder::default();
+    let mut offset = 0;
+    while let Some(data) = finder.first_in(&file, offset..len).map_err(error)? {
+        offset = data.end;
+        for window in windows(data) {
+            let (_, hashes) = reader.hash(&file, window.start, &block_lens(&window)).map_err(error)?;
+            output.push(&Listed::Blocks { offset: window.start, hashes: hashes.to_vec() })?;
+            output.flush_if_due()?;
         }
     }
-    if let Some(mut all) = all {
-        all.shrink_to_fit();
-        cache.insert_listed(&inode.meta, all);
+    output.push(&Listed::End)
+}
+
+/// Replaces what a tracker knows by a listing. If `is_known` is set, the two should be equal.
+pub(crate) fn import(
+    tracker: &mut Tracker,
+    is_known: bool,
+    input: &mut Input<'_>,
+    observer: &dyn Observer,
+) -> Result<(), CopyError> {
+    let old = tracker.begin_listing(is_known)?;
+    let mut paths = Paths::default();
+    let mut expected: HashMap<Vec<u8>, &Entry> =
+        old.iter().skip(1).map(|entry| (paths.visit(entry).to_vec(), &**entry)).collect();
+    let mut import = Import { source: &tracker.source, input, observer, is_known };
+    let mut tree: Tree = vec![Arc::new(Entry::new(0, Vec::new(), Kind::Directory))];
+    let mut budget = MemoryBudget::new();
+    let mut depth = 1;
+    while depth > 0 {
+        let listed = import.next()?;
+        let mut entry = match &listed {
+            Listed::Directory(name)
+            | Listed::Other(name)
+            | Listed::SmallFile { name, .. }
+            | Listed::LargeFile { name, .. } => Entry::new(depth, name.clone(), Kind::Unknown),
+            Listed::End => {
+                depth -= 1;
+                continue;
+            }
+            _ => return Err(CopyError::Protocol("expected a name")),
+        };
+        let path = paths.visit(&entry);
+        budget.charge(entry.memory()).map_err(CopyError::of_root)?;
+        let old = expected.remove(path);
+        let record = old.and_then(Entry::record);
+        let mut is_equal = old.is_some();
+        match listed {
+            Listed::Directory(_) => {
+                depth += 1;
+                entry.kind = Kind::Directory;
+                entry.disk_bytes = DISK_BLOCK_LEN;
+            }
+            Listed::SmallFile { len, hash, .. } if u64::from(len) <= SMALL_LEN_MAX => {
+                let pieces = if len == 0 { Vec::new() } else { vec![Piece { len, hash, blob: None }] };
+                // A file that was once large has no hash of its whole content.
+                is_equal &=
+                    record.is_some_and(|it| it.len == u64::from(len) && (it.number.is_some() || it.pieces == pieces));
+                entry.kind = Kind::File(Record { len: len.into(), pieces, ..Record::default() });
+                entry.disk_bytes = len.into();
+            }
+            Listed::LargeFile { len, .. } => is_equal &= import.add_large_file(&mut entry, path, len, record)?,
+            _ => {}
+        }
+        if let Some(old) = old.filter(|_| is_equal && entry.record().is_some()) {
+            entry.stamp = old.stamp;
+            entry.is_settled = old.is_settled;
+        }
+        if !is_equal {
+            import.report(path);
+        }
+        tree.push(Arc::new(entry));
     }
+    expected.keys().min().into_iter().for_each(|missing| import.report(missing));
+    tracker.end_listing(tree);
     Ok(())
 }
 
-/// A function that the reader calls for each message. It ends an endless listing.
-pub(crate) type Tick<'a> = &'a mut dyn FnMut() -> Result<(), CopyError>;
-
-/// The sender's position in the listing. It follows the sender's own walk.
-pub(crate) struct ListingReader<'a> {
-    input: Input<'a>,
-    /// A message that belongs to a later entry of the sender.
-    ahead: Option<Listed>,
-    /// The number of open directories and files of the sender that the receiver does not have.
-    missing: usize,
-    /// The received blocks of the current file that have not been compared yet.
-    blocks: VecDeque<(u64, BlockHash)>,
+struct Import<'a, 'i> {
+    source: &'a Source,
+    input: &'a mut Input<'i>,
+    observer: &'a dyn Observer,
+    is_known: bool,
 }
 
-impl<'a> ListingReader<'a> {
-    pub(crate) fn new(channel: &'a dyn Channel) -> Self {
-        Self { input: Input::new(channel), ahead: None, missing: 0, blocks: VecDeque::new() }
+impl Import<'_, '_> {
+    fn next(&mut self) -> Result<Listed, CopyError> {
+        check(self.observer, None)?;
+        self.input.next()
     }
 
-    fn next(&mut self, tick: Tick<'_>) -> Result<Listed, CopyError> {
-        tick()?;
-        self.ahead.take().map_or_else(|| self.input.next(), Ok)
+    fn report(&self, path: &[u8]) {
+        if self.is_known {
+            self.source.difference.get_or_init(|| shown_path(path));
+        }
     }
 
-    /// Moves into the directory or the regular file `name`. Returns whether the receiver has it. In
-    /// both cases, [`close`](Self::close) must follow.
-    pub(crate) fn open(&mut self, name: &[u8], is_dir: bool, tick: Tick<'_>) -> Result<bool, CopyError> {
-        while self.missing == 0 {
-            let listed = self.next(tick)?;
-            match &listed {
-                Listed::Directory(found) if is_dir && found == name => return Ok(true),
-                Listed::File(found) if !is_dir && found == name => return Ok(true),
-                Listed::Directory(found) | Listed::File(found) if found.as_slice() <= name => self.skip_rest(tick)?,
-                Listed::Directory(_) | Listed::File(_) | Listed::End => {
-                    self.ahead = Some(listed);
-                    break;
-                }
-                Listed::Blocks(_) | Listed::Ready => return Err(CopyError::Protocol("expected a name")),
+    /// Stores the hashes of a large file. Returns whether they are the expected ones.
+    fn add_large_file(
+        &mut self,
+        entry: &mut Entry,
+        path: &[u8],
+        len: u64,
+        old: Option<&Record>,
+    ) -> Result<bool, CopyError> {
+        let error = error_at(path);
+        // The table is limited to the size of the sender's own file, so that a receiver cannot fill the disk.
+        let own = Inode::find_beneath(&self.source.root, path).map_err(&error)?.filter(|inode| inode.meta.is_file());
+        let own_len = own.map_or(0, |inode| inode.meta.len());
+        let kept = if len <= own_len { len } else { own_len - own_len % BLOCK_BYTES };
+        let allocate = || self.source.next_number.fetch_add(1, Ordering::Relaxed);
+        let number = (kept > 0).then(|| old.and_then(|old| old.number).unwrap_or_else(allocate));
+        let table = number.map(|number| self.source.state.table_of(number, true)).transpose().map_err(&error)?;
+
+        let mut is_equal = old.is_some_and(|old| old.len == len);
+        let mut position = 0;
+        loop {
+            let (offset, mut hashes, is_last) = match self.next()? {
+                Listed::Blocks { offset, hashes } if offset.is_multiple_of(BLOCK_BYTES) => (offset, hashes, false),
+                Listed::End => (kept, Vec::new(), true),
+                _ => return Err(CopyError::Protocol("expected the blocks of a file")),
+            };
+            entry.disk_bytes = entry.disk_bytes.saturating_add(hashes.len() as u64 * BLOCK_BYTES);
+            if let Some(table) = &table {
+                let offset = offset.min(kept);
+                let hole = position..offset.max(position);
+                // File systems differ in which zeros they store as holes, so that is no difference.
+                table.set_hole(&hole).map_err(&error)?;
+                hashes.truncate((kept - offset).div_ceil(BLOCK_BYTES) as usize);
+                position = offset + hashes.len() as u64 * BLOCK_BYTES;
+                let known = table.get(&(offset..position)).map_err(&error)?;
+                is_equal &= known.iter().zip(&hashes).all(|(known, listed)| known == listed || *known == HOLE);
+                table.set(offset, &hashes).map_err(&error)?;
+            }
+            if is_last {
+                break;
             }
         }
-        self.missing += 1;
-        Ok(false)
-    }
-
-    /// Moves to the end of the current directory or file.
-    pub(crate) fn close(&mut self, tick: Tick<'_>) -> Result<(), CopyError> {
-        self.blocks.clear();
-        if self.missing == 0 {
-            return self.skip_rest(tick);
+        if let Some(table) = table {
+            table.set_len(kept).map_err(&error)?;
+            entry.kind = Kind::File(Record { len: kept, number, ..Record::default() });
         }
-        self.missing -= 1;
-        Ok(())
-    }
-
-    /// Moves past `name`, whatever the receiver has there.
-    pub(crate) fn skip(&mut self, name: &[u8], tick: Tick<'_>) -> Result<(), CopyError> {
-        self.open(name, false, tick)?;
-        self.close(tick)
-    }
-
-    fn skip_rest(&mut self, tick: Tick<'_>) -> Result<(), CopyError> {
-        let mut depth = 1_u64;
-        while depth > 0 {
-            match self.next(tick)? {
-                Listed::Directory(_) | Listed::File(_) => depth += 1,
-                Listed::End => depth -= 1,
-                Listed::Blocks(_) => {}
-                Listed::Ready => return Err(CopyError::Protocol("the listing is incomplete")),
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the number of the next block of the current file, if it is lower than `end`.
-    pub(crate) fn peek_block(&mut self, end: u64, tick: Tick<'_>) -> Result<Option<u64>, CopyError> {
-        while self.missing == 0 && self.blocks.is_empty() && self.ahead.is_none() {
-            match self.next(tick)? {
-                Listed::Blocks(blocks) => self.blocks = blocks.into(),
-                Listed::End => self.ahead = Some(Listed::End),
-                Listed::Directory(_) | Listed::File(_) | Listed::Ready => {
-                    return Err(CopyError::Protocol("expected the blocks of a file"));
-                }
-            }
-        }
-        Ok(self.blocks.front().map(|&(number, _)| number).filter(|&number| number < end))
-    }
-
-    /// Removes the next block of the current file if its number is lower than `end`, and returns it.
-    pub(crate) fn take_block(&mut self, end: u64, tick: Tick<'_>) -> Result<Option<(u64, BlockHash)>, CopyError> {
-        Ok(self.peek_block(end, tick)?.and_then(|_| self.blocks.pop_front()))
-    }
-
-    pub(crate) fn await_ready(&mut self) -> Result<(), CopyError> {
-        match self.input.next()? {
-            Listed::Ready => Ok(()),
-            _ => Err(CopyError::Protocol("expected an answer")),
-        }
+        Ok(is_equal)
     }
 }

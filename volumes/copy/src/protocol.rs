@@ -2,8 +2,10 @@
 //!
 //! Nodes of different versions exchange these messages. A change needs a new ALPN protocol.
 
+use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::net::Shutdown;
+use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
@@ -13,6 +15,7 @@ use bincode::{BorrowDecode, Decode, Encode};
 use crate::attributes::Attributes;
 use crate::blocks::BlockHash;
 use crate::error::CopyError;
+use crate::tree::Special;
 
 /// The highest length of a message. A longer one fails the copy.
 const MESSAGE_LEN_MAX: usize = 1 << 20;
@@ -48,37 +51,68 @@ impl Channel for UnixStream {
     }
 }
 
+/// A file as a channel in one direction.
+pub(crate) struct FileChannel(pub(crate) File);
+
+impl Channel for FileChannel {
+    fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        Read::read(&mut &self.0, buffer)
+    }
+
+    fn write_all(&self, bytes: &[u8]) -> io::Result<()> {
+        io::Write::write_all(&mut &self.0, bytes)
+    }
+
+    fn abort(&self) {}
+}
+
+/// A random name for the content of a tree after a pass. If both sides have the same one, the sender knows the
+/// receiver's files.
+pub(crate) type Token = u128;
+
 /// A message of the sender.
 #[derive(Debug, Encode, BorrowDecode)]
 pub(crate) enum Update<'a> {
-    /// The first message, with the disk usage of each tree. The receiver answers if it has the space.
+    /// The first message, with the token of each tree. The receiver answers with a [`Listed::Tree`] for each one.
     Begin {
-        sizes: Vec<u64>,
+        tokens: Vec<Option<Token>>,
+        /// Whether there is time for a full comparison.
+        may_compare: bool,
     },
-    /// Starts a pass. The entries of each tree follow, up to the `Leave` of its top directory. The
-    /// receiver deletes all other entries.
-    Pass,
+    /// Starts a pass through one tree. The receiver answers if it has `growth` more bytes. The changed entries
+    /// follow, up to the `Leave` of the top directory.
+    Pass {
+        tree: usize,
+        growth: u64,
+    },
     Enter {
         name: &'a [u8],
     },
     Leave {
         attributes: Attributes,
     },
-    /// Starts a regular file. Unless it is new, the receiver changes the file that it has listed.
+    Remove {
+        name: &'a [u8],
+    },
+    /// Renames a regular file in the current directory. A `File` with the new name follows in this pass.
+    Rename {
+        from: &'a [u8],
+        to: &'a [u8],
+    },
+    /// Starts a regular file.
     File {
         name: &'a [u8],
         len: u64,
-        is_new: bool,
+        /// The number of bytes to keep of the existing file. `None` for a new file.
+        kept: Option<u64>,
     },
-    /// Consecutive blocks. Only the last block of a file may be short.
     Data {
-        first: u64,
+        offset: u64,
         bytes: &'a [u8],
     },
-    Hole {
-        first: u64,
-        end: u64,
-    },
+    Hole(Range<u64>),
+    /// Stands for `Data` in a journal. The bytes are in the same file of the other copy.
+    Copy(Range<u64>),
     /// Ends a regular file.
     Close {
         attributes: Attributes,
@@ -92,42 +126,64 @@ pub(crate) enum Update<'a> {
         name: &'a [u8],
         path: &'a [u8],
     },
-    /// The number of bytes that the pass has read. Also shows that the sender is alive.
+    /// May come at any time after `Begin`. Also shows that the sender is alive.
     Progress {
         done_bytes: u64,
+        total_bytes: u64,
     },
-    /// Asks the receiver to write its files to disk, and to answer with [`Listed::Ready`].
-    Sync,
-    Finish {
-        pause: Duration,
-    },
+    /// Ends a pass. The receiver writes its files to disk, stores the token, and answers.
+    Commit(Token),
+    Finish(Report),
     Failed {
         message: &'a str,
         is_temporary: bool,
     },
 }
 
-/// A file without data.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) enum Special {
-    Symlink(Vec<u8>),
-    Fifo,
-    Socket,
-    CharacterDevice(u64),
-    BlockDevice(u64),
+/// The result of all passes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Report {
+    /// The time for which the writers were paused.
+    pub pause: Duration,
+    /// Whether all directories are on a file system that clones files.
+    pub can_clone: bool,
+    /// For each directory, the first file in which a full comparison has found an unexpected difference. The
+    /// passes have repaired it.
+    pub differences: Vec<Option<String>>,
 }
 
-/// A message of the receiver. In each pass, it lists its directories and regular files.
+/// A message of the receiver.
 #[derive(Debug, Encode, Decode)]
 pub(crate) enum Listed {
-    Directory(Vec<u8>),
-    File(Vec<u8>),
-    /// The numbers and hashes of blocks, in ascending order. Holes are left out.
-    Blocks(Vec<(u64, BlockHash)>),
-    /// The end of a directory or a file.
-    End,
-    /// The answer to `Begin` and `Sync`.
+    /// Shows that the receiver is alive.
+    Busy,
+    /// The answer to `Pass` and `Commit`.
     Ready,
+    Tree {
+        /// Whether the receiver has the sender's token.
+        is_known: bool,
+        /// Whether the entries follow, up to the `End` of the top directory. They do for each unknown tree.
+        is_listed: bool,
+    },
+    Directory(Vec<u8>),
+    SmallFile {
+        name: Vec<u8>,
+        len: u32,
+        hash: BlockHash,
+    },
+    /// A file whose `Blocks` follow, up to an `End`.
+    LargeFile {
+        name: Vec<u8>,
+        len: u64,
+    },
+    /// The hashes of consecutive blocks. Holes are left out.
+    Blocks {
+        offset: u64,
+        hashes: Vec<BlockHash>,
+    },
+    /// A special file, or a further name of a file.
+    Other(Vec<u8>),
+    End,
 }
 
 fn config() -> impl Config {
@@ -195,6 +251,10 @@ impl<'a> Output<'a> {
     /// Returns whether nothing has been sent for a while.
     pub(crate) fn is_due(&self) -> bool {
         self.flushed_at.elapsed() >= FLUSH_INTERVAL
+    }
+
+    pub(crate) fn flush_if_due(&mut self) -> Result<(), CopyError> {
+        if self.is_due() { self.flush() } else { Ok(()) }
     }
 
     pub(crate) fn flush(&mut self) -> Result<(), CopyError> {

@@ -1,198 +1,309 @@
-//! The sender's side of a pass.
+//! The sender's side of a transfer.
 
-use std::fs::{File, Metadata};
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use crate::blocks::{BLOCK_BYTES, BLOCK_LEN, BlockReader, Windows};
+use crate::blocks::{BLOCK_LEN, BlockReader, hash};
+use crate::content::{Part, error_at};
 use crate::error::CopyError;
-use crate::listing::ListingReader;
-use crate::protocol::{Channel, Output, Update};
-use crate::source::{Entry, Source};
-use crate::walker::disk_usage;
-use crate::writers::{Hold, Observer, check};
+use crate::listing;
+use crate::pass::{Consumed, Consumer, OpenFile, Pass};
+use crate::passes::{Mode, run_passes};
+use crate::protocol::{Channel, Input, Listed, Output, Report, Update};
+use crate::scan::{ChangedFile, Edit};
+use crate::tracker::{Granularity, Tracker};
+use crate::tree::{Entry, Kind, Piece, TrackedDir};
+use crate::writers::{Observer, check};
 
 /// The highest number of bytes in one message with data.
 const DATA_LEN_MAX: usize = 256 << 10;
-/// The interval at which the sender reports its progress, and checks for cancellation while it waits.
+/// The interval at which the sender checks for cancellation while it waits.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The sender's end of a channel.
-pub(crate) struct Sender<'a> {
-    output: Output<'a>,
-    listing: ListingReader<'a>,
+/// Sends directories to a [`receive`](crate::receive) at the other end of the channel, which also gets any error.
+///
+/// `rate` is the limit in bytes per second while the writers run. Zero: none.
+pub fn send(
+    channel: &dyn Channel,
+    dirs: &[TrackedDir],
+    mode: Mode<'_>,
+    rate: u64,
+    observer: &dyn Observer,
+) -> Result<Report, CopyError> {
+    let link = Link { output: Mutex::new(Output::new(channel)), observer, done_bytes: 0.into(), total_bytes: 0.into() };
+    let mut sender = Sender { link: &link, input: Input::new(channel), rate, next_data_at: Instant::now() };
+    let mut trackers = Vec::new();
+    let sent =
+        sender.begin(dirs, mode, &mut trackers).and_then(|()| run_passes(&mut trackers, mode, &mut sender, &link));
+    // The next transfer may begin as soon as this one has ended.
+    trackers.into_iter().for_each(Tracker::save);
+    match sent {
+        Ok(report) => link.send(&Update::Finish(report.clone())).map(|()| report),
+        Err(error @ CopyError::Stream(_)) => Err(error),
+        Err(error) => {
+            refuse(channel, &error);
+            Err(error)
+        }
+    }
+}
+
+/// Makes the [`receive`](crate::receive) at the other end of the channel fail with an error.
+pub fn refuse(channel: &dyn Channel, error: &CopyError) {
+    let mut output = Output::new(channel);
+    let update = Update::Failed { message: &error.with_cause(), is_temporary: error.is_temporary() };
+    // If this fails, the receiver reports the lost connection.
+    drop(output.push(&update).and_then(|()| output.flush()));
+}
+
+/// The sending half of the channel. As an observer, it tells the receiver about the progress.
+struct Link<'a> {
+    output: Mutex<Output<'a>>,
     observer: &'a dyn Observer,
+    done_bytes: AtomicU64,
+    total_bytes: AtomicU64,
+}
+
+impl<'a> Link<'a> {
+    fn output(&self) -> MutexGuard<'_, Output<'a>> {
+        self.output.lock().expect("no thread panics while holding the lock")
+    }
+
+    fn push(&self, update: &Update<'_>) -> Result<(), CopyError> {
+        self.output().push(update)
+    }
+
+    fn send(&self, update: &Update<'_>) -> Result<(), CopyError> {
+        self.push(update)?;
+        self.output().flush()
+    }
+
+    fn progress(&self) -> Update<'static> {
+        let [done_bytes, total_bytes] = [&self.done_bytes, &self.total_bytes].map(|it| it.load(Ordering::Relaxed));
+        Update::Progress { done_bytes, total_bytes }
+    }
+}
+
+impl Observer for Link<'_> {
+    fn is_cancelled(&self) -> bool {
+        if let Ok(mut output) = self.output.try_lock()
+            && output.is_due()
+        {
+            // The next message fails in the same way.
+            drop(output.push(&self.progress()).and_then(|()| output.flush()));
+        }
+        self.observer.is_cancelled()
+    }
+
+    fn set_progress(&self, done_bytes: u64, total_bytes: u64) {
+        self.done_bytes.fetch_max(done_bytes, Ordering::Relaxed);
+        self.total_bytes.store(total_bytes, Ordering::Relaxed);
+    }
+}
+
+struct Sender<'l, 'a> {
+    link: &'l Link<'a>,
+    input: Input<'a>,
     /// The limit in bytes per second. Zero: none.
     rate: u64,
-}
-
-impl<'a> Sender<'a> {
-    pub(crate) fn new(channel: &'a dyn Channel, rate: u64, observer: &'a dyn Observer) -> Self {
-        Self { output: Output::new(channel), listing: ListingReader::new(channel), observer, rate }
-    }
-
-    pub(crate) fn send(&mut self, update: &Update<'_>) -> Result<(), CopyError> {
-        self.output.push(update)?;
-        self.output.flush()
-    }
-
-    /// Tells the receiver how much space it needs, and waits until it has accepted that.
-    pub(crate) fn begin(&mut self, dirs: &[PathBuf]) -> Result<(), CopyError> {
-        let sizes = dirs.iter().map(|dir| disk_usage(dir, self.observer)).collect::<Result<_, _>>()?;
-        self.send(&Update::Begin { sizes })?;
-        self.listing.await_ready()
-    }
-
-    /// Waits until the receiver has written everything to disk.
-    pub(crate) fn sync(&mut self) -> Result<(), CopyError> {
-        self.send(&Update::Sync)?;
-        self.listing.await_ready()
-    }
-
-    /// Runs one pass. Returns the number of bytes that differed. The rate is not limited during a hold.
-    pub(crate) fn pass(&mut self, dirs: &[PathBuf], hold: Option<&dyn Hold>) -> Result<u64, CopyError> {
-        self.send(&Update::Pass)?;
-        let now = Instant::now();
-        let pacer = Pacer {
-            output: &mut self.output,
-            observer: self.observer,
-            hold,
-            rate: if hold.is_some() { 0 } else { self.rate },
-            next_data_at: now,
-            reported_at: now,
-            done_bytes: 0,
-            sent_bytes: 0,
-        };
-        let mut pass = Pass { pacer, listing: &mut self.listing };
-        let mut reader = BlockReader::new();
-        dirs.iter().try_for_each(|dir| pass.send_tree(dir, &mut reader))?;
-        Ok(pass.pacer.sent_bytes)
-    }
-}
-
-struct Pass<'p, 'a> {
-    pacer: Pacer<'p, 'a>,
-    listing: &'p mut ListingReader<'a>,
-}
-
-impl Pass<'_, '_> {
-    fn send_tree(&mut self, dir: &Path, reader: &mut BlockReader) -> Result<(), CopyError> {
-        let mut source = Source::new(dir)?;
-        while let Some(entry) = source.next(&mut || self.pacer.tick())? {
-            let tick = &mut || self.pacer.tick();
-            match entry {
-                Entry::Enter { name } => {
-                    self.listing.open(&name, true, tick)?;
-                    self.pacer.output.push(&Update::Enter { name: &name })?;
-                }
-                Entry::Leave { attributes } => {
-                    self.listing.close(tick)?;
-                    self.pacer.output.push(&Update::Leave { attributes })?;
-                }
-                Entry::Special { name, kind, attributes } => {
-                    self.listing.skip(&name, tick)?;
-                    self.pacer.output.push(&Update::Special { name: &name, kind, attributes })?;
-                }
-                Entry::Link { name, path } => {
-                    self.listing.skip(&name, tick)?;
-                    self.pacer.output.push(&Update::Link { name: &name, path: &path })?;
-                }
-                Entry::File { name, file, meta, attributes } => {
-                    let is_new = !self.listing.open(&name, false, tick)?;
-                    self.pacer.output.push(&Update::File { name: &name, len: meta.len(), is_new })?;
-                    self.send_blocks(&file, &meta, &source, reader)?;
-                    self.listing.close(&mut || self.pacer.tick())?;
-                    self.pacer.output.push(&Update::Close { attributes })?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn send_blocks(
-        &mut self,
-        file: &File,
-        meta: &Metadata,
-        source: &Source,
-        reader: &mut BlockReader,
-    ) -> Result<(), CopyError> {
-        let error = |cause| source.error(cause);
-        let mut windows = Windows::new(file, meta);
-        while let Some(window) = windows.next().map_err(error)? {
-            self.pacer.tick()?;
-            self.send_hole(window.start)?;
-            if self.listing.peek_block(window.end, &mut || self.pacer.tick())?.is_none() {
-                let bytes = reader.read(file, meta.len(), &window).map_err(error)?;
-                self.pacer.send_data(window.start, bytes)?;
-                continue;
-            }
-            let (bytes, hashes) = reader.hash(file, meta.len(), &window).map_err(error)?;
-            let part = |blocks: Range<usize>| {
-                &bytes[bytes.len().min(blocks.start * BLOCK_LEN)..bytes.len().min(blocks.end * BLOCK_LEN)]
-            };
-            // The index of the first block that is neither equal nor sent.
-            let mut start = 0;
-            for (index, (number, &hash)) in window.clone().zip(hashes).enumerate() {
-                if self.listing.take_block(number + 1, &mut || self.pacer.tick())? == Some((number, hash)) {
-                    self.pacer.send_data(window.start + start as u64, part(start..index))?;
-                    start = index + 1;
-                    self.pacer.done_bytes += part(index..start).len() as u64;
-                }
-            }
-            self.pacer.send_data(window.start + start as u64, part(start..hashes.len()))?;
-        }
-        self.send_hole(meta.len().div_ceil(BLOCK_BYTES))
-    }
-
-    /// Makes the receiver free its remaining blocks before the block `end`.
-    fn send_hole(&mut self, end: u64) -> Result<(), CopyError> {
-        let tick = &mut || self.pacer.tick();
-        let Some((first, _)) = self.listing.take_block(end, tick)? else { return Ok(()) };
-        while self.listing.take_block(end, tick)?.is_some() {}
-        self.pacer.output.push(&Update::Hole { first, end })
-    }
-}
-
-/// Limits the rate of a pass, reports its progress, and ends it if necessary.
-struct Pacer<'p, 'a> {
-    output: &'p mut Output<'a>,
-    observer: &'a dyn Observer,
-    hold: Option<&'p dyn Hold>,
-    rate: u64,
     next_data_at: Instant,
-    reported_at: Instant,
-    done_bytes: u64,
-    sent_bytes: u64,
 }
 
-impl Pacer<'_, '_> {
-    fn tick(&mut self) -> Result<(), CopyError> {
-        check(self.observer, self.hold)?;
-        if self.reported_at.elapsed() >= TICK_INTERVAL {
-            self.output.push(&Update::Progress { done_bytes: self.done_bytes })?;
-            self.output.flush()?;
-            self.reported_at = Instant::now();
+impl Sender<'_, '_> {
+    /// Opens the trackers, and learns what the receiver has.
+    fn begin(&mut self, dirs: &[TrackedDir], mode: Mode<'_>, trackers: &mut Vec<Tracker>) -> Result<(), CopyError> {
+        // The receiver reads nothing while it lists, so this step must not send progress.
+        let observer = self.link.observer;
+        for dir in dirs {
+            trackers.push(Tracker::open(dir, Granularity::Blocks, observer)?);
+        }
+        let tokens = trackers.iter().map(|tracker| tracker.manifest.token).collect();
+        self.link.send(&Update::Begin { tokens, may_compare: !matches!(mode, Mode::Held(_)) })?;
+        for tracker in trackers {
+            match self.answer()? {
+                Listed::Tree { is_known: true, is_listed: false } => {}
+                Listed::Tree { is_known, is_listed: true } => {
+                    listing::import(tracker, is_known, &mut self.input, observer)?
+                }
+                _ => return Err(CopyError::Protocol("expected a tree")),
+            }
         }
         Ok(())
     }
 
-    fn send_data(&mut self, first: u64, bytes: &[u8]) -> Result<(), CopyError> {
-        for (first, bytes) in (first..).step_by(DATA_LEN_MAX / BLOCK_LEN).zip(bytes.chunks(DATA_LEN_MAX)) {
-            self.tick()?;
-            if self.rate > 0 {
+    fn answer(&mut self) -> Result<Listed, CopyError> {
+        loop {
+            check(self.link.observer, None)?;
+            match self.input.next()? {
+                Listed::Busy => {}
+                answer => return Ok(answer),
+            }
+        }
+    }
+
+    fn ask(&mut self, update: &Update<'_>) -> Result<(), CopyError> {
+        self.link.send(update)?;
+        match self.answer()? {
+            Listed::Ready => Ok(()),
+            _ => Err(CopyError::Protocol("expected an answer")),
+        }
+    }
+
+    fn send_edit(&self, entry: &Entry, edit: &Edit) -> Result<(), CopyError> {
+        let name = &entry.name;
+        match &entry.kind {
+            Kind::Directory => {
+                edit.renamed.iter().try_for_each(|(from, to)| self.link.push(&Update::Rename { from, to }))?;
+                edit.removed.iter().try_for_each(|name| self.link.push(&Update::Remove { name }))
+            }
+            Kind::Special(kind) => {
+                self.link.push(&Update::Special { name, kind: kind.clone(), attributes: entry.attributes.clone() })
+            }
+            Kind::Link(path) => self.link.push(&Update::Link { name, path }),
+            Kind::File(_) | Kind::Unknown => unreachable!("a scan has no edits of this kind"),
+        }
+    }
+
+    fn send_file(
+        &mut self,
+        pass: &Pass<'_>,
+        changed: &ChangedFile,
+        reader: &mut BlockReader,
+    ) -> Result<Consumed, CopyError> {
+        let entry = &pass.scan.tree[changed.index];
+        let file = pass.open(changed)?;
+        let len = file.size();
+        let error = error_at(&changed.path);
+        let mut pieces = Vec::new();
+        if let Some(table) = &file.table {
+            let kept = file.previous().map(|previous| previous.len.min(len));
+            self.link.push(&Update::File { name: &entry.name, len, kept })?;
+            file.read(reader, &mut |part| match part {
+                Part::Data { offset, bytes } => {
+                    table.set(offset, &Vec::from_iter(bytes.chunks(BLOCK_LEN).map(hash))).map_err(&error)?;
+                    self.send_data(pass, offset, bytes)
+                }
+                Part::Hole(range) => {
+                    table.set_hole(&range).map_err(&error)?;
+                    self.link.push(&Update::Hole(range))
+                }
+            })?;
+            table.set_len(len).map_err(&error)?;
+        } else {
+            pieces = self.send_small_file(pass, &entry.name, &file, reader)?;
+        }
+        self.link.push(&Update::Close { attributes: entry.attributes.clone() })?;
+        Ok(file.finish(pieces))
+    }
+
+    /// Sends a small file as a whole, unless its content is the same. Returns its pieces.
+    fn send_small_file(
+        &mut self,
+        pass: &Pass<'_>,
+        name: &[u8],
+        file: &OpenFile<'_>,
+        reader: &mut BlockReader,
+    ) -> Result<Vec<Piece>, CopyError> {
+        let len = file.size();
+        let mut content = Vec::new();
+        let mut data: Vec<Range<usize>> = Vec::new();
+        file.read(reader, &mut |part| {
+            content.resize(len as usize, 0);
+            if let Part::Data { offset, bytes } = part {
+                let range = offset as usize..offset as usize + bytes.len();
+                content[range.clone()].copy_from_slice(bytes);
+                data.push(range);
+            }
+            Ok(())
+        })?;
+        if let Some(previous) = file.previous().filter(|previous| previous.len == len && content.is_empty()) {
+            self.link.push(&Update::File { name, len, kept: Some(len) })?;
+            return Ok(previous.pieces.clone());
+        }
+        self.link.push(&Update::File { name, len, kept: None })?;
+        data.into_iter().try_for_each(|range| self.send_data(pass, range.start as u64, &content[range]))?;
+        Ok(Vec::from_iter((len > 0).then(|| Piece { len: len as u32, hash: hash(&content), blob: None })))
+    }
+
+    fn send_data(&mut self, pass: &Pass<'_>, offset: u64, bytes: &[u8]) -> Result<(), CopyError> {
+        for (offset, bytes) in (offset..).step_by(DATA_LEN_MAX).zip(bytes.chunks(DATA_LEN_MAX)) {
+            pass.watch.check()?;
+            if self.rate > 0 && pass.watch.hold.is_none() {
                 // Idle time only allows a short burst.
                 let earliest = Instant::now().checked_sub(TICK_INTERVAL).unwrap_or(self.next_data_at);
                 let duration = Duration::from_secs_f64(bytes.len() as f64 / self.rate as f64);
                 self.next_data_at = self.next_data_at.max(earliest) + duration;
                 while let Some(delay) = self.next_data_at.checked_duration_since(Instant::now()) {
                     std::thread::sleep(delay.min(TICK_INTERVAL));
-                    self.tick()?;
+                    pass.watch.check()?;
                 }
             }
-            self.output.push(&Update::Data { first, bytes })?;
-            self.done_bytes += bytes.len() as u64;
-            self.sent_bytes += bytes.len() as u64;
+            let mut output = self.link.output();
+            // Data keeps the channel too busy for the observer's messages.
+            if bytes.len() == DATA_LEN_MAX || offset == 0 {
+                output.push(&self.link.progress())?;
+            }
+            output.push(&Update::Data { offset, bytes })?;
+        }
+        Ok(())
+    }
+}
+
+impl Consumer for Sender<'_, '_> {
+    fn accept(&mut self, tree: usize, growth: u64) -> Result<(), CopyError> {
+        self.ask(&Update::Pass { tree, growth })
+    }
+
+    fn consume(&mut self, pass: &Pass<'_>) -> Result<Vec<Consumed>, CopyError> {
+        let link = self.link;
+        let mut files = pass.files().iter().peekable();
+        let mut reader = BlockReader::default();
+        let mut results = Vec::new();
+        let mut parents = Parents { link, dirs: Vec::new(), entered: 0 };
+        for (index, entry) in pass.scan.tree.iter().enumerate() {
+            parents.leave_to(entry.depth)?;
+            if entry.kind == Kind::Directory {
+                parents.dirs.push(entry);
+            }
+            if let Some(file) = files.next_if(|file| file.index == index) {
+                parents.enter()?;
+                results.push(self.send_file(pass, file, &mut reader)?);
+            } else if let Some(edit) = pass.scan.edits.get(&index) {
+                parents.enter()?;
+                self.send_edit(entry, edit)?;
+            }
+        }
+        parents.leave_to(0)?;
+        self.ask(&Update::Commit(pass.token)).map(|()| results)
+    }
+}
+
+/// The directories above the current entry. The receiver only enters those that contain a change.
+struct Parents<'p, 'a> {
+    link: &'p Link<'a>,
+    dirs: Vec<&'p Entry>,
+    /// The number of them that the receiver is in.
+    entered: usize,
+}
+
+impl Parents<'_, '_> {
+    fn enter(&mut self) -> Result<(), CopyError> {
+        // A pass begins in the top directory.
+        for dir in &self.dirs[self.entered.max(1)..] {
+            self.link.push(&Update::Enter { name: &dir.name })?;
+        }
+        self.entered = self.dirs.len();
+        Ok(())
+    }
+
+    fn leave_to(&mut self, depth: usize) -> Result<(), CopyError> {
+        while self.dirs.len() > depth {
+            let dir = self.dirs.pop().expect("the list is not empty");
+            if self.entered > self.dirs.len() {
+                self.entered = self.dirs.len();
+                self.link.push(&Update::Leave { attributes: dir.attributes.clone() })?;
+            }
         }
         Ok(())
     }

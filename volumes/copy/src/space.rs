@@ -1,10 +1,11 @@
 //! Keeps a copy from filling the receiver's disk.
 
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use nix::sys::statvfs::{Statvfs, fstatvfs};
+use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 
 use crate::error::CopyError;
 use crate::inode::open_root;
@@ -13,6 +14,10 @@ use crate::inode::open_root;
 const RESERVE_DIVISOR: u64 = 20;
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 const RESERVE_INODES_MAX: u64 = 50_000;
+/// The share of free space below which no clones are kept.
+const SCARCE_PERCENT: u64 = 15;
+/// The hashes of a directory need a 500th of its size. This leaves room for twice as much.
+const STATE_DIVISOR: u64 = 250;
 /// The number of written bytes after which the free space is checked again.
 const CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 
@@ -52,4 +57,17 @@ impl Space {
 fn available(stats: &Statvfs) -> u64 {
     let reserve = (stats.blocks().saturating_mul(stats.fragment_size()) / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
     stats.blocks_available().saturating_mul(stats.fragment_size()).saturating_sub(reserve)
+}
+
+/// Returns whether so little of a directory's file system is free that clones should not keep old blocks.
+pub(crate) fn is_scarce(dir: &Path) -> io::Result<bool> {
+    let stats = statvfs(dir)?;
+    Ok(stats.blocks_available() < stats.blocks() / 100 * SCARCE_PERCENT)
+}
+
+/// Returns whether a directory's file system may have no room for a [`TrackedDir::state`](crate::TrackedDir::state).
+pub fn is_full(dir: &Path) -> io::Result<bool> {
+    let stats = statvfs(dir)?;
+    let lacks_inodes = stats.files_available() < stats.files() / STATE_DIVISOR;
+    Ok(lacks_inodes || stats.blocks_available() < stats.blocks() / STATE_DIVISOR)
 }

@@ -3,7 +3,7 @@
 //! Each operation acts on one validated name in an open directory, and never follows a symlink.
 
 use std::ffi::OsStr;
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag, openat};
+use nix::fcntl::{AtFlags, OFlag, openat, renameat};
 use nix::sys::stat::{Mode, SFlag, mkdirat, mknodat};
 use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat};
 use skep_host_files::removal::remove_tree_at;
@@ -19,12 +19,11 @@ use skep_host_files::removal::remove_tree_at;
 use crate::attributes::Attributes;
 use crate::cursor::Cursor;
 use crate::error::CopyError;
-use crate::inode::{Inode, id_of, open_root};
-use crate::protocol::Special;
-use crate::source::special;
+use crate::inode::{Inode, open_root};
+use crate::stamp::id_of;
+use crate::tree::Special;
 
-/// One pass through the receiver's tree. Names must arrive in ascending order. Existing entries that
-/// the pass skips are deleted.
+/// One pass through the receiver's tree. It only touches the entries that it is told about.
 pub(crate) struct Target {
     root: File,
     cursor: Cursor,
@@ -32,8 +31,14 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) fn new(root: &Path) -> Result<Self, CopyError> {
-        let open = || Ok(Self { root: open_root(root)?, cursor: Cursor::new(open_root(root)?)? });
-        open().map_err(|cause: io::Error| CopyError::of_root(cause))
+        let mut cursor = Cursor::without_names();
+        open_root(root).and_then(|root| cursor.enter(root)).map_err(CopyError::of_root)?;
+        Ok(Self { root: open_root(root).map_err(CopyError::of_root)?, cursor })
+    }
+
+    /// Returns the path of the last entry.
+    pub(crate) fn path(&self) -> Vec<u8> {
+        self.cursor.path()
     }
 
     pub(crate) fn is_finished(&self) -> bool {
@@ -58,30 +63,43 @@ impl Target {
 
     /// Finishes the current directory. Returns it if it has changed.
     pub(crate) fn leave(&mut self, attributes: &Attributes) -> io::Result<Option<File>> {
-        while let Some(name) = self.cursor.next_if(|_| true) {
-            self.remove(&name)?;
-        }
         let dir = self.cursor.leave()?.ok_or(io::ErrorKind::NotFound)?;
         // Adding or deleting an entry has changed the directory's modification time.
         Ok(attributes.apply(&dir)?.then_some(dir))
     }
 
-    /// Opens a regular file for writing. Also returns its metadata, unless it is new.
-    pub(crate) fn open_file(&mut self, name: &[u8], is_new: bool) -> io::Result<(File, Option<Metadata>)> {
-        match self.keep_if(name, |inode| !is_new && inode.meta.is_file())? {
-            Some(inode) => Ok((inode.open_for_writing()?, Some(inode.meta))),
-            None if is_new => {
-                let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-                Ok((openat(self.dir()?, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?.into(), None))
+    /// Opens a regular file for writing. Keeps the first `kept` bytes of the existing one, or else creates a new one.
+    pub(crate) fn open_file(&mut self, name: &[u8], kept: Option<u64>) -> io::Result<File> {
+        match (self.keep_if(name, |inode| kept.is_some() && inode.meta.is_file())?, kept) {
+            (Some(inode), Some(kept)) if inode.meta.len() >= kept => {
+                let file = inode.open_for_writing()?;
+                if inode.meta.len() > kept {
+                    file.set_len(kept)?;
+                }
+                Ok(file)
             }
-            None => Err(io::ErrorKind::NotFound.into()),
+            (_, None) => {
+                let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
+                Ok(openat(self.dir()?, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?.into())
+            }
+            (_, Some(_)) => Err(io::Error::other("something else has changed it in the copy")),
         }
+    }
+
+    /// Deletes an entry with everything in it, if it exists.
+    pub(crate) fn ensure_removed(&mut self, name: &[u8]) -> io::Result<()> {
+        self.keep_if(name, |_| false).map(drop)
+    }
+
+    pub(crate) fn rename(&mut self, from: &[u8], to: &[u8]) -> io::Result<()> {
+        self.keep_if(from, |inode| inode.meta.is_file())?.ok_or(io::ErrorKind::NotFound)?;
+        Ok(renameat(self.dir()?, from, self.dir()?, validate(to)?)?)
     }
 
     /// Ensures that a file without data exists. Returns whether that has changed anything.
     pub(crate) fn ensure_special(&mut self, name: &[u8], kind: &Special, attributes: &Attributes) -> io::Result<bool> {
         // The sender's file may no longer be linked to the same names.
-        let is_same = |inode: &Inode| inode.meta.nlink() == 1 && special(inode).is_ok_and(|found| found == *kind);
+        let is_same = |inode: &Inode| inode.meta.nlink() == 1 && inode.special().is_ok_and(|found| found == *kind);
         if let Some(inode) = self.keep_if(name, is_same)? {
             return attributes.apply(&inode.handle);
         }
@@ -115,15 +133,8 @@ impl Target {
 
     /// Moves to `name`. Returns the existing entry if `is_usable` accepts it, and otherwise deletes it.
     fn keep_if(&mut self, name: &[u8], is_usable: impl FnOnce(&Inode) -> bool) -> io::Result<Option<Inode>> {
-        validate(name)?;
-        while let Some(skipped) = self.cursor.next_if(|existing| existing < name) {
-            self.remove(&skipped)?;
-        }
-        if self.cursor.next_if(|existing| existing == name).is_none() {
-            self.cursor.visit(name);
-            return Ok(None);
-        }
-        let inode = self.find(name)?;
+        self.cursor.visit(validate(name)?);
+        let Some(inode) = Inode::find(self.dir()?, name)? else { return Ok(None) };
         if is_usable(&inode) { Ok(Some(inode)) } else { self.remove(name).map(|()| None) }
     }
 
@@ -137,10 +148,7 @@ impl Target {
 
     fn remove(&self, name: &[u8]) -> io::Result<()> {
         match unlinkat(self.dir()?, name, UnlinkatFlags::NoRemoveDir) {
-            Err(Errno::EISDIR) => {
-                self.find(name)?;
-                remove_tree_at(self.dir()?.as_fd(), OsStr::from_bytes(name))
-            }
+            Err(Errno::EISDIR) => remove_tree_at(self.dir()?.as_fd(), OsStr::from_bytes(name)),
             result => Ok(result?),
         }
     }

@@ -1,5 +1,8 @@
 //! Transfers between directories of this host.
 
+mod costs;
+mod faults;
+
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -20,8 +23,8 @@ use skep_root_tests::is_root;
 use crate::attributes::Attributes;
 use crate::blocks::BLOCK_BYTES;
 use crate::fuzz::Recorded;
-use crate::protocol::{Special, Update};
-use crate::{CopyError, Destination, HashCache, Hold, Mode, Observer, Received, Writers};
+use crate::protocol::Update;
+use crate::{CopyError, Destination, Hold, Mode, Observer, Received, Report, Special, TrackedDir, Writers};
 
 pub(crate) struct Quiet;
 
@@ -35,41 +38,56 @@ impl Observer for Quiet {
     }
 }
 
-pub(crate) fn destination(dir: &Path) -> Destination {
-    Destination { dir: dir.to_owned(), hashes: HashCache::default() }
+pub(crate) fn tracked(dir: &Path) -> TrackedDir {
+    TrackedDir { dir: dir.to_owned(), state: dir.with_extension("state"), comparison_interval: Duration::MAX }
+}
+
+/// Returns the messages with which a sender begins its first pass.
+pub(crate) fn first_pass() -> Vec<Update<'static>> {
+    vec![Update::Begin { tokens: vec![None], may_compare: true }, Update::Pass { tree: 0, growth: 0 }]
 }
 
 const PAUSE: Duration = Duration::from_millis(7);
 
 /// Writers that make a last change before they are held, and another one right afterwards.
-struct LastWrite {
-    file: PathBuf,
+struct Scripted<'a> {
+    before: &'a (dyn Fn() + Sync),
+    after: &'a (dyn Fn() + Sync),
     exceeds_limit: bool,
 }
 
-impl Writers for LastWrite {
+impl Scripted<'_> {
+    const IDLE: Self = Self { before: &|| {}, after: &|| {}, exceeds_limit: false };
+
+    fn frozen(&self) -> Mode<'_> {
+        Mode::Frozen { writers: self, limit: Duration::from_secs(600) }
+    }
+}
+
+impl Writers for Scripted<'_> {
     fn hold(&self) -> Result<Box<dyn Hold + '_>, CopyError> {
-        fs::write(&self.file, "before the pause").unwrap();
+        (self.before)();
         Ok(Box::new(self))
     }
 }
 
-impl Hold for &LastWrite {
+impl Hold for &Scripted<'_> {
     fn check(&self) -> Result<(), CopyError> {
         Ok(())
     }
 
     fn release(self: Box<Self>) -> Result<Duration, CopyError> {
-        fs::write(&self.file, "after the pause").unwrap();
+        (self.after)();
         if self.exceeds_limit { Err(CopyError::PauseExceeded(PAUSE)) } else { Ok(PAUSE) }
     }
 }
 
-/// Two empty directories in a temporary one.
+/// An empty source and its copies, in a temporary directory.
 struct Pair {
     parent: tempfile::TempDir,
     from: PathBuf,
-    to: [Destination; 1],
+    source: TrackedDir,
+    to: Destination,
 }
 
 impl Pair {
@@ -82,26 +100,87 @@ impl Pair {
     fn within(parent: tempfile::TempDir) -> Self {
         let [from, to] = ["from", "to"].map(|name| parent.path().join(name));
         [&from, &to].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
-        Self { parent, from, to: [destination(&to)] }
+        Self { parent, source: tracked(&from), from, to: Destination { copy: tracked(&to), standby: None } }
     }
 
-    fn transfer(&mut self, mode: Mode<'_>, rate: u64) -> Result<Received, CopyError> {
+    /// Makes the copy the standby copy, and the former one the next destination, as the leader does.
+    fn swap(&mut self) {
+        let spare = self.to.standby.take().unwrap_or_else(|| {
+            fs::create_dir(self.parent.path().join("spare")).unwrap();
+            tracked(&self.parent.path().join("spare"))
+        });
+        self.to.standby = Some(std::mem::replace(&mut self.to.copy, spare));
+    }
+
+    fn transfer(&self, mode: Mode<'_>, rate: u64) -> Result<Received, CopyError> {
+        self.transfer_with(mode, rate, &Quiet)
+    }
+
+    /// `observer` is that of the receiver.
+    fn transfer_with(&self, mode: Mode<'_>, rate: u64, observer: &dyn Observer) -> Result<Received, CopyError> {
         let (sending, receiving) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
-            let to = &mut self.to;
-            let receiver = scope.spawn(move || crate::receive(&receiving, to, &Quiet));
-            drop(crate::send(&sending, std::slice::from_ref(&self.from), mode, rate, &Quiet));
+            let receiver = scope.spawn(move || crate::receive(&receiving, std::slice::from_ref(&self.to), observer));
+            drop(crate::send(&sending, std::slice::from_ref(&self.source), mode, rate, &Quiet));
             drop(sending);
             receiver.join().unwrap()
         })
     }
 
+    #[track_caller]
+    fn assert_equal(&self) {
+        assert_eq!(describe(&self.to.copy.dir), describe(&self.from));
+    }
+
     /// Runs a transfer, and compares the trees. Returns the number of bytes that were sent.
     #[track_caller]
-    fn check(&mut self) -> u64 {
-        let received = self.transfer(Mode::Live, 0).unwrap();
-        assert_eq!(describe(&self.to[0].dir), describe(&self.from));
+    fn check(&self) -> u64 {
+        let received = self.transfer(Scripted::IDLE.frozen(), 0).unwrap();
+        self.assert_equal();
+        assert_eq!(received.report.differences, [None]);
         received.bytes
+    }
+}
+
+/// Waits until the stamps of all files that were written so far can be trusted.
+fn await_margin() {
+    let start = Instant::now();
+    while let Some(rest) = (crate::stamp::MARGIN * 2).checked_sub(start.elapsed()) {
+        std::thread::park_timeout(rest);
+    }
+}
+
+/// Returns bytes that cannot be compressed.
+fn noise(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    blake3::Hasher::new().update(&rand::random::<[u8; 8]>()).finalize_xof().fill(&mut bytes);
+    bytes
+}
+
+/// A kind of file system: its type, and the options with which it is mounted.
+type Format = (&'static str, &'static str);
+const EXT4: Format = ("ext4", "loop");
+const XFS: Format = ("xfs", "loop");
+const BTRFS: Format = ("btrfs", "loop");
+const ALL_FORMATS: [Format; 5] = [EXT4, XFS, BTRFS, ("btrfs", "loop,compress-force"), ("btrfs", "loop,nodatacow")];
+
+/// Calls `test` with a pair on each of the file systems that this host can create.
+fn on_each(formats: &[Format], test: impl Fn(&mut Pair, Format)) {
+    for &(kind, options) in formats.iter().filter(|_| is_root()) {
+        let outer = tempfile::tempdir_in("/dev/shm").unwrap();
+        let (image, dir) = (outer.path().join("image"), outer.path().join("disk"));
+        File::create(&image).unwrap().set_len(512 << 20).unwrap();
+        fs::create_dir(&dir).unwrap();
+        let succeeds = |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
+        if !succeeds(Command::new(format!("mkfs.{kind}")).arg("-q").arg(&image))
+            || !succeeds(Command::new("mount").args(["-o", options]).arg(&image).arg(&dir))
+        {
+            eprintln!("SKIPPED: this host cannot create a file system of type {kind}");
+            continue;
+        }
+        let _mounted = Mounted(dir.clone());
+        println!("on {kind} with {options}");
+        test(&mut Pair::within(tempfile::tempdir_in(&dir).unwrap()), (kind, options));
     }
 }
 
@@ -173,7 +252,7 @@ fn all_kinds_of_files_and_attributes_are_copied() {
     if !is_root() {
         return;
     }
-    let mut pair = Pair::new();
+    let pair = Pair::new();
     create_all_kinds(&pair.from);
     pair.check();
     assert_eq!(pair.check(), 0);
@@ -186,26 +265,25 @@ fn all_kinds_of_files_and_attributes_are_copied() {
 
 #[test]
 fn only_changed_blocks_are_sent_even_if_time_and_size_are_equal() {
-    let mut pair = Pair::new();
+    let pair = Pair::new();
     let path = pair.from.join("table");
     fs::write(&path, vec![1; 9 << 20]).unwrap();
     assert_eq!(pair.check(), 9 << 20);
     let file = File::options().write(true).open(&path).unwrap();
     let modified = file.metadata().unwrap().modified().unwrap();
-    for (byte, has_cache) in [(2, true), (3, false), (1, true)] {
+    for (byte, is_remembered) in [(2, true), (3, false), (1, true)] {
         [0, 5 << 20, (9 << 20) - 1].into_iter().for_each(|offset| file.write_all_at(&[byte], offset).unwrap());
         file.set_modified(modified).unwrap();
-        if !has_cache {
-            pair.to[0].hashes = HashCache::default();
+        if !is_remembered {
+            crate::forget(&pair.source.state).unwrap();
         }
         assert_eq!(pair.check(), 3 * BLOCK_BYTES);
-        assert!(pair.to[0].hashes.memory() > 0);
     }
 }
 
 #[test]
 fn holes_are_neither_sent_nor_filled() {
-    let mut pair = Pair::new();
+    let pair = Pair::new();
     let file = File::create(pair.from.join("sparse")).unwrap();
     for offset in [1 << 30, 1 << 35] {
         file.set_len(0).unwrap();
@@ -213,7 +291,7 @@ fn holes_are_neither_sent_nor_filled() {
         file.write_all_at(b"data", offset).unwrap();
         assert!(pair.transfer(Mode::Live, 0).unwrap().bytes <= 2 << 20);
     }
-    let copy = File::open(pair.to[0].dir.join("sparse")).unwrap();
+    let copy = File::open(pair.to.copy.dir.join("sparse")).unwrap();
     for (offset, wanted) in [(1 << 30, &[0; 4]), (1 << 35, b"data")] {
         let mut bytes = [9; 4];
         copy.read_exact_at(&mut bytes, offset).unwrap();
@@ -225,7 +303,7 @@ fn holes_are_neither_sent_nor_filled() {
 
 #[test]
 fn trees_deeper_than_the_longest_path_are_copied() {
-    let mut pair = Pair::new();
+    let pair = Pair::new();
     let descend = |root: &Path, creates: bool| {
         (0..3000).fold(File::open(root).unwrap(), |dir, _| {
             for name in ["down", "later"].into_iter().filter(|_| creates) {
@@ -237,7 +315,7 @@ fn trees_deeper_than_the_longest_path_are_copied() {
     };
     descend(&pair.from, true);
     pair.transfer(Mode::Live, 0).unwrap();
-    descend(&pair.to[0].dir, false);
+    descend(&pair.to.copy.dir, false);
     remove_tree(pair.from.join("down")).unwrap();
     pair.check();
 }
@@ -247,7 +325,9 @@ fn change(root: &Path, (kind, first, second, number): (u8, usize, usize, u64)) -
     const NAMES: [&str; 7] = ["a", "b", "c", "a/a", "a/b", "b/a", "a/a/a"];
     let (path, other) = (root.join(NAMES[first % NAMES.len()]), root.join(NAMES[second % NAMES.len()]));
     let open = || File::options().write(true).create(true).truncate(false).open(&path);
-    match kind % 9 {
+    // Some files are large.
+    let number = if kind % 4 == 0 { number } else { number * 50 };
+    match kind % 11 {
         0 => fs::create_dir(&path),
         1 | 2 => open()?.write_all_at(&vec![kind; second * 200], number),
         3 => open()?.set_len(number),
@@ -255,7 +335,34 @@ fn change(root: &Path, (kind, first, second, number): (u8, usize, usize, u64)) -
         5 => fs::rename(&path, other),
         6 => symlink(format!("/nowhere/{number}"), &path),
         7 => fs::remove_file(&path),
+        8 => crate::blocks::punch(&open()?, number / 2..number),
+        9 => open()?.write_all_at(&noise(second * 15_000), number / 2),
         _ => remove_tree(&path),
+    }
+}
+
+type Step = (u8, usize, usize, u64);
+
+/// Returns rounds of changes: those before an update, and those just before its pause.
+fn rounds() -> impl Strategy<Value = Vec<[Vec<Step>; 2]>> {
+    let steps = |max| prop::collection::vec((any::<u8>(), 0..7_usize, 0..99_usize, 0..50_000_u64), 0..max);
+    prop::collection::vec([steps(16), steps(6)], 5)
+}
+
+/// Updates two alternating copies after each round.
+fn follow(pair: &mut Pair, rounds: &[[Vec<Step>; 2]], settles: bool) {
+    let root = pair.from.clone();
+    let apply = |steps: &[Step]| steps.iter().for_each(|&step| drop(change(&root, step)));
+    for (number, [early, late]) in rounds.iter().enumerate() {
+        apply(early);
+        if settles {
+            await_margin();
+        }
+        pair.to.copy.comparison_interval = if number == 3 { Duration::ZERO } else { Duration::MAX };
+        let writers = Scripted { before: &|| apply(late), ..Scripted::IDLE };
+        assert_eq!(pair.transfer(writers.frozen(), 0).unwrap().report.differences, [None]);
+        pair.assert_equal();
+        pair.swap();
     }
 }
 
@@ -263,77 +370,65 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn receiver_follows_any_changes(
-        rounds in prop::collection::vec(prop::collection::vec((any::<u8>(), 0..7_usize, 0..99_usize, 0..50_000_u64), 0..16), 5),
-    ) {
-        let mut pair = Pair::new();
-        for changes in rounds {
-            changes.into_iter().for_each(|step| drop(change(&pair.from, step)));
-            pair.check();
-        }
+    fn receiver_follows_any_changes(rounds in rounds()) {
+        follow(&mut Pair::new(), &rounds, false);
     }
+}
+
+#[test]
+fn receiver_follows_any_changes_on_real_file_systems() {
+    on_each(&ALL_FORMATS, |pair, _| {
+        let config =
+            ProptestConfig { max_shrink_iters: 20, ..ProptestConfig::with_cases(ProptestConfig::default().cases / 64) };
+        let result = proptest::test_runner::TestRunner::new(config).run(&rounds(), |rounds| {
+            follow(&mut Pair::within(tempfile::tempdir_in(&pair.parent).unwrap()), &rounds, true);
+            Ok(())
+        });
+        result.unwrap();
+    });
 }
 
 #[test]
 fn files_may_change_during_a_live_transfer() {
-    let mut pair = Pair::new();
-    let (root, is_done) = (pair.from.clone(), AtomicBool::new(false));
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let mut state = 1_u64;
-            while !is_done.load(Ordering::Relaxed) {
-                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                let [.., kind, first, second] = state.to_le_bytes();
-                drop(change(&root, (kind, first.into(), second.into(), (state >> 20) % 50_000)));
-            }
+    let test = |pair: &mut Pair, count| {
+        let (root, is_done) = (pair.from.clone(), AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    let (kind, first, second) = (rand::random(), rand::random_range(0..7), rand::random_range(0..99));
+                    drop(change(&root, (kind, first, second, rand::random_range(0..50_000))));
+                }
+            });
+            let transferred = (0..count).try_for_each(|_| pair.transfer(Mode::Live, 0).map(|_| pair.swap()));
+            is_done.store(true, Ordering::Relaxed);
+            transferred.unwrap();
         });
-        let transferred = (0..100).try_for_each(|_| pair.transfer(Mode::Live, 0).map(drop));
-        is_done.store(true, Ordering::Relaxed);
-        transferred.unwrap();
-    });
-    pair.check();
+        for _ in 0..2 {
+            pair.check();
+            pair.swap();
+        }
+    };
+    test(&mut Pair::new(), 50);
+    on_each(&[EXT4, XFS, BTRFS], |pair, _| test(pair, 15));
 }
 
 #[test]
 fn frozen_copy_shows_the_files_during_the_pause() {
-    let mut pair = Pair::new();
-    let mut writers = LastWrite { file: pair.from.join("log"), exceeds_limit: false };
-    assert_eq!(pair.transfer(Mode::Frozen { writers: &writers, staging: None }, 0).unwrap().pause, PAUSE);
-    assert_eq!(fs::read_to_string(pair.to[0].dir.join("log")).unwrap(), "before the pause");
-    let staging = pair.parent.path().join("staging");
-    let snapshot = crate::snapshot(std::slice::from_ref(&pair.from), &staging, &writers, &Quiet).unwrap();
-    assert_eq!(fs::read_to_string(snapshot.dirs[0].join("log")).unwrap(), "before the pause");
-
-    writers.exceeds_limit = true;
-    let error = pair.transfer(Mode::Held(&writers), 0).unwrap_err();
-    assert!(error.to_string().contains("7ms: raise max-pause") && !error.is_temporary(), "{error}");
-}
-
-#[test]
-fn files_are_cloned_on_xfs() {
-    if !is_root() {
-        return;
-    }
-    let outer = tempfile::tempdir().unwrap();
-    let (image, dir) = (outer.path().join("image"), outer.path().join("xfs"));
-    File::create(&image).unwrap().set_len(320 << 20).unwrap();
-    fs::create_dir(&dir).unwrap();
-    if !Command::new("mkfs.xfs").arg("-q").arg(&image).status().is_ok_and(|status| status.success()) {
-        return eprintln!("SKIPPED: this host cannot create an XFS file system");
-    }
-    let _mounted = Mounted::new(&["-o", "loop", image.to_str().unwrap()], &dir);
-    let mut pair = Pair::within(tempfile::tempdir_in(&dir).unwrap());
-    create_all_kinds(&pair.from);
-    fs::write(pair.from.join("large"), vec![1; 8 << 20]).unwrap();
-    let writers = LastWrite { file: pair.from.join("log"), exceeds_limit: false };
-    let staging = tempfile::tempdir_in(&dir).unwrap();
-    let received = pair.transfer(Mode::Frozen { writers: &writers, staging: Some(staging.path()) }, 0).unwrap();
-    assert_eq!(received.pause, PAUSE);
-    assert_eq!(fs::read_to_string(staging.path().join("0/log")).unwrap(), "before the pause");
-    let [mut copy, mut original] = [&pair.to[0].dir, &pair.from].map(|dir| describe(dir));
-    assert_eq!(copy, describe(&staging.path().join("0")));
-    assert_ne!(copy.remove(Path::new("log")), original.remove(Path::new("log")));
-    assert_eq!(copy, original);
+    on_each(&ALL_FORMATS, |pair, (kind, _)| {
+        create_all_kinds(&pair.from);
+        let write = |content: &[u8]| {
+            fs::write(pair.from.join("small"), &content[..100]).unwrap();
+            fs::write(pair.from.join("large"), content).unwrap();
+        };
+        let [first, second, third] = [3_000_001, 3_500_000, 2_000_000].map(noise);
+        write(&first);
+        let writers = Scripted { before: &|| write(&second), after: &|| write(&third), exceeds_limit: false };
+        let report = pair.transfer(writers.frozen(), 0).unwrap().report;
+        assert_eq!((report.pause, report.can_clone), (PAUSE, kind != "ext4"));
+        assert!(fs::read(pair.to.copy.dir.join("small")).unwrap() == second[..100]);
+        assert!(fs::read(pair.to.copy.dir.join("large")).unwrap() == second);
+        pair.check();
+    });
 }
 
 #[test]
@@ -341,8 +436,8 @@ fn mounts_are_not_copied_and_a_small_disk_is_not_filled() {
     if !is_root() {
         return;
     }
-    let mut pair = Pair::new();
-    let (inner, to) = (pair.from.join("mount"), pair.to[0].dir.clone());
+    let pair = Pair::new();
+    let (inner, to) = (pair.from.join("mount"), pair.to.copy.dir.clone());
     fs::create_dir(&inner).unwrap();
     let _mounted = [&inner, &to].map(|dir| Mounted::new(&["-t", "tmpfs", "-o", "size=40m", "tmpfs"], dir));
     fs::write(inner.join("secret"), "of the host").unwrap();
@@ -355,17 +450,17 @@ fn mounts_are_not_copied_and_a_small_disk_is_not_filled() {
 
     // This sender lies about its size.
     let bytes = vec![1; 32 * BLOCK_BYTES as usize];
-    let mut updates =
-        vec![Update::Begin { sizes: vec![0] }, Update::Pass, Update::File { name: b"f", len: 1 << 30, is_new: true }];
-    updates.extend((0..170).map(|number| Update::Data { first: number * 32, bytes: &bytes }));
-    let error = crate::receive(&Recorded::new(&updates, []), &mut pair.to, &Quiet).unwrap_err();
+    let mut updates = first_pass();
+    updates.push(Update::File { name: b"f", len: 1 << 30, kept: None });
+    updates.extend((0..170).map(|number| Update::Data { offset: number * 32 * BLOCK_BYTES, bytes: &bytes }));
+    let error = crate::receive(&Recorded::new(&updates, []), std::slice::from_ref(&pair.to), &Quiet).unwrap_err();
     assert!(matches!(error, CopyError::DiskFull), "{error}");
     assert!(fs::metadata(to.join("f")).unwrap().len() <= 39 << 20);
 }
 
 #[test]
 fn hostile_sender_changes_nothing_outside_of_the_target() {
-    let mut pair = Pair::new();
+    let pair = Pair::new();
     let victim = pair.from.join("victim");
     fs::write(&victim, "safe").unwrap();
     let (outside, victim) = (pair.from.as_os_str().as_bytes(), victim.as_os_str().as_bytes());
@@ -375,9 +470,13 @@ fn hostile_sender_changes_nothing_outside_of_the_target() {
         kind: Special::Symlink(target.to_vec()),
         attributes: attributes(),
     };
-    let file = |name, is_new| Update::File { name, len: 4, is_new };
-    let next_pass = || [Update::Leave { attributes: attributes() }, Update::Pass];
-    let attacks: [Vec<Update<'_>>; 11] = [
+    let file = |name, is_new: bool| Update::File { name, len: 4, kept: (!is_new).then_some(0) };
+    let next_pass =
+        || [Update::Leave { attributes: attributes() }, Update::Commit(1), Update::Pass { tree: 0, growth: 0 }];
+    let attacks: [Vec<Update<'_>>; 14] = [
+        vec![Update::Remove { name: b"../from/victim" }],
+        vec![Update::Rename { from: b"../from/victim", to: b"a" }],
+        vec![file(b"a", true), Update::Close { attributes: attributes() }, Update::Rename { from: b"a", to: victim }],
         vec![file(b"../from/victim", false)],
         vec![file(victim, true)],
         vec![Update::Enter { name: b".." }, Update::Enter { name: b"from" }, file(b"victim", true)],
@@ -396,40 +495,22 @@ fn hostile_sender_changes_nothing_outside_of_the_target() {
     ];
     let before = describe(&pair.from);
     for attack in attacks {
-        let mut updates = vec![Update::Begin { sizes: vec![0] }, Update::Pass];
+        let mut updates = first_pass();
         updates.extend(attack);
-        updates.extend([Update::Data { first: 0, bytes: b"evil" }, Update::Close { attributes: attributes() }]);
-        crate::receive(&Recorded::new(&updates, []), &mut pair.to, &Quiet).unwrap_err();
+        updates.extend([Update::Data { offset: 0, bytes: b"evil" }, Update::Close { attributes: attributes() }]);
+        crate::receive(&Recorded::new(&updates, []), std::slice::from_ref(&pair.to), &Quiet).unwrap_err();
         assert_eq!(describe(&pair.from), before, "{updates:?}");
         assert_eq!(fs::metadata(OsStr::from_bytes(victim)).unwrap().nlink(), 1, "{updates:?}");
-        remove_tree(&pair.to[0].dir).unwrap();
-        fs::create_dir(&pair.to[0].dir).unwrap();
+        remove_tree(&pair.to.copy.dir).unwrap();
+        fs::create_dir(&pair.to.copy.dir).unwrap();
     }
-    let without_pass = [Update::Begin { sizes: vec![0] }, Update::Finish { pause: PAUSE }];
-    crate::receive(&Recorded::new(&without_pass, []), &mut pair.to, &Quiet).unwrap_err();
-}
-
-#[test]
-fn progress_at_the_end_of_a_pass_does_not_fail_the_copy() {
-    let mut pair = Pair::new();
-    let mut source = crate::source::Source::new(&pair.from).unwrap();
-    assert!(source.next(&mut || Ok(())).unwrap().is_some(), "the end of the root");
-    assert!(source.next(&mut || panic!("the sender may report progress after the pass")).unwrap().is_none());
-
-    let attributes = Attributes::read(&File::open(&pair.from).unwrap(), &pair.from.metadata().unwrap()).unwrap();
-    let of_older_sender = [
-        Update::Begin { sizes: vec![0] },
-        Update::Pass,
-        Update::Leave { attributes },
-        Update::Progress { done_bytes: 0 },
-        Update::Finish { pause: PAUSE },
-    ];
-    crate::receive(&Recorded::new(&of_older_sender, []), &mut pair.to, &Quiet).unwrap();
+    let without_pass = [first_pass().remove(0), Update::Finish(Report::default())];
+    crate::receive(&Recorded::new(&without_pass, []), std::slice::from_ref(&pair.to), &Quiet).unwrap_err();
 }
 
 #[test]
 fn rate_is_limited() {
-    let mut pair = Pair::new();
+    let pair = Pair::new();
     fs::write(pair.from.join("file"), vec![1; 300_000]).unwrap();
     let start = Instant::now();
     pair.transfer(Mode::Live, 1_000_000).unwrap();

@@ -1,6 +1,6 @@
 //! Walks through a directory tree that may change meanwhile.
 
-use std::fs::File;
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -16,8 +16,8 @@ pub(crate) const DISK_BLOCK_LEN: u64 = 4096;
 /// One step of a walk.
 pub(crate) enum Step {
     Enter(Vec<u8>),
-    /// The end of a directory, including the top one. `None` if the directory was lost.
-    Leave(Option<File>),
+    /// The end of a directory, including the top one.
+    Leave,
     /// A file that is not a directory.
     File(Vec<u8>, Inode),
 }
@@ -29,7 +29,9 @@ pub(crate) struct Walker {
 
 impl Walker {
     pub(crate) fn new(root: &Path) -> Result<Self, CopyError> {
-        Ok(Self { cursor: open_root(root).and_then(Cursor::new).map_err(CopyError::of_root)? })
+        let mut cursor = Cursor::with_names();
+        open_root(root).and_then(|root| cursor.enter(root)).map_err(CopyError::of_root)?;
+        Ok(Self { cursor })
     }
 
     pub(crate) fn next(&mut self) -> Result<Option<Step>, CopyError> {
@@ -40,7 +42,7 @@ impl Walker {
         if self.cursor.is_finished() {
             return Ok(None);
         }
-        while let Some(name) = self.cursor.next_if(|_| true) {
+        while let Some(name) = self.cursor.next() {
             let Some(dir) = self.cursor.dir() else { break };
             let Some(inode) = Inode::find(dir, &name)? else { continue };
             if !inode.meta.is_dir() {
@@ -49,7 +51,7 @@ impl Walker {
             self.cursor.enter(inode.open()?)?;
             return Ok(Some(Step::Enter(name)));
         }
-        Ok(Some(Step::Leave(self.cursor.leave()?)))
+        self.cursor.leave().map(|_| Some(Step::Leave))
     }
 }
 
@@ -61,12 +63,14 @@ pub fn disk_usage(dir: &Path, observer: &dyn Observer) -> Result<u64, CopyError>
         check(observer, None)?;
         bytes = bytes.saturating_add(match step {
             Step::Enter(_) => DISK_BLOCK_LEN,
-            Step::Leave(_) => 0,
-            // Space that is allocated beyond the end of a file is not copied.
-            Step::File(_, Inode { meta, .. }) => {
-                (meta.blocks() * 512).min(meta.len().next_multiple_of(DISK_BLOCK_LEN)) / meta.nlink().max(1)
-            }
+            Step::Leave => 0,
+            Step::File(_, Inode { meta, .. }) => disk_bytes_of(&meta) / meta.nlink().max(1),
         });
     }
     Ok(bytes)
+}
+
+/// Returns the disk space that a copy of a file needs. Space that is allocated beyond its end is not copied.
+pub(crate) fn disk_bytes_of(meta: &Metadata) -> u64 {
+    (meta.blocks() * 512).min(meta.len().next_multiple_of(DISK_BLOCK_LEN))
 }

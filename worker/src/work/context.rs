@@ -5,17 +5,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_engine::{Engine, StagingDir};
-use skep_model::managed_volume::CopyId;
+use skep_backup::{PauseServer, Reading};
+use skep_engine::Engine;
+use skep_model::managed_volume::{COMPARISON_INTERVAL, CopyId};
+use skep_model::units::Nanos;
 use skep_model::with_causes;
 use skep_model::work::{Consistency, Peer, Progress, WorkError, WorkId};
-use skep_volume_copy::{CopyError, Observer, Writers as _};
+use skep_volume_copy::{CopyError, Observer};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::streams::{PeerConnector, PeerStream};
-use super::writers::SourceCopies;
-use crate::copies::{CopyKeeper, UntilCancelled};
+use super::writers::{SourceCopies, other};
+use crate::copies::CopyKeeper;
+use crate::tracking::{Role, ensure_memory_dir};
 
 /// The environment of one work.
 #[derive(Clone)]
@@ -36,15 +39,6 @@ impl fmt::Debug for WorkContext {
     }
 }
 
-/// Directories with the files of copies. Temporary ones are deleted when this is dropped.
-#[derive(Debug)]
-pub struct Snapshot {
-    pub dirs: Vec<PathBuf>,
-    /// The time for which containers were frozen.
-    pub pause: Duration,
-    _staging: Option<StagingDir>,
-}
-
 impl WorkContext {
     pub fn set_progress(&self, progress: Progress) {
         self.progress.send_replace(progress);
@@ -56,26 +50,45 @@ impl WorkContext {
         self.copies.ensure_incomplete(copy).await
     }
 
-    /// Returns directories with the files of the copies, in the same order. Only a frozen snapshot has
-    /// directories that containers cannot change.
-    pub async fn snapshot(&self, copies: &[CopyId], consistency: Consistency) -> Result<Snapshot, WorkError> {
+    /// Calls `back_up` with the directories of the copies, in the same order, and the way to read them. Freezes their
+    /// writers when the backup's process asks for it.
+    pub(crate) async fn read_for_backup<T>(
+        &self,
+        copies: Vec<CopyId>,
+        consistency: Consistency,
+        back_up: impl AsyncFnOnce(Vec<PathBuf>, Reading) -> Result<T, WorkError>,
+    ) -> Result<T, WorkError> {
         let engine = self.engine.clone();
-        let copies = copies.to_vec();
-        let observer = UntilCancelled(self.cancelled.clone());
-        let snapshot = run_blocking(move || {
-            let source = SourceCopies::find(&engine, &copies, consistency)?;
-            match consistency {
-                Consistency::Live => {}
-                Consistency::Stopped => drop(source.hold()?),
-                Consistency::Frozen(_) => {
-                    let staging = source.create_staging_dir()?;
-                    let made = skep_volume_copy::snapshot(&source.dirs, staging.path(), &source, &observer)?;
-                    return Ok(Snapshot { dirs: made.dirs, pause: made.pause, _staging: Some(staging) });
-                }
-            }
-            Ok(Snapshot { dirs: source.dirs, pause: Duration::ZERO, _staging: None })
+        let listed = copies.clone();
+        let prepared = run_blocking(move || {
+            let source = SourceCopies::find(&engine, &listed, consistency)?;
+            let server = ensure_memory_dir(&engine).and_then(|dir| PauseServer::bind(&dir));
+            let server = server.map_err(|error| other(format!("cannot create a socket: {error}"), false))?;
+            Ok((source.tracked(Role::BackedUp), source.pause_limit(), Arc::new(server)))
         });
-        snapshot.await.map_err(|error| work_error("cannot make a snapshot of the volume", &error))
+        let (dirs, limit, server) = prepared.await.map_err(|error| work_error("cannot read the volume", &error))?;
+        let nanos = |duration: Duration| Nanos(duration.as_nanos().try_into().unwrap_or(i64::MAX));
+        let reading = Reading {
+            states: dirs.iter().map(|dir| dir.state.clone()).collect(),
+            comparison_interval: nanos(COMPARISON_INTERVAL),
+            pause: (consistency != Consistency::Live).then(|| (server.path().to_owned(), nanos(limit))),
+        };
+        let dirs: Vec<PathBuf> = dirs.into_iter().map(|dir| dir.dir).collect();
+
+        let engine = self.engine.clone();
+        let shared = server.clone();
+        let serving = run_blocking(move || {
+            let source = SourceCopies::find(&engine, &copies, consistency).inspect_err(|_| shared.close())?;
+            shared.serve(&source);
+            Ok(())
+        });
+        let backing_up = async {
+            let result = back_up(dirs, reading).await;
+            server.close();
+            result
+        };
+        let (served, result) = tokio::join!(serving, backing_up);
+        served.map_err(|error| work_error("cannot read the volume", &error)).and(result)
     }
 
     /// Opens a stream to the node that has the other part of this work.
@@ -106,7 +119,7 @@ impl Observer for WorkContext {
 pub(super) async fn run_blocking<T: Send + 'static>(
     copy: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, CopyError> {
-    tokio::task::spawn_blocking(copy).await.unwrap_or_else(|error| Err(super::writers::other(error.to_string(), false)))
+    tokio::task::spawn_blocking(copy).await.unwrap_or_else(|error| Err(other(error.to_string(), false)))
 }
 
 pub(super) fn work_error(operation: &str, error: &CopyError) -> WorkError {

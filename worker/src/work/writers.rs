@@ -3,20 +3,22 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skep_engine::{Engine, FreezeError, StagingDir, WriteHold};
+use skep_engine::{Engine, FreezeError, WriteHold};
 use skep_model::managed_volume::CopyId;
 use skep_model::with_causes;
 use skep_model::work::Consistency;
-use skep_volume_copy::{CopyError, Hold, Writers};
+use skep_volume_copy::{CopyError, Hold, TrackedDir, Writers};
 
-/// The copies that a transfer or a snapshot reads. All functions block.
+use crate::tracking::{Role, tracked};
+
+/// The copies that a transfer or a backup reads. All functions block.
 pub(super) struct SourceCopies<'a> {
     engine: &'a Engine,
     copies: &'a [CopyId],
     consistency: Consistency,
     /// The names of the copies that are visible as volumes.
     volumes: Vec<String>,
-    pub(super) dirs: Vec<PathBuf>,
+    dirs: Vec<PathBuf>,
 }
 
 impl<'a> SourceCopies<'a> {
@@ -31,8 +33,18 @@ impl<'a> SourceCopies<'a> {
         Ok(source)
     }
 
-    pub(super) fn create_staging_dir(&self) -> Result<StagingDir, CopyError> {
-        self.engine.volumes().copies().create_staging_dir().map_err(|error| other(with_causes(&error), false))
+    pub(super) fn tracked(&self, role: Role) -> Vec<TrackedDir> {
+        self.copies.iter().zip(&self.dirs).map(|(&copy, dir)| tracked(self.engine, copy, dir.clone(), role)).collect()
+    }
+
+    /// Returns the longest time for which the writers may be held. There is no limit while none of them runs.
+    pub(super) fn pause_limit(&self) -> Duration {
+        match self.consistency {
+            Consistency::Frozen(limit) if self.engine.freezer().require_stopped(&self.volumes).is_err() => {
+                limit.duration()
+            }
+            Consistency::Frozen(_) | Consistency::Live | Consistency::Stopped => Duration::MAX,
+        }
     }
 
     /// Fails if a copy was deleted or renamed. A pass may then have read only a part of it.

@@ -15,6 +15,7 @@ mod packet_paths;
 mod proxy;
 mod scale;
 mod swarm;
+mod volume_costs;
 mod volumes;
 mod withdrawal;
 
@@ -26,7 +27,7 @@ fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
     skep_chaos_tests::poll_quickly();
     println!("binary: {}", program().display());
-    let benchmarks: [(&str, fn()); 24] = [
+    let benchmarks: [(&str, fn()); 27] = [
         ("one-node", swarm::one_node),
         ("leader-killed", swarm::leader_killed),
         ("leader-cut", swarm::leader_cut),
@@ -49,6 +50,9 @@ fn main() {
         ("image-sharing", image_sharing::image_sharing),
         ("application", application::application),
         ("volumes", volumes::volumes),
+        ("idle-volume", volume_costs::idle_volume),
+        ("many-files", volume_costs::many_files),
+        ("database-on-xfs", volume_costs::database_on_xfs),
         ("dashboard", dashboard::dashboard),
         ("metrics", dashboard::metrics),
     ];

@@ -9,7 +9,7 @@ use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 const SCALE: &str = "135";
 /// The transactions per second of the load.
 const RATE: &str = "100";
-const COMPOSE: &str = r#"
+pub(crate) const COMPOSE: &str = r#"
 name: bench
 services:
   db:
@@ -33,19 +33,14 @@ pub(crate) fn volumes() {
     let files = |host: &Host| host.data().join("volumes/bench_data/_data").display().to_string();
     println!("size of the volume: {}", shell(home, &format!("du -sh {} | cut -f 1", files(home))).1.trim());
 
-    // Each run of pgbench ends when its connection breaks, and reports what was acknowledged.
-    let load = format!(
-        "while [ ! -e /tmp/stop ]; do pgbench -n -h {} -R {RATE} -T 600 -l --log-prefix /tmp/log; sleep 0.05; done",
-        manager.addr()
-    );
-    manager.ok(&["run", "-d", "--name", "load", "--network", "host", "postgres", "sh", "-c", &load]);
+    start_load(manager);
     let rsync = rsync(home, other, &files(home));
     let (time, output) =
         shell(manager, "$SKEP volume move bench_data n3 2>&1 | while read -r l; do echo \"$(date +%S.%2N) $l\"; done");
     println!("{output}rsync over SSH {:.1} s; the whole move {:.1} s", rsync.as_secs_f64(), time.as_secs_f64());
 
     shell(other, "echo key >key");
-    let restic = format!("restic -q --no-cache -r restic -p key backup --force {} || [ $? = 3 ]", files(other));
+    let restic = format!("restic -q --no-cache -r restic -p key backup {} || [ $? = 3 ]", files(other));
     shell(other, "restic -q -r restic -p key init");
     manager.ok(&["backup", "init", &format!("n3:{}/backups", other.dir().display())]);
     for round in ["first", "second"] {
@@ -54,10 +49,22 @@ pub(crate) fn volumes() {
         println!("{output}{round} backup: Skep {:.1} s, restic {:.1} s", own.as_secs_f64(), peer.as_secs_f64());
     }
     report_transactions(manager);
+    shell(manager, "$SKEP restore --yes bench_data && $SKEP exec bench_db pg_amcheck --install-missing postgres");
+    println!("the second backup was restored, and has passed pg_amcheck");
+}
+
+/// Starts `pgbench` in the container `load`.
+pub(crate) fn start_load(manager: &Host) {
+    // Each run of pgbench ends when its connection breaks, and reports what was acknowledged.
+    let load = format!(
+        "while [ ! -e /tmp/stop ]; do pgbench -n -h {} -R {RATE} -T 600 -l --log-prefix /tmp/log; sleep 0.05; done",
+        manager.addr()
+    );
+    manager.ok(&["run", "-d", "--name", "load", "--network", "host", "postgres", "sh", "-c", &load]);
 }
 
 /// Stops the load, and compares its log with the database.
-fn report_transactions(manager: &Host) {
+pub(crate) fn report_transactions(manager: &Host) {
     manager.ok(&["exec", "load", "touch", "/tmp/stop"]);
     manager.ok(&[
         "exec",
@@ -99,7 +106,7 @@ fn rsync(from: &Host, to: &Host, files: &str) -> Duration {
 }
 
 /// Runs commands in the host's directory. Returns their duration and their output.
-fn shell(host: &Host, commands: &str) -> (Duration, String) {
+pub(crate) fn shell(host: &Host, commands: &str) -> (Duration, String) {
     let skep = format!("SKEP='{} -H {}'", skep_chaos_tests::program().display(), host.socket());
     let start = Instant::now();
     let ran = host.exec("sh", &["-ec", &format!("{skep}; cd {}; {commands}", host.dir().display())]);

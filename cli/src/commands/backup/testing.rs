@@ -91,7 +91,7 @@ async fn watch(client: &Client, application: &str, id: &str) -> anyhow::Result<T
     let mut result = None;
     loop {
         let Tests { runs, last, .. } = fetch(client, application).await?;
-        result = result.or(last.filter(|last| last.id == id));
+        result = result.or_else(|| last.filter(|last| last.id == id));
         let Some(run) = runs.into_iter().find(|run| run.id == id) else { break };
         if shown.is_none() {
             run.omissions.iter().for_each(|text| print_warning(escape_controls(text)));

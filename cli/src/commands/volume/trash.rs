@@ -53,7 +53,7 @@ fn entries(volumes: &[ManagedVolume]) -> impl Iterator<Item = (&ManagedVolume, &
 }
 
 pub(super) async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
-    let ManagedVolumeList { volumes } = client.get(VOLUMES_PATH).await?;
+    let ManagedVolumeList { volumes, .. } = client.get(VOLUMES_PATH).await?;
     let mut entries: Vec<_> = entries(&volumes).collect();
     entries.sort_by_key(|(volume, _, trash)| (trash.since, &volume.name, trash.state));
     let row = |(volume, copy, trash): (&ManagedVolume, &VolumeCopy, &Trash)| {

@@ -22,11 +22,10 @@ const TOMBSTONES: &str = ".deleted";
 /// A temporary directory on the file system of the volumes. It is deleted in the background when this
 /// is dropped, or else at the next start of the daemon.
 #[derive(Debug)]
-pub struct StagingDir(PathBuf);
+pub(crate) struct StagingDir(PathBuf);
 
 impl StagingDir {
-    #[must_use]
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 }

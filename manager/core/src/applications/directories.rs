@@ -7,8 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use skep_model::managed_volume::CopyState;
+use skep_model::node_path::NodePath;
 use skep_model::owner::NAMESPACE_LABEL;
-use skep_model::project::{FILES_REPOSITORY, NodePath, ProjectDirectory, directory_volume};
+use skep_model::project::{FILES_REPOSITORY, ProjectDirectory, directory_volume};
 use skep_model::{Application, ManagedVolume, ManagedVolumeId, ServiceMode, ServiceSpec};
 use skep_tables::{Key, Tables};
 

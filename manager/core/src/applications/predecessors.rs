@@ -8,8 +8,9 @@ use std::path::Path;
 use skep_model::application::ApplicationSpec;
 use skep_model::container::Mount;
 use skep_model::managed_volume::CopyState;
+use skep_model::node_path::NodePath;
 use skep_model::owner::Author;
-use skep_model::project::{NodePath, Predecessor, ProjectDirectory, VolumeQuestion, directory_volume};
+use skep_model::project::{Predecessor, ProjectDirectory, VolumeQuestion, directory_volume};
 use skep_model::{Application, ManagedVolume};
 use skep_tables::{Key, Tables};
 

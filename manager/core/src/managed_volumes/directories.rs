@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
+use skep_model::managed_volume::{AdoptedDirectory, CopyState, VolumeCopy, VolumeUser};
+use skep_model::node_path::NodePath;
 use skep_model::operation::Phase;
-use skep_model::project::{AdoptedDirectory, NodePath};
 use skep_model::task::Slot;
 use skep_model::work::CopyOrigin;
 use skep_model::{Availability, ManagedVolume, Node, NodeId, Operation, Owner, Service};

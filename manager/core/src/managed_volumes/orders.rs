@@ -221,6 +221,10 @@ pub fn record_result(tables: &Tables, node: NodeId, mut result: WorkResult, now:
             let files = output.damage.files.iter().take(1).map(|_| String::new()).collect();
             output.damage = Damage { files, snapshots: Vec::new() };
             output.backups.truncate(operation.parts.len());
+            output.differences.truncate(operation.parts.len());
+            for path in output.differences.iter_mut().flatten() {
+                path.truncate(path.floor_char_boundary(MESSAGE_LEN_MAX));
+            }
             for backup in &mut output.backups {
                 backup.volume = String::new();
                 backup.replica = String::new();

@@ -52,6 +52,7 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
         let services = copy.services().into_iter().collect();
         problems.insert(0, Problem { evidence, services, node: copy.node_name.clone(), ..problem });
     }
+    problems.extend(tables.managed_volumes.iter().filter_map(|it| super::readings::difference_problem(it, now)));
     if let Some(target) = target(tables) {
         let attempts = [
             (ProblemKind::Backup, "the last backup of the cluster's state", &target.cluster_attempt),

@@ -327,6 +327,7 @@ impl Step<'_, '_> {
         operation.pause.0 = operation.pause.0.saturating_add(output.pause.0);
         operation.message.clear();
         let draft = &mut self.draft;
+        super::readings::record(draft, operation, &output)?;
         match &operation.request {
             Request::Move { .. } | Request::Restore { .. } | Request::Promote { .. } => return self.stop_users(),
             Request::UpdateStandby { .. } => outcome::replace_standby(draft, operation)?,

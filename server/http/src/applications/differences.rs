@@ -322,7 +322,7 @@ mod tests {
             "user:  -> me",
             "x-backup.v.before:  -> (hidden)",
             "x-backup.v.keep.daily:  -> 7",
-            "x-backup.v.schedule:  -> on request",
+            "x-backup.v.schedule:  -> daily",
             "x-routes.a.test: port 80 -> port 81",
             "x-routes.a.test.compress:  -> true",
             "x-routes.a.test.request_headers.X-Id:  -> (hidden)",

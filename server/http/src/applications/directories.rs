@@ -6,7 +6,8 @@ use std::path::Path;
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use skep_model::NodeId;
-use skep_model::project::{NodePath, Project};
+use skep_model::node_path::NodePath;
+use skep_model::project::Project;
 
 /// Sets `on_node` of the directories that this host has, or can create.
 pub(super) fn locate(project: &mut Project, node: NodeId) {

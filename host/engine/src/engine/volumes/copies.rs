@@ -13,7 +13,7 @@ use crate::container::config::MountSource;
 use crate::engine::container::Container;
 use crate::engine::error::{EngineError, disk_error};
 use crate::engine::now;
-use crate::volume::{LocalVolume, StagingDir};
+use crate::volume::LocalVolume;
 
 /// The directory of a container that has an empty file for each of its volumes that was set aside.
 const MOVED_VOLUMES: &str = "moved-volumes";
@@ -215,10 +215,6 @@ impl VolumeCopies<'_> {
         self.0.store.remove_tombstone(id).map_err(disk_error("deleting the tombstone of a copy"))?;
         self.0.changes.send_replace(());
         Ok(())
-    }
-
-    pub fn create_staging_dir(self) -> Result<StagingDir, EngineError> {
-        self.0.store.create_staging_dir().map_err(disk_error("creating a directory for a snapshot"))
     }
 }
 

@@ -1,8 +1,9 @@
 //! Tests the directories of projects, bind mounts, and the renaming of volumes.
 
 use skep_model::container::MountKind;
+use skep_model::node_path::NodePath;
 use skep_model::owner::{NAMESPACE_LABEL, Trust};
-use skep_model::project::{NodePath, Project, ProjectDirectory};
+use skep_model::project::{Project, ProjectDirectory};
 use skep_model::user::Principal;
 use skep_model::work::CopyOrigin;
 

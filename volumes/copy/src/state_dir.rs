@@ -1,0 +1,166 @@
+//! The files in which a tracker remembers a directory, also across restarts of the daemon.
+
+use std::collections::HashSet;
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::io::{self, BufReader, BufWriter, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bincode::{Decode, Encode};
+
+use crate::block_table::BlockTable;
+use crate::error::CopyError;
+use crate::space::is_scarce;
+use crate::writers::{Observer, check};
+
+/// The number at the start of each saved file. A file with another one is ignored.
+const FORMAT: u32 = 1;
+const MANIFEST: &str = "manifest";
+/// A file that exists while the clones may be newer than the manifest.
+const UNSAVED: &str = "unsaved";
+/// The directories with a file for each large file, named by its number.
+const CLONES: &str = "clones";
+const TABLES: &str = "tables";
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A directory with the state of one tracker. Only one process uses it at a time.
+#[derive(Debug)]
+pub(crate) struct StateDir {
+    pub(crate) path: PathBuf,
+    _lock: File,
+}
+
+impl StateDir {
+    /// Creates the directory if it is missing, and waits for its lock.
+    pub(crate) fn open(path: &Path, observer: &dyn Observer) -> Result<Self, CopyError> {
+        loop {
+            [CLONES, TABLES].iter().try_for_each(|name| create_dir(&path.join(name))).map_err(CopyError::of_root)?;
+            if let Some(dir) = Self::try_lock(path).map_err(CopyError::of_root)? {
+                return Ok(dir);
+            }
+            check(observer, None)?;
+            std::thread::sleep(LOCK_POLL_INTERVAL);
+        }
+    }
+
+    fn try_lock(path: &Path) -> io::Result<Option<Self>> {
+        let lock = File::open(path)?;
+        match lock.try_lock() {
+            Ok(()) => Ok(Some(Self { path: path.to_owned(), _lock: lock })),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
+    /// Returns the manifest, if there is one. Deletes clones that may not match it.
+    pub(crate) fn load<T: Decode<()>>(&self) -> io::Result<Option<T>> {
+        if self.path.join(UNSAVED).try_exists()? {
+            self.delete_clones()?;
+        }
+        Ok(load(&self.path.join(MANIFEST)))
+    }
+
+    /// Saves the manifest, and deletes the clones and tables that are not `in_use`.
+    pub(crate) fn save(&self, manifest: &impl Encode, in_use: &HashSet<u64>) -> io::Result<()> {
+        [CLONES, TABLES].iter().try_for_each(|name| self.retain(name, in_use))?;
+        save(&self.path.join(MANIFEST), manifest)?;
+        remove(&self.path.join(UNSAVED))
+    }
+
+    /// Must be called before a clone changes.
+    pub(crate) fn mark_unsaved(&self) -> io::Result<()> {
+        File::create(self.path.join(UNSAVED)).map(drop)
+    }
+
+    /// Must be called before a table changes.
+    pub(crate) fn delete_manifest(&self) -> io::Result<()> {
+        remove(&self.path.join(MANIFEST))
+    }
+
+    pub(crate) fn clear(&self) -> io::Result<()> {
+        self.delete_manifest()?;
+        [CLONES, TABLES].iter().try_for_each(|name| self.retain(name, &HashSet::new()))
+    }
+
+    pub(crate) fn delete_clones(&self) -> io::Result<()> {
+        self.retain(CLONES, &HashSet::new())
+    }
+
+    pub(crate) fn delete_clone(&self, number: u64) -> io::Result<()> {
+        remove(&self.path.join(CLONES).join(number.to_string()))
+    }
+
+    fn retain(&self, dir: &str, numbers: &HashSet<u64>) -> io::Result<()> {
+        for entry in fs::read_dir(self.path.join(dir))? {
+            let entry = entry?;
+            let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
+            if !number.is_some_and(|number| numbers.contains(&number)) {
+                remove(&entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens the clone of a large file. A missing one is created empty if `may_create` is set.
+    pub(crate) fn clone_of(&self, number: u64, may_create: bool) -> io::Result<File> {
+        open(&self.path.join(CLONES).join(number.to_string()), may_create)
+    }
+
+    /// Like [`clone_of`](Self::clone_of), for the table.
+    pub(crate) fn table_of(&self, number: u64, may_create: bool) -> io::Result<BlockTable> {
+        open(&self.path.join(TABLES).join(number.to_string()), may_create).map(BlockTable)
+    }
+}
+
+/// Deletes the state in a [`TrackedDir::state`](crate::TrackedDir::state), unless a tracker uses it.
+pub fn forget(state: &Path) -> io::Result<()> {
+    match StateDir::try_lock(state) {
+        Ok(Some(dir)) => dir.delete_manifest().and_then(|()| skep_host_files::removal::remove_tree(state)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Deletes the clones in a [`TrackedDir::state`](crate::TrackedDir::state) if the disk is getting full, unless a
+/// tracker uses them. A clone takes as much space as was overwritten since its last pass.
+pub fn free_clones(state: &Path) -> io::Result<()> {
+    if !state.join(CLONES).exists() || !is_scarce(state)? {
+        return Ok(());
+    }
+    StateDir::try_lock(state)?.map_or(Ok(()), |dir| dir.delete_clones())
+}
+
+fn open(path: &Path, may_create: bool) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(may_create).truncate(false).mode(0o600).open(path)
+}
+
+pub(crate) fn create_dir(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Replaces a file atomically, but does not write it to disk. The value is only valid until the host restarts.
+pub(crate) fn save(path: &Path, value: &impl Encode) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    let mut writer = BufWriter::new(File::create(&temporary)?);
+    let header = (FORMAT, crate::stamp::boot_id()?);
+    bincode::encode_into_std_write((header, value), &mut writer, bincode::config::standard())
+        .map_err(io::Error::other)?;
+    writer.flush()?;
+    fs::rename(temporary, path)
+}
+
+/// Returns the value that was saved since the host has started. An older file may have any content.
+pub(crate) fn load<T: Decode<()>>(path: &Path) -> Option<T> {
+    let config = bincode::config::standard();
+    let mut reader = BufReader::new(File::open(path).ok()?);
+    let header: (u32, [u8; 36]) = bincode::decode_from_std_read(&mut reader, config).ok()?;
+    if header != (FORMAT, crate::stamp::boot_id().ok()?) {
+        return None;
+    }
+    bincode::decode_from_std_read(&mut reader, config).ok()
+}
