@@ -661,7 +661,8 @@ fn raft_config(config: &StoreConfig, longest_lease: Duration) -> Result<openraft
         // The tables are in memory, so they are outdated after a restart. A restarted leader must
         // be elected again to learn which entries were committed.
         enable_leader_restore: Some(false),
-        allow_log_reversion: Some(false),
+        // A manager whose disk returns from a snapshot must get the entries again that it has lost.
+        allow_log_reversion: Some(true),
         ..openraft::Config::default()
     }
     .validate()

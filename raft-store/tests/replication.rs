@@ -237,6 +237,39 @@ async fn leader_restarted_before_an_election_serves_no_stale_reads() {
     assert!(read >= last, "a read needs only entry {read}, but {last} was acknowledged");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_that_returns_from_a_snapshot_of_its_disk_catches_up() {
+    let swarm = Swarm::new().await;
+    let id = swarm.leader(&[1, 2, 3]).await.raft_id() % 3 + 1;
+    let (dir, snapshot) = (swarm.dir.path().join(format!("m{id}")), swarm.dir.path().join("snapshot"));
+    let stop = async || {
+        let store = swarm.shared.lock().unwrap().stores.remove(&format!("m{id}")).unwrap();
+        store.shutdown().await;
+        drop(store);
+        wait_unlocked(&dir.join("db/db")).await;
+    };
+    stop().await;
+    assert!(Command::new("cp").arg("-a").args([&dir, &snapshot]).status().unwrap().success());
+    swarm.start(id).await;
+
+    let await_secret = async |number| {
+        let deadline = std::time::Instant::now() + LIMIT;
+        while !swarm.store(id).view().secrets.contains(SecretId::from_u128(number)) {
+            assert!(std::time::Instant::now() < deadline, "the follower lacks secret {number}");
+            tokio::task::yield_now().await;
+        }
+    };
+    for number in 1..=2 {
+        swarm.leader(&[1, 2, 3]).await.propose(&create_secret(number)).await.unwrap();
+        await_secret(number).await;
+    }
+    stop().await;
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(snapshot, &dir).unwrap();
+    swarm.start(id).await;
+    await_secret(2).await;
+}
+
 /// Tests that a leader can find out whether it replaces a lost leader, or is the first one after
 /// all managers were restarted.
 #[tokio::test(flavor = "multi_thread")]
