@@ -1,5 +1,6 @@
 //! Keeps the node's copies of managed volumes in the state that the leader has ordered (ADR 51).
 
+mod directories;
 mod generations;
 mod plan;
 mod seeds;
@@ -105,10 +106,13 @@ impl CopyKeeper {
     pub(crate) fn reports(&self) -> Vec<CopyReport> {
         let orders = self.orders.borrow().clone();
         let inventory = self.engine.volumes().copies().inventory();
-        plan::reports(orders.as_deref().unwrap_or_default(), &inventory, &self.sizes.borrow())
+        let orders = orders.as_deref().unwrap_or_default();
+        let mut reports = plan::reports(orders, &inventory, &self.sizes.borrow());
+        directories::add_to_reports(orders, &mut reports);
+        reports
     }
 
-    /// Returns a receiver that is notified when a size should be reported. The engine announces all
+    /// Returns a receiver that is notified when a size or a user's directory should be reported. The engine announces all
     /// other changes of the reports.
     pub(crate) fn sizes(&self) -> watch::Receiver<BTreeMap<CopyId, u64>> {
         self.sizes.subscribe()
@@ -358,8 +362,8 @@ impl Drop for CopyClaim<'_> {
 fn new_volume(order: &CopyOrder) -> LocalVolume {
     let CopyOrder { id, volume: name, labels, options, origin, .. } = order.clone();
     let directory = match origin {
-        CopyOrigin::Directory(path) if order.state == CopyState::Current => Some(path.into()),
-        CopyOrigin::Directory(_) | CopyOrigin::Image(_) | CopyOrigin::Empty => None,
+        CopyOrigin::Directory(path, _) if order.state == CopyState::Current => Some(path.into()),
+        CopyOrigin::Directory(..) | CopyOrigin::Image(_) | CopyOrigin::Empty => None,
     };
     LocalVolume { name, labels, options, directory, copy: Some(id), ..LocalVolume::default() }
 }

@@ -14,7 +14,9 @@ use skep_model::managed_volume::{COMPARISON_INTERVAL, CopyId};
 use skep_model::with_causes;
 use skep_volume_copy::TrackedDir;
 
-/// The intervals at which the free space is checked, at the shortest and at the longest.
+/// The interval at which the free space is checked. A service can overwrite hundreds of megabytes in a second.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The intervals at which unused states are deleted, at the shortest and at the longest.
 const CLEANUP_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// The time after which an unused state is deleted: from the disk, and from memory. By the former, a full comparison
 /// would read everything anyway.
@@ -70,13 +72,32 @@ pub(crate) async fn clean_up(engine: &Arc<Engine>) {
     let mut changes = engine.volumes().changes();
     let mut has_changed = true;
     loop {
-        let engine = engine.clone();
-        let cleaned = tokio::task::spawn_blocking(move || clean_up_once(&engine, has_changed));
+        let shared = engine.clone();
+        let cleaned = tokio::task::spawn_blocking(move || clean_up_once(&shared, has_changed));
         if let Ok(Err(error)) = cleaned.await {
             tracing::warn!(error = with_causes(&error), "cannot delete the clones and hashes of a volume");
         }
-        tokio::time::sleep(CLEANUP_INTERVALS.0).await;
-        has_changed = tokio::time::timeout(CLEANUP_INTERVALS.1, changes.changed()).await.is_ok();
+        let next_round = async {
+            tokio::time::sleep(CLEANUP_INTERVALS.0).await;
+            tokio::time::timeout(CLEANUP_INTERVALS.1, changes.changed()).await.is_ok()
+        };
+        has_changed = tokio::select! {
+            has_changed = next_round => has_changed,
+            () = await_scarce_space(engine) => changes.borrow_and_update().has_changed(),
+        };
+    }
+}
+
+/// Returns once the disk with the clones is getting full. Never returns if no copy was ever tracked.
+async fn await_scarce_space(engine: &Engine) {
+    let dir = on_disk(engine);
+    loop {
+        tokio::time::sleep(SPACE_CHECK_INTERVAL).await;
+        match skep_volume_copy::is_scarce(&dir) {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(_) => std::future::pending().await,
+        }
     }
 }
 

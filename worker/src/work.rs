@@ -108,6 +108,7 @@ impl VolumeWork {
             () = self.0.copies.fill_from_seeds(&self.0.images) => {}
             () = self.0.copies.measure_sizes(&stop) => {}
             () = self.0.copies.raise_generations() => {}
+            () = self.0.copies.watch_directories() => {}
             () = crate::tracking::clean_up(&self.0.engine) => {}
             () = stop.cancelled() => {}
         }

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use skep_chaos_tests::{CommandOutput, Host, TestCluster, program, require_root};
+use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, program, require_root, wait_until};
 
 /// Writes the Compose file of a service `db` with these mounts into the directory `name`. Returns the directory.
 fn write_project(host: &Host, name: &str, mounts: &str) -> PathBuf {
@@ -53,13 +53,74 @@ fn directory_of_a_project_protects_its_node_and_moves_without_being_deleted() {
     write_project(host, "shop", "'./data:/data'");
     ok_in(host, &dir, Some(token.trim()), "up");
 
+    // A link that the deployer's container has left must not make the admin upload files of the host.
+    ok("exec shop_db ln -s /etc/apt /data/public");
+    write_project(host, "shop", "'./data/public:/www:ro'");
+    assert!(run_in(host, &dir, None, "up").stdout.contains("is a symbolic link in ./data"));
+    write_project(host, "shop", "'./data:/data'");
+
     assert!(ok("volume move shop_dir.data n2").contains("shop/data is no longer used"));
     ok("exec shop_db sh -c 'echo two >>/data/sub/rows'");
     assert!(ok("up").contains("whose files are on node n2"));
     ok("volume move shop_dir.data n1");
     assert_eq!(ok("exec shop_db cat /data/sub/rows"), "one\ntwo\n");
-    ok("down --volumes --yes");
+    assert!(ok("down --volumes --yes").contains("Keeping ./data"));
+    ok("up");
+    assert_eq!(ok("exec shop_db cat /data/sub/rows"), "one\ntwo\n");
+    ok("down");
+    ok("volume rm --now --yes shop_dir.data");
     assert_eq!(fs::read_to_string(dir.join("data/sub/rows")).unwrap(), "one\n");
+}
+
+#[test]
+fn deleted_directory_waits_for_a_choice_and_does_not_overwrite_its_standby_copy() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    host.ok(&["node", "update", "--standby-copies=true", "n2"]);
+    let dir = write_project(host, "shop", "{type: bind, source: ./data, target: /data, x-standby: {every: 1s}}");
+    let ok = |line: &str| ok_in(host, &dir, None, line);
+    let recreate = || fs::remove_dir_all(dir.join("data")).and_then(|()| fs::create_dir(dir.join("data"))).unwrap();
+    let await_status = |text: &str| {
+        wait_until(text, LIMIT, || {
+            let status = host.run(&["status"]).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+            (status.contains(text), status)
+        });
+    };
+    let await_standby = || {
+        let template = r#"{{range .Copies}}{{if eq .State "standby"}}{{.DataTime}}{{end}}{{end}}"#;
+        let time = || host.ok(&["volume", "inspect", "--format", template, "shop_dir.data"]);
+        for _ in 0..2 {
+            let before = time();
+            wait_until("the standby copy is updated", LIMIT, || (time() != before, host.run(&["status"]).stdout));
+        }
+    };
+    let await_rows = |expected: &str| {
+        wait_until("the service runs on the chosen data", LIMIT, || {
+            let ran = host.run(&["exec", "shop_db", "sh", "-c", "touch /data/rows && cat /data/rows"]);
+            (ran.success && ran.stdout == expected, format!("{ran:?}"))
+        });
+    };
+    ok("up");
+
+    // The user wants to start over.
+    await_standby();
+    recreate();
+    await_status("was deleted, moved or replaced");
+    ok("volume accept --yes shop_dir.data");
+    await_rows("");
+    assert!(ok("volume trash").contains("shop_dir.data"));
+
+    // The user has made a mistake.
+    ok("exec db sh -c 'echo one >/data/rows'");
+    await_standby();
+    recreate();
+    let refused = run_in(host, &dir, None, "up");
+    assert!(!refused.success && refused.stdout.contains("'skep volume promote shop_dir.data'"), "{refused:?}");
+    await_status("was deleted, moved or replaced");
+    ok("volume promote --yes shop_dir.data");
+    await_rows("one\n");
 }
 
 #[test]

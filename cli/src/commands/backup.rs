@@ -177,6 +177,19 @@ async fn take_over(client: &Client, is_confirmed: bool) -> anyhow::Result<()> {
     if !list.is_drill {
         return print_line("This cluster is not a drill.");
     }
+
+    // The original cluster has probably made more backups since the restore.
+    if let Err(error) = maintain(client, DetachArg { detach: false }, "refresh").await {
+        print_warning(format!("cannot look for newer backups: {error:#}"));
+    }
+    let list: BackupList = client.get(BACKUPS_PATH).await?;
+    for (id, &last) in &list.other_clusters {
+        print_warning(escape_controls(&format!(
+            "cluster {id} has made backups until {}, whose data is not here. To get it, run 'skep backup adopt {id}' \
+             and 'skep restore --all' before this cluster makes backups of its own",
+            format_time(last)
+        )));
+    }
     let consequence = "This cluster then makes backups, runs scheduled jobs, orders certificates and sends alerts. The \
                        original cluster must be gone for good, and what it has stored since the restore is not here.";
     confirm(is_confirmed, consequence)?;
@@ -216,7 +229,7 @@ async fn print_key(client: &Client) -> anyhow::Result<()> {
     print_line(&String::from_utf8_lossy(key.expose()))
 }
 
-/// Starts `verify` or `prune`, and returns its operation once it has succeeded.
+/// Starts `verify`, `prune` or `refresh`, and returns its operation once it has succeeded.
 async fn maintain(client: &Client, wait: DetachArg, action: &str) -> anyhow::Result<Vec<Operation>> {
     let started = read_json(client.send(Method::POST, &format!("{BACKUPS_PATH}/{action}")).await?).await?;
     let ended = wait.watch(client, &started, CANCEL_COMMAND).await?;

@@ -126,7 +126,7 @@ async fn send(
     };
     let creates = has_host_files && action == Action::Deploy;
     let with_directories =
-        new_volumes::take_directories(&mut project, application.as_ref().filter(|_| is_up), creates)?;
+        new_volumes::take_directories(&mut project, application.as_ref().filter(|_| is_up), &running, creates)?;
     if is_up && !context.is_only_node {
         directories::upload(client, &mut project, action == Action::Plan).await?;
     }
@@ -161,9 +161,9 @@ async fn send(
         configs: requests(&project.configs),
         external_volumes: project.external_volumes.iter().filter(|_| is_up).cloned().collect(),
         has_host_files,
+        answers: options.predecessors.first_answers(&project.name, &with_directories),
         project: Project { id: options.project_id.clone(), ..with_directories },
         answers_questions: is_up,
-        answers: BTreeMap::new(),
         keep_registry_auth: !is_up,
         trust: options.trust,
         based_on: application.and_then(|found| found.releases.last().map(|newest| newest.number)).unwrap_or(0),

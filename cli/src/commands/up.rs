@@ -30,6 +30,7 @@ use crate::client::Client;
 use crate::confirmation::confirm;
 use crate::converge::release::{self, Interrupted, RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::{LocalFiles, open_sources};
+use crate::operations::print_escaped;
 use crate::output::{print_error, print_line};
 
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
@@ -279,8 +280,7 @@ fn declares(project: &ComposeProject, application: &Application, volume: &String
             || application.anonymous_volumes.get(volume) == Some(&service.spec.name)
     };
     let is_declared = project.services.iter().any(is_used) || project.volumes.iter().any(|it| it.name == *volume);
-    let is_directory = application.directories.get(volume).is_some_and(|path| project.writes_to_directory(path));
-    (is_declared || is_directory) && !project.external_volumes.contains(volume)
+    is_declared && !project.external_volumes.contains(volume)
 }
 
 /// Says what becomes of the `removed` volumes. Only those `with_copies` on nodes can go into the trash.
@@ -310,13 +310,23 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
         }
     };
     let application: Application = client.find(&application_path(&name)).await?.unwrap_or_default();
-    let is_selected = |name: &String| project.as_ref().is_none_or(|project| declares(project, &application, name));
-    let (volumes, others): (BTreeSet<_>, BTreeSet<_>) = application.volumes.iter().cloned().partition(is_selected);
-    if args.volumes && !others.is_empty() {
-        let list = Vec::from_iter(others).join(", ");
-        print_line(&format!(
-            "Keeping the volumes that the Compose files do not declare: {list}. 'skep volume rm' removes them."
-        ))?;
+    let is_declared = |name: &String| project.as_ref().is_none_or(|project| declares(project, &application, name));
+    // With Compose, the data in ./data outlasts this command, wherever the volume is now.
+    let is_selected = |name: &String| is_declared(name) && !application.directories.contains_key(name);
+    let (volumes, mut others): (BTreeSet<_>, BTreeSet<_>) = application.volumes.iter().cloned().partition(is_selected);
+    others.retain(|name| !application.directories.contains_key(name));
+    if args.volumes {
+        for (volume, path) in &application.directories {
+            print_escaped(&format!(
+                "Keeping ./{path}, as Compose does. 'skep volume rm {volume}' removes its volume."
+            ))?;
+        }
+        if !others.is_empty() {
+            let list = Vec::from_iter(others).join(", ");
+            print_line(&format!(
+                "Keeping the volumes that the Compose files do not declare: {list}. 'skep volume rm' removes them."
+            ))?;
+        }
     }
     let deleted = if args.volumes { volumes.clone() } else { BTreeSet::new() };
     let known = if args.volumes { managed_volumes(client).await? } else { Vec::new() };

@@ -7,6 +7,7 @@ pub mod bind;
 pub mod btrfs;
 pub mod chmod;
 pub mod disk;
+pub mod identity;
 pub mod mounts;
 pub mod quota;
 pub mod removal;

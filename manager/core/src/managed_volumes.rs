@@ -32,7 +32,7 @@ mod problems;
 mod readings;
 mod relay;
 pub(crate) mod rename;
-mod reverted;
+pub(crate) mod reverted;
 mod schedule;
 mod start;
 mod steps;

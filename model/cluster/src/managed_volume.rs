@@ -16,7 +16,7 @@ use crate::backup_plan::BackupPlan;
 use crate::encoding::{Decode, Encode};
 use crate::id::{NodeId, ids};
 use crate::meta::Meta;
-use crate::node_path::NodePath;
+use crate::node_path::{InodeId, NodePath};
 use crate::owner::Owner;
 use crate::task::{Slot, Task};
 use crate::units::{ByteSize, Nanos};
@@ -251,13 +251,16 @@ pub struct CopyReport {
     /// Whether a user of the node has removed the volume. The files still exist, for the trash.
     #[added]
     pub is_removed: bool,
+    /// For a copy that is a user's directory, the directory that is at its path now.
+    #[added]
+    pub inode: Option<InodeId>,
 }
 
 impl CopyReport {
     /// Returns the report about a copy that exists, and was never measured or used.
     #[must_use]
     pub fn new(id: CopyId) -> Self {
-        Self { id, size: None, is_deleted: false, generation: Generation::default(), is_removed: false }
+        Self { id, size: None, is_deleted: false, generation: Generation::default(), is_removed: false, inode: None }
     }
 }
 

@@ -6,13 +6,16 @@ use skep_encoding::Extensible;
 
 use crate::id::NodeId;
 
+/// The number of an inode, and its time of creation in nanoseconds. Both stay the same after `mv`.
+pub type InodeId = (u64, i64);
+
 /// A directory on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct NodePath {
     pub node: NodeId,
     pub path: String,
-    /// The inode and its time of creation, which stay the same after `mv`. `None` if they are unknown.
-    pub inode: Option<(u64, i64)>,
+    /// `None` if it is unknown.
+    pub inode: Option<InodeId>,
 }
 
 impl NodePath {

@@ -47,6 +47,10 @@ pub struct ProjectDirectory {
     /// The directory as the daemon sees it, if an admin deploys on a node.
     #[serde(skip)]
     pub on_node: Option<NodePath>,
+    /// Whether the volume's own directory was on that node, and has been deleted, moved or replaced.
+    #[serde(skip)]
+    #[added]
+    pub has_lost_place: bool,
 }
 
 /// A volume that would be created, although the cluster has data that looks like its predecessor.

@@ -13,6 +13,7 @@ use crate::SecretBytes;
 use crate::backup::{Backup, S3Location, Share};
 use crate::id::{NodeId, OperationId, TaskId};
 use crate::managed_volume::{CopyId, CopyState, Generation};
+use crate::node_path::InodeId;
 use crate::units::{ByteSize, Nanos};
 
 /// All orders for one node.
@@ -45,8 +46,8 @@ pub struct CopyOrder {
 pub enum CopyOrigin {
     #[default]
     Empty,
-    /// The copy is this directory of the node.
-    Directory(String),
+    /// The copy is the directory with this path and inode. With another inode, it lacks all writes.
+    Directory(String, Option<InodeId>),
     /// The copy starts with the files of this image. See [`crate::project::FILES_SUBPATH`].
     Image(String),
 }

@@ -34,6 +34,8 @@ pub struct ComposeProject {
     pub(crate) directories: BTreeSet<PathBuf>,
     /// The sources of the writable bind mounts below `dir`, also of services that are not selected.
     written_paths: BTreeSet<PathBuf>,
+    /// The files and directories that the client reads to deploy the project, other than mounted ones.
+    inputs: Vec<PathBuf>,
     pub networks: Vec<StackObject<NetworkCreate>>,
     pub secrets: Vec<StackObject<PayloadSpec>>,
     pub configs: Vec<StackObject<PayloadSpec>>,

@@ -114,7 +114,18 @@ impl ComposeProject {
                     result.missing.push((service.name().to_owned(), file.source.clone()));
                 }
                 match read(reader, service, &file, &mut remaining_bytes, to) {
-                    Ok(small) if !to.is_only_node => self.replace_mount(service, &file, small),
+                    Ok(small) if !to.is_only_node => {
+                        if !is_read_only(service, &file) {
+                            self.warnings.push(format!(
+                                "{}: service {} gets a read-only copy of {}: add :ro, or mount its directory if the \
+                                 service writes to it",
+                                file.location,
+                                service.key,
+                                file.source.display()
+                            ));
+                        }
+                        self.replace_mount(service, &file, small);
+                    }
                     Err(reason) if !to.is_only_node => {
                         let warning = Self::keep_mount(service, &file, &reason, has_placement, to);
                         result.warnings.push((service.name().to_owned(), warning));

@@ -235,7 +235,10 @@ async fn read_deployment(
     let own_node = state.swarm.manager().await?.node();
     let host_node = Some(own_node).filter(|_| request.has_host_files && caller.role() == Role::Admin);
     let mut project = request.project;
-    host_node.into_iter().for_each(|node| directories::locate(&mut project, node));
+    if let Some(node) = host_node {
+        directories::locate(&mut project, node);
+        directories::find_lost_places(tables, &name, &mut project, node);
+    }
 
     let secret =
         |PayloadSpec { name, labels, data, templating }| SecretSpec { name, labels, data, templating, driver: None };

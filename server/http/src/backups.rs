@@ -118,6 +118,10 @@ pub(super) async fn adopt(state: State, caller: Caller, body: JsonBody) -> Resul
     execute(&state, &caller, TargetCommand::Adopt { cluster }).await
 }
 
+pub(super) async fn refresh(state: State, caller: Caller) -> Result<Json<Started>, ApiError> {
+    execute(&state, &caller, TargetCommand::Refresh).await
+}
+
 pub(super) async fn take_over(state: State, caller: Caller) -> Result<(), ApiError> {
     execute(&state, &caller, TargetCommand::TakeOver).await.map(drop)
 }

@@ -96,6 +96,8 @@ routes! {
         [body: api::backup::RestoreRequest, returns: Vec<api::backup::Backup>];
     /// Ends a drill, so that this cluster replaces the one from which it was restored.
     post "/backups/take-over" => backups::take_over [];
+    /// Starts to list the target again, which shows the backups that other clusters have made.
+    post "/backups/refresh" => backups::refresh [returns: api::operation::Started];
     /// Starts to open or create a repository, which then becomes the target of all backups.
     post "/backups/target" => backups::set_target [body: api::backup::TargetRequest, returns: api::operation::Started];
     /// Lists the tests of backups, with their schedules and results.

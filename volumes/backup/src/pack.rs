@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::cipher::{Cipher, OVERHEAD_LEN, decompress};
 use crate::repository::hash;
-use crate::storage::FILE_LEN_MAX;
 
 /// The length of the number at the end of a pack.
 pub(crate) const TRAILER_LEN: u32 = 4;
+/// The maximum size of a blob's content, in bytes. That of a directory has about 250 bytes for each file, and 130 for
+/// each MiB of their data.
+pub(crate) const CONTENT_LEN_MAX: usize = 1 << 30;
 /// The bits in the first byte of a header's entry.
 const IS_TREE: u8 = 1;
 const IS_COMPRESSED: u8 = 2;
@@ -50,7 +52,7 @@ impl Blob {
         let len = self.content_len() as usize;
         let mut content = cipher.decrypt(stored)?;
         if self.uncompressed_length.is_some() {
-            content = decompress(&content, len.min(FILE_LEN_MAX))?;
+            content = decompress(&content, len.min(CONTENT_LEN_MAX))?;
         }
         (content.len() == len && hash(&content) == self.id).then_some(content)
     }

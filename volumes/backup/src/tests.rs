@@ -220,6 +220,13 @@ fn unreadable_file_fails_the_backup_and_leaves_no_snapshot() {
 }
 
 #[test]
+fn file_with_too_many_holes_fails_the_backup() {
+    let setup = Setup::new();
+    File::create(setup.path("volume/sparse")).unwrap().set_len(5 << 40).unwrap();
+    assert!(setup.run(setup.backup_job("pgdata")).unwrap_err().message.contains("4 TiB of holes"));
+}
+
+#[test]
 fn server_only_accepts_the_snapshots_that_were_ordered() {
     let setup = Setup::new();
     let job = setup.backup_job("pgdata");

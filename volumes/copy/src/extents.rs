@@ -9,7 +9,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
-use crate::blocks::read_at;
+use crate::blocks::{DataFinder, read_at};
 use crate::error::CopyError;
 use crate::sys;
 
@@ -108,16 +108,28 @@ pub(crate) fn refresh(
     check: &dyn Fn() -> Result<(), CopyError>,
 ) -> Result<io::Result<Vec<Range<u64>>>, CopyError> {
     let whole = len - len % ALIGNMENT;
-    let mut ranges = match prepare(file, len, clone, known) {
-        Ok(ranges) => ranges,
+    let prepared = clone.metadata().and_then(|before| Ok((before.len(), prepare(file, len, clone, known)?)));
+    let (old_len, mut ranges) = match prepared {
+        Ok(prepared) => prepared,
         Err(error) => return Ok(Err(error)),
     };
-    for range in &ranges {
-        for start in (range.start..range.end).step_by(CLONE_LEN_MAX as usize) {
+    let mut finder = DataFinder::default();
+    for mut rest in ranges.iter().cloned() {
+        while !rest.is_empty() {
             check()?;
-            if let Err(error) = sys::clone_range(file, clone, start..range.end.min(start + CLONE_LEN_MAX)) {
+            // The new part of the clone is a hole already. A sparse file can have exabytes of them.
+            if rest.start >= old_len {
+                match finder.first_in(file, rest.clone()) {
+                    Ok(Some(data)) => rest.start = data.start - data.start % ALIGNMENT,
+                    Ok(None) => break,
+                    Err(error) => return Ok(Err(error)),
+                }
+            }
+            let end = rest.end.min(rest.start + CLONE_LEN_MAX);
+            if let Err(error) = sys::clone_range(file, clone, rest.start..end) {
                 return Ok(Err(error));
             }
+            rest.start = end;
         }
     }
     let mut rest = vec![0; (len - whole) as usize];
@@ -128,6 +140,27 @@ pub(crate) fn refresh(
 /// Gives the clone its new length, and returns the ranges to clone.
 fn prepare(file: &File, len: u64, clone: &File, known: Option<&ExtentMap>) -> io::Result<Vec<Range<u64>>> {
     let old_len = clone.metadata()?.len();
+    let ranges = unshared_blocks(file, len, clone, known)?;
+    if old_len == 0 {
+        // If this fails, so does the cloning.
+        drop(sys::match_copy_on_write(file, clone));
+    }
+    if old_len != len {
+        clone.set_len(len)?;
+    }
+    Ok(ranges)
+}
+
+/// Returns the ranges in which the first `len` bytes of `file` may differ from its clone. Changes neither.
+pub(crate) fn changed_ranges(file: &File, len: u64, clone: &File) -> io::Result<Vec<Range<u64>>> {
+    let mut ranges = unshared_blocks(file, len, clone, None)?;
+    push_range(&mut ranges, len - len % ALIGNMENT..len);
+    Ok(ranges)
+}
+
+/// Like [`changed_ranges`], without the rest after the last multiple of [`ALIGNMENT`].
+fn unshared_blocks(file: &File, len: u64, clone: &File, known: Option<&ExtentMap>) -> io::Result<Vec<Range<u64>>> {
+    let old_len = clone.metadata()?.len();
     let whole = len - len % ALIGNMENT;
     let common = whole.min(old_len - old_len % ALIGNMENT);
     let own = ExtentMap::of(file, common)?;
@@ -136,13 +169,6 @@ fn prepare(file: &File, len: u64, clone: &File, known: Option<&ExtentMap>) -> io
         None => own.differences(&ExtentMap::of(clone, common)?, common),
     };
     push_range(&mut ranges, common..whole);
-    if old_len == 0 {
-        // If this fails, so does the cloning.
-        drop(sys::match_copy_on_write(file, clone));
-    }
-    if old_len != len {
-        clone.set_len(len)?;
-    }
     Ok(ranges)
 }
 

@@ -25,12 +25,24 @@ pub(crate) struct Inode {
 impl Inode {
     /// Looks up a name in a directory. Returns `None` if it does not exist, or is a mount point.
     pub(crate) fn find(dir: &File, name: &[u8]) -> io::Result<Option<Self>> {
+        match Self::find_unmounted(dir, name) {
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => Ok(None),
+            result => result,
+        }
+    }
+
+    /// Like [`find`](Self::find), but fails for a mount point.
+    pub(crate) fn find_unmounted(dir: &File, name: &[u8]) -> io::Result<Option<Self>> {
         let how = OpenHow::new()
             .flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_NO_XDEV | ResolveFlag::RESOLVE_NO_SYMLINKS);
         let handle = match openat2(dir, name, how) {
             Ok(handle) => File::from(handle),
-            Err(Errno::ENOENT | Errno::EXDEV) => return Ok(None),
+            Err(Errno::ENOENT) => return Ok(None),
+            Err(Errno::EXDEV) => {
+                let message = "another file system is mounted there: mount it outside of the volume instead";
+                return Err(io::Error::new(io::ErrorKind::CrossesDevices, message));
+            }
             Err(error) => return Err(error.into()),
         };
         Ok(Some(Self { meta: handle.metadata()?, handle }))

@@ -61,7 +61,7 @@ pub use receiver::{Received, receive};
 pub use replica::Destination;
 pub use scan::ChangedFile;
 pub use sender::{refuse, send};
-pub use space::is_full;
+pub use space::{is_full, is_scarce};
 pub use state_dir::{forget, free_clones};
 pub use tracker::{Granularity, Tracker};
 pub use tree::{Entry, Kind, Piece, Record, Special, TrackedDir};

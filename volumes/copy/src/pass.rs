@@ -82,6 +82,8 @@ enum Place {
     Vanished,
     /// The file itself, which may still change.
     Live(File),
+    /// The file itself while its writers are held, which may have changed in these ranges.
+    Held(File, Vec<Range<u64>>),
     /// Its clone, which may have changed in these ranges.
     Clone(Vec<Range<u64>>),
     Staged(Vec<StagedPart>),
@@ -237,6 +239,17 @@ impl<'a> Pass<'a> {
         let number = file.previous_record().and_then(|record| record.number).or_else(allocate);
 
         if let Some(number) = number.filter(|_| source.can_clone) {
+            if maps.is_none() && self.watch.hold.is_some() {
+                // The last pass of a move needs no clone, and the file's own pages are still in the cache.
+                let clone = source.state.clone_of(number, false);
+                let ranges = clone.and_then(|clone| extents::changed_ranges(&live, len, &clone));
+                source.state.delete_clone(number).map_err(&error)?;
+                let place = match ranges {
+                    Ok(ranges) => Place::Held(live, ranges),
+                    Err(_) => Place::Live(live),
+                };
+                return Ok(Version { len, number: Some(number), is_settled, place });
+            }
             let known = maps.and_then(|maps| maps.get(&number));
             if let Ok(clone) = source.state.clone_of(number, true)
                 && let Ok(ranges) = extents::refresh(&live, len, &clone, known, &|| self.watch.check())?
@@ -290,6 +303,11 @@ impl<'a> OpenFile<'a> {
         match &self.version.place {
             Place::Vanished => Ok(()),
             Place::Live(file) => self.compare(file, all, all, reader, emit),
+            Place::Held(file, changed) => {
+                let ranges = if self.pass.compares_all { all } else { changed };
+                prefetch(file, ranges, self.version.len);
+                self.compare(file, ranges, changed, reader, emit)
+            }
             Place::Clone(changed) => {
                 let number = self.version.number.expect("a clone has a number");
                 let clone = self.pass.source.state.clone_of(number, false).map_err(error_at(&self.file.path))?;

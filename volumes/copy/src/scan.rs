@@ -53,7 +53,8 @@ impl ChangedFile {
 }
 
 impl Scan {
-    /// Scans `root`. If `includes_all` is set, each entry counts as changed. Skips mount points.
+    /// Scans `root`. If `includes_all` is set, each entry counts as changed. Fails for a mount point, whose files
+    /// would be missing from the copy.
     pub(crate) fn new(
         root: &File,
         old: &[Arc<Entry>],
@@ -123,7 +124,7 @@ impl<'a> Scanner<'a> {
         {
             return self.push(previous.clone());
         }
-        let found = self.cursor.dir().map(|dir| Inode::find(dir, &name)).transpose()?.flatten();
+        let found = self.cursor.dir().map(|dir| Inode::find_unmounted(dir, &name)).transpose()?.flatten();
         match found {
             Some(inode) if inode.meta.is_dir() => self.enter(name, &inode, previous),
             Some(inode) => self.add_file(name, &inode, previous),

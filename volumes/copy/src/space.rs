@@ -16,6 +16,8 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 const RESERVE_INODES_MAX: u64 = 50_000;
 /// The share of free space below which no clones are kept.
 const SCARCE_PERCENT: u64 = 15;
+/// The share below which not even a running pass may have clones. The service needs the rest.
+const CRITICAL_PERCENT: u64 = 7;
 /// The hashes of a directory need a 500th of its size. This leaves room for twice as much.
 const STATE_DIVISOR: u64 = 250;
 /// The number of written bytes after which the free space is checked again.
@@ -60,9 +62,18 @@ fn available(stats: &Statvfs) -> u64 {
 }
 
 /// Returns whether so little of a directory's file system is free that clones should not keep old blocks.
-pub(crate) fn is_scarce(dir: &Path) -> io::Result<bool> {
+pub fn is_scarce(dir: &Path) -> io::Result<bool> {
+    has_less_free(dir, SCARCE_PERCENT)
+}
+
+/// Returns whether so little is free that there must be no clones at all.
+pub(crate) fn is_critical(dir: &Path) -> io::Result<bool> {
+    has_less_free(dir, CRITICAL_PERCENT)
+}
+
+fn has_less_free(dir: &Path, percent: u64) -> io::Result<bool> {
     let stats = statvfs(dir)?;
-    Ok(stats.blocks_available() < stats.blocks() / 100 * SCARCE_PERCENT)
+    Ok(stats.blocks_available() < stats.blocks() / 100 * percent)
 }
 
 /// Returns whether a directory's file system may have no room for a [`TrackedDir::state`](crate::TrackedDir::state).

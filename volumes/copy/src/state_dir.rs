@@ -11,7 +11,7 @@ use bincode::{Decode, Encode};
 
 use crate::block_table::BlockTable;
 use crate::error::CopyError;
-use crate::space::is_scarce;
+use crate::space::{is_critical, is_scarce};
 use crate::writers::{Observer, check};
 
 /// The number at the start of each saved file. A file with another one is ignored.
@@ -122,13 +122,18 @@ pub fn forget(state: &Path) -> io::Result<()> {
     }
 }
 
-/// Deletes the clones in a [`TrackedDir::state`](crate::TrackedDir::state) if the disk is getting full, unless a
-/// tracker uses them. A clone takes as much space as was overwritten since its last pass.
+/// Deletes the clones in a [`TrackedDir::state`](crate::TrackedDir::state) if the disk is getting full. A clone
+/// takes as much space as was overwritten since its last pass. If the disk is almost full, this also takes the clones
+/// from a running pass, which may then fail.
 pub fn free_clones(state: &Path) -> io::Result<()> {
     if !state.join(CLONES).exists() || !is_scarce(state)? {
         return Ok(());
     }
-    StateDir::try_lock(state)?.map_or(Ok(()), |dir| dir.delete_clones())
+    match StateDir::try_lock(state)? {
+        Some(dir) => dir.delete_clones(),
+        None if is_critical(state)? => fs::read_dir(state.join(CLONES))?.try_for_each(|entry| remove(&entry?.path())),
+        None => Ok(()),
+    }
 }
 
 fn open(path: &Path, may_create: bool) -> io::Result<File> {

@@ -432,7 +432,7 @@ fn frozen_copy_shows_the_files_during_the_pause() {
 }
 
 #[test]
-fn mounts_are_not_copied_and_a_small_disk_is_not_filled() {
+fn mount_fails_the_copy_and_a_small_disk_is_not_filled() {
     if !is_root() {
         return;
     }
@@ -441,8 +441,10 @@ fn mounts_are_not_copied_and_a_small_disk_is_not_filled() {
     fs::create_dir(&inner).unwrap();
     let _mounted = [&inner, &to].map(|dir| Mounted::new(&["-t", "tmpfs", "-o", "size=40m", "tmpfs"], dir));
     fs::write(inner.join("secret"), "of the host").unwrap();
-    pair.transfer(Mode::Live, 0).unwrap();
+    let error = pair.transfer(Mode::Live, 0).unwrap_err().to_string();
+    assert!(error.contains("\"mount\": another file system is mounted there"), "{error}");
     assert_eq!(fs::read_dir(&to).unwrap().count(), 0);
+    skep_host_files::mounts::unmount(&inner).unwrap();
 
     fs::write(pair.from.join("large"), vec![1; 39 << 20]).unwrap();
     let error = pair.transfer(Mode::Live, 0).unwrap_err();

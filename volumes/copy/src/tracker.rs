@@ -18,7 +18,7 @@ use crate::local_copy;
 use crate::pass::{Capture, Consumer, Pass, Source};
 use crate::protocol::Token;
 use crate::scan::Scan;
-use crate::space::is_scarce;
+use crate::space::{is_critical, is_scarce};
 use crate::stamp::{Epoch, FileSystem};
 use crate::state_dir::StateDir;
 use crate::tree::{Entry, Kind, Record, TrackedDir, Tree, disk_bytes};
@@ -90,7 +90,9 @@ impl Tracker {
             manifest.tree.iter_mut().for_each(|entry| Arc::make_mut(entry).is_settled = false);
         }
         let file_system = FileSystem::of(&root)?;
-        let can_clone = file_system == FileSystem::Cloning && local_copy::can_clone(&dir.dir, &state.path);
+        let can_clone = file_system == FileSystem::Cloning
+            && !is_critical(&dir.dir)?
+            && local_copy::can_clone(&dir.dir, &state.path);
         if !can_clone {
             state.delete_clones()?;
         }

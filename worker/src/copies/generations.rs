@@ -11,6 +11,7 @@ use skep_model::{Timestamp, with_causes};
 use tokio::task::spawn_blocking;
 
 use super::CopyKeeper;
+use super::directories::is_replaced;
 
 /// The shortest and the longest time between two generations. A disk that loses less than this is not noticed.
 /// Each generation costs the managers two log entries.
@@ -53,14 +54,17 @@ impl CopyKeeper {
     /// Returns whether a current copy, which must be in place, is older than the cluster has seen it.
     pub(super) fn is_reverted(&self, order: &CopyOrder) -> bool {
         self.engine.volumes().copies().generation(order.id, Some(&order.volume)) < order.generation
+            || is_replaced(order)
     }
 
     /// Fails if one of these copies is older than the cluster has seen it. It must not replace a better copy.
     pub(crate) fn require_latest(&self, copies: &[CopyId]) -> Result<(), WorkError> {
         let found = self.engine.volumes().copies().inventory().generations;
-        let is_older = |order: &CopyOrder| found.get(&order.id).is_some_and(|found| *found < order.generation);
+        let is_older = |order: &CopyOrder| {
+            is_replaced(order) || found.get(&order.id).is_some_and(|found| *found < order.generation)
+        };
         let Some(order) = copies.iter().filter_map(|&copy| self.order(copy)).find(is_older) else { return Ok(()) };
-        let message = format!("the disk with volume {} has returned to an earlier state", order.volume);
+        let message = format!("the files of volume {} were replaced, or lack writes: see 'skep why'", order.volume);
         Err(WorkError { message, is_temporary: false })
     }
 

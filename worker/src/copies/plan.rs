@@ -44,7 +44,9 @@ pub(super) fn next_change(
         let is_in_place = order.state == CopyState::Current && visible.name == *name;
         return Ok(match (&order.origin, &visible.directory) {
             _ if !is_in_place => Some(Change::SetAside { volume: visible.name.clone(), copy: *id }),
-            (CopyOrigin::Directory(new), Some(old)) if old != Path::new(new) => Some(Change::SetDirectory(new.into())),
+            (CopyOrigin::Directory(new, _), Some(old)) if old != Path::new(new) => {
+                Some(Change::SetDirectory(new.into()))
+            }
             _ => None,
         });
     }
@@ -67,9 +69,9 @@ pub(super) fn next_change(
             Ok((is_aside && is_deleted).then_some(Change::RemoveTombstone))
         }
         CopyState::Current if is_deleted => Err(format!("volume {name} was removed on this node")),
-        CopyState::Current if !is_aside && !is_new => Err(format!(
-            "the data of volume {name} is missing on this node: 'skep why' on a manager shows how to go on"
-        )),
+        CopyState::Current if !is_aside && !is_new => {
+            Err(format!("the data of volume {name} is missing on this node: 'skep status' shows how to go on"))
+        }
         CopyState::Current => match volume.map(|volume| volume.copy) {
             None if is_aside => Ok(Some(Change::PutInPlace)),
             None if matches!(order.origin, CopyOrigin::Image(_)) => Ok(Some(Change::Seed)),

@@ -63,7 +63,9 @@ impl Bench {
         wait_until("the volume is known", LIMIT, || {
             (manager.ok(&["volume", "ls"]).contains("bench_data"), String::new())
         });
-        manager.ok(&["node", "update", "--standby-copies=true", "n3"]);
+        for node in ["n2", "n3"] {
+            manager.ok(&["node", "update", "--standby-copies=true", node]);
+        }
         bench.deploy(compose);
         bench
     }
@@ -206,7 +208,7 @@ pub(crate) fn many_files() {
 /// Copies and moves a PostgreSQL of 1 GB and of 10 GB under `pgbench`.
 pub(crate) fn database_on_xfs() {
     for scale in [65, 660] {
-        let bench = Bench::start(COMPOSE, Some("16G"));
+        let bench = Bench::start(COMPOSE, Some("20G"));
         let manager = bench.manager();
         shell(
             manager,

@@ -1,5 +1,6 @@
 //! Gives the leader what it needs to create volumes: the user's answers, and the content of directories (ADR 64).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -7,8 +8,9 @@ use std::{fs, io};
 
 use anyhow::{Context as _, bail};
 use skep_api_types::application::{Application, Changes, DeployRequest};
+use skep_api_types::service::Service;
 use skep_compose::project::ComposeProject;
-use skep_model::project::{Project, ProjectDirectory, VolumeQuestion};
+use skep_model::project::{Project, ProjectDirectory, VolumeQuestion, directory_volume};
 
 use super::directories::upload_seed;
 use crate::client::Client;
@@ -22,7 +24,7 @@ pub(in crate::commands) struct PredecessorArgs {
     /// If a new volume seems to replace one with data, as after a rename, continue with that data
     #[arg(long)]
     keep_data: bool,
-    /// Create such a volume without that data, which stays where it is
+    /// Create such a volume without that data, which stays where it is; also accepts a replaced ./data
     #[arg(long, conflicts_with = "keep_data")]
     new_volumes: bool,
 }
@@ -40,8 +42,18 @@ pub(in crate::commands) fn project_id(dir: &Path, files: &[PathBuf]) -> io::Resu
 pub(super) fn take_directories(
     project: &mut ComposeProject,
     application: Option<&Application>,
+    running: &[Service],
     creates: bool,
 ) -> anyhow::Result<Project> {
+    // Readers stay on the volume while a service of another profile writes to it.
+    let unselected: BTreeSet<String> = project.unselected().collect();
+    for service in running.iter().filter(|service| unselected.contains(&service.spec.name)) {
+        let written = service.spec.task_template.container.mounts.iter().filter(|mount| !mount.read_only);
+        for path in written.filter_map(|mount| application?.directories.get(&mount.source)) {
+            project.add_written_directory(path);
+        }
+    }
+
     let existing = application.iter().flat_map(|found| found.directories.values());
     let paths = project.take_directories(&LocalFiles, existing)?;
     let mut directories = Vec::new();
@@ -79,6 +91,12 @@ pub(super) async fn upload_seeds(
 impl PredecessorArgs {
     pub(super) const fn has_answer(self) -> bool {
         self.keep_data || self.new_volumes
+    }
+
+    /// Returns the answers that need no question: whether a directory may take the place of a lost one.
+    pub(super) fn first_answers(self, application: &str, project: &Project) -> BTreeMap<String, Option<String>> {
+        let directories = project.directories.iter().filter(|_| self.new_volumes);
+        directories.map(|directory| (directory_volume(application, &directory.path), None)).collect()
     }
 
     /// Adds the answers to the request. Without an option or a terminal, fails with the commands for both choices.

@@ -28,8 +28,7 @@ pub(super) fn require_present(name: &str, directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::other(format!(
-        "the directory {} of volume {name} is missing or has become a link: put it back, or run 'skep up' in the \
-         project's new place on this node",
+        "the directory {} of volume {name} is missing or has become a link: see 'skep why'",
         directory.display()
     )))
 }

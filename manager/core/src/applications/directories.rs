@@ -16,10 +16,10 @@ use skep_tables::{Key, Tables};
 use super::request::{Deployment, Notes};
 use crate::bind_mounts;
 use crate::draft::Draft;
-use crate::managed_volumes::Catalog;
 use crate::managed_volumes::directories::{
     Neighbours, add_first_copy, adopted_place, describe_place, directory_in_use,
 };
+use crate::managed_volumes::{Catalog, reverted};
 use crate::outcome::ControlError;
 
 /// Makes a new volume the directory that an earlier version of its service has mounted.
@@ -49,6 +49,15 @@ pub(super) fn settle(
         // The answer decides whether the volume is new.
         let Some(before) = before.filter(|_| notes.questions.iter().all(|it| it.volume != name)) else { continue };
 
+        if let Some(place) = replacement(&before, directory) {
+            check_replacement(&before, &directory.path, place, deployment)?;
+            notes
+                .warnings
+                .push(format!("./{} was deleted or replaced: volume {name} has what is there now", directory.path));
+            reverted::replace_directory(draft, &name, place)?;
+            continue;
+        }
+
         let mut volume = ManagedVolume { project_path: Some(directory.path.clone()), ..before.clone() };
         let mut plan = DirectoryPlan { tables, directory, volume: &mut volume, notes };
         if !before.has_data() && Catalog::new(tables).unrecorded(&name).is_empty() {
@@ -65,6 +74,37 @@ pub(super) fn settle(
         }
     }
     Ok(())
+}
+
+/// Returns the directory of a deployment if it is a new one, and the volume's own directory is gone.
+fn replacement<'a>(volume: &ManagedVolume, directory: &'a ProjectDirectory) -> Option<&'a NodePath> {
+    let old = directory_in_use(volume).filter(|_| directory.has_lost_place)?;
+    directory.on_node.as_ref().filter(|new| !old.is_same_inode(new))
+}
+
+/// Fails unless the user has agreed, if the data of a lost directory may still exist somewhere.
+fn check_replacement(
+    volume: &ManagedVolume,
+    path: &str,
+    new: &NodePath,
+    deployment: &Deployment,
+) -> Result<(), ControlError> {
+    let Some((old, copy)) = volume.adopted.as_ref().and_then(|it| Some((&it.place, volume.copy(it.copy)?))) else {
+        return Ok(());
+    };
+    let (evidence, mut commands) = reverted::other_data(volume, copy);
+    // As in Compose, 'rm -r data' resets a database that has no other copy.
+    if commands.is_empty() && old.path == new.path || deployment.answers.get(&volume.name) == Some(&None) {
+        return Ok(());
+    }
+    commands.push(format!("go on with the files that are in ./{path} now with 'skep up --new-volumes'"));
+    let evidence: String = evidence.iter().map(|fact| format!("; {fact}")).collect();
+    Err(ControlError::invalid(format!(
+        "nothing was deployed: the directory {} of volume {} was deleted, moved or replaced{evidence}. Put it back, or {}",
+        old.path,
+        volume.name,
+        commands.join(", or ")
+    )))
 }
 
 /// The changes of the volume for one directory.
@@ -108,7 +148,9 @@ impl DirectoryPlan<'_> {
         self.volume.seed = None;
         if let Some(user) = user {
             // A copy of files that a database is writing would be damaged, and would spread its data.
-            self.notes.warnings.push(format!("./{path} belongs to {user}, so volume {name} starts empty"));
+            self.notes.warnings.push(format!(
+                "./{path} belongs to {user}, so volume {name} starts empty (add :ro if the service only reads it)"
+            ));
             return Ok(());
         }
         if place.is_none() || global.is_some() {
@@ -126,8 +168,13 @@ impl DirectoryPlan<'_> {
         if let Some(spec) = global {
             self.notes.files.push(format!("Service {} is global, so each node has its own ./{path}.", spec.name));
         }
-        if !self.volume.backups.is_empty() {
-            self.notes.warnings.push(format!("volume {name} is new, but has backups: see 'skep restore {name}'"));
+        if self.volume.copies_in(CopyState::Trashed).next().is_some() {
+            self.notes
+                .warnings
+                .push(format!("volume {name} is new, but is in the trash: see 'skep volume recover {name}'"));
+        } else if let Some(backup) = self.volume.backups.last() {
+            let command = format!("skep restore {name} --backup {}", backup.short_id());
+            self.notes.warnings.push(format!("volume {name} is new, but has backups: see '{command}'"));
         }
         Ok(())
     }
@@ -148,13 +195,13 @@ impl DirectoryPlan<'_> {
         Ok(())
     }
 
-    /// Follows a directory that the user has moved or replaced. Otherwise, says that the volume is elsewhere.
+    /// Follows a directory that the user has moved. Otherwise, says that the volume is elsewhere.
     fn locate(&mut self) {
         let path = &self.directory.path;
         let name = self.volume.name.clone();
         let places = directory_in_use(self.volume).zip(self.directory.on_node.as_ref());
         let places = places.filter(|(old, new)| old.is_same_inode(new) || old.node == new.node && old.path == new.path);
-        let (Some((old, new)), Some(adopted)) = (places, &mut self.volume.adopted) else {
+        let (Some((_, new)), Some(adopted)) = (places, &mut self.volume.adopted) else {
             let place = describe_place(self.volume);
             self.notes.files.push(format!(
                 "./{path} is volume {name}, whose files are {place}. The directory here is not used, and changes are \
@@ -162,9 +209,6 @@ impl DirectoryPlan<'_> {
             ));
             return;
         };
-        if old.inode.is_some() && !old.is_same_inode(new) {
-            self.notes.warnings.push(format!("./{path} was deleted or replaced: volume {name} has what is there now"));
-        }
         adopted.place = new.clone();
     }
 }

@@ -5,13 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use skep_image_spec::name::repository;
 use skep_model::application::ApplicationSpec;
 use skep_model::container::Mount;
 use skep_model::managed_volume::CopyState;
 use skep_model::node_path::NodePath;
 use skep_model::owner::Author;
 use skep_model::project::{Predecessor, ProjectDirectory, VolumeQuestion, directory_volume};
-use skep_model::{Application, ManagedVolume};
+use skep_model::{Application, ManagedVolume, ServiceSpec};
 use skep_tables::{Key, Tables};
 
 use super::directories::volume_at;
@@ -42,8 +43,10 @@ struct NewVolume<'a> {
 /// The strength of the evidence for a predecessor, the weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Evidence {
-    /// A removed application had the same volume at the same target. That only gives a warning.
+    /// A removed application had the same volume in the same service. That only gives a warning.
     SimilarApplication,
+    /// A service that is no longer in the spec has mounted it, and had the same image.
+    SameImage,
     SameTarget,
     SameService,
     /// The same service has mounted it at the same target, or another application from the same directory.
@@ -185,6 +188,7 @@ impl<'a> Search<'a> {
                         Evidence::SameService
                     }
                     false if new.mounts.iter().any(|(_, own)| *own == target) => Evidence::SameTarget,
+                    false if self.has_same_image(service, new) => Evidence::SameImage,
                     false => return None,
                 };
                 Some((evidence, format!("which {service} has used at {target}")))
@@ -192,6 +196,16 @@ impl<'a> Search<'a> {
             found.extend(weighed.max().map(|(evidence, reason)| candidate(new, volume, evidence, &reason)));
         }
         found
+    }
+
+    /// Returns whether the service `old` has left the spec, and one with its image mounts the new volume.
+    fn has_same_image(&self, old: &str, new: &NewVolume<'_>) -> bool {
+        let Some(old) = self.tables.services.by_name(old).filter(|_| !self.deployment.contains(old)) else {
+            return false;
+        };
+        let image_of = |spec: &ServiceSpec| repository(&spec.task_template.container.image);
+        let mut specs = self.spec.services.iter().map(|service| &service.spec);
+        specs.any(|spec| new.mounts.iter().any(|(user, _)| *user == spec.name) && image_of(spec) == image_of(&old.spec))
     }
 
     /// Returns the volumes that an application with another name may have left, because its directory or its
@@ -204,11 +218,14 @@ impl<'a> Search<'a> {
             let name = &other.name;
             let mut volumes = self.unmounted(other).into_iter();
             let Some(volume) = volumes.find(|volume| volume.name.strip_prefix(name) == Some(key)) else { continue };
-            let has_same_target = volume.targets.values().any(|old| new.mounts.iter().any(|(_, own)| own == old));
+            let is_same_mount = |(service, target): &(&str, &str)| {
+                let key = service.strip_prefix(&self.application.name).unwrap_or(service);
+                volume.targets.get(&format!("{name}{key}")).is_some_and(|old| old == target)
+            };
             if other.project_id == *id {
                 let reason = format!("of application {name} from this directory ('skep up -p {name}' keeps that name)");
                 found.push(candidate(new, volume, Evidence::SamePlace, &reason));
-            } else if has_same_target && services_of(self.tables, other).next().is_none() {
+            } else if new.mounts.iter().any(is_same_mount) && services_of(self.tables, other).next().is_none() {
                 let reason = format!("of the removed application {name}: see 'skep volume rename --help'");
                 found.push(candidate(new, volume, Evidence::SimilarApplication, &reason));
             }

@@ -20,7 +20,9 @@ use crate::bind_mounts;
 /// Returns the place from which a node gets the files of a copy that it creates.
 pub(super) fn origin(volume: &ManagedVolume, copy: &VolumeCopy) -> CopyOrigin {
     match (&volume.adopted, &volume.seed) {
-        (Some(adopted), _) if adopted.copy == copy.id => CopyOrigin::Directory(adopted.place.path.clone()),
+        (Some(adopted), _) if adopted.copy == copy.id => {
+            CopyOrigin::Directory(adopted.place.path.clone(), adopted.place.inode)
+        }
         (_, Some(image)) if copy.is_unconfirmed => CopyOrigin::Image(image.clone()),
         (_, _) => CopyOrigin::Empty,
     }
@@ -42,7 +44,7 @@ pub fn directory_in_use(volume: &ManagedVolume) -> Option<NodePath> {
 /// Describes the place of a volume's files: `in /srv/shop/data on node n1`.
 pub(crate) fn describe_place(volume: &ManagedVolume) -> String {
     let describe = |copy: &VolumeCopy| match origin(volume, copy) {
-        CopyOrigin::Directory(path) => format!("in {path} on node {}", copy.node_name),
+        CopyOrigin::Directory(path, _) => format!("in {path} on node {}", copy.node_name),
         CopyOrigin::Image(_) | CopyOrigin::Empty => format!("on node {}", copy.node_name),
     };
     let places: Vec<String> = volume.copies_in(CopyState::Current).map(describe).collect();

@@ -38,7 +38,7 @@ impl<'a> Holds<'a> {
                 None => volume.copy_of(&VolumeUser::of(task)).or_else(|| only_copy(volume)),
             };
             let copy = copy.filter(|copy| reverted::reverted_to(self.tables, copy).is_some())?;
-            Some(format!("{}: 'skep why' shows the choices", reverted::describe(&name, copy)))
+            Some(format!("{}: 'skep why' shows the choices", reverted::describe(self.tables, &name, copy)))
         })
     }
 

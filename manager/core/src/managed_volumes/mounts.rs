@@ -4,7 +4,11 @@ use std::collections::BTreeSet;
 
 use skep_model::container::Mount;
 use skep_model::expansion::{TemplateContext, TemplateNode};
-use skep_model::{NodeId, ServiceSpec, Task};
+use skep_model::{NodeId, ServiceSpec, Task, TaskState};
+use skep_tables::Key;
+
+use crate::draft::Draft;
+use crate::outcome::ControlError;
 
 pub(crate) fn uses_local_volumes(task: &Task) -> bool {
     task.spec.container.mounts.iter().any(|mount| mount.local_volume().is_some())
@@ -43,4 +47,11 @@ fn expand(source: &str, context: impl Fn() -> TemplateContext) -> Option<String>
         return Some(source.to_owned());
     }
     if source.contains(".Node") { None } else { context().expand_payload(source, &|_, _| None).ok() }
+}
+
+/// Stops the tasks that mount a volume. Their replacements get its present files.
+pub(super) fn stop_tasks(draft: &mut Draft<'_>, volume: &str) -> Result<(), ControlError> {
+    let tables = draft.tables().clone();
+    let mut tasks = tables.tasks.find(Key::Volumes).filter(|task| task.is_runnable() && names(task).contains(volume));
+    tasks.try_for_each(|task| draft.put(Task { desired_state: TaskState::Shutdown, ..Task::clone(task) }))
 }

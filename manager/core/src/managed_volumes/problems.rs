@@ -47,7 +47,7 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     }
     for (volume, copy) in reverted::held_copies(tables) {
         let (evidence, remedy) = reverted::choices(tables, volume, copy);
-        let problem = Problem::new(reverted::describe(&volume.name, copy)).with_remedy(remedy);
+        let problem = Problem::new(reverted::describe(tables, &volume.name, copy)).with_remedy(remedy);
         let problem = problem.about(ProblemSubject::Volume(volume.id), ProblemKind::Copy(copy.id));
         let services = copy.services().into_iter().collect();
         problems.insert(0, Problem { evidence, services, node: copy.node_name.clone(), ..problem });
@@ -104,8 +104,10 @@ pub fn empty_start_warnings(tables: &Tables, spec: &ServiceSpec) -> Vec<String> 
         if trash::entries_of(volume).next().is_some() {
             return Some(format!("volume {name} starts empty, but is in the trash: see 'skep volume recover {name}'"));
         }
-        let time = volume.backups.last()?.time;
-        Some(format!("volume {name} starts empty, but has a backup from {}: see 'skep restore {name}'", minute(time)))
+        // Without the ID, the command would soon restore a backup of the empty volume.
+        let backup = volume.backups.last()?;
+        let command = format!("skep restore {name} --backup {}", backup.short_id());
+        Some(format!("volume {name} starts empty, but has a backup from {}: see '{command}'", minute(backup.time)))
     };
     names_in_spec(spec).into_iter().filter_map(warn).collect()
 }

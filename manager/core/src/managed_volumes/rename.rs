@@ -10,13 +10,11 @@ use skep_model::application::ApplicationSpec;
 use skep_model::managed_volume::CopyState;
 use skep_model::operation::Request;
 use skep_model::owner::NAMESPACE_LABEL;
-use skep_model::{
-    Application, ManagedVolume, ManagedVolumeId, ObjectKey, Owner, Release, Service, ServiceSpec, Task, TaskState,
-};
+use skep_model::{Application, ManagedVolume, ManagedVolumeId, ObjectKey, Owner, Release, Service, ServiceSpec};
 use skep_tables::{Key, Tables};
 
 use super::catalog::{Catalog, stored};
-use super::mounts::names;
+use super::mounts::stop_tasks;
 use super::outcome::{end, is_volume_name};
 use super::start::find;
 use super::steps::unfinished;
@@ -105,9 +103,7 @@ fn move_record(draft: &mut Draft<'_>, old: &str, new: &str, owner: Option<Owner>
         // The next update starts by itself, so this is no error.
         end(draft, operation.clone(), Err(String::new()))?;
     }
-    for task in tables.tasks.find(Key::Volumes).filter(|task| task.is_runnable() && names(task).contains(old)) {
-        draft.put(Task { desired_state: TaskState::Shutdown, ..Task::clone(task) })?;
-    }
+    stop_tasks(draft, old)?;
 
     let before = find(&tables, old)?;
     if before.copies_in(CopyState::Current).any(|copy| copy.is_unconfirmed) {

@@ -1,15 +1,17 @@
 //! Notices copies whose disk has returned to an earlier state, such as a provider's snapshot (ADR 63).
 //!
 //! Nothing runs on such a current copy, and nothing is copied from it, until the user has chosen between it, another
-//! copy and a backup.
+//! copy and a backup. The same holds for a user's directory that was deleted or replaced.
 
 use skep_model::managed_volume::{CopyReport, CopyState, Generation, TrashId, TrashReason, VolumeCopy};
+use skep_model::node_path::NodePath;
 use skep_model::{ManagedVolume, NodeState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::catalog::{derive_id, edit, older_copies, stored};
 use super::choice::minute;
 use super::group::Group;
+use super::mounts::stop_tasks;
 use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::wakeup::NextWakeup;
@@ -42,11 +44,13 @@ pub(super) fn held_copies(tables: &Tables) -> impl Iterator<Item = (&ManagedVolu
 pub(super) fn plan(tables: &Tables, now: Timestamp, _: &mut NextWakeup) -> Result<Transaction, ControlError> {
     let mut draft = Draft::new(tables, now);
     for volume in tables.managed_volumes.iter() {
+        learn_inode(&mut draft, volume)?;
         for copy in &volume.copies {
             let Some(generation) = reverted_to(tables, copy) else { continue };
             let mut corrected = VolumeCopy { generation, ..copy.clone() };
             match copy.state {
-                CopyState::Current if may_start_empty(tables, copy) => {}
+                CopyState::Current
+                    if may_start_empty(tables, copy) && lost_directory(tables, volume, copy).is_none() => {}
                 // The next transfer compares all files of an incomplete copy.
                 CopyState::Current | CopyState::Incomplete | CopyState::Deleted => continue,
                 // The snapshot may have been made during an update, so nothing may use it without a user's choice.
@@ -63,6 +67,21 @@ pub(super) fn plan(tables: &Tables, now: Timestamp, _: &mut NextWakeup) -> Resul
         }
     }
     Ok(draft.transaction())
+}
+
+/// Records the inode of a user's directory if the deployment could not see it.
+fn learn_inode(draft: &mut Draft<'_>, volume: &ManagedVolume) -> Result<(), ControlError> {
+    let unknown = volume.adopted.as_ref().filter(|adopted| adopted.place.inode.is_none());
+    let Some(inode) = unknown.and_then(|adopted| report(draft.base(), volume.copy(adopted.copy)?)?.inode) else {
+        return Ok(());
+    };
+    edit(draft, &volume.name, |volume| volume.adopted.iter_mut().for_each(|adopted| adopted.place.inode = Some(inode)))
+}
+
+/// Returns the path of the user's directory of a copy, if that was deleted or replaced.
+fn lost_directory<'a>(tables: &Tables, volume: &'a ManagedVolume, copy: &VolumeCopy) -> Option<&'a str> {
+    let place = &volume.adopted.as_ref().filter(|adopted| adopted.copy == copy.id)?.place;
+    (place.inode.is_some() && report(tables, copy)?.inode != place.inode).then_some(&place.path)
 }
 
 /// Returns whether all services of a copy have declared that their data does not matter.
@@ -83,43 +102,85 @@ pub(super) fn accept(draft: &mut Draft<'_>, id: TrashId, name: &str) -> Result<(
     }
 
     for (name, copy) in held.into_iter().flat_map(|(_, copy)| Group::of(tables, name, copy).copies) {
-        let found = stored(tables, &name).and_then(|volume| reverted_to(tables, volume.copy(copy)?));
+        let Some((volume, copy)) = stored(tables, &name).and_then(|it| Some((it, it.copy(copy)?))) else { continue };
+        let inode = report(tables, copy).and_then(|report| report.inode);
+        let lost = lost_directory(tables, volume, copy);
+        if let (Some(path), None) = (lost, inode) {
+            let message = format!("there is no directory {path} on node {}: create it first", copy.node_name);
+            return Err(ControlError::new(ControlErrorKind::Conflict, message));
+        }
+
+        let generation = reverted_to(tables, copy).unwrap_or(copy.generation);
         edit(draft, &name, |volume| {
-            for other in &mut volume.copies {
-                if other.id == copy {
-                    other.generation = found.unwrap_or(other.generation);
-                } else if other.state == CopyState::Standby {
-                    other.put_in_trash(id, TrashReason::Replaced, now);
-                }
-            }
+            volume.copy_mut(copy.id).into_iter().for_each(|copy| copy.generation = generation);
+            volume.adopted.iter_mut().filter(|_| lost.is_some()).for_each(|adopted| adopted.place.inode = inode);
+            keep_standby_copy(volume, id, now);
         })?;
+        if lost.is_some() {
+            stop_tasks(draft, &name)?;
+        }
     }
     Ok(())
 }
 
-/// Says what has happened to a reverted copy.
-pub(super) fn describe(name: &str, copy: &VolumeCopy) -> String {
-    format!("the disk of node {} has returned to an earlier state, so volume {name:?} lacks writes", copy.node_name)
+/// Puts the standby copy into the trash, because the next update would overwrite it.
+fn keep_standby_copy(volume: &mut ManagedVolume, id: TrashId, now: Timestamp) {
+    for copy in volume.copies.iter_mut().filter(|copy| copy.state == CopyState::Standby) {
+        copy.put_in_trash(id, TrashReason::Replaced, now);
+    }
 }
 
-/// Returns the age of the data in each place, and the commands among which the user can choose.
-pub(super) fn choices(tables: &Tables, volume: &ManagedVolume, copy: &VolumeCopy) -> (Vec<String>, String) {
+/// Makes another directory the copy of a volume whose own directory is gone.
+pub(crate) fn replace_directory(draft: &mut Draft<'_>, name: &str, place: &NodePath) -> Result<(), ControlError> {
+    let id = TrashId::from_u128(derive_id(draft.base(), format_args!("directory of {name}")));
+    let now = draft.now();
+    edit(draft, name, |volume| {
+        volume.adopted.iter_mut().for_each(|adopted| adopted.place = place.clone());
+        keep_standby_copy(volume, id, now);
+    })?;
+    // A running task still has the old directory.
+    stop_tasks(draft, name)
+}
+
+/// Says what has happened to a reverted copy.
+pub(super) fn describe(tables: &Tables, name: &str, copy: &VolumeCopy) -> String {
+    let node = &copy.node_name;
+    match stored(tables, name).and_then(|volume| lost_directory(tables, volume, copy)) {
+        Some(path) => format!("the directory {path} of volume {name:?} on node {node} was deleted, moved or replaced"),
+        None => format!("the disk of node {node} has returned to an earlier state, so volume {name:?} lacks writes"),
+    }
+}
+
+/// Returns the age of the data in the other copies and in the backups, each with the command that brings it back.
+pub(crate) fn other_data(volume: &ManagedVolume, copy: &VolumeCopy) -> (Vec<String>, Vec<String>) {
     let name = &volume.name;
-    let found = reverted_to(tables, copy).unwrap_or_default().0;
-    let age = if found == Timestamp::NEVER { "an unknown time".to_owned() } else { minute(found) };
-    let mut evidence = vec![
-        format!("the service has run at least until {}", minute(copy.generation.0)),
-        format!("the disk has the data of {age}"),
-    ];
+    let mut evidence = Vec::new();
     let mut commands = Vec::new();
     if let Some(other) = older_copies(volume).max_by_key(|other| other.data_time) {
         evidence.push(format!("the copy on node {} has the data of {}", other.node_name, minute(other.data_time)));
         commands.push(format!("use the other copy with 'skep volume promote {name}'"));
     }
-    if let Some(backup) = volume.backups.iter().rfind(|backup| backup.replica == copy.replica()) {
+    if let Some(backup) = volume.backups.iter().rfind(|backup| backup.replica == copy.replica() && !backup.is_damaged) {
         evidence.push(format!("backup {} has the data of {}", backup.short_id(), minute(backup.time)));
         commands.push(format!("use the backup with 'skep restore {name} --backup {}'", backup.short_id()));
     }
-    commands.push(format!("go on with this disk with 'skep volume accept {name}'"));
+    (evidence, commands)
+}
+
+/// Returns the age of the data in each place, and the commands among which the user can choose.
+pub(super) fn choices(tables: &Tables, volume: &ManagedVolume, copy: &VolumeCopy) -> (Vec<String>, String) {
+    let name = &volume.name;
+    let (mut evidence, mut commands) = other_data(volume, copy);
+    if lost_directory(tables, volume, copy).is_some() {
+        commands.insert(0, "put it back (a bind mount works, a link does not)".to_owned());
+        commands.insert(1, "run 'skep up' in the project's new place".to_owned());
+        commands.push(format!("go on with what is there now with 'skep volume accept {name}'"));
+    } else {
+        let found = reverted_to(tables, copy).unwrap_or_default().0;
+        let age = if found == Timestamp::NEVER { "an unknown time".to_owned() } else { minute(found) };
+        evidence.insert(0, format!("the service has run at least until {}", minute(copy.generation.0)));
+        evidence.insert(1, format!("the disk has the data of {age}"));
+        commands.push(format!("go on with this disk with 'skep volume accept {name}'"));
+    }
     (evidence, format!("Its tasks wait until you {}.", commands.join(", or ")))
 }

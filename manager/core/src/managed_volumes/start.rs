@@ -102,7 +102,10 @@ fn check_readable(tables: &Tables, parts: &[Part]) -> Result<(), ControlError> {
             return Err(unavailable(format!("{context}: node {} has not created it yet", copy.node_name)));
         }
         if reverted::reverted_to(tables, copy).is_some() {
-            return Err(ControlError::invalid(format!("{}: see 'skep why'", reverted::describe(&part.volume, copy))));
+            return Err(ControlError::invalid(format!(
+                "{}: see 'skep why'",
+                reverted::describe(tables, &part.volume, copy)
+            )));
         }
     }
     Ok(())

@@ -211,7 +211,7 @@ impl Step<'_, '_> {
             let reads_old = !matches!(self.operation.request, Request::Promote { .. } | Request::Restore { .. });
             let old = part.old.and_then(|id| volume?.copy(id)).filter(|_| reads_old && self.operation.result.is_none());
             if let Some(old) = old.filter(|old| reverted::reverted_to(self.tables, old).is_some()) {
-                return Err(ControlError::invalid(reverted::describe(&part.volume, old)));
+                return Err(ControlError::invalid(reverted::describe(self.tables, &part.volume, old)));
             }
         }
         Ok(())

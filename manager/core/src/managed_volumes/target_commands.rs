@@ -20,6 +20,8 @@ pub enum TargetCommand {
     Adopt { cluster: String },
     /// Deletes snapshots that cannot be restored.
     PruneDamaged { snapshots: BTreeSet<String> },
+    /// Lists the target again, which shows the backups that other clusters have made.
+    Refresh,
 }
 
 /// Makes the changes of a command. `id` becomes the ID of its operation.
@@ -41,6 +43,7 @@ pub(crate) fn execute(draft: &mut Draft<'_>, id: u128, command: TargetCommand) -
             // Opening the target again lists the adopted backups.
             Request::SetTarget { location: target.location.clone(), key: target.key.clone() }
         }
+        TargetCommand::Refresh => Request::SetTarget { location: target.location.clone(), key: target.key.clone() },
         TargetCommand::PruneDamaged { snapshots } => {
             if let Some(intact) = snapshots.difference(&target.checks.damaged_snapshots).next() {
                 let message = format!("backup {intact:.8} is not damaged: see 'skep backup ls'");

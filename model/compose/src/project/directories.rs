@@ -25,7 +25,7 @@ fn plain_binds(service: &ComposeService) -> impl Iterator<Item = (&LocalBindMoun
 }
 
 impl ComposeProject {
-    /// Fills `directories` and `written_paths`, and applies `x-backup` and `x-standby` of the mounts.
+    /// Fills `directories`, `written_paths` and `inputs`, and applies `x-backup` and `x-standby` of the mounts.
     pub(super) fn find_directories(
         &mut self,
         scope: &ComposeContext<'_>,
@@ -35,14 +35,14 @@ impl ComposeProject {
         // In a stack, the source of a bind mount is a path of each node.
         if scope.settings.follows_compose() {
             let reader = scope.reader;
-            let inputs = self.inputs(scope, loaded);
+            self.inputs = self.find_inputs(scope, loaded);
             let writable = self.services.iter().flat_map(plain_binds).filter(|(_, mount)| !mount.read_only);
             for (bind, _) in writable.filter(|(bind, _)| bind.source != scope.dir) {
                 let source = &bind.source;
                 self.written_paths.insert(source.clone());
                 let is_directory = reader.is_dir(source) || !reader.exists(source) && !bind.has_file_names();
                 // The service could change what the next deployment reads, and a link can lead anywhere.
-                let has_input = inputs.iter().any(|input| input.starts_with(source));
+                let has_input = self.inputs.iter().any(|input| input.starts_with(source));
                 let has_link = source.ancestors().take_while(|dir| *dir != scope.dir).any(|dir| reader.is_symlink(dir));
                 if is_directory && !has_input && !has_link {
                     self.directories.insert(source.clone());
@@ -58,8 +58,7 @@ impl ComposeProject {
         Ok(())
     }
 
-    /// Returns the files and directories that the client reads to deploy the project, other than mounted ones.
-    fn inputs(&self, scope: &ComposeContext<'_>, loaded: &MergedComposeFiles) -> Vec<PathBuf> {
+    fn find_inputs(&self, scope: &ComposeContext<'_>, loaded: &MergedComposeFiles) -> Vec<PathBuf> {
         let mut inputs = scope.files.borrow().clone();
         for bind in self.services.iter().flat_map(|service| &service.local_binds) {
             inputs.retain(|input| *input != bind.source);
@@ -86,6 +85,11 @@ impl ComposeProject {
         volume_policies::apply(scope, &source.display().to_string(), field, &mut self.services)
     }
 
+    /// Records that a service which this deployment leaves alone writes to the directory with this path in the project.
+    pub fn add_written_directory(&mut self, path: &str) {
+        self.written_paths.insert(self.dir.join(path));
+    }
+
     /// Returns the paths in the project of the directories that are volumes, and leaves their mounts to the leader.
     /// `existing` are the paths that already have a volume. They keep it if a mount moves up or down the tree.
     pub fn take_directories<'a>(
@@ -93,8 +97,9 @@ impl ComposeProject {
         reader: &dyn FileReader,
         existing: impl Iterator<Item = &'a String>,
     ) -> anyhow::Result<Vec<String>> {
+        let all: Vec<&String> = existing.collect();
         let existing: BTreeSet<PathBuf> =
-            existing.filter(|path| self.writes_to_directory(path)).map(|path| self.dir.join(path)).collect();
+            all.iter().filter(|path| self.writes_to_directory(path)).map(|path| self.dir.join(path)).collect();
         let is_inside_another = |dir: &PathBuf| {
             self.directories.iter().chain(&existing).any(|other| dir != other && dir.starts_with(other))
         };
@@ -114,13 +119,29 @@ impl ComposeProject {
             }
             service.local_binds.retain(|bind| !taken.contains(&bind.target));
         }
+        all.iter().try_for_each(|path| self.check_links(reader, path))?;
         let paths = self.directories.iter().filter_map(|dir| dir.strip_prefix(&self.dir).ok());
         Ok(paths.map(|path| path.display().to_string()).collect())
     }
 
+    /// Fails if the deployment would follow a link in a directory that containers have written to. It could lead to any
+    /// file of this host.
+    fn check_links(&self, reader: &dyn FileReader, path: &str) -> anyhow::Result<()> {
+        let dir = self.dir.join(path);
+        let mounted = self.services.iter().flat_map(|service| &service.local_binds).map(|bind| &bind.source);
+        for used in mounted.chain(&self.inputs).filter(|used| used.starts_with(&dir)) {
+            if let Some(link) = used.ancestors().take_while(|it| *it != dir).find(|it| reader.is_symlink(it)) {
+                anyhow::bail!(
+                    "{} is a symbolic link in ./{path}, where a container may have created it: delete the link",
+                    link.display()
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether an enabled service writes to the directory with this path in the project.
-    #[must_use]
-    pub fn writes_to_directory(&self, path: &str) -> bool {
+    fn writes_to_directory(&self, path: &str) -> bool {
         let dir = self.dir.join(Path::new(path));
         self.written_paths.iter().any(|written| written.starts_with(&dir))
             || self.directories.iter().any(|other| dir.starts_with(other))

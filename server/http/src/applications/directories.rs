@@ -4,10 +4,12 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-use skep_model::NodeId;
+use skep_host_files::identity::directory_inode;
+use skep_manager_core::managed_volumes::directories::directory_in_use;
 use skep_model::node_path::NodePath;
-use skep_model::project::Project;
+use skep_model::project::{Project, directory_volume};
+use skep_model::{ManagedVolumeId, NodeId};
+use skep_raft_store::Tables;
 
 /// Sets `on_node` of the directories that this host has, or can create.
 pub(super) fn locate(project: &mut Project, node: NodeId) {
@@ -21,16 +23,20 @@ pub(super) fn locate(project: &mut Project, node: NodeId) {
             Err(error) => error.kind() == ErrorKind::NotFound && !directory.has_files,
         };
         if path.ancestors().take_while(|dir| *dir != root).all(is_plain) {
-            directory.on_node = path.to_str().map(|text| NodePath { node, path: text.to_owned(), inode: inode(&path) });
+            directory.on_node =
+                path.to_str().map(|text| NodePath { node, path: text.to_owned(), inode: directory_inode(&path) });
         }
     }
 }
 
-/// Returns the number and the time of creation of an inode. The number alone is soon used again.
-fn inode(path: &Path) -> Option<(u64, i64)> {
-    let found = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::INO | StatxFlags::BTIME).ok()?;
-    let nanos = found.stx_btime.tv_sec.saturating_mul(1_000_000_000).saturating_add(found.stx_btime.tv_nsec.into());
-    (found.stx_mask & StatxFlags::BTIME.bits() != 0).then_some((found.stx_ino, nanos))
+/// Sets `has_lost_place` of the directories whose volume has a directory on this host that is no longer there.
+pub(super) fn find_lost_places(tables: &Tables, application: &str, project: &mut Project, node: NodeId) {
+    for directory in &mut project.directories {
+        let volume = tables.managed_volumes.get(ManagedVolumeId::of(&directory_volume(application, &directory.path)));
+        let Some(old) = volume.and_then(|it| directory_in_use(it)).filter(|old| old.node == node) else { continue };
+        let path = Path::new(&old.path);
+        directory.has_lost_place = !path.is_dir() || old.inode.is_some() && old.inode != directory_inode(path);
+    }
 }
 
 #[cfg(test)]

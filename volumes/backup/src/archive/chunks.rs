@@ -3,6 +3,8 @@
 //! The content decides where a chunk ends, so data that has only moved gives the same chunks again. A file keeps the
 //! chunks that have not changed, so a database that overwrites a page adds one chunk.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use fastcdc::v2020::{FastCDC, Normalization};
 use rayon::iter::{IntoParallelRefIterator as _, ParallelIterator as _};
 use rustic_core::OpenStatus;
@@ -19,6 +21,9 @@ const CHUNK_LEN_MAX: usize = 2 << 20;
 /// The number of bytes whose chunks are stored in parallel.
 const BATCH_LEN: usize = 8 << 20;
 
+/// The most bytes in the holes of sparse files that one backup lists. Each 512 KiB of them needs an entry.
+const HOLE_BYTES_MAX: u64 = 4 << 40;
+
 /// The consumer that stores files in a repository.
 pub(super) struct Chunker<'a> {
     packer: &'a Packer<'a>,
@@ -28,12 +33,13 @@ pub(super) struct Chunker<'a> {
     tree: usize,
     /// The number of bytes that each directory has added to the repository.
     pub(super) added_bytes: Vec<u64>,
+    hole_bytes: AtomicU64,
 }
 
 impl<'a> Chunker<'a> {
     pub(super) fn new(packer: &'a Packer<'a>, repository: &Repository<OpenStatus>, trees: usize) -> Self {
         let seed = repository.rustic.config().poly().unwrap_or_default();
-        Self { packer, seed, tree: 0, added_bytes: vec![0; trees] }
+        Self { packer, seed, tree: 0, added_bytes: vec![0; trees], hole_bytes: AtomicU64::new(0) }
     }
 
     /// Returns the length of the first chunk in `bytes`.
@@ -99,7 +105,12 @@ impl Content<'_> {
         match part {
             Part::Data { bytes, .. } => self.unsplit.extend_from_slice(bytes),
             Part::Hole(_) => {
-                let mut len = (range.end - range.start) as usize;
+                let len = range.end - range.start;
+                if self.chunker.hole_bytes.fetch_add(len, Ordering::Relaxed).saturating_add(len) > HOLE_BYTES_MAX {
+                    let message = "its sparse files have more than 4 TiB of holes".to_owned();
+                    return Err(CopyError::Other { message, is_temporary: false });
+                }
+                let mut len = len as usize;
                 if len >= 2 * ZEROS_LEN {
                     self.split(0)?;
                     let zeros = self.chunker.store(&vec![0; ZEROS_LEN])?;

@@ -18,6 +18,7 @@ use crate::index::{self, Index};
 use crate::outcome::{Result, permanent, temporary};
 use crate::pack::{self, Blob};
 use crate::repository::{Repository, explain, hash};
+use crate::storage::FILE_LEN_MAX;
 
 /// The limits of a pack, whatever the repository's configuration says.
 const PACK_LEN_MAX: u64 = 64 << 20;
@@ -101,6 +102,12 @@ impl<'a> Packer<'a> {
         let compressed = self.compress(content)?.filter(|compressed| compressed.len() < content.len());
         let uncompressed_length = compressed.as_ref().and_then(|_| NonZeroU32::new(content.len() as u32));
         let stored = self.repository.cipher.encrypt(compressed.as_deref().unwrap_or(content));
+        if content.len() > pack::CONTENT_LEN_MAX || stored.len() > FILE_LEN_MAX / 2 {
+            // Such a backup could not be restored.
+            return Err(permanent(
+                "cannot back up the volume: one directory has millions of files, or terabytes of data",
+            ));
+        }
         let total = self.stored_bytes + self.added_bytes.fetch_add(stored.len() as u64, Ordering::Relaxed);
         // Packs grow with the repository, as those of `rustic_core` do. Pruning rewrites much smaller ones.
         let (len, growth, len_max) = self.repository.rustic.config().packsize(kind);

@@ -73,6 +73,15 @@ fn only_changed_blocks_are_read_where_files_can_be_cloned() {
 }
 
 #[test]
+fn holes_cost_nothing() {
+    on_each(&[XFS], |pair, _| {
+        File::create(pair.from.join("sparse")).unwrap().write_all_at(b"end", 1 << 60).unwrap();
+        pair.transfer(Mode::Live, 0).unwrap();
+        assert_eq!(fs::metadata(pair.to.copy.dir.join("sparse")).unwrap().len(), (1 << 60) + 3);
+    });
+}
+
+#[test]
 fn renamed_log_files_are_not_sent_again() {
     on_each(&[EXT4, XFS], |pair, _| {
         let log = pair.create_table("log-1", 4 * MIB);
@@ -133,6 +142,21 @@ fn clones_are_given_up_when_the_disk_gets_full() {
         assert_eq!(count_clones(), 0);
         table.write_all_at(b"changed", MIB).unwrap();
         assert_eq!((pair.check(), count_clones()), (BLOCK_BYTES, 0));
+    });
+}
+
+#[test]
+fn running_pass_loses_its_clones_before_the_disk_is_full() {
+    on_each(&[XFS], |pair, _| {
+        fs::write(pair.from.join("table"), noise(2 << 20)).unwrap();
+        pair.check();
+        let source = &pair.source;
+        let _running = crate::Tracker::open(source, crate::Granularity::Blocks, &Quiet).unwrap();
+        let stats = nix::sys::statvfs::statvfs(&pair.from).unwrap();
+        let filler_len = (stats.blocks_available() - stats.blocks() / 20) * stats.fragment_size();
+        nix::fcntl::posix_fallocate(File::create(pair.from.join("filler")).unwrap(), 0, filler_len as i64).unwrap();
+        crate::free_clones(&source.state).unwrap();
+        assert_eq!(fs::read_dir(source.state.join("clones")).unwrap().count(), 0);
     });
 }
 

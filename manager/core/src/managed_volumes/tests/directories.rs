@@ -38,6 +38,7 @@ fn deployment(application: &str, host: Option<u128>, directories: &[&str], servi
         path: (*path).to_owned(),
         has_files: true,
         seed: Some(SEED.into()),
+        has_lost_place: false,
         on_node: host.map(|it| NodePath {
             node: node(it),
             path: format!("/p/{path}"),
@@ -110,7 +111,7 @@ impl Lab {
 #[test]
 fn directory_on_a_node_is_the_first_copy_and_moves_like_any_volume() {
     let mut lab = Lab::new();
-    assert_eq!(lab.deploy(with_data("shop", Some(2))), Ok(vec![CopyOrigin::Directory("/p/data".into())]));
+    assert_eq!(lab.deploy(with_data("shop", Some(2))), Ok(vec![CopyOrigin::Directory("/p/data".into(), Some((4, 1)))]));
     assert_eq!((lab.slots(), lab.notes(&with_data("shop", Some(2))).files), (vec![2], Vec::new()));
     assert_eq!(lab.world.tables.applications.by_name("shop").unwrap().trust, Trust::Confined);
     assert!(lab.drain(2, DrainMode::Refuse).unwrap_err().contains("shop_dir.data (of shop_db)"));
@@ -124,6 +125,24 @@ fn directory_on_a_node_is_the_first_copy_and_moves_like_any_volume() {
     assert!(lab.notes(&with_data("shop", Some(2))).files.concat().contains("whose files are on node n1."));
     assert_eq!(lab.deploy(with_data("shop", Some(2))), Ok(Vec::new()));
     assert_eq!(lab.slots(), [1]);
+}
+
+#[test]
+fn new_checkout_only_replaces_a_lost_directory_at_the_users_word() {
+    let mut lab = Lab::new();
+    lab.deploy(with_data("shop", Some(2))).unwrap();
+    let mut moved = with_data("shop", Some(2));
+    let directory = &mut moved.project.directories[0];
+    directory.on_node = Some(NodePath { node: node(2), path: "/new/data".into(), inode: Some((9, 9)) });
+    let place = |lab: &Lab| lab.volume(DATA).adopted.clone().unwrap().place.path;
+    lab.deploy(moved.clone()).unwrap();
+    assert_eq!(place(&lab), "/p/data", "the first directory still exists");
+
+    moved.project.directories[0].has_lost_place = true;
+    assert!(lab.deploy(moved.clone()).unwrap_err().contains("'skep up --new-volumes'"));
+    moved.answers.insert(DATA.into(), None);
+    lab.deploy(moved).unwrap();
+    assert_eq!((place(&lab), lab.slots()), ("/new/data".into(), vec![2]));
 }
 
 #[test]
@@ -172,7 +191,8 @@ fn earlier_bind_mount_becomes_the_first_copy() {
         let mut shop = with_data("shop", host);
         assert_eq!(lab.predecessors(&shop).is_empty(), host == Some(2));
         shop.answers.insert(DATA.into(), Some("/p/data".into()));
-        assert_eq!(lab.deploy(shop), Ok(vec![CopyOrigin::Directory("/p/data".into())]));
+        let inode = Some((4, 1)).filter(|_| host == Some(2));
+        assert_eq!(lab.deploy(shop), Ok(vec![CopyOrigin::Directory("/p/data".into(), inode)]));
         assert_eq!(lab.slots(), [2]);
     }
 }
@@ -224,6 +244,8 @@ fn new_volume_asks_for_what_looks_like_its_predecessor() {
         (moved("another"), vec![]),
         (moved(""), vec![]),
     ];
+    let renamed = shop(&[service("shop_pg", &["shop_new:/new", "shop_logs:/logs"])]);
+    assert_eq!(lab.predecessors(&renamed), ["shop_old"], "only the image is the same");
     for _ in ["running", "removed"] {
         for (deployment, expected) in &cases {
             assert_eq!(lab.predecessors(deployment), *expected, "{deployment:?}");
