@@ -390,9 +390,34 @@ async fn check_busy_session_ends_on_removal(manager: &Host, worker: &NodeIdentit
 
 /// Returns a field of `/proc/PID/status` of a host's daemon, in KiB.
 pub(crate) fn daemon_memory(host: &Host, name: &str) -> i64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", host.daemon_pid())).unwrap();
+    memory_field(&format!("/proc/{}/status", host.daemon_pid()), name)
+}
+
+fn memory_field(path: &str, name: &str) -> i64 {
+    let status = std::fs::read_to_string(path).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     line.trim_matches([':', ' ', '\t', 'k', 'B']).parse().unwrap()
+}
+
+/// Runs an attack from `attacker`, and checks that the daemon of `victim` allocates little memory meanwhile.
+///
+/// The kernel's own peak, `VmHWM`, includes the program's code. A daemon releases that after it has joined a cluster,
+/// and then reads it again.
+fn run_in_little_memory<T: Send>(victim: &Host, attacker: &Host, attack: impl Future<Output = T> + Send) -> T {
+    let path = format!("/proc/{}/status", victim.daemon_pid());
+    let allocated_kib = || memory_field(&path, "RssAnon");
+    let before = allocated_kib();
+    std::thread::scope(|scope| {
+        let attacking = scope.spawn(|| run_on(attacker, attack));
+        let mut peak = before;
+        while !attacking.is_finished() {
+            peak = peak.max(allocated_kib());
+            std::thread::park_timeout(Duration::from_millis(1));
+        }
+        let grown = peak.max(allocated_kib()) - before;
+        assert!(grown < 20 << 10, "the daemon grew by {grown} KiB");
+        attacking.join().unwrap()
+    })
 }
 
 #[test]
@@ -402,11 +427,8 @@ fn peers_without_a_certificate_cannot_exhaust_a_manager() {
     let cluster = TestCluster::swarm(2, 1);
     let (manager, attacker) = (cluster.host(1), cluster.host(2));
 
-    // The manager rejects large messages before it reads them. Reset the daemon's peak memory
-    // (`VmHWM`) first.
-    std::fs::write(format!("/proc/{}/clear_refs", manager.daemon_pid()), "5").unwrap();
-    let before = daemon_memory(manager, "VmRSS");
-    let results = run_on(attacker, async {
+    // The manager rejects large messages before it reads them.
+    let results = run_in_little_memory(manager, attacker, async {
         let large = || async {
             let message = RaftMessage { body: vec![1; 50 << 20], ..RaftMessage::default() };
             RaftClient::new(connect_without_certificate()).append_entries(message).await.map(drop)
@@ -415,8 +437,6 @@ fn peers_without_a_certificate_cannot_exhaust_a_manager() {
     });
     let refused = [CLOSED.as_slice(), &[Code::Unauthenticated, Code::Internal]].concat();
     results.into_iter().for_each(|result| assert_all_refused(&[("append", result)], &refused));
-    let grown = daemon_memory(manager, "VmHWM") - before;
-    assert!(grown < 20 << 10, "the daemon grew by {grown} KiB");
 
     // The manager closes connections that send nothing, most of them immediately.
     let mut silent: Vec<TcpStream> =
@@ -454,9 +474,7 @@ fn unfinished_requests_without_a_certificate_cannot_exhaust_a_manager() {
     let manager = cluster.host(1);
     manager.start_daemon_with(&["--metrics-addr", "127.0.0.1:9324"]);
     manager.ok(&["swarm", "init", "--advertise-addr", manager.addr()]);
-    std::fs::write(format!("/proc/{}/clear_refs", manager.daemon_pid()), "5").unwrap();
-    let before = daemon_memory(manager, "VmRSS");
-    run_on(manager, async {
+    run_in_little_memory(manager, manager, async {
         let requests = unfinished_requests("/skep.swarm.v1.NodeCa/IssueCertificate", 3500);
         let mut open = Vec::new();
         for _ in 0..5 {
@@ -468,8 +486,6 @@ fn unfinished_requests_without_a_certificate_cannot_exhaust_a_manager() {
         // Give the manager time to read the requests. It sends no response to wait for.
         tokio::time::sleep(Duration::from_secs(2)).await;
     });
-    let grown = daemon_memory(manager, "VmHWM") - before;
-    assert!(grown < 20 << 10, "the daemon grew by {grown} KiB");
 
     // The metrics port must refuse HTTP/2, which would allow the same attack.
     let url = "http://127.0.0.1:9324/metrics";
@@ -498,9 +514,8 @@ fn unfinished_handshakes_cannot_exhaust_the_port_for_bulk_data() {
     const HANDSHAKES: usize = 1000;
     let cluster = TestCluster::swarm(2, 1);
     let (manager, attacker) = (cluster.host(1), cluster.host(2));
-    std::fs::write(format!("/proc/{}/clear_refs", manager.daemon_pid()), "5").unwrap();
-    let (before, retries) = (daemon_memory(manager, "VmRSS"), AtomicUsize::new(0));
-    run_on(attacker, async {
+    let retries = AtomicUsize::new(0);
+    run_in_little_memory(manager, attacker, async {
         let relay = tokio::net::UdpSocket::bind("0.0.0.0:0").await.unwrap();
         let relay_addr = SocketAddr::from(([127, 0, 0, 1], relay.local_addr().unwrap().port()));
         let (tls, _) = pinned_client_config(&[b"skep-bulk/1"]).unwrap();
@@ -519,8 +534,6 @@ fn unfinished_handshakes_cannot_exhaust_the_port_for_bulk_data() {
         }
     });
     assert!(run_on(manager, is_accepted_for_bulk(identity(manager), manager.addr())));
-    let grown = daemon_memory(manager, "VmHWM") - before;
-    assert!(grown < 20 << 10, "the daemon grew by {grown} KiB");
 }
 
 #[test]
