@@ -223,7 +223,7 @@ fn start_if_due(draft: &mut Draft<'_>, application: &Application, wakeup: &mut N
 
 /// The state of the current phase of a test.
 enum Progress {
-    /// The phase goes on. The text says what it waits for.
+    /// The phase has not ended. The text is the reason.
     Waiting(String, Option<TaskId>),
     Done,
     Failed(String, Option<TaskId>),

@@ -164,7 +164,7 @@ impl Recovery {
             cluster_attempt: Attempt { at: self.now, error: None },
             ..self.target
         };
-        // The target says whether this is a drill, so it comes before certificates and receivers of alerts.
+        // Restore the target first: it marks a drill, which orders no certificates and sends no alerts.
         first.insert(0, target.into());
         first.extend(volumes.into_iter().map(Object::from).chain(services.into_iter().map(Object::from)));
         first.extend(last.into_iter().chain(operations.into_iter().map(Object::from)));

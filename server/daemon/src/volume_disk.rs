@@ -204,7 +204,7 @@ impl VolumeDiskPlan {
 
     /// Deletes the new file system after an error, so that the command can be repeated.
     fn discard(&self) {
-        // If this fails, the next attempt says what is left.
+        // Ignore errors: the next attempt reports the remaining file or file system.
         match &self.disk {
             VolumeDisk::Device(device) => {
                 drop(run("wipefs", [OsStr::new("--all"), "--types=xfs".as_ref(), device.as_ref()]))

@@ -26,7 +26,7 @@ use crate::storage::{FILE_LEN_MAX, Kind, Name, Storage};
 const CALL_LEN_MAX: usize = 256;
 /// The maximum size of a snapshot's JSON, in bytes.
 const SNAPSHOT_LEN_MAX: usize = 64 << 10;
-/// The interval at which the client hears that a slow call goes on.
+/// The interval of keepalive messages during a slow call.
 const WORKING_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The server for one client. It answers one call at a time, which limits the memory that the client can use.

@@ -139,7 +139,7 @@ impl<'a> Updater<'a> {
         }
     }
 
-    /// Notes a change. `None` stands for one that only a sync of the file system covers.
+    /// Records a change that must be synced. Without `file`, the whole file system is synced.
     fn add_if(&mut self, is_changed: bool, file: Option<File>) {
         match (&mut self.unsynced, file) {
             _ if !is_changed => {}

@@ -8,7 +8,7 @@ use crate::commands::service::schedule::format_time;
 use crate::confirmation::confirm;
 use crate::output::{ago, escape_controls, print_note};
 
-/// What a drill does not do.
+/// The limits of a drill, as the end of a sentence.
 pub(crate) const DRILL_LIMITS: &str =
     "makes no backups, runs no scheduled jobs, orders no certificates and sends no alerts";
 

@@ -142,7 +142,7 @@ pub(crate) fn replace_directory(draft: &mut Draft<'_>, name: &str, place: &NodeP
     stop_tasks(draft, name)
 }
 
-/// Says what has happened to a reverted copy.
+/// Returns the cause for the problem of a reverted copy.
 pub(super) fn describe(tables: &Tables, name: &str, copy: &VolumeCopy) -> String {
     let node = &copy.node_name;
     match stored(tables, name).and_then(|volume| lost_directory(tables, volume, copy)) {
