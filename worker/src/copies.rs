@@ -86,6 +86,10 @@ impl CopyKeeper {
         }
     }
 
+    pub(crate) fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
     pub(crate) fn set_orders(&self, orders: Vec<CopyOrder>) {
         self.orders.send_replace(Some(orders.into()));
     }

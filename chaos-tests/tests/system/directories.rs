@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, program, require_root, wait_until};
 
+const OPERATIONS: &str = "http://skep/skep/v1/operations";
+
 /// Writes the Compose file of a service `db` with these mounts into the directory `name`. Returns the directory.
 fn write_project(host: &Host, name: &str, mounts: &str) -> PathBuf {
     let dir = host.dir().join(name);
@@ -115,7 +117,16 @@ fn deleted_directory_waits_for_a_choice_and_does_not_overwrite_its_standby_copy(
     // The user has made a mistake.
     ok("exec db sh -c 'echo one >/data/rows'");
     await_standby();
+    // The next update has begun, and waits for the standby node.
+    cluster.host(2).pause_daemon(true);
+    let is_copying = || {
+        let operations =
+            host.exec("curl", &["-s", "--unix-socket", &host.socket()["unix://".len()..], OPERATIONS]).stdout;
+        (operations.contains(r#""Phase":"copying""#), operations)
+    };
+    wait_until("an update has begun", LIMIT, is_copying);
     recreate();
+    cluster.host(2).pause_daemon(false);
     let refused = run_in(host, &dir, None, "up");
     assert!(!refused.success && refused.stdout.contains("'skep volume promote shop_dir.data'"), "{refused:?}");
     await_status("was deleted, moved or replaced");

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use skep_host_files::identity::directory_inode;
-use skep_model::managed_volume::{CopyReport, CopyState, Generation};
+use skep_model::managed_volume::{CopyId, CopyReport, CopyState, Generation};
 use skep_model::node_path::InodeId;
 use skep_model::work::{CopyOrder, CopyOrigin};
 
@@ -38,6 +38,15 @@ pub(super) fn add_to_reports(orders: &[CopyOrder], reports: &mut [CopyReport]) {
 }
 
 impl CopyKeeper {
+    /// Fails if the directory of one of these copies was replaced. That can happen at any time, so work that reads a
+    /// copy asks again at its end.
+    pub(crate) fn require_same_directories(&self, copies: &[CopyId]) -> Result<(), String> {
+        match copies.iter().filter_map(|&copy| self.order(copy)).find(is_replaced) {
+            Some(order) => Err(format!("the directory of volume {} was replaced: see 'skep why'", order.volume)),
+            None => Ok(()),
+        }
+    }
+
     /// Causes a new report whenever a directory changes, or the leader expects another one. Never returns.
     pub(crate) async fn watch_directories(&self) {
         let mut orders = self.orders.subscribe();

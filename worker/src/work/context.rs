@@ -59,9 +59,10 @@ impl WorkContext {
         back_up: impl AsyncFnOnce(Vec<PathBuf>, Reading) -> Result<T, WorkError>,
     ) -> Result<T, WorkError> {
         let engine = self.engine.clone();
+        let keeper = self.copies.clone();
         let listed = copies.clone();
         let prepared = run_blocking(move || {
-            let source = SourceCopies::find(&engine, &listed, consistency)?;
+            let source = SourceCopies::find(&keeper, &listed, consistency)?;
             let server = ensure_memory_dir(&engine).and_then(|dir| PauseServer::bind(&dir));
             let server = server.map_err(|error| other(format!("cannot create a socket: {error}"), false))?;
             Ok((source.tracked(Role::BackedUp), source.pause_limit(), Arc::new(server)))
@@ -75,10 +76,10 @@ impl WorkContext {
         };
         let dirs: Vec<PathBuf> = dirs.into_iter().map(|dir| dir.dir).collect();
 
-        let engine = self.engine.clone();
+        let keeper = self.copies.clone();
         let shared = server.clone();
         let serving = run_blocking(move || {
-            let source = SourceCopies::find(&engine, &copies, consistency).inspect_err(|_| shared.close())?;
+            let source = SourceCopies::find(&keeper, &copies, consistency).inspect_err(|_| shared.close())?;
             shared.serve(&source);
             Ok(())
         });

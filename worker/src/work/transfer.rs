@@ -25,7 +25,7 @@ pub(super) async fn send(context: &WorkContext, copies: &[CopyId], consistency: 
         let copies = copies.to_vec();
         let sent = run_blocking(move || {
             let source = match number {
-                ..=TRANSFERS_MAX => SourceCopies::find(&observer.engine, &copies, consistency),
+                ..=TRANSFERS_MAX => SourceCopies::find(&observer.copies, &copies, consistency),
                 _ => Err(other("the transfer was repeated too often".into(), true)),
             };
             let source = source.inspect_err(|error| refuse(&channel, error))?;

@@ -9,11 +9,13 @@ use skep_model::with_causes;
 use skep_model::work::Consistency;
 use skep_volume_copy::{CopyError, Hold, TrackedDir, Writers};
 
+use crate::copies::CopyKeeper;
 use crate::tracking::{Role, tracked};
 
 /// The copies that a transfer or a backup reads. All functions block.
 pub(super) struct SourceCopies<'a> {
     engine: &'a Engine,
+    keeper: &'a CopyKeeper,
     copies: &'a [CopyId],
     consistency: Consistency,
     /// The names of the copies that are visible as volumes.
@@ -22,8 +24,15 @@ pub(super) struct SourceCopies<'a> {
 }
 
 impl<'a> SourceCopies<'a> {
-    pub(super) fn find(engine: &'a Engine, copies: &'a [CopyId], consistency: Consistency) -> Result<Self, CopyError> {
-        let mut source = Self { engine, copies, consistency, volumes: Vec::new(), dirs: Vec::new() };
+    /// Fails if a copy is missing, or is a user's directory that was replaced.
+    pub(super) fn find(
+        keeper: &'a CopyKeeper,
+        copies: &'a [CopyId],
+        consistency: Consistency,
+    ) -> Result<Self, CopyError> {
+        keeper.require_same_directories(copies).map_err(|message| other(message, false))?;
+        let engine = keeper.engine();
+        let mut source = Self { engine, keeper, copies, consistency, volumes: Vec::new(), dirs: Vec::new() };
         for &copy in copies {
             let missing = || other(format!("the data of the volume is missing on its node (copy {copy})"), false);
             let (volume, dir) = engine.volumes().copies().find(copy).ok_or_else(missing)?;
@@ -47,9 +56,9 @@ impl<'a> SourceCopies<'a> {
         }
     }
 
-    /// Fails if a copy was deleted or renamed. A pass may then have read only a part of it.
+    /// Fails if a copy was deleted, renamed or replaced. A pass may then have read only a part of it.
     fn require_unmoved(&self) -> Result<(), CopyError> {
-        let is_unmoved = Self::find(self.engine, self.copies, self.consistency)?.dirs == self.dirs;
+        let is_unmoved = Self::find(self.keeper, self.copies, self.consistency)?.dirs == self.dirs;
         if is_unmoved { Ok(()) } else { Err(other("the volume was replaced during the copy".into(), true)) }
     }
 }
