@@ -71,6 +71,9 @@ soak: ## Run randomized tests for several hours: make soak SEED=1000
 	@scripts/bootstrap test
 	SKEP_TEST_SEED=$(SEED) SKEP_TEST_RUNS=500 cargo test --locked --release --workspace --lib --test power_loss -- \
 		power_cut random_updates incremental_plans random_commands
+	cargo build --locked --release --bin skep --test system
+	SKEP_ADOPTION_MB=1024 SKEP_ALL_FAULTS=1 scripts/as-root cargo test --locked --release --test system -- \
+		--nocapture --test-threads 1 adoption::
 	cargo run --locked --release --package skep-simulation -- --seed $(SEED) --count 100000
 
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)

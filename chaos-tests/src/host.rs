@@ -114,7 +114,7 @@ impl Host {
     }
 
     /// Returns a command that runs in the host's namespaces.
-    fn command(&self, program: &Path) -> Command {
+    pub(crate) fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["-t", &self.holder.id().to_string(), "-n", "-m", "-u"]).arg(program);
         command
@@ -179,6 +179,7 @@ impl Host {
             .args(flags)
             .args(std::env::var("SKEP_DAEMON_FLAGS").unwrap_or_default().split_whitespace())
             .env("SKEP_SNAPSHOT_INTERVAL", std::env::var("SKEP_SNAPSHOT_INTERVAL").unwrap_or_else(|_| "200".into()))
+            .env("SKEP_DOCKER_CONFIG", dir.join("docker/daemon.json"))
             .envs(&*self.env.lock().expect("no test panics while holding the lock"))
             .stdin(empty_config())
             .stdout(Stdio::null())

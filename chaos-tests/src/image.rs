@@ -38,7 +38,7 @@ fn busybox() -> PathBuf {
     candidates.into_iter().find(|path| path.exists()).expect("busybox is installed (package busybox-static)")
 }
 
-fn install_busybox(root: &Path) {
+pub(crate) fn install_busybox(root: &Path) {
     let write = |path: &str, text: &str| fs::write(root.join(path), text).expect("the temporary directory is writable");
     for dir in ["bin", "etc", "tmp", "root"] {
         fs::create_dir_all(root.join(dir)).expect("the temporary directory is writable");

@@ -1,5 +1,6 @@
 //! The commands of the client.
 
+pub(crate) mod adopt;
 pub(crate) mod alert;
 pub(crate) mod app;
 pub(crate) mod backup;
@@ -10,6 +11,7 @@ pub(crate) mod context;
 pub(crate) mod dashboard;
 mod deployment;
 mod exec;
+mod export;
 pub(crate) mod files;
 pub(crate) mod image;
 pub(crate) mod info;

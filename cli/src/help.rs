@@ -8,7 +8,7 @@ use crate::output::{terminal_width, wrap};
 const INDENT: usize = 16;
 /// The title of each group and its commands, most important first.
 const GROUPS: [(&str, &str); 9] = [
-    ("Application", "up plan releases rollback down route"),
+    ("Application", "up plan releases rollback down route adopt"),
     ("Everyday", "status why dashboard logs exec cp port-forward stats top restart stop start"),
     ("Data", "volume backup restore"),
     ("Team", "alert app user audit-log"),

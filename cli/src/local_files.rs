@@ -44,12 +44,16 @@ fn convert(metadata: &Metadata) -> FileMetadata {
 
 /// Selects Compose files and env files of this host. Empty lists select the default files.
 pub(crate) fn open_sources(files: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<ComposeSources> {
+    ComposeSources::open(local_host()?, files, env_files)
+}
+
+/// Returns the files, the variables and the current directory of this process.
+pub(crate) fn local_host() -> anyhow::Result<ComposeHost> {
     let variables = std::env::vars_os();
     let variables = variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let host = ComposeHost {
+    Ok(ComposeHost {
         files: Arc::new(LocalFiles),
         variables: variables.collect(),
         current_dir: std::env::current_dir()?,
-    };
-    ComposeSources::open(host, files, env_files)
+    })
 }

@@ -108,6 +108,8 @@ enum Command {
     Up(commands::up::UpArgs),
     /// Show what 'skep up' would change, and whether the tasks fit
     Plan(commands::up::DeployArgs),
+    /// Move an application from Docker to Skep with its data, or back
+    Adopt(commands::adopt::AdoptArgs),
     /// List the releases of an application, or compare two
     Releases(commands::releases::ReleasesArgs),
     /// Return an application to an earlier release
@@ -297,7 +299,10 @@ fn allow_flag_values(command: clap::Command) -> clap::Command {
 
 fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Result<ExitCode> {
     let client = client::Client::new(target)?;
-    if matches!(command, Command::Up(_) | Command::Rollback(_) | Command::Down(_) | Command::Restore(_)) {
+    if matches!(
+        command,
+        Command::Up(_) | Command::Adopt(_) | Command::Rollback(_) | Command::Down(_) | Command::Restore(_)
+    ) {
         output::continue_without_reader();
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -339,6 +344,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::PortForward(args) => commands::port_forward::run(client, args).await,
         Command::Up(args) => commands::up::up(client, args).await,
         Command::Plan(args) => commands::up::plan(client, args).await,
+        Command::Adopt(args) => commands::adopt::run(client, args).await,
         Command::Releases(args) => commands::releases::list(client, args).await,
         Command::Rollback(args) => commands::releases::roll_back(client, args).await,
         Command::Down(args) => commands::up::down(client, args).await,

@@ -503,12 +503,12 @@ fn vxlan_state(input: &DataPlaneInputs<'_>) -> VxlanState {
     let fits = |node, host, bytes| {
         input.mtus.path_bytes.get(&node).is_none_or(|&path_bytes| bytes <= vxlan::packet_bytes_max(host, path_bytes))
     };
-    // A VXLAN device only supports peers of one address family.
-    let peers =
-        input.peers().filter(|(_, _, endpoint)| endpoint.is_ipv6() == over_ipv6).map(|(index, peer, endpoint)| {
-            let host = endpoint.ip();
-            (index, VxlanPeer { mac: vxlan::mac(peer.node), host, fits: fits(peer.node, host, mtu_bytes) })
-        });
+    // A VXLAN device only supports peers of one address family, and sends to the port on which it listens.
+    let is_like_own = |endpoint: &SocketAddr| endpoint.is_ipv6() == over_ipv6 && endpoint.port() == input.port;
+    let peers = input.peers().filter(|(_, _, endpoint)| is_like_own(endpoint)).map(|(index, peer, endpoint)| {
+        let host = endpoint.ip();
+        (index, VxlanPeer { mac: vxlan::mac(peer.node), host, fits: fits(peer.node, host, mtu_bytes) })
+    });
     let peers: BTreeMap<PeerIndex, VxlanPeer> = peers.collect();
     let remote = input.container_addresses().filter(|(node, network, _)| *node != input.own && !network.encrypted);
     let addresses = remote.filter_map(|(node, network, address)| {

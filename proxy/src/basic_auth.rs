@@ -1,5 +1,7 @@
 //! Basic authentication (RFC 7617).
 
+mod apr1;
+
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -66,6 +68,11 @@ impl Users {
         for (name, password) in parse_users(secret)? {
             let user = match password {
                 Password::Plain(password) => User::new(None, digest(&SHA256, password.as_bytes()).into()),
+                Password::Apr1(hash) => {
+                    let hash = hash.trim_end();
+                    users.decoy.get_or_insert_with(|| hash.into());
+                    User::new(Some(hash.into()), OnceLock::new())
+                }
                 Password::Bcrypt(hash) => {
                     let hash = hash.trim_end();
                     if !hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| COSTS.contains(&parts.get_cost())) {
@@ -115,7 +122,7 @@ impl Users {
         let Ok(Ok(permit)) = timeout_at(deadline, BCRYPT_THREADS.acquire()).await else { return Err(BUSY) };
         let verify = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            bcrypt::verify(password, &hash).unwrap_or(false)
+            apr1::verify(&password, &hash).unwrap_or_else(|| bcrypt::verify(password, &hash).unwrap_or(false))
         });
         Ok(verify.await.unwrap_or(false) && own_hash.is_some())
     }

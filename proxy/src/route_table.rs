@@ -50,7 +50,7 @@ impl<T: AsRef<Route>> RouteTable<T> {
     pub(crate) fn find(&self, host: &str, path: &str) -> Match<'_, T> {
         for candidate in self.of_host(host) {
             let route = candidate.as_ref();
-            if path::is_below(path, &route.path) {
+            if path::is_below(path, &route.path) || route.plain_prefix && path.starts_with(&route.path) {
                 return Match::Route(candidate);
             }
             if route.is_restricted() && path::may_be_read_as_below(path, &route.path) {

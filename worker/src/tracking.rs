@@ -29,16 +29,19 @@ pub(crate) enum Role {
     Sent,
     BackedUp,
     Received,
+    /// The directory of Docker from which the copy is filled.
+    Adopted,
 }
 
 impl Role {
-    const ALL: [Self; 3] = [Self::Sent, Self::BackedUp, Self::Received];
+    const ALL: [Self; 4] = [Self::Sent, Self::BackedUp, Self::Received, Self::Adopted];
 
     const fn dir_name(self) -> &'static str {
         match self {
             Self::Sent => "sent",
             Self::BackedUp => "backed-up",
             Self::Received => "received",
+            Self::Adopted => "adopted",
         }
     }
 }
@@ -116,7 +119,7 @@ fn clean_up_once(engine: &Engine, has_changed: bool) -> io::Result<()> {
             let state = dir.join(role.dir_name());
             let Ok(modified) = state.metadata().and_then(|meta| meta.modified()) else { continue };
             let is_needed = match role {
-                Role::Received => is_aside,
+                Role::Received | Role::Adopted => is_aside,
                 Role::Sent | Role::BackedUp => is_visible && !modified.elapsed().is_ok_and(|age| age > unused_max),
             };
             let clean = if is_needed { skep_volume_copy::free_clones } else { skep_volume_copy::forget };

@@ -1,6 +1,7 @@
 //! Carries out the leader's orders about volumes and backups. The work continues when the session or
 //! the leader changes, and ends when the orders no longer list it.
 
+mod adoption;
 mod context;
 mod streams;
 mod transfer;
@@ -54,6 +55,7 @@ struct Shared {
     images: ImagePuller,
     receiver: CopyReceiver,
     backups: Arc<dyn BackupRunner>,
+    adopter: adoption::Adopter,
     listed: Mutex<BTreeMap<WorkId, ListedWork>>,
     new_orders: watch::Sender<()>,
     new_result: Notify,
@@ -93,6 +95,7 @@ impl VolumeWork {
             receiver: CopyReceiver::new(images.clone()),
             images,
             backups,
+            adopter: adoption::Adopter::default(),
             listed: Mutex::default(),
             new_orders: watch::Sender::default(),
             new_result: Notify::new(),
@@ -190,6 +193,7 @@ impl VolumeWork {
             Action::BackUp { copies, .. } => (copies.iter().map(|(copy, _)| *copy).collect(), Vec::new()),
             Action::Receive { copies, .. } => (Vec::new(), copies.clone()),
             Action::Restore { copies, .. } => (Vec::new(), copies.iter().map(|(copy, _)| *copy).collect()),
+            Action::Adopt(work) => (Vec::new(), work.copies.iter().map(|(copy, _)| *copy).collect()),
             _ => (Vec::new(), Vec::new()),
         };
         self.0.copies.require_latest(&read)?;
@@ -211,6 +215,7 @@ impl VolumeWork {
             }
             Action::BackUp { copies, .. } => copies.iter().map(|(copy, _)| *copy).collect(),
             Action::Restore { copies, .. } => copies.iter().map(|(copy, _)| *copy).collect(),
+            Action::Adopt(work) => work.copies.iter().map(|(copy, _)| *copy).collect(),
             _ => Vec::new(),
         };
         let Some(_claim) = context.cancelled.run_until_cancelled(self.0.copies.claim(claimed)).await else {
@@ -222,6 +227,7 @@ impl VolumeWork {
                 Ok(WorkOutput::default())
             }
             Action::Receive { from, copies, images } => self.0.receiver.receive(context, &from, &copies, &images).await,
+            Action::Adopt(work) => self.0.adopter.run(context, &work).await.map(|()| WorkOutput::default()),
             other => self.0.backups.run(other, context.clone()).await,
         }
     }

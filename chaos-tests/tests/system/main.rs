@@ -4,6 +4,7 @@
 //! takes less time to build than one program per file.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod adoption;
 mod api_schema;
 mod applications;
 mod attachable;

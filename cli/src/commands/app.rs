@@ -18,6 +18,14 @@ pub(crate) enum AppCommand {
     },
     /// Grant domains and ports to an application, or make it trusted or confined
     Update(UpdateArgs),
+    /// Print an application's services as a Compose file
+    Export {
+        /// Write to a file, instead of STDOUT
+        #[arg(short, long, value_name = "FILE")]
+        output: Option<std::path::PathBuf>,
+        /// Name of the application
+        name: String,
+    },
 }
 
 #[derive(clap::Args)]
@@ -83,6 +91,7 @@ pub(crate) async fn run(client: &Client, command: AppCommand) -> anyhow::Result<
             ];
             ListArgs::with_format(format).print_sorted("Name", &columns, &rows)
         }
+        AppCommand::Export { output, name } => super::export::application(client, &name, output.as_deref()).await,
         AppCommand::Update(args) => {
             let request = AccessRequest {
                 trust: (args.trust || args.confine).then_some(args.trust),

@@ -93,13 +93,13 @@ pub(crate) enum ContainerCommand {
         /// Name or ID of the container
         container: String,
     },
-    /// Export a container's filesystem as a tar archive
+    /// Export a container's files, or an application's Compose file
     Export {
         /// Write to a file, instead of STDOUT
         #[arg(short, long, value_name = "FILE")]
         output: Option<std::path::PathBuf>,
-        /// Name or ID of the container
-        container: String,
+        /// Name or ID of the container, or name of the application
+        name: String,
     },
     /// Create a new image from a container's changes
     Commit(CommitArgs),
@@ -251,7 +251,7 @@ pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::R
         ContainerCommand::Stats(args) => super::stats::stats(client, &args).await,
         ContainerCommand::Cp(args) => files::copy(client, &args).await,
         ContainerCommand::Diff { container } => files::diff(client, &container).await,
-        ContainerCommand::Export { output, container } => files::export(client, &container, output.as_deref()).await,
+        ContainerCommand::Export { output, name } => super::export::run(client, &name, output.as_deref()).await,
         ContainerCommand::Commit(args) => files::commit(client, &args).await,
     };
     done.map(|()| ExitCode::SUCCESS)

@@ -53,6 +53,8 @@ pub(super) struct Options {
     pub(super) remove_orphans: bool,
     pub(super) force: bool,
     pub(super) trust: bool,
+    /// Whether the deployment takes over from Docker.
+    pub(super) adopts: bool,
     pub(super) predecessors: PredecessorArgs,
     /// See [`skep_model::project::Project::id`].
     pub(super) project_id: String,
@@ -62,7 +64,7 @@ pub(super) struct Options {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Action {
+pub(super) enum Action {
     Deploy,
     /// Changes nothing on this host or in the cluster.
     Plan,
@@ -100,12 +102,37 @@ pub(super) async fn services(client: &Client, application: &str) -> anyhow::Resu
     client.get(&format!("/services?{}", Filters::single("label", &label).query())).await
 }
 
-async fn send(
+async fn send(client: &Client, project: ComposeProject, options: &Options, action: Action) -> anyhow::Result<Changes> {
+    let path = application_path(&project.name);
+    let Prepared { request, warnings, file_warnings } =
+        prepare(client, project, options, action, BTreeMap::new()).await?;
+    warnings.iter().for_each(print_warning);
+    let changes = submit(client, &path, request, options, action).await?;
+    for (_, warning) in file_warnings.iter().filter(|(service, _)| !changes.kept_files.contains(service)) {
+        print_warning(warning);
+    }
+    changes.warnings.iter().for_each(print_warning);
+    changes.notes.iter().for_each(|note| print_note(escape_controls(note)));
+    changes.questions.iter().for_each(|question| print_note(new_volumes::explain(question)));
+    Ok(changes)
+}
+
+/// A request whose images and files the daemon has.
+pub(super) struct Prepared {
+    pub(super) request: DeployRequest,
+    pub(super) warnings: Vec<String>,
+    /// The warnings about the files of hosts, each after the name of its service.
+    pub(super) file_warnings: Vec<(String, String)>,
+}
+
+/// Does the client's part of a deployment. `pinned` has the images that are already chosen, by their names in `project`.
+pub(super) async fn prepare(
     client: &Client,
     mut project: ComposeProject,
     options: &Options,
     action: Action,
-) -> anyhow::Result<Changes> {
+    mut pinned: BTreeMap<String, String>,
+) -> anyhow::Result<Prepared> {
     let path = application_path(&project.name);
     let is_up = options.style == Style::Up;
     let (info, running, application) = tokio::try_join!(
@@ -145,11 +172,10 @@ async fn send(
     // Get the images that no release has.
     let query = image_query(&project, options)?;
     let kept: BTreeMap<String, String> = client.post_json(&format!("{path}/images"), &query.reusable).await?;
-    let mut pinned = kept.clone();
+    pinned.extend(kept.clone());
     provide_images(client, &project, options, action, &mut pinned).await?;
     let policy = if let Style::Stack(policy) = options.style { policy } else { ResolveImagePolicy::Missing };
     images::prepare(client, &mut project, &running, policy, &pinned).await?;
-    project.warnings.iter().for_each(print_warning);
 
     let mut request = DeployRequest {
         services: Vec::new(),
@@ -164,6 +190,7 @@ async fn send(
         answers: options.predecessors.first_answers(&project.name, &with_directories),
         project: Project { id: options.project_id.clone(), ..with_directories },
         answers_questions: is_up,
+        ignores_docker_volumes: options.predecessors.new_volumes,
         keep_registry_auth: !is_up,
         trust: options.trust,
         based_on: application.and_then(|found| found.releases.last().map(|newest| newest.number)).unwrap_or(0),
@@ -191,14 +218,7 @@ async fn send(
         });
     }
 
-    let changes = submit(client, &path, request, options, action).await?;
-    for (_, warning) in files.warnings.iter().filter(|(service, _)| !changes.kept_files.contains(service)) {
-        print_warning(warning);
-    }
-    changes.warnings.iter().for_each(print_warning);
-    changes.notes.iter().for_each(|note| print_note(escape_controls(note)));
-    changes.questions.iter().for_each(|question| print_note(new_volumes::explain(question)));
-    Ok(changes)
+    Ok(Prepared { request, warnings: project.warnings, file_warnings: files.warnings })
 }
 
 /// Sends a request. Repeats it with the answers and uploads that the leader asks for. A plan may leave them open.
@@ -261,7 +281,7 @@ fn image_query(project: &ComposeProject, options: &Options) -> anyhow::Result<Pr
     for service in project.services.iter().filter(|service| is_refreshed(service)) {
         images.remove(&with_default_tag(&service.image));
     }
-    Ok(ProjectImages { build_digests, reusable: ImageQuery { images, trust: options.trust } })
+    Ok(ProjectImages { build_digests, reusable: ImageQuery { images, adopts: options.adopts, trust: options.trust } })
 }
 
 /// Builds the images that `pinned` lacks, and adds them. A plan only asks the registry about those that it would pull.

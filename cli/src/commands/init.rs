@@ -3,9 +3,11 @@
 use std::io::{BufRead as _, Read as _};
 
 use skep_api_types::swarm::{InitRequest, JoinRequest};
-use skep_api_types::system::Info;
+use skep_api_types::system::{Info, SwarmInfo};
+use skep_model::node_ports::NodePorts;
 
 use crate::client::Client;
+use crate::operations::print_escaped;
 use crate::output::print_line;
 
 /// Maximum length of a join token on standard input.
@@ -38,18 +40,43 @@ pub(crate) async fn init(client: &Client, args: InitArgs) -> anyhow::Result<()> 
         return print_line("This host is already in a cluster: see 'skep status'.");
     }
     create_cluster(client, args.advertise_addr.unwrap_or_default()).await?;
-    let info: Info = client.get("/info").await?;
+    let SwarmInfo { node_addr, has_alternate_ports, .. } = client.get::<Info>("/info").await?.swarm;
+    let address = match node_addr.parse().ok().filter(|_| has_alternate_ports) {
+        Some(ip) => std::net::SocketAddr::new(ip, NodePorts::ALTERNATE.control).to_string(),
+        None => node_addr,
+    };
     print_line(&format!(
         "This host is now a cluster of one. Other hosts reach it at {}.\n\nNext, you can:\n  \
          deploy an application   skep up                (in a directory with a compose.yaml)\n  \
          add a host              skep node add root@HOST",
-        info.swarm.node_addr
+        address
     ))
 }
 
 /// Makes the daemon's host the first node of a new cluster.
-pub(crate) async fn create_cluster(client: &Client, advertise_addr: String) -> anyhow::Result<()> {
-    client.update("/swarm/init", &InitRequest { advertise_addr, ..InitRequest::default() }).await
+async fn create_cluster(client: &Client, advertise_addr: String) -> anyhow::Result<()> {
+    client.update("/swarm/init", &InitRequest { advertise_addr, ..InitRequest::default() }).await?;
+    explain_ports(&client.get("/info").await?)
+}
+
+/// Creates a cluster if the daemon's node is not in one.
+pub(crate) async fn ensure_cluster(client: &Client) -> anyhow::Result<()> {
+    if client.get::<Info>("/info").await?.swarm.local_node_state == "inactive" {
+        create_cluster(client, String::new()).await?;
+        print_line("This host is now a cluster of one. Add others with 'skep node add'.")?;
+    }
+    Ok(())
+}
+
+/// Says which ports a new node has, if they are not the usual ones.
+pub(crate) fn explain_ports(info: &Info) -> anyhow::Result<()> {
+    if !info.swarm.has_alternate_ports {
+        return Ok(());
+    }
+    let (host, ports) = (&info.name, NodePorts::ALTERNATE);
+    print_escaped(&format!(
+        "Docker's swarm has the usual ports on {host}, so Skep uses {ports}. Open these between the nodes."
+    ))
 }
 
 pub(crate) async fn join(client: &Client, args: JoinArgs) -> anyhow::Result<()> {
@@ -65,5 +92,6 @@ pub(crate) async fn join(client: &Client, args: JoinArgs) -> anyhow::Result<()> 
         ..JoinRequest::default()
     };
     client.update("/swarm/join", &request).await?;
-    print_line("This host has joined the cluster.")
+    print_line("This host has joined the cluster.")?;
+    explain_ports(&client.get("/info").await?)
 }

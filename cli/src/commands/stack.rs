@@ -169,6 +169,7 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
         remove_orphans: args.prune,
         force: true,
         trust: args.trust,
+        adopts: false,
         predecessors: Default::default(),
         project_id: String::new(),
         rollout: args.rollout.options(Some(&sources.dir))?,

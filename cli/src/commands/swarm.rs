@@ -241,7 +241,8 @@ pub(crate) async fn run(client: &Client, command: SwarmCommand) -> anyhow::Resul
             client.update("/swarm/join", &request).await?;
             let info: Info = client.get("/info").await?;
             let role = if info.swarm.control_available { "manager" } else { "worker" };
-            print_line(&format!("This node joined a swarm as a {role}."))
+            print_line(&format!("This node joined a swarm as a {role}."))?;
+            super::init::explain_ports(&info)
         }
         SwarmCommand::Leave { force } => {
             client.post(&format!("/swarm/leave?force={force}")).await?;
@@ -306,8 +307,8 @@ async fn init(client: &Client, request: &InitRequest) -> anyhow::Result<()> {
     let node: String = client.post_json("/swarm/init", request).await?;
     print_line(&format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
     show_token(client, "worker", false).await?;
-    let Some(before) = before_recovery else { return Ok(()) };
     let after: Info = client.get("/info").await?;
+    let Some(before) = before_recovery else { return super::init::explain_ports(&after) };
     let new_warnings = after.warnings.iter().filter(|warning| !before.warnings.contains(warning));
     new_warnings.for_each(print_note);
     // An inactive node can still have data, if a backup was restored while the daemon was running.

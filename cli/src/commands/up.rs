@@ -1,6 +1,6 @@
 //! `skep up`, `skep plan` and `skep down`: an application from a Compose file, as with `docker compose`.
 
-mod addresses;
+pub(super) mod addresses;
 mod watch;
 
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use watch::WatchedFiles;
 pub(super) use self::addresses::await_certificates;
 use super::deployment::new_volumes::{PredecessorArgs, project_id};
 use super::deployment::{self, Options, Style, removal};
-use super::init::create_cluster;
+use super::init::ensure_cluster;
 use super::releases::{ValuesArg, print_changes};
 use super::stack::{ComposeProjectArgs, check_name, load_files};
 use super::volume::copies::managed_volumes;
@@ -78,6 +78,7 @@ impl DeployArgs {
             remove_orphans,
             force,
             trust,
+            adopts: false,
             predecessors,
             project_id,
             rollout,
@@ -261,15 +262,6 @@ fn apply_pull_policy(project: &mut ComposeProject, args: &DeployArgs) {
         service.pull_policy =
             if is_built { PullPolicy::Build } else { args.pull.map_or(service.pull_policy, Into::into) };
     }
-}
-
-/// Creates a cluster if the daemon's node is not in one.
-async fn ensure_cluster(client: &Client) -> anyhow::Result<()> {
-    if client.get::<Info>("/info").await?.swarm.local_node_state == "inactive" {
-        create_cluster(client, String::new()).await?;
-        print_line("This host is now a cluster of one. Add others with 'skep node add'.")?;
-    }
-    Ok(())
 }
 
 /// Returns whether a volume of an application is one of a project, as opposed to one of an earlier or another file.

@@ -64,7 +64,7 @@ pub(crate) async fn wait(
     if args.detach { Ok(WaitOutcome::Detached) } else { Err(Interrupted.into()) }
 }
 
-async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyhow::Result<()> {
+pub(crate) async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyhow::Result<()> {
     let mut application = fetch(client, name).await?;
     let mut display = ProgressDisplay::new(is_quiet, application.services.iter().map(|it| short_name(name, &it.name)))?;
     // The ids of failed tasks, and the names of services whose log was printed.
@@ -201,10 +201,19 @@ pub(crate) struct RolloutArgs {
 impl RolloutArgs {
     /// Returns the options for the request. `dir` is the directory whose Git commit is recorded.
     pub(crate) fn options(&self, dir: Option<&Path>) -> anyhow::Result<RolloutOptions> {
-        let timeout = self.timeout.as_deref().map(duration).transpose()?.map(Nanos);
-        anyhow::ensure!(timeout.is_none_or(|timeout| timeout.0 > 0), "invalid --timeout: must be positive");
-        Ok(RolloutOptions { origin: origin(dir), timeout, no_rollback: self.no_rollback })
+        Ok(RolloutOptions {
+            origin: origin(dir),
+            timeout: timeout(self.timeout.as_deref())?,
+            no_rollback: self.no_rollback,
+        })
     }
+}
+
+/// Parses the value of `--timeout`.
+pub(crate) fn timeout(text: Option<&str>) -> anyhow::Result<Option<Nanos>> {
+    let timeout = text.map(duration).transpose()?.map(Nanos);
+    anyhow::ensure!(timeout.is_none_or(|timeout| timeout.0 > 0), "invalid --timeout: must be positive");
+    Ok(timeout)
 }
 
 pub(crate) fn application_path(name: &str) -> String {

@@ -28,9 +28,10 @@ pub(crate) mod temporary;
 mod tests;
 mod versions;
 
+pub(crate) use self::preview::transaction_for;
 pub use self::preview::{Preview, preview};
 pub use self::removal::volumes_of;
-pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, kept_image};
+pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, WantedImage, kept_image};
 pub use self::rollout::progress;
 pub use crate::orchestrator::forecast::ServiceForecast;
 pub use crate::orchestrator::readiness::{Readiness, ServiceProgress};

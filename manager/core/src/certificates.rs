@@ -17,5 +17,5 @@ mod tests;
 pub use acme::{AcmeError, Login, Reply, Request};
 pub use plan::{Plan, plan};
 pub use record::record;
-pub(crate) use record::retry;
+pub(crate) use record::{import, retry};
 pub use report::{CertificateSource, CertificateState, CertificateStatus, root_pem, status};

@@ -18,13 +18,14 @@ use skep_model::route::Route;
 use skep_model::units::Nanos;
 use skep_model::user::{Principal, TokenDigest};
 use skep_model::{
-    Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, CsiVolumeId, CsiVolumeSpec, Extensible, NetworkId,
-    NetworkSpec, Node, NodeId, NodeRole, NodeSpec, ReleaseId, SecretBytes, SecretId, SecretSpec, ServiceId,
-    ServiceSpec, Timestamp,
+    AdoptionId, Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, CsiVolumeId, CsiVolumeSpec,
+    Extensible, NetworkId, NetworkSpec, Node, NodeId, NodeRole, NodeSpec, ReleaseId, SecretBytes, SecretId, SecretSpec,
+    ServiceId, ServiceSpec, Timestamp,
 };
 use skep_tables::{Tables, Transaction};
 
 use crate::access::{self, AccessChange, AccessCommand, Rights};
+use crate::adoptions::{self, AdoptionRequest};
 use crate::alerts::{self, AlertCommand};
 use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal, rotation};
 use crate::autoscaling::{self, ServiceLoad};
@@ -235,6 +236,14 @@ pub enum Command {
         application: String,
         command: TestCommand,
     },
+    /// Starts to move an application from Docker.
+    Adopt {
+        request: Box<AdoptionRequest>,
+    },
+    /// Lets Docker run an application again, or cancels its adoption.
+    UndoAdoption {
+        application: String,
+    },
 }
 
 impl Command {
@@ -249,6 +258,7 @@ impl Command {
             | Self::CreateNetwork { .. }
             | Self::CreateVolume { .. }
             | Self::Deploy { .. }
+            | Self::Adopt { .. }
             | Self::RollBackApplication { .. }
             | Self::RotateSecret { .. }
             | Self::AdmitNode { .. } => true,
@@ -260,6 +270,7 @@ impl Command {
             | Self::Volumes { .. }
             | Self::BackupTarget { .. }
             | Self::BackupTest { .. }
+            | Self::UndoAdoption { .. }
             | Self::Access { .. }
             | Self::UpdateAccess { .. }
             | Self::ClaimImage { .. }
@@ -387,6 +398,7 @@ fn apply(
             draft.change(|tables, tx| csi_volume::create(tables, tx, CsiVolumeId::from_u128(new), owner, spec))
         }
         Command::Deploy { deployment } => {
+            adoptions::require_none_running(draft.tables(), &deployment.application)?;
             let mut notes = Notes::default();
             deployment::deploy(draft, rights, release, &deployment, &mut notes)?;
             if notes.needs_client() {
@@ -411,6 +423,8 @@ fn apply(
         Command::Access { command } => access::execute(draft, new, command),
         Command::BackupTarget { command } => managed_volumes::target_commands::execute(draft, new, command),
         Command::BackupTest { application, command } => backup_tests::execute(draft, new, &application, command),
+        Command::Adopt { request } => adoptions::start(draft, AdoptionId::from_u128(new), &request),
+        Command::UndoAdoption { application } => adoptions::undo(draft, &application).map(|()| Outcome::Done),
         other => draft.change(|tables, tx| fill(tables, tx, quorum, new, other)),
     }
 }
@@ -494,6 +508,8 @@ fn fill(
         | Command::UpdateAccess { .. }
         | Command::BackupTarget { .. }
         | Command::BackupTest { .. }
+        | Command::Adopt { .. }
+        | Command::UndoAdoption { .. }
         | Command::ClaimImage { .. } => unreachable!("`apply` handles the commands that concern an owner"),
     }
 }

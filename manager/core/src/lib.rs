@@ -9,6 +9,7 @@ pub mod control;
 pub mod access;
 
 // Work that takes several steps.
+pub mod adoptions;
 pub mod alerts;
 pub mod applications;
 pub mod autoscaling;

@@ -44,6 +44,7 @@ pub(crate) mod trash;
 
 pub use backup_plans::{backup_plan, plan_warnings, requested_plan};
 pub use catalog::{Catalog, history, target};
+pub(crate) use catalog::{edit, new_copy, stored};
 pub use commands::{CopySelection, RecoveredCopy, RestoreScope, VolumeCommand, recovered_copies, restored_backups};
 pub use evacuation::DrainMode;
 pub use group::policies;

@@ -58,6 +58,12 @@ pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Ve
             .about(ProblemSubject::AlertReceiver(receiver.id), ProblemKind::Delivery);
         problems.push(problem.with_remedy(format!("Check the receiver with 'skep alert test {name}'.")));
     }
+    for adoption in tables.adoptions.iter().filter(|adoption| !adoption.obstacle.is_empty()) {
+        let name = &adoption.application;
+        let problem = Problem::new(format!("the move of {name} between Docker and Skep waits: {}", adoption.obstacle))
+            .about(ProblemSubject::Cluster, ProblemKind::Adoption(name.clone()));
+        problems.push(problem.with_remedy("It goes on once Skep and Docker run on that node.".to_owned()));
+    }
     problems
 }
 

@@ -24,7 +24,7 @@ use assignments::SentAssignments;
 use inboxes::Inboxes;
 use network_objects::{NetworkObjectChanges, SentObjects};
 use node_description::{check_keys, read_description};
-use skep_manager_core::{leases, managed_volumes};
+use skep_manager_core::{adoptions, leases, managed_volumes};
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
 use skep_model::work::WorkResult;
@@ -487,7 +487,8 @@ impl Dispatcher {
         let written = self.store.update(|tables| {
             let now = Timestamp::from_system(SystemTime::now());
             Ok::<_, std::convert::Infallible>((
-                managed_volumes::orders::record_result(tables, node, result.clone(), now),
+                adoptions::record_result(tables, node, &result, now)
+                    .unwrap_or_else(|| managed_volumes::orders::record_result(tables, node, result.clone(), now)),
                 (),
             ))
         });

@@ -10,9 +10,10 @@ use skep_manager_core::leases::LeaseTimers;
 use skep_manager_core::objects::managers;
 use skep_manager_core::orchestrator::{Planner, rebalance};
 use skep_manager_core::outcome::ControlError;
-use skep_manager_core::{backup_tests, cluster_version, node_removal, ownership};
+use skep_manager_core::wakeup::NextWakeup;
+use skep_manager_core::{adoptions, backup_tests, cluster_version, node_removal, ownership};
 use skep_model::{TaskId, Timestamp, encoding};
-use skep_raft_store::{Key, Store, Transaction};
+use skep_raft_store::{Key, Store, Tables, Transaction};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -55,7 +56,8 @@ pub(crate) async fn lead(
         () = watch_leases(&store) => {}
         () = reconcile_nodes(&store) => {}
         () = watch_rollouts(&store, &dispatcher) => {}
-        () = watch_backup_tests(&store) => {}
+        () = follow(&store, backup_tests::plan) => {}
+        () = follow(&store, adoptions::plan) => {}
         () = csi_volumes::reconcile(&store, &drivers) => {}
         () = certificates::reconcile(&store, &dispatcher, acme) => {}
     }
@@ -115,13 +117,13 @@ async fn watch_rollouts(store: &Store, dispatcher: &Dispatcher) {
     }
 }
 
-/// Starts the scheduled tests of backups, and takes all tests from phase to phase.
-async fn watch_backup_tests(store: &Store) {
+/// Writes the transactions of `plan` whenever the store has changed, or the time that it has asked for has come.
+async fn follow(store: &Store, plan: fn(&Tables, Timestamp) -> (Transaction, NextWakeup)) {
     let mut applied = store.applied();
     loop {
         applied.mark_unchanged();
         let now = Timestamp::from_system(SystemTime::now());
-        let written = store.update(|tables| Ok::<_, ControlError>(backup_tests::plan(tables, now))).await;
+        let written = store.update(|tables| Ok::<_, ControlError>(plan(tables, now))).await;
         let next_run = written.map_or(RETRY_DELAY, |next| next.time().map_or(IDLE_INTERVAL, |at| at.since(now)));
         // A long wait is cut short, because the clock may be set meanwhile.
         if let Ok(Err(_)) = tokio::time::timeout(next_run.min(IDLE_INTERVAL), applied.changed()).await {

@@ -66,7 +66,8 @@ pub fn backed_up_objects(tables: &Tables) -> impl Iterator<Item = Object> {
         | Object::Task(_)
         | Object::NetworkAttachment(_)
         | Object::BackupTarget(_)
-        | Object::Operation(_) => false,
+        | Object::Operation(_)
+        | Object::Adoption(_) => false,
     })
 }
 

@@ -42,6 +42,8 @@ pub struct DeployRequest {
     pub answers_questions: bool,
     /// The `Source` of the predecessor that each new volume continues with, or null for none.
     pub answers: BTreeMap<String, Option<String>>,
+    /// Whether new volumes may start empty although Docker has volumes with their names.
+    pub ignores_docker_volumes: bool,
     /// Whether services without `RegistryAuth` keep the credentials that they have.
     pub keep_registry_auth: bool,
     /// Whether to make the application trusted. Without this, a deployment that would take an application from
@@ -84,6 +86,8 @@ pub struct ServiceRequest {
 pub struct ImageQuery {
     /// The tags, such as `shop-web:latest`, each with the `BuildDigest` of its service.
     pub images: BTreeMap<String, Option<String>>,
+    /// Whether the images are for an adoption. Otherwise, the request fails while Docker runs the application.
+    pub adopts: bool,
     /// See `DeployRequest`.
     pub trust: bool,
 }

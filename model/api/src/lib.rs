@@ -4,11 +4,13 @@
 //! [`json::read`] to deserialize them, because Docker clients and daemons may send `null` instead
 //! of omitting a field.
 
+pub mod adoption;
 pub mod application;
 pub mod backup;
 pub mod build;
 pub mod commands;
 pub mod container;
+pub mod docker;
 pub mod event;
 pub mod exec;
 pub mod image;

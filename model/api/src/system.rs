@@ -178,6 +178,9 @@ pub struct SwarmInfo {
     #[serde(rename = "NodeID")]
     pub node_id: String,
     pub node_addr: String,
+    /// Whether the node has the ports for a host with a Docker swarm. Not part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_alternate_ports: bool,
     /// `inactive`, `active`, `locked` or `error`.
     pub local_node_state: String,
     /// Whether this node is a manager.

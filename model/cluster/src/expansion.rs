@@ -70,6 +70,13 @@ impl TemplateContext {
             "Task": {"ID": "task", "Name": format!("{name}.1.task"), "Slot": "1"},
         }))
     }
+
+    /// Changes the number of the replica.
+    #[must_use]
+    pub fn with_slot(mut self, number: u64) -> Self {
+        self.0["Task"]["Slot"] = number.to_string().into();
+        self
+    }
 }
 
 /// The value of a secret, config or environment variable, or the reason why it cannot be read.

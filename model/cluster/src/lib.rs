@@ -14,6 +14,7 @@ pub mod id;
 pub mod name;
 pub mod version;
 
+pub mod adoption;
 pub mod alert;
 pub mod anonymous_volumes;
 pub mod application;
@@ -34,6 +35,7 @@ pub mod mode;
 pub mod network;
 pub mod node;
 pub mod node_path;
+pub mod node_ports;
 pub mod object;
 pub mod one_off;
 pub mod operation;
@@ -64,6 +66,7 @@ pub mod fixtures;
 mod fuzz;
 
 // The fields of objects have types of these crates.
+pub use adoption::{Adoption, AdoptionId};
 pub use alert::AlertReceiver;
 pub use application::{Application, Release, ReleaseId};
 pub use attachment::{AttachmentGrant, AttachmentRequest, NetworkAttachment};

@@ -160,6 +160,10 @@ pub struct NodeDescription {
     /// get no connections, although the node may not have reported their end yet.
     #[serde(skip)]
     pub exited_tasks: BTreeSet<TaskId>,
+    /// Whether the host had data of a Docker Engine when the daemon started.
+    #[serde(skip)]
+    #[added]
+    pub has_docker: bool,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.

@@ -91,6 +91,12 @@ macro_rules! with_object_kinds {
                 name: |receiver| Some(&receiver.spec.name),
                 spec: |receiver| &receiver.spec,
             }
+            Adoption($crate::Adoption, $crate::AdoptionId) {
+                table: adoptions,
+                since: 1,
+                name: |adoption| Some(&adoption.application),
+                spec: |adoption| &adoption.phase,
+            }
         }
     };
 }
@@ -218,7 +224,8 @@ impl Object {
             | Self::BackupTarget(_)
             | Self::Operation(_)
             | Self::User(_)
-            | Self::AlertReceiver(_) => None,
+            | Self::AlertReceiver(_)
+            | Self::Adoption(_) => None,
         }
     }
 }

@@ -108,6 +108,8 @@ pub enum ProblemKind {
     BackupTest,
     /// A volume differed from its backup or its copy.
     Difference,
+    /// The move of the application with this name from or to Docker.
+    Adoption(String),
 }
 
 impl ProblemKey {

@@ -1,5 +1,6 @@
 //! The directories of a Compose project that are volumes, and the questions about new volumes (ADR 64).
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path};
 
 use serde::{Deserialize, Serialize};
@@ -103,11 +104,23 @@ pub fn is_system_path(path: &Path) -> bool {
     path == Path::new("/") || SYSTEM_DIRS.iter().any(|dir| path.starts_with(dir))
 }
 
+/// Returns the option `device` of a volume, unless it names a share such as `:/export` or `//server/share`.
+#[must_use]
+pub fn local_device(options: &BTreeMap<String, String>) -> Option<&str> {
+    options.get("device").map(String::as_str).filter(|device| device.starts_with('/') && !device.starts_with("//"))
+}
+
 impl Mount {
     /// Returns whether this is a bind mount of files that other hosts may not have.
     #[must_use]
     pub fn binds_host_files(&self) -> bool {
         self.kind == MountKind::Bind && !is_system_path(Path::new(&self.source))
+    }
+
+    /// Returns the directory or the disk of a host that the mount's volume stands for.
+    #[must_use]
+    pub fn local_device(&self) -> Option<&str> {
+        local_device(&self.volume_options.as_ref()?.driver_config.as_ref()?.options)
     }
 
     /// Returns whether this is a bind mount in which a service may keep data.

@@ -109,6 +109,10 @@ pub struct Route {
     /// signal. The longest time of a service's routes applies to all of them. Default: 30 s.
     #[serde(skip_serializing_if = "is_default")]
     pub drain_timeout: Option<Nanos>,
+    /// Whether `path` also matches longer names, as in Traefik and nginx: `/admin` then matches `/admin.php`.
+    #[serde(skip_serializing_if = "is_default")]
+    #[added]
+    pub plain_prefix: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -442,6 +446,8 @@ pub enum Password<'a> {
     Plain(&'a str),
     /// A hash such as `$2y$05$…`.
     Bcrypt(&'a str),
+    /// A hash such as `$apr1$…`, which `htpasswd` writes by default.
+    Apr1(&'a str),
 }
 
 impl fmt::Debug for Password<'_> {
@@ -451,7 +457,7 @@ impl fmt::Debug for Password<'_> {
 }
 
 /// Parses the secret of [`Route::basic_auth`]. Each line is `USER:PASSWORD` or, as written by
-/// `htpasswd -B`, `USER:HASH`. Empty lines and lines that start with `#` are ignored.
+/// `htpasswd`, `USER:HASH`. Empty lines and lines that start with `#` are ignored.
 ///
 /// Errors never contain a password.
 pub fn parse_users(secret: &[u8]) -> Result<Vec<(&str, Password<'_>)>, String> {
@@ -461,11 +467,16 @@ pub fn parse_users(secret: &[u8]) -> Result<Vec<(&str, Password<'_>)>, String> {
         let fields = line.split_once(':').filter(|(user, password)| !user.is_empty() && !password.is_empty());
         let (user, password) = fields.ok_or_else(|| format!("line {number} is not USER:PASSWORD"))?;
         let starts_with = |prefixes: &[&str]| prefixes.iter().any(|prefix| password.starts_with(prefix));
-        if starts_with(&["$apr1$", "{SHA}", "$1$", "$5$", "$6$", "$y$", "$argon2"]) {
+        if starts_with(&["{SHA}", "$1$", "$5$", "$6$", "$y$", "$argon2"]) {
             return Err(format!("line {number} has an unsupported hash: create it with 'htpasswd -nB {user}'"));
         }
-        let is_hash = starts_with(&["$2a$", "$2b$", "$2y$"]);
-        users.push((user, if is_hash { Password::Bcrypt(password) } else { Password::Plain(password) }));
+        if starts_with(&["$2a$", "$2b$", "$2y$"]) {
+            users.push((user, Password::Bcrypt(password)));
+        } else if starts_with(&["$apr1$"]) {
+            users.push((user, Password::Apr1(password)));
+        } else {
+            users.push((user, Password::Plain(password)));
+        }
     }
     if users.is_empty() { Err("it lists no user".into()) } else { Ok(users) }
 }
@@ -527,7 +538,7 @@ mod tests {
 
     #[test]
     fn unsupported_hash_is_never_taken_for_a_password() {
-        assert!(parse_users(b"ann:$apr1$salt$hash\n").unwrap_err().contains("htpasswd -nB ann"));
+        assert!(parse_users(b"ann:$6$salt$hash\n").unwrap_err().contains("htpasswd -nB ann"));
         assert!(parse_users(b"# nobody\n").is_err() && parse_users(b"ann:\n").is_err());
         let users = parse_users(b"ann:a:b\r\n\nbob:$2y$05$hash\n").unwrap();
         assert_eq!(users, [("ann", Password::Plain("a:b")), ("bob", Password::Bcrypt("$2y$05$hash"))]);

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use skep_encoding::Extensible;
 
 use crate::SecretBytes;
+use crate::adoption::AdoptionWork;
 use crate::backup::{Backup, S3Location, Share};
 use crate::id::{NodeId, OperationId, TaskId};
 use crate::managed_volume::{CopyId, CopyState, Generation};
@@ -109,6 +110,8 @@ pub enum Action {
     Verify { repository: Repository, share: Option<Share>, may_repair: bool },
     /// Runs the command of a backup test, on any node.
     TestCommand(Hook),
+    /// Takes one step in moving an application from or to Docker.
+    Adopt(AdoptionWork),
 }
 
 /// The only snapshots that the client of [`Action::ServeRepository`] may add, each of them once.

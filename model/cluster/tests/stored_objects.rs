@@ -100,6 +100,7 @@ fn node() -> Node {
             routed_subnets: Vec::new(),
             subnet_conflicts: Vec::new(),
             is_shutting_down: false,
+            has_docker: false,
             exited_tasks: BTreeSet::new(),
             addresses: Vec::new(),
             data_path: Some(DataPath { keys: vec![[7; 32]], addr: "10.99.0.1".into(), port: 4789 }),

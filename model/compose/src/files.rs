@@ -120,6 +120,11 @@ impl ComposeSources {
         Ok(Self { files, dir, environment, host })
     }
 
+    #[must_use]
+    pub fn files(&self) -> &[PathBuf] {
+        &self.files
+    }
+
     /// Sets the name from the command line, which the files see as `COMPOSE_PROJECT_NAME`.
     #[must_use]
     pub fn with_project_name(mut self, name: Option<String>) -> Self {

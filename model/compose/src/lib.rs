@@ -44,6 +44,9 @@ mod sharing;
 // Fitting the project to a cluster.
 pub mod small_files;
 
+// The other direction.
+pub mod export;
+
 #[cfg(test)]
 mod comparison;
 #[cfg(test)]

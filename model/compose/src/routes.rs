@@ -35,6 +35,7 @@ fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Resul
         container_https: keys.flag("container_https")?,
         redirect: keys.text("redirect")?.unwrap_or_default(),
         strip_prefix: keys.flag("strip_prefix")?,
+        plain_prefix: keys.flag("plain_prefix")?,
         basic_auth: keys.take("basic_auth").map(|field| secret(scope, &field)).transpose()?,
         forward_auth: keys.take("forward_auth").map(|field| forward_auth(scope, &field)).transpose()?,
         allow: keys.take("allow").map(|field| address_ranges(&field)).transpose()?.unwrap_or_default(),

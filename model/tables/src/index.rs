@@ -189,6 +189,7 @@ impl Indexed for skep_model::User {
 }
 
 impl Indexed for skep_model::AlertReceiver {}
+impl Indexed for skep_model::Adoption {}
 impl Indexed for skep_model::BackupTarget {}
 impl Indexed for skep_model::Certificate {}
 impl Indexed for skep_model::Cluster {}

@@ -1,7 +1,5 @@
 //! Checks whether this host has what Skep needs. Changes nothing.
 
-use std::io;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
@@ -9,10 +7,10 @@ use nix::sys::statvfs::statvfs;
 use skep_config::{CONFIG_FILE, DaemonArgs, DaemonConfig, Listener, Roots};
 use skep_engine::{HostRoutes, Ipv4Subnet, load_networks};
 use skep_host_net::nfnetlink::PacketFilter;
-use skep_host_net::port_use::{is_in_use, port_owner};
-use skep_membership::{CONTROL_PORT, DATA_PATH_PORT};
+use skep_host_net::port_use::port_owner;
+use skep_membership::ports;
+use skep_model::node_ports::NodePorts;
 use skep_model::with_causes;
-use skep_transport::BULK_PORT;
 
 use crate::uninstall::daemon_pid;
 
@@ -22,8 +20,6 @@ const DISK_BYTES_MIN: u64 = 300 << 20;
 const DISK_BYTES_RECOMMENDED: u64 = 2 << 30;
 /// Number of the nftables request that lists tables.
 const LIST_TABLES: u16 = 1;
-/// UDP ports of overlay networks: encrypted and unencrypted ones.
-const DATA_PORTS: [u16; 2] = [DATA_PATH_PORT, DATA_PATH_PORT + 1];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
@@ -186,17 +182,16 @@ fn check_file_system(release: &str) -> Finding {
 }
 
 fn check_ports() -> Finding {
-    let any = Ipv4Addr::UNSPECIFIED;
-    let tcp = [CONTROL_PORT].map(|port| ("tcp", port, TcpListener::bind((any, port)).map(drop)));
-    let udp = [BULK_PORT, DATA_PORTS[0], DATA_PORTS[1]];
-    let udp = udp.map(|port| ("udp", port, UdpSocket::bind((any, port)).map(drop)));
-    let in_use = tcp.into_iter().chain(udp).filter(|(.., bound)| is_in_use(bound));
-    let describe = |(protocol, port, _): (&str, u16, io::Result<()>)| {
+    let chosen = ports::choose();
+    let describe = |(protocol, port): (&str, u16)| {
         let owner = port_owner(protocol, port);
         let owner = owner.unwrap_or_else(|| "the kernel, perhaps for a VXLAN network of other software".into());
         format!("{port}/{protocol} is used by {owner}")
     };
-    let list: Vec<String> = in_use.map(describe).collect();
+    let list: Vec<String> = ports::in_use(chosen).into_iter().map(describe).collect();
+    if list.is_empty() && chosen == NodePorts::ALTERNATE {
+        return finding("ports", Severity::Ok, format!("Docker's swarm has the usual ports, so Skep uses {chosen}"));
+    }
     if list.is_empty() {
         return finding("ports", Severity::Ok, "the ports between nodes are free");
     }
@@ -242,6 +237,8 @@ fn check_settings() -> Finding {
 
 #[cfg(test)]
 mod tests {
+    use std::net::UdpSocket;
+
     use super::*;
 
     #[test]

@@ -3,6 +3,7 @@
 pub(crate) mod access;
 mod differences;
 mod directories;
+mod docker_conflicts;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,11 +18,15 @@ use skep_api_types::payload::PayloadSpec;
 use skep_image_spec::name::with_default_tag;
 use skep_images::credentials::Credentials;
 use skep_manager_core::applications;
-use skep_manager_core::applications::{Deployment, LocalTag, Preview, Readiness, RolloutOptions, ServiceRequest};
+use skep_manager_core::applications::{
+    Deployment, LocalTag, Preview, Readiness, RolloutOptions, ServiceRequest, WantedImage,
+};
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{socket_warning, waiting_reason};
 use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::port::PortConfig;
+use skep_model::service::EndpointSpec;
 use skep_model::user::{Principal, Role};
 use skep_model::{Application, ConfigSpec, NetworkSpec, NodeId, Release, SecretId, SecretSpec, ServiceSpec, Timestamp};
 use skep_raft_store::{Key, Tables};
@@ -45,7 +50,7 @@ impl ValuesQuery {
     }
 }
 
-fn now() -> Timestamp {
+pub(crate) fn now() -> Timestamp {
     Timestamp::from_system(SystemTime::now())
 }
 
@@ -141,16 +146,9 @@ fn local_tag(state: &State, tag: &str) -> LocalTag {
 }
 
 /// Returns the image that a deployment would keep for a tag.
-fn kept_image(
-    state: &State,
-    tables: &Tables,
-    name: &str,
-    trust: bool,
-    tag: &str,
-    build_digest: Option<&str>,
-) -> Option<String> {
+fn kept_image(state: &State, tables: &Tables, name: &str, trust: bool, wanted: WantedImage<'_>) -> Option<String> {
     let application = tables.applications.by_name(name)?;
-    let kept = applications::kept_image(tables, application, trust, tag, build_digest, local_tag(state, tag))?;
+    let kept = applications::kept_image(tables, application, trust, wanted, local_tag(state, wanted.tag))?;
     Some(kept.spec.task_template.container.image.clone())
 }
 
@@ -159,27 +157,34 @@ pub(super) async fn kept_images(
     Path(name): Path<String>,
     body: JsonBody,
 ) -> Result<Json<BTreeMap<String, String>>, ApiError> {
-    let api::ImageQuery { images, trust } = parse(&body)?;
+    let api::ImageQuery { images, adopts, trust } = parse(&body)?;
     let tables = state.swarm.manager().await?.read().await?;
+    // Clients ask this first, so they stop before they build or pull anything.
+    if !adopts {
+        docker_conflicts::check_project(&state, &tables, &name).await?;
+    }
     let find = |(tag, digest): (String, Option<String>)| {
-        let image = kept_image(&state, &tables, &name, trust, &tag, digest.as_deref())?;
+        let wanted = WantedImage { service: "", tag: &tag, build_digest: digest.as_deref() };
+        let image = kept_image(&state, &tables, &name, trust, wanted)?;
         Some((tag, image))
     };
     Ok(Json(images.into_iter().filter_map(find).collect()))
 }
 
 /// Converts a request, and adds what only this host knows: its images, volumes and files. Also checks it against
-/// the host's networks, and the ports of its programs.
-async fn read_deployment(
+/// the host's networks, and the ports of its programs. Docker is going to close `adopted_ports`.
+pub(crate) async fn read_deployment(
     state: &State,
     caller: &Caller,
     tables: &Tables,
     name: String,
-    body: &JsonBody,
+    request: api::DeployRequest,
+    adopted_ports: Vec<PortConfig>,
 ) -> Result<Deployment, ApiError> {
-    let request: api::DeployRequest = parse(body)?;
     let running = tables.applications.by_name(&name).into_iter().flat_map(|it| applications::services_of(tables, it));
-    let running: Vec<&ServiceSpec> = running.map(|service| &service.spec).collect();
+    let endpoint_spec = Some(EndpointSpec { ports: adopted_ports, ..EndpointSpec::default() });
+    let adopted = ServiceSpec { endpoint_spec, ..ServiceSpec::default() };
+    let running: Vec<&ServiceSpec> = running.map(|service| &service.spec).chain([&adopted]).collect();
     let mut services = Vec::new();
     for service in request.services {
         let mut spec = service.spec;
@@ -194,8 +199,8 @@ async fn read_deployment(
 
         // The leader decides again whether the image stays. The platforms must be those of the same image.
         let tag = with_default_tag(&spec.task_template.container.image);
-        let kept = kept_image(state, tables, &name, request.trust, &tag, service.build_digest.as_deref());
-        let kept = kept.filter(|_| !service.refresh_image);
+        let wanted = WantedImage { service: &spec.name, tag: &tag, build_digest: service.build_digest.as_deref() };
+        let kept = kept_image(state, tables, &name, request.trust, wanted).filter(|_| !service.refresh_image);
         let keeps_image = kept.is_some().then(|| local_tag(state, &tag));
         match kept {
             Some(image) => Arc::make_mut(&mut spec.task_template).container.image = image,
@@ -216,6 +221,7 @@ async fn read_deployment(
             automatic_order,
             requires_platform,
             needs_host_files,
+            files_node: None,
         });
     }
 
@@ -240,9 +246,6 @@ async fn read_deployment(
         directories::find_lost_places(tables, &name, &mut project, node);
     }
 
-    let secret =
-        |PayloadSpec { name, labels, data, templating }| SecretSpec { name, labels, data, templating, driver: None };
-    let config = |PayloadSpec { name, labels, data, templating }| ConfigSpec { name, labels, data, templating };
     Ok(Deployment {
         application: name,
         services,
@@ -250,8 +253,8 @@ async fn read_deployment(
         remove_orphans: request.remove_orphans,
         networks,
         volumes: request.volumes.into_iter().map(volumes::cluster::spec).collect(),
-        secrets: request.secrets.into_iter().map(secret).collect(),
-        configs: request.configs.into_iter().map(config).collect(),
+        secrets: request.secrets.into_iter().map(secret_spec).collect(),
+        configs: request.configs.into_iter().map(config_spec).collect(),
         external_volumes,
         host_node,
         project,
@@ -263,6 +266,14 @@ async fn read_deployment(
         trust: request.trust,
         options: options(request.options),
     })
+}
+
+pub(crate) fn secret_spec(PayloadSpec { name, labels, data, templating }: PayloadSpec) -> SecretSpec {
+    SecretSpec { name, labels, data, templating, driver: None }
+}
+
+pub(crate) fn config_spec(PayloadSpec { name, labels, data, templating }: PayloadSpec) -> ConfigSpec {
+    ConfigSpec { name, labels, data, templating }
 }
 
 /// Returns the version and the name of each secret that a service's tasks or routes use.
@@ -333,10 +344,13 @@ pub(super) async fn plan(
 ) -> Result<Json<api::Changes>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let mut deployment = read_deployment(&state, &caller, &tables, name, &body).await?;
+    let request: api::DeployRequest = parse(&body)?;
+    let ignores_volumes = request.ignores_docker_volumes;
+    let mut deployment = read_deployment(&state, &caller, &tables, name, request, Vec::new()).await?;
     // A plan is also useful while another release is being deployed.
     deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
     let (preview, mut changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
+    docker_conflicts::check(&state, &tables, &deployment, &preview, ignores_volumes).await?;
     let mut forecasts = tokio::task::spawn_blocking(move || preview.forecast()).await.map_err(ApiError::internal)?;
     for service in &mut changes.services {
         if let Some(forecast) = forecasts.remove(&service.name) {
@@ -364,9 +378,12 @@ pub(super) async fn deploy(
 ) -> Result<Json<api::Changes>, ApiError> {
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
-    let mut deployment = Box::new(read_deployment(&state, &caller, &tables, name.clone(), &body).await?);
+    let request: api::DeployRequest = parse(&body)?;
+    let ignores_volumes = request.ignores_docker_volumes;
+    let mut deployment = Box::new(read_deployment(&state, &caller, &tables, name.clone(), request, Vec::new()).await?);
     sign(&mut deployment.options.origin, &caller);
     let (preview, changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
+    docker_conflicts::check(&state, &tables, &deployment, &preview, ignores_volumes).await?;
     if preview.notes.needs_client() {
         return Ok(Json(api::Changes { is_new: false, ..changes }));
     }

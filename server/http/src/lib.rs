@@ -3,6 +3,7 @@
 #![warn(clippy::disallowed_methods)]
 
 mod access;
+mod adoptions;
 mod alerts;
 mod applications;
 mod autoscaling;
@@ -12,6 +13,7 @@ mod caller;
 mod cleanup;
 mod containers;
 mod disk;
+mod docker;
 mod error;
 mod events;
 mod exec;

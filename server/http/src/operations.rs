@@ -113,13 +113,18 @@ fn backups_of<'a>(tables: &'a Tables, operation: &Operation) -> Vec<&'a Backup> 
 /// Asks the node of an operation for its progress. Ignores errors, because it is only for display.
 async fn fetch_progress(state: &State, tables: &Tables, operation: &Operation) -> Option<Progress> {
     let is_working = matches!(operation.phase, Phase::Copying | Phase::Finishing);
-    let node = tables.nodes.get(operation.node?).filter(|it| is_working && it.status.state == NodeState::Ready)?;
+    progress_on(state, tables, operation.node.filter(|_| is_working)?, operation.id).await
+}
+
+/// Returns the progress of a node's work, if the node answers in time.
+pub(crate) async fn progress_on(state: &State, tables: &Tables, node: NodeId, id: OperationId) -> Option<Progress> {
+    let node = tables.nodes.get(node).filter(|it| it.status.state == NodeState::Ready)?;
     let own = state.swarm.active().await?;
     if own.id() == node.id {
-        return own.work().progress(operation.id);
+        return own.work().progress(id);
     }
     let fetch = async {
-        let path = format!("/skep/v1/operations/{}/progress", operation.id);
+        let path = format!("/skep/v1/operations/{id}/progress");
         let body = node_calls::call(state, node, Method::GET, &path, Body::empty()).await.ok()?;
         serde_json::from_slice::<Progress>(&axum::body::to_bytes(body, PROGRESS_LEN_MAX).await.ok()?).ok()
     };

@@ -14,8 +14,8 @@ use skep_api_types as api;
 
 use crate::access::{audit, connections, sessions, users};
 use crate::{
-    DaemonState, alerts, applications, backups, build, cleanup, containers, images, managed_volumes, metrics, names,
-    networks, node_calls, nodes, operations, payloads, problems, routes, services, task_logs,
+    DaemonState, adoptions, alerts, applications, backups, build, cleanup, containers, docker, images, managed_volumes,
+    metrics, names, networks, node_calls, nodes, operations, payloads, problems, routes, services, task_logs,
 };
 
 const PREFIX: &str = "/skep/v1";
@@ -36,6 +36,14 @@ macro_rules! routes {
 }
 
 routes! {
+    /// Lists the applications that are moving from Docker, have moved, or have gone back.
+    get "/adoptions" => adoptions::list [returns: Vec<api::adoption::Adoption>];
+    /// Starts to move an application from Docker.
+    post "/adoptions/{name}" => adoptions::start [body: api::adoption::AdoptRequest];
+    /// Starts to give an application back to Docker.
+    delete "/adoptions/{name}" => adoptions::undo [];
+    /// Returns what an adoption would copy, and whether its tasks fit.
+    post "/adoptions/{name}/plan" => adoptions::plan [body: api::adoption::AdoptRequest, returns: api::adoption::AdoptionPlan];
     /// Lists the receivers of alerts.
     get "/alerts" => alerts::list [returns: Vec<api::monitoring::Receiver>];
     /// Adds a receiver of alerts or heartbeats.
@@ -126,6 +134,20 @@ routes! {
     post "/dashboard/links" => sessions::create_link [body: api::team::LinkRequest, returns: api::team::Credential];
     /// Uses up a code that this manager has created.
     post "/dashboard/links/{code}/redemption" => sessions::redeem_local [internal];
+    /// Returns the objects of the Docker Engine on this node's host.
+    get "/docker" => docker::inventory [internal];
+    /// Streams the things of Docker on this host that a deployment could collide with.
+    get "/docker/claims" => docker::claims [internal];
+    /// Returns the files at a path in one of Docker's containers.
+    get "/docker/containers/{id}/files" => docker::files [internal];
+    /// Returns a secret of one of Docker's tasks.
+    get "/docker/containers/{id}/secrets/{secret}" => docker::secret [internal];
+    /// Measures directories, and lists the files that Docker's containers have written.
+    post "/docker/details" => docker::details [internal];
+    /// Loads an image of Docker on any node into this manager.
+    post "/docker/images" => docker::import_image [internal];
+    /// Streams an image of Docker on this host.
+    get "/docker/images/{id}" => docker::save_image [internal];
     /// Makes this node fetch an image from other nodes.
     post "/images/fetch" => images::distribute::fetch [internal];
     /// Creates a join token that expires.

@@ -280,6 +280,7 @@ async fn swarm_info(daemon: &DaemonState) -> SwarmInfo {
     let info = SwarmInfo {
         node_id: node.id().to_string(),
         node_addr: node.addr(),
+        has_alternate_ports: node.has_alternate_ports(),
         local_node_state: if error.is_some() { "error" } else { "active" }.to_owned(),
         control_available: node.manager().is_some(),
         error: error.unwrap_or_default(),

@@ -12,6 +12,7 @@ use skep_manager::transport::Channels;
 use skep_manager::{Manager, ManagerConfig, ManagerError};
 use skep_manager_core::control::Command;
 use skep_model::node::{DataPath, TlsInfo};
+use skep_model::node_ports::NodePorts;
 use skep_model::user::Principal;
 use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes, with_causes};
 use skep_overlay_net::Overlay;
@@ -30,7 +31,7 @@ use super::address::{local_addr_towards, local_manager_addr};
 use super::cluster_backup::Exporter;
 use super::events::EventLog;
 use super::state::NodeStateFile;
-use super::{BULK_PORT, Swarm, admission, cluster_ports};
+use super::{Swarm, admission, cluster_ports};
 
 const EVENT_QUEUE_LEN: usize = 16;
 const DEMOTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -132,7 +133,7 @@ impl ActiveNode {
         let port = overlay.port();
         description.data_path = Some(DataPath { keys: Vec::new(), addr, port });
         let tls = TlsIdentity::new(identity)?;
-        let bulk_addr = SocketAddr::new(state.listen.ip(), BULK_PORT);
+        let bulk_addr = SocketAddr::new(state.listen.ip(), state.bulk_port());
         let bulk = BulkEndpoint::listen(
             bulk_addr,
             tls.clone(),
@@ -309,7 +310,7 @@ impl ActiveNode {
             description: self.description.clone(),
             host_addresses: super::address::host_addrs,
             tls: self.tls_info.subscribe(),
-            bulk_port: BULK_PORT,
+            bulk_port: self.state().bulk_port(),
             managers: self.known_managers(),
             moved_manager: self.bulk.moved_managers().latest.subscribe(),
             engine: self.engine.clone(),
@@ -342,6 +343,11 @@ impl ActiveNode {
             tokio::time::sleep(MEMORY_RELEASE_DELAY).await;
             drop(skep_engine::release_code_pages());
         });
+    }
+
+    #[must_use]
+    pub fn has_alternate_ports(&self) -> bool {
+        self.state().listen.port() == NodePorts::ALTERNATE.control
     }
 
     /// Returns the address at which other nodes reach this node. Returns an empty string if it is

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rustls::pki_types::UnixTime;
 use skep_manager::transport::{Channels, channel};
+use skep_model::node_ports::NodePorts;
 use skep_model::{ClusterId, NodeRole};
 use skep_pki::{CaDigest, JoinToken, NodeIdentity, PendingIdentity, pinned_client_config};
 use skep_rpc::grpc::node_ca_client::NodeCaClient;
@@ -51,7 +52,7 @@ pub(super) async fn join(
 
 /// Describes a failed attempt to join. Mentions the default port if `addr` has another one.
 fn describe_failure(addr: &str, reason: &str) -> String {
-    if addr.ends_with(&format!(":{CONTROL_PORT}")) {
+    if [CONTROL_PORT, NodePorts::ALTERNATE.control].iter().any(|port| addr.ends_with(&format!(":{port}"))) {
         format!("manager {addr}: {reason}")
     } else {
         format!("manager {addr}: {reason}; check the port: managers listen on {CONTROL_PORT} by default")

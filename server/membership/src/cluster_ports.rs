@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_engine::{ClusterPorts, Engine};
+use skep_model::node_ports::NodePorts;
 use skep_model::overlay::Peer;
 use skep_model::with_causes;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::BULK_PORT;
 use super::state::NodeStateFile;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -53,13 +53,15 @@ pub(super) async fn release(engine: &Engine) {
 fn cluster_ports(state: &NodeStateFile, peers: &[Peer], before: Option<ClusterPorts>) -> ClusterPorts {
     let advertised = state.advertise.parse::<SocketAddr>().ok().map(|addr| addr.ip());
     let mut ports = ClusterPorts {
-        udp: [BULK_PORT, state.data_path_port, state.data_path_port + 1].into(),
+        udp: [state.bulk_port(), state.data_path_port, state.data_path_port + 1].into(),
         own_control_port: state.listen.port(),
         advertised: advertised.into_iter().chain(state.data_path_addr.parse().ok()).collect(),
         ..before.filter(|_| peers.is_empty()).unwrap_or_default()
     };
     for peer in peers {
         ports.nodes.extend(&peer.addresses);
+        let own_set = |set: &NodePorts| peer.endpoint.ends_with(&format!(":{}", set.data_path));
+        ports.udp.extend([NodePorts::USUAL, NodePorts::ALTERNATE].into_iter().filter(own_set).flat_map(NodePorts::udp));
         ports.managers.extend(peer.addresses.iter().filter_map(|&address| Some((address, peer.control_port?))));
     }
     ports

@@ -13,7 +13,7 @@ use skep_pki::{JoinToken, NodeIdentity, PendingIdentity, RootAuthority, Subject,
 use super::active::{self, ActiveNode};
 use super::address::{advertise_addr, listen_addr, match_address_family};
 use super::state::NodeStateFile;
-use super::{BULK_PORT, Swarm, SwarmError, check_data_path_port, data_path, failed};
+use super::{Swarm, SwarmError, check_data_path_port, data_path, failed, ports};
 
 /// The parameters of `swarm init`.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +56,7 @@ impl Swarm {
         if spec.name.is_empty() {
             "default".clone_into(&mut spec.name);
         }
-        let listen = listen_addr(&request.listen)?;
+        let listen = ports::listen_on(listen_addr(&request.listen)?, &request.advertise);
         let advertise = advertise_addr(&request.advertise, listen)?;
         let listen = match_address_family(listen, &advertise);
         let to_error = failed("creating the cluster");
@@ -95,7 +95,8 @@ impl Swarm {
             version: crate::supported_version(),
             spec,
         };
-        let (data_path_addr, data_path_port) = data_path(&request.data_path_addr, cluster.data_path_port)?;
+        let (data_path_addr, data_path_port) =
+            data_path(&request.data_path_addr, ports::data_path_port(listen, cluster.data_path_port))?;
         let state =
             NodeStateFile::new(node, listen, &advertise, vec![advertise.clone()], data_path_addr, data_path_port);
         let first = Node {
@@ -105,7 +106,7 @@ impl Swarm {
             description: self.description(active::tls_info(&identity).map_err(|error| to_error(&error))?),
             status: NodeStatus::default(),
             raft: None,
-            bulk_port: BULK_PORT,
+            bulk_port: state.bulk_port(),
             removal: None,
             evacuation: None,
             takes_standby_copies: false,

@@ -3,13 +3,14 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use skep_model::node_ports::NodePorts;
 use skep_model::{Availability, NodeRole};
 use skep_pki::{JoinToken, NodeIdentity};
 
 use super::active::ActiveNode;
 use super::address::{advertise_addr, listen_addr, match_address_family, with_default_port};
 use super::state::NodeStateFile;
-use super::{BULK_PORT, DATA_PATH_PORT, Swarm, SwarmError, admission, check_data_path_port, data_path, failed};
+use super::{DATA_PATH_PORT, Swarm, SwarmError, admission, check_data_path_port, data_path, failed, ports};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -36,7 +37,7 @@ impl Swarm {
         let token: JoinToken =
             request.token.parse().map_err(|error: skep_pki::JoinTokenError| SwarmError::Invalid(error.to_string()))?;
         request.availability.parse::<Availability>().map_err(|error| SwarmError::Invalid(error.to_string()))?;
-        let listen = listen_addr(&request.listen)?;
+        let listen = ports::listen_on(listen_addr(&request.listen)?, &request.advertise);
         let port_only = || format!(":{}", listen.port());
         let advertise = advertise_addr(&request.advertise, listen)
             .or_else(|error| if request.advertise.is_empty() { Ok(port_only()) } else { Err(error) })?;
@@ -47,7 +48,7 @@ impl Swarm {
         let listen = match_address_family(match_address_family(listen, &advertise), &managers[0]);
         // Validate all addresses first: after the admission, a failure leaves a node in `node ls`.
         let (data_path_addr, _) = data_path(&request.data_path_addr, DATA_PATH_PORT)?;
-        let bulk_addr = SocketAddr::new(listen.ip(), BULK_PORT);
+        let bulk_addr = SocketAddr::new(listen.ip(), NodePorts::with_control(listen.port()).bulk);
         if let Err(error) = UdpSocket::bind(bulk_addr) {
             return Err(failed("joining the cluster")(&format!("cannot listen on {bulk_addr}/udp: {error}")));
         }
@@ -58,7 +59,7 @@ impl Swarm {
         // connection to the manager. The worker's address may therefore change.
         let is_dynamic = request.advertise.is_empty() && peer.role() == NodeRole::Worker;
         let advertise = if is_dynamic { port_only() } else { advertise };
-        let data_path_port = check_data_path_port(admitted.data_path_port)?;
+        let data_path_port = ports::data_path_port(listen, check_data_path_port(admitted.data_path_port)?);
         let state = NodeStateFile::new(node_id, listen, &advertise, managers, data_path_addr, data_path_port);
         let started = self.start_joined_node(admitted.identity, state).await;
         if let Err(error) = started {

@@ -12,6 +12,7 @@ mod events;
 mod init;
 mod join;
 mod locking;
+pub mod ports;
 #[cfg(test)]
 mod power_loss;
 mod reconnection;
@@ -38,21 +39,20 @@ use skep_engine::Engine;
 use skep_manager::Manager;
 use skep_model::generic_resource::GenericResource;
 use skep_model::node::{EngineDescription, TlsInfo};
+use skep_model::node_ports::NodePorts;
 use skep_model::resources::{Platform, Resources};
 use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{ClusterVersion, NodeDescription, with_causes};
 use skep_overlay_net::{Overlay, OverlayConfig};
 use skep_pki::{KeyLock, LockError, NodeIdentity, UnlockKey};
-use skep_transport::BULK_PORT;
 use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL, remove_task_container};
 use state::NodeStateFile;
 use tokio::sync::{Notify, RwLock};
 
 use crate::state::LOCK_FILE;
 
-/// TCP port for control traffic.
-pub const CONTROL_PORT: u16 = 2377;
-pub const DATA_PATH_PORT: u16 = 4789;
+const CONTROL_PORT: u16 = NodePorts::USUAL.control;
+const DATA_PATH_PORT: u16 = NodePorts::USUAL.data_path;
 
 /// Timeout for unmounting volumes when the node leaves the cluster.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -550,6 +550,7 @@ impl Swarm {
             routed_subnets: self.engine.networks().routed_subnets(),
             csi: Vec::new(),
             cluster_version: supported_version(),
+            has_docker: skep_docker::Installation::find().is_some_and(|docker| docker.has_data()),
             // The agent fills in the remaining fields.
             volumes: Vec::new(),
             unreachable: BTreeSet::new(),

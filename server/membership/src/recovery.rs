@@ -101,7 +101,7 @@ impl NodeStateFile {
     /// missing in the request stay unchanged.
     fn apply_addresses(&mut self, request: &InitRequest) -> Result<(), SwarmError> {
         if !request.listen.is_empty() {
-            self.listen = listen_addr(&request.listen)?;
+            self.listen = super::ports::listen_on(listen_addr(&request.listen)?, &request.advertise);
         }
         // Choose an advertised address if the node has none yet, because a manager needs one.
         if !request.advertise.is_empty() || self.advertise.parse::<SocketAddr>().is_err() {

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use skep_model::NodeId;
+use skep_model::node_ports::NodePorts;
 use skep_pki::NodeIdentity;
 
 const FILE: &str = "state.json";
@@ -80,6 +81,10 @@ impl NodeStateFile {
             data_path_port,
             is_restoring: false,
         }
+    }
+
+    pub(crate) const fn bulk_port(&self) -> u16 {
+        NodePorts::with_control(self.listen.port()).bulk
     }
 
     /// Returns the address of this node's WireGuard endpoint. Returns an empty string if the node

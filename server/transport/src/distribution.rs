@@ -43,6 +43,6 @@ impl BulkEndpoint {
     ) -> Result<(), EngineError> {
         let peers = self.image_peers(order.sources, &order.ticket);
         self.engine.images().pull_from_peers(PeerPull { image: &order.image, peers: &peers, on_progress }).await?;
-        self.engine.images().tag(&order.image, &order.tag)
+        if order.tag.is_empty() { Ok(()) } else { self.engine.images().tag(&order.image, &order.tag) }
     }
 }

@@ -1,4 +1,4 @@
-//! The QUIC endpoint of a node (7946/udp), with mutual TLS. It has five protocols:
+//! The QUIC endpoint of a node (usually 7946/udp), with mutual TLS. It has five protocols:
 //!
 //! - Calls from a manager to the Engine API of any node: see [`BulkEndpoint::call`].
 //! - Streams between any two nodes, for copies of volumes and for backups.
@@ -38,6 +38,7 @@ use skep_engine::Engine;
 use skep_manager::authorization::{ManagerList, Permission, check};
 use skep_manager::transport::AnonymousPeers;
 use skep_manager::{BulkReply, BulkTransport, Envelope};
+use skep_model::node_ports::NodePorts;
 use skep_model::{Extensible, NodeId, encoding, with_causes};
 use skep_pki::{PeerIdentity, TlsIdentity};
 use skep_raft_store::Store;
@@ -45,8 +46,6 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use work::WorkTraffic;
 
-/// UDP port for bulk traffic: calls to nodes, Raft snapshots, images and volumes.
-pub const BULK_PORT: u16 = 7946;
 /// The ALPN protocol for Raft snapshots.
 const ALPN: &[u8] = b"skep-bulk/1";
 const FRAME_LEN_MAX: usize = 16 << 20;
@@ -330,7 +329,12 @@ impl BulkEndpoint {
     async fn connect_to_manager(&self, addr: &str, protocol: &[u8]) -> anyhow::Result<Connection> {
         let control: SocketAddr =
             tokio::net::lookup_host(addr).await?.next().ok_or_else(|| anyhow::anyhow!("host not found"))?;
-        self.connect(SocketAddr::new(control.ip(), BULK_PORT), "swarm-manager", protocol).await
+        self.connect(
+            SocketAddr::new(control.ip(), NodePorts::with_control(control.port()).bulk),
+            "swarm-manager",
+            protocol,
+        )
+        .await
     }
 
     async fn push_snapshot(

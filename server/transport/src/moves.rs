@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use quinn::Connection;
 use skep_manager::authorization::Permission;
+use skep_model::node_ports::NodePorts;
 use skep_model::{NodeId, NodeRole};
 use skep_pki::PeerIdentity;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{BULK_PORT, BulkEndpoint};
+use super::BulkEndpoint;
 
 pub(super) const ALPN: &[u8] = b"skep-moved/1";
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,9 +36,9 @@ impl BulkEndpoint {
 
     /// Tells the node at `node` that this manager listens on `port`.
     pub async fn announce_address(&self, node: IpAddr, port: u16) -> anyhow::Result<()> {
-        let announcing = async {
+        let announce_at = async |ports: NodePorts| {
             let connect =
-                |role: NodeRole| self.connect(SocketAddr::new(node, BULK_PORT), role.organizational_unit(), ALPN);
+                |role: NodeRole| self.connect(SocketAddr::new(node, ports.bulk), role.organizational_unit(), ALPN);
             let connection = match connect(NodeRole::Worker).await {
                 Ok(connection) => connection,
                 Err(_) => connect(NodeRole::Manager).await?,
@@ -47,9 +48,15 @@ impl BulkEndpoint {
             anyhow::ensure!(recv.read_to_end(1).await? == [1], "it does not know this manager");
             Ok(())
         };
-        timeout(TIMEOUT, announcing)
-            .await
-            .map_err(|_| anyhow::anyhow!("no answer on UDP port {BULK_PORT} within {TIMEOUT:?}"))?
+        // Only the store knows which ports the node has. The other port does not answer.
+        let announcing = async {
+            tokio::select! {
+                result = announce_at(NodePorts::USUAL) => result,
+                result = announce_at(NodePorts::ALTERNATE) => result,
+            }
+        };
+        let silent = |_| anyhow::anyhow!("no answer on UDP port {} within {TIMEOUT:?}", NodePorts::USUAL.bulk);
+        timeout(TIMEOUT, announcing).await.map_err(silent)?
     }
 
     pub(super) async fn serve_announcement(&self, peer: PeerIdentity, connection: &Connection) {

@@ -24,9 +24,9 @@ pub(in crate::commands) struct PredecessorArgs {
     /// If a new volume seems to replace one with data, as after a rename, continue with that data
     #[arg(long)]
     keep_data: bool,
-    /// Create such a volume without that data, which stays where it is; also accepts a replaced ./data
+    /// Create such a volume without that data or Docker's, which stays where it is; also accepts a replaced ./data
     #[arg(long, conflicts_with = "keep_data")]
-    new_volumes: bool,
+    pub(super) new_volumes: bool,
 }
 
 /// Returns a text that identifies a project, and stays the same when its directory is renamed.

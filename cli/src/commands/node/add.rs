@@ -80,6 +80,9 @@ pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()
     let node = wait_until_ready(client, &id).await?;
     let name = &node.description.hostname;
     print_line(&format!("{name} is ready."))?;
+    if let Ok(info) = client.get(&format!("/skep/v1/nodes/{id}/proxy/info")).await {
+        crate::commands::init::explain_ports(&info)?;
+    }
     if !node.status.message.is_empty() {
         print_line(&format!("Problem on {name}: {}", node.status.message))?;
     }
@@ -157,7 +160,7 @@ async fn join(client: &Client, shell: &RootShell, local: &Info, advertise_addr: 
         script = format!("{script} --advertise-addr {}", shlex::try_quote(addr)?);
     }
     shell.run(&script, Some(input)).map(drop).with_context(|| {
-        format!("the host cannot join the cluster: check that it can reach the manager at {manager} (2377/tcp)")
+        format!("the host cannot join the cluster: check that it can reach the manager at {manager} (TCP)")
     })
 }
 

@@ -54,6 +54,7 @@ fn set_option(route: &mut Route, key: &str, value: &str) -> anyhow::Result<()> {
         "container-https" => route.container_https = value.parse()?,
         "redirect" => value.clone_into(&mut route.redirect),
         "strip-prefix" => route.strip_prefix = value.parse()?,
+        "plain-prefix" => route.plain_prefix = value.parse()?,
         "basic-auth" => route.basic_auth = secret(),
         "forward-auth-service" => value.clone_into(&mut route.forward_auth.get_or_insert_default().service),
         "forward-auth-port" => route.forward_auth.get_or_insert_default().port = value.parse()?,

@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints the addresses of routes and published ports. First waits for the certificates of the
 /// routes, until the user presses Ctrl-C.
-pub(super) async fn print(client: &Client, stack: &str, interrupts: &mut Signal) -> anyhow::Result<()> {
+pub(in crate::commands) async fn print(client: &Client, stack: &str, interrupts: &mut Signal) -> anyhow::Result<()> {
     let info: Info = client.get("/info").await?;
     let services = services(client, stack).await?;
     let routed = services.iter().filter(|service| !service.spec.routes.is_empty());

@@ -771,7 +771,29 @@ impl Images {
     /// Resolves an image's tag to the digest by which other nodes can fetch the image from this
     /// host.
     pub async fn resolve_locally(&self, name: &str) -> Result<ResolvedImage, EngineError> {
-        let images = self.variants(name)?;
+        self.resolve_as(self.variants(name)?, name).await
+    }
+
+    /// Loads the one image of an archive that has no tags, and returns its ID. Performs blocking I/O.
+    pub fn load_untagged(&self, archive: impl Read) -> Result<String, EngineError> {
+        let _guard = self.unreferenced_layers.blocking_read();
+        let loaded = archive::load(&self.store, archive, &[], &|_| false)
+            .map_err(|error| EngineError::Invalid(format!("cannot load the archive: {}", with_causes(&error))))?;
+        let images = loaded.into_iter().map(|(image, _)| image);
+        let image = images.min_by_key(|image| Platform::host().rank(&image.platform()).unwrap_or(u32::MAX));
+        let image = image.ok_or_else(|| EngineError::Invalid("the archive has no image".into()))?;
+        self.emit_event("load", &image.id, &image.id);
+        Ok(image.id.to_string())
+    }
+
+    /// Like [`pinned`](Self::pinned), for the image `id`. The image need not have the tag in `name`.
+    pub async fn pinned_as(&self, id: &str, name: &str) -> Result<String, EngineError> {
+        let full = normalize(name).ok_or_else(|| EngineError::NoImage(name.to_owned()))?;
+        Ok(format!("{}@{}", familiar(&full), self.resolve_as(self.variants(id)?, name).await?.digest))
+    }
+
+    /// Returns the digest that `images` have in the repository of `name`, and gives them one if necessary.
+    async fn resolve_as(&self, images: Vec<Image>, name: &str) -> Result<ResolvedImage, EngineError> {
         // Keep the digest from the registry, if there is one: services may already use it.
         let prefix = format!("{}@", repository(name));
         let known = images[0].digests.iter().filter_map(|known| known.strip_prefix(&prefix)?.parse().ok());

@@ -45,6 +45,7 @@ fn has_same_files(old: &ServiceSpec, new: &ServiceSpec) -> bool {
         let has_data = before.binds_data() && after.binds_data();
         before.binds_host_files() && after.binds_host_files() && before.source == after.source
             || has_data && has_same_target
+            || before.local_device().is_some() && before.source == after.source
     };
     let mut before = old.task_template.container.mounts.iter();
     before.any(|before| new.task_template.container.mounts.iter().any(|after| is_same(before, after)))

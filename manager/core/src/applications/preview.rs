@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_model::application::ApplicationSpec;
 use skep_model::user::Principal;
 use skep_model::{Application, ReleaseId, Timestamp};
-use skep_tables::Tables;
+use skep_tables::{Tables, Transaction};
 
 use super::deployment::deploy;
 use super::request::{Deployment, Notes};
@@ -40,13 +40,7 @@ pub fn preview(
     deployment: &Deployment,
     now: Timestamp,
 ) -> Result<Preview, ControlError> {
-    let rights = Rights::of(tables, principal, now)?;
-    let mut draft = Draft::new(tables, now);
-    let mut notes = Notes::default();
-    deploy(&mut draft, &rights, ReleaseId::random(), deployment, &mut notes)?;
-    let transaction = rights.finish(draft)?;
-    routes::check(tables, &transaction)?;
-
+    let (transaction, notes) = transaction_for(tables, principal, deployment, now)?;
     let is_needed = !transaction.is_empty();
     let mut after = tables.clone();
     after.apply_to_copy(transaction)?;
@@ -61,6 +55,22 @@ pub fn preview(
         tables: after,
         now,
     })
+}
+
+/// Returns the transaction that carries out a deployment.
+pub(crate) fn transaction_for(
+    tables: &Tables,
+    principal: Principal,
+    deployment: &Deployment,
+    now: Timestamp,
+) -> Result<(Transaction, Notes), ControlError> {
+    let rights = Rights::of(tables, principal, now)?;
+    let mut draft = Draft::new(tables, now);
+    let mut notes = Notes::default();
+    deploy(&mut draft, &rights, ReleaseId::random(), deployment, &mut notes)?;
+    let transaction = rights.finish(draft)?;
+    routes::check(tables, &transaction)?;
+    Ok((transaction, notes))
 }
 
 impl Preview {

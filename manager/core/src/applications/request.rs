@@ -73,6 +73,9 @@ pub struct ServiceRequest {
     pub requires_platform: bool,
     /// Whether the service needs files of the host in [`Deployment::host_node`].
     pub needs_host_files: bool,
+    /// The node that has these files instead, because Docker has run the service there.
+    #[added]
+    pub files_node: Option<NodeId>,
 }
 
 /// The tag of an image on the node that has received a deployment.
@@ -113,18 +116,27 @@ impl Notes {
     }
 }
 
-/// Returns the service of a release whose image stays in use for `tag`, such as `shop-web:latest`.
+/// The image that a service of a deployment asks for.
+#[derive(Clone, Copy, Debug)]
+pub struct WantedImage<'a> {
+    /// The name of the service, or empty for any service.
+    pub service: &'a str,
+    /// Such as `shop-web:latest`.
+    pub tag: &'a str,
+    pub build_digest: Option<&'a str>,
+}
+
+/// Returns the service of a release whose image stays in use for a tag.
 ///
 /// An image that was built stays while its inputs are the same. Any other stays until the node gets a later one
 /// with its tag, so an older image on one manager never replaces a newer one. If `is_trusted` is set, nothing
-/// from a deployer stays.
+/// from a deployer stays. If the tag stands for several images, as after an adoption, `service` keeps its own.
 #[must_use]
 pub fn kept_image<'a>(
     tables: &'a Tables,
     application: &Application,
     is_trusted: bool,
-    tag: &str,
-    build_digest: Option<&str>,
+    WantedImage { service, tag, build_digest }: WantedImage<'_>,
     local: LocalTag,
 ) -> Option<&'a ApplicationService> {
     let image = |service: &'a ApplicationService| service.spec.task_template.container.image.as_str();
@@ -138,7 +150,7 @@ pub fn kept_image<'a>(
         let services = current.into_iter().chain(all.into_iter().rev()).flat_map(|release| &release.spec.services);
         return services.filter(is_candidate).find(|service| service.build_digest.as_deref() == build_digest);
     }
-    let used = current?.spec.services.iter().find(is_candidate)?;
+    let used = current?.spec.services.iter().filter(is_candidate).min_by_key(|it| it.spec.name != service)?;
     let first = all.into_iter().find(|release| release.spec.services.iter().any(|it| image(it) == image(used)))?;
     (local.tagged_at <= first.meta.created_at).then_some(used)
 }
@@ -178,8 +190,8 @@ pub(super) fn complete(
         let before = running.iter().map(|service| &service.spec).find(|before| before.name == spec.name);
 
         let tag = &request.spec.task_template.container.image;
-        let build_digest = request.build_digest.as_deref();
-        let find = |local| kept_image(tables, application, deployment.trust, tag, build_digest, local);
+        let wanted = WantedImage { service: &spec.name, tag, build_digest: request.build_digest.as_deref() };
+        let find = |local| kept_image(tables, application, deployment.trust, wanted, local);
         if let Some(kept) = request.keeps_image.and_then(find) {
             Arc::make_mut(&mut spec.task_template).container.image.clone_from(&kept.spec.task_template.container.image);
             if kept.spec.author == Author::Deployer {
@@ -190,7 +202,7 @@ pub(super) fn complete(
         }
         let mut earlier = running.clone();
         earlier.retain(|old| old.spec.name == spec.name || !deployment.contains(&old.spec.name));
-        let found_on = deployment.host_node.filter(|_| request.needs_host_files);
+        let found_on = request.files_node.or_else(|| deployment.host_node.filter(|_| request.needs_host_files));
         if let Some(node) = host_files::place(tables, found_on, &mut spec, &earlier) {
             let name = &spec.name;
             let host = node.display_name();

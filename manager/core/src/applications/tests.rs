@@ -254,6 +254,11 @@ fn leader_keeps_the_image_of_a_release_until_its_inputs_or_its_tag_change() {
         deploy(vec![request("db", "pg:17", None, new), request("api", "web:1", Some("b"), old)]),
         "api:web:1 db:pg:17"
     );
+    deploy(vec![request("db", "pg:17@2", None, None), request("api", "pg:17@3", None, None)]);
+    assert_eq!(
+        deploy(vec![request("db", "pg:17", None, old), request("api", "pg:17", None, old)]),
+        "api:pg:17@3 db:pg:17@2"
+    );
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Turns the results of requests, and the commands of users, into changes of the store.
 
 use skep_model::certificate::{Attempt, Order};
-use skep_model::{Certificate, RouteSettings, Timestamp};
+use skep_model::{Certificate, RouteSettings, SecretBytes, Timestamp};
+use skep_pki::server_certificate;
 use skep_tables::{Tables, Transaction};
 
 use super::acme::{AcmeError, Reply, Request};
@@ -131,4 +132,38 @@ pub(crate) fn retry(tables: &Tables, tx: &mut Transaction, host: &str) -> Result
         tx.update(next);
     }
     Ok(Outcome::Done)
+}
+
+/// Stores a certificate that another program has obtained. The cluster renews it like its own. Does nothing if the
+/// host has a certificate, or if `pem` has no valid chain and key for it.
+pub(crate) fn import(tables: &Tables, tx: &mut Transaction, host: &str, pem: &SecretBytes) {
+    let stored = tables.certificates.by_name(host);
+    let validity = server_certificate::check(pem.expose(), host).ok().filter(|validity| tx.at < validity.not_after);
+    let Some(validity) = validity.filter(|_| stored.is_none_or(|it| it.issued.is_none())) else { return };
+    // The key follows the chain.
+    let text = String::from_utf8_lossy(pem.expose());
+    let end = "-----END CERTIFICATE-----";
+    let Some(chain_len) = text.rfind(end).map(|start| start + end.len()) else { return };
+    let (chain, key) = text.split_at(chain_len);
+    if chain.contains("PRIVATE KEY") {
+        return;
+    }
+
+    let settings = tables.route_settings.iter().next().map(|it| it.spec.clone()).unwrap_or_default();
+    let directory = if skep_model::route::is_private_name(host) { "" } else { settings.acme.directory_url() };
+    let key_pem = SecretBytes::new(key.trim_start().as_bytes().to_vec());
+    let issued = schedule::issued(format!("{chain}\n"), key_pem, validity, directory, tx.at);
+    let certificate = Certificate {
+        id: stored.map_or_else(skep_model::CertificateId::random, |it| it.id),
+        meta: stored.map(|it| it.meta).unwrap_or_default(),
+        host: host.to_owned(),
+        // The cluster's CA may not be the one that knows this certificate.
+        issued: Some(skep_model::certificate::IssuedCertificate { ask_at: None, ..issued }),
+        challenge: None,
+        directory: directory.to_owned(),
+        attempt: None,
+        failure: None,
+        refusals: Vec::new(),
+    };
+    if stored.is_some() { tx.update(certificate) } else { tx.create(certificate) }
 }

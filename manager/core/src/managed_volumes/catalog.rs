@@ -20,12 +20,12 @@ use crate::outcome::ControlError;
 use crate::ownership::foreign_volume_owner;
 
 /// Returns the stored record of a volume.
-pub(super) fn stored<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<ManagedVolume>> {
+pub(crate) fn stored<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<ManagedVolume>> {
     tables.managed_volumes.get(ManagedVolumeId::of(name))
 }
 
 /// Changes the record of a volume, and creates it if it is missing.
-pub(super) fn edit(
+pub(crate) fn edit(
     draft: &mut Draft<'_>,
     name: &str,
     change: impl FnOnce(&mut ManagedVolume),
@@ -58,7 +58,7 @@ pub(super) fn derive_id(tables: &Tables, label: std::fmt::Arguments<'_>) -> u128
 }
 
 /// Returns a copy with a new ID.
-pub(super) fn new_copy(tables: &Tables, volume: &str, node: &Node, state: CopyState) -> VolumeCopy {
+pub(crate) fn new_copy(tables: &Tables, volume: &str, node: &Node, state: CopyState) -> VolumeCopy {
     VolumeCopy::new(CopyId::from_u128(derive_id(tables, format_args!("copy {volume} {}", node.id))), node, state)
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skep_model::adoption::AdoptionPhase;
 use skep_model::backup::Attempt;
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeCopy};
@@ -68,7 +69,9 @@ pub(super) fn create(
 fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result<Vec<Request>, ControlError> {
     let tables = &draft.tables().clone();
     let now = draft.now();
-    let busy: BTreeSet<&str> = unfinished(tables).flat_map(Operation::volumes).collect();
+    let mut busy: BTreeSet<&str> = unfinished(tables).flat_map(Operation::volumes).collect();
+    let adopting = tables.adoptions.iter().filter(|adoption| adoption.phase <= AdoptionPhase::Finishing);
+    busy.extend(adopting.flat_map(|adoption| &adoption.copies).map(|copy| copy.volume.as_str()));
     let mut requests = Vec::new();
     let mut protected = BTreeSet::new();
     for volume in tables.managed_volumes.iter() {

@@ -142,7 +142,11 @@ impl Scope {
                 );
                 self.events.insert(Event::Volumes);
             }
-            Object::Cluster(_) | Object::CsiVolume(_) | Object::ManagedVolume(_) | Object::BackupTarget(_) => {
+            Object::Cluster(_)
+            | Object::CsiVolume(_)
+            | Object::ManagedVolume(_)
+            | Object::BackupTarget(_)
+            | Object::Adoption(_) => {
                 self.events.insert(Event::Volumes);
             }
             Object::Application(application) => {

@@ -100,10 +100,16 @@ fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec
 pub fn network_problems(tables: &Tables, node: &Node) -> Vec<String> {
     let is_up = |node: &Node| node.status.state == NodeState::Ready;
     let silent = node.description.unreachable.iter().filter_map(|id| tables.nodes.get(*id)).filter(|it| is_up(it));
-    let silent: Vec<&str> = silent.map(|node| node.description.hostname.as_str()).collect();
-    let port = tables.cluster().map(|cluster| cluster.data_path_port).filter(|_| is_up(node) && !silent.is_empty());
-    let data_path =
-        port.map(|port| format!("no answer on UDP port {port} from {}: check the firewalls", silent.join(", ")));
+    let mut by_port: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
+    for other in silent.filter(|_| is_up(node)) {
+        let own_port = other.description.data_path.as_ref().map(|path| path.port);
+        if let Some(port) = own_port.or_else(|| tables.cluster().map(|cluster| cluster.data_path_port)) {
+            by_port.entry(port).or_default().push(&other.description.hostname);
+        }
+    }
+    let data_path = by_port
+        .into_iter()
+        .map(|(port, silent)| format!("no answer on UDP port {port} from {}: check the firewalls", silent.join(", ")));
     let firewalls = node.description.firewall_problems.iter();
     let firewalls = firewalls.map(|problem| format!("a firewall may drop the traffic of containers: {problem}"));
     data_path.into_iter().chain(firewalls).chain(node.description.subnet_conflicts.iter().cloned()).collect()

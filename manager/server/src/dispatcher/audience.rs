@@ -126,6 +126,13 @@ impl Audience {
                     self.assigned.extend(volume.publish_status.iter().map(|status| status.node))
                 }
                 Object::ManagedVolume(volume) => self.assigned.extend(volume.copies.iter().map(|copy| copy.node)),
+                Object::Adoption(adoption) => {
+                    self.assigned.extend(adoption.docker.hosts.keys());
+                    let owner = tables.applications.by_name(&adoption.application).map(|it| it.owner());
+                    for service in owner.into_iter().flat_map(|owner| tables.services.find(Key::Owner(owner))) {
+                        tables.tasks_of_service(service.id).for_each(|task| self.add_task(task));
+                    }
+                }
                 Object::Operation(_)
                 | Object::BackupTarget(_)
                 | Object::Secret(_)

@@ -381,7 +381,12 @@ fn ingress_ports(service: &Service) -> Vec<PortConfig> {
 
 fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> Option<OverlayTask> {
     let node = task.node_id.filter(|_| !task.status.state.is_terminal())?;
-    let joined = task.networks.iter().filter(|joined| networks.contains(&joined.network));
+    // Published ports and routes reach a task at its address in the ingress network.
+    let adoption = tables.application(task.owner).and_then(|application| tables.adoptions.by_name(&application.name));
+    let closed =
+        adoption.filter(|adoption| adoption.is_closed()).and_then(|_| allocator::ingress(tables)).map(|it| it.id);
+    let joined =
+        task.networks.iter().filter(|joined| networks.contains(&joined.network) && Some(joined.network) != closed);
     let addresses: Vec<_> = joined.map(|joined| (joined.network, joined.address)).collect();
     let runs_there = |node: &Node| keeps_containers(node) && !node.description.exited_tasks.contains(&task.id);
     let serving = tables.nodes.get(node).is_some_and(|node| runs_there(node))

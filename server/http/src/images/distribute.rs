@@ -29,9 +29,16 @@ pub(super) async fn run(state: &State, name: &str) -> Result<Response, ApiError>
     let manager = state.swarm.manager().await?;
     let node = state.swarm.node().await?;
     let images = state.engine.images().variants(name)?;
-    let tag = normalize(name).filter(|tag| images[0].tags.contains(tag));
-    let tag = tag.ok_or_else(|| ApiError::bad_request(format!("{name} is not the name of an image: use its tag")))?;
-    let image = state.engine.images().pinned(&tag).await?;
+    // A name with a digest changes no tag on the other nodes.
+    let (tag, image) = if name.contains('@') {
+        (String::new(), name.to_owned())
+    } else {
+        let tag = normalize(name).filter(|tag| images[0].tags.contains(tag));
+        let tag =
+            tag.ok_or_else(|| ApiError::bad_request(format!("{name} is not the name of an image: use its tag")))?;
+        let image = state.engine.images().pinned(&tag).await?;
+        (tag, image)
+    };
     let tables = manager.read().await?;
     let others: Vec<Arc<Node>> = tables.nodes.iter().filter(|other| other.id != node.id()).cloned().collect();
     let own = node.id();

@@ -1,0 +1,190 @@
+//! Shows the progress of an adoption, and of its way back.
+
+use std::io::IsTerminal as _;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use skep_adoption::Workload;
+use skep_api_types::adoption::Adoption;
+use skep_api_types::application::Application;
+use skep_model::adoption::AdoptionPhase;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::client::Client;
+use crate::commands::deployment;
+use crate::confirmation::confirm;
+use crate::converge::release::{self, application_path};
+use crate::operations::{format_duration, get_with_retries, print_escaped, until_interrupted};
+use crate::output::{ago, bytes, escape_controls, print_line};
+
+const PATH: &str = "/skep/v1/adoptions";
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time between two lines about the progress of a copy: on a terminal, and elsewhere.
+const PROGRESS_INTERVALS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
+
+pub(super) async fn all(client: &Client) -> anyhow::Result<Vec<Adoption>> {
+    client.get(PATH).await
+}
+
+async fn find(client: &Client, name: &str) -> anyhow::Result<Option<Adoption>> {
+    Ok(all(client).await?.into_iter().find(|adoption| adoption.application == name))
+}
+
+pub(super) const fn state(phase: AdoptionPhase) -> &'static str {
+    match phase {
+        AdoptionPhase::Copying | AdoptionPhase::Stopping | AdoptionPhase::Finishing | AdoptionPhase::Starting => {
+            "moving to Skep"
+        }
+        AdoptionPhase::Adopted => "in Skep",
+        AdoptionPhase::Checking | AdoptionPhase::Removing | AdoptionPhase::Returning => "going back to Docker",
+        AdoptionPhase::Returned => "back in Docker",
+    }
+}
+
+const fn activity(phase: AdoptionPhase) -> Option<&'static str> {
+    Some(match phase {
+        AdoptionPhase::Copying => "Copying the data while Docker runs",
+        AdoptionPhase::Stopping => "Stopping Docker's containers",
+        AdoptionPhase::Finishing => "Copying the last changes",
+        AdoptionPhase::Starting => "Starting in Skep",
+        AdoptionPhase::Checking => "Checking that Docker still has everything",
+        AdoptionPhase::Removing => "Stopping Skep's tasks",
+        AdoptionPhase::Returning => "Starting Docker's containers",
+        AdoptionPhase::Adopted | AdoptionPhase::Returned => return None,
+    })
+}
+
+/// Prints the steps of an adoption, and returns it once it has ended.
+async fn follow(client: &Client, name: &str) -> anyhow::Result<Adoption> {
+    let interval = if std::io::stdout().is_terminal() { PROGRESS_INTERVALS.0 } else { PROGRESS_INTERVALS.1 };
+    let mut shown = None;
+    let mut obstacle = String::new();
+    let mut printed_at = Instant::now();
+    loop {
+        let all: Vec<Adoption> = get_with_retries(client, PATH).await?.unwrap_or_default();
+        let adoption =
+            all.into_iter().find(|it| it.application == name).context("the cluster has forgotten the move")?;
+        let Some(text) = activity(adoption.phase) else { return Ok(adoption) };
+        if shown.replace(adoption.phase) != Some(adoption.phase) {
+            print_line(text)?;
+            if adoption.phase == AdoptionPhase::Starting
+                && let Ok(Some(Application { current, .. })) = client.find(&application_path(name)).await
+            {
+                // The adoption has the result.
+                drop(release::watch(client, name, current, false).await);
+            }
+        }
+        if adoption.obstacle != obstacle && !adoption.obstacle.is_empty() {
+            print_escaped(&format!("  waiting: {}", adoption.obstacle))?;
+            obstacle = adoption.obstacle;
+        }
+        if let Some(progress) = adoption.progress.filter(|it| it.total_bytes > 0 && printed_at.elapsed() > interval) {
+            print_line(&format!("  {} of {}", bytes(progress.done_bytes), bytes(progress.total_bytes)))?;
+            printed_at = Instant::now();
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until Skep runs an application. Fails if it has gone back to Docker.
+pub(super) async fn until_adopted(client: &Client, name: &str) -> anyhow::Result<()> {
+    let adoption = until_interrupted(follow(client, name), &format!("skep adopt --undo {name}")).await?;
+    if adoption.phase == AdoptionPhase::Returned {
+        let cause = escape_controls(adoption.error.as_deref().unwrap_or("the move was cancelled"));
+        let left = match (&adoption.copies[..], &adoption.error) {
+            ([], _) => "",
+            (_, Some(_)) => " Whatever Skep's tasks have written is in 'skep volume trash'.",
+            (_, None) => " Whatever Skep's tasks have written stays in Skep's volumes.",
+        };
+        bail!("{name} has not moved: {cause}\nDocker has it again, on its own data.{left}");
+    }
+    print_line(&format!("Skep runs {name} now. It was away for {}.", format_duration(adoption.downtime.duration())))?;
+    crate::commands::up::addresses::print(client, name, &mut signal(SignalKind::interrupt())?).await
+}
+
+/// Deals with an application that is moving or has moved. Returns false if a new adoption can begin.
+pub(super) async fn resume(client: &Client, name: &str) -> anyhow::Result<bool> {
+    match find(client, name).await? {
+        Some(adoption) if !adoption.phase.has_ended() => until_adopted(client, name).await?,
+        Some(adoption) if adoption.phase == AdoptionPhase::Adopted && adoption.has_services => {
+            print_line(&format!("Skep already runs {name}. 'skep adopt --undo {name}' gives it back to Docker."))?;
+        }
+        Some(_) | None => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// Fails if Docker still has the workloads as an adoption has left them. Another one would forget how they ran.
+pub(super) async fn require_not_adopted(client: &Client, name: &str, workloads: &[Workload<'_>]) -> anyhow::Result<()> {
+    let Some(adoption) = find(client, name).await?.filter(|it| it.phase == AdoptionPhase::Adopted) else {
+        return Ok(());
+    };
+    let mut ids = workloads.iter().flat_map(|workload| &workload.members).flat_map(|member| member.ids());
+    if ids.any(|id| adoption.parts.contains(id)) {
+        bail!(
+            "{name} was adopted, and then removed from Skep. 'skep up' starts it on Skep's data, and 'skep adopt --undo \
+             {name}' on Docker's older data"
+        );
+    }
+    Ok(())
+}
+
+pub(super) async fn undo(client: &Client, name: &str, is_confirmed: bool, is_dry_run: bool) -> anyhow::Result<()> {
+    let adoption =
+        find(client, name).await?.with_context(|| format!("{name} was not adopted from Docker: see 'skep adopt'"))?;
+    let mut volumes: Vec<&str> = adoption.copies.iter().map(|copy| copy.volume.as_str()).collect();
+    volumes.sort_unstable();
+    volumes.dedup();
+    match adoption.phase {
+        AdoptionPhase::Returned => return print_line(&format!("Docker already has {name}.")),
+        AdoptionPhase::Starting | AdoptionPhase::Adopted => {
+            let mut text = format!("This removes {name} from Skep, and starts it in Docker.");
+            if !volumes.is_empty() {
+                text += &format!(
+                    "\nDocker has the data of {} ({}). All later writes stay behind in Skep's volumes: {}.",
+                    adoption.stopped_at.to_string().get(..19).unwrap_or_default().replace('T', " ") + " UTC",
+                    ago(adoption.stopped_at).to_lowercase(),
+                    volumes.join(", ")
+                );
+            }
+            if deployment::services(client, name).await?.iter().any(|service| !service.spec.routes.is_empty()) {
+                let others = all(client).await?;
+                let mut holders = others.iter().filter(|it| it.has_proxy && it.phase == AdoptionPhase::Adopted);
+                if let Some(holder) = holders.find(|it| it.application != name) {
+                    text += &format!(
+                        "\nIts site is away until you also undo {}, which starts Docker's proxy.",
+                        holder.application
+                    );
+                }
+                text += "\nIf 'skep adopt --routes' has written a compose.override.yaml, delete it afterwards.";
+            }
+            if is_confirmed || is_dry_run {
+                text.lines().try_for_each(print_escaped)?;
+            }
+            confirm(is_confirmed || is_dry_run, &text)?;
+        }
+        _ => {}
+    }
+
+    if is_dry_run {
+        return Ok(());
+    }
+    client.delete(&format!("{PATH}/{name}")).await?;
+    let ended = follow(client, name).await?;
+    match (
+        ended.phase,
+        ended.error.filter(|error| adoption.phase == AdoptionPhase::Adopted || Some(error) != adoption.error.as_ref()),
+    ) {
+        (AdoptionPhase::Adopted, error) => {
+            bail!(
+                "nothing was changed: {}\nIf Docker has the data that you want, run 'skep down -p {name}', and start it in Docker yourself.",
+                escape_controls(&error.unwrap_or_default())
+            )
+        }
+        (_, Some(error)) => bail!("{}", escape_controls(&error)),
+        (_, None) if ended.parts.is_empty() => {
+            print_line(&format!("Skep has stopped {name}. Start it with 'docker compose up'."))
+        }
+        (_, None) => print_line(&format!("Docker runs {name} again.")),
+    }
+}

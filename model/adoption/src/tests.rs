@@ -1,0 +1,173 @@
+//! Tests plans for containers and services as Docker describes them.
+
+use serde_json::{Value, json};
+use skep_model::NodeId;
+
+use crate::traefik::Traefik;
+use crate::*;
+
+const ID: &str = "6be124cd31a01035aad4ad802b3c0512d9356ed5e35653aa863f9fa9c886cf9b";
+
+/// Adds the members of `changes` to `base`.
+fn merge(base: &mut Value, changes: Value) {
+    match (base, changes) {
+        (Value::Object(base), Value::Object(changes)) => {
+            changes.into_iter().for_each(|(key, value)| merge(base.entry(key).or_insert(Value::Null), value));
+        }
+        (base, changes) => *base = changes,
+    }
+}
+
+fn container(name: &str, changes: Value) -> Value {
+    let mut container = json!({
+        "Id": format!("{name:0>12}"), "Name": format!("/{name}"), "Image": "sha256:1", "State": {"Running": true},
+        "Config": {"Image": "app:1", "Env": ["PATH=/bin"], "Cmd": ["serve"], "Labels": {"of": "image"}},
+        "NetworkSettings": {"Networks": {"bridge": {}}},
+    });
+    merge(&mut container, changes);
+    container
+}
+
+fn host(number: u128, mut inventory: Value) -> Host {
+    let image = json!({"Env": ["PATH=/bin"], "Cmd": ["serve"], "Labels": {"of": "image"}, "Volumes": {"/var/app": {}}});
+    merge(&mut inventory, json!({"Images": {"sha256:1": image}}));
+    let docker = skep_api_types::json::from_value(inventory).unwrap();
+    Host { node: NodeId::from_u128(number), name: format!("n{number}"), is_manager: true, docker }
+}
+
+/// Returns the words of the new file for a workload, and the remarks. With Traefik's dynamic file, it gets routes.
+fn adopt(hosts: Vec<Host>, name: &str, traefik_file: Option<&str>) -> (String, String) {
+    let fleet = Fleet { nodes: hosts.iter().map(|host| (host.node, host.name.clone())).collect(), hosts };
+    let workloads = fleet.workloads();
+    let workload = fleet.find(name).unwrap().unwrap();
+    let traefik = traefik_file.map(|text| {
+        let mut traefik = Traefik::find(&workloads).unwrap();
+        traefik.add_dynamic("dynamic.yml", text.as_bytes()).unwrap();
+        traefik
+    });
+    let mut plan = Plan::new(&fleet, name, &Vec::from_iter(&workload.members), traefik.as_ref().map(|it| it.member));
+    traefik.map(|traefik| traefik.translate(&mut plan));
+    let text = compose_file(&plan, None).to_yaml().unwrap();
+    (text.split_whitespace().collect::<Vec<_>>().join(" "), format!("{:?}", plan.remarks))
+}
+
+#[test]
+fn file_has_only_what_the_user_has_asked_for() {
+    let mounts = json!([
+        {"Type": "volume", "Name": ID, "Destination": "/var/app", "RW": true},
+        {"Type": "volume", "Name": "uploads", "Destination": "/uploads", "RW": true},
+    ]);
+    let changes = json!({"Config": {"Env": ["PATH=/bin", "A=b"], "Hostname": "000000000web"}, "Mounts": mounts});
+    let (file, _) = adopt(vec![host(1, json!({"Containers": [container("web", changes)]}))], "web", None);
+    let service = "image: app:1 environment: A: b volumes: - uploads:/uploads";
+    assert_eq!(file.replace('"', ""), format!("name: web services: web: {service} volumes: uploads: name: uploads"));
+}
+
+#[test]
+fn what_would_lose_data_blocks_the_adoption() {
+    let mounts = json!([{"Type": "volume", "Name": "data", "Source": "/d/data", "Destination": "/data", "RW": true}]);
+    let volumes = json!([{"Name": "data", "Driver": "local", "Mountpoint": "/d/data"}]);
+    let web = || container("web", json!({"Mounts": mounts}));
+    for (inventory, expected) in [
+        (json!({"Containers": [container("web", json!({"HostConfig": {"AutoRemove": true}}))]}), "has --rm"),
+        (json!({"Containers": [web()], "ShiftsOwners": true}), "remaps users"),
+        (json!({"Containers": [web()], "Volumes": [{"Name": "data", "Driver": "rexray"}]}), "rexray"),
+        (
+            json!({"Containers": [web(), container("cron", json!({"Mounts": mounts}))], "Volumes": volumes}),
+            "cron writes",
+        ),
+    ] {
+        let (_, remarks) = adopt(vec![host(1, inventory)], "web", None);
+        assert!(remarks.split("warnings").next().unwrap().contains(expected), "{remarks}");
+    }
+}
+
+#[test]
+fn service_that_has_ended_earlier_is_left_out_and_a_device_keeps_its_node() {
+    let of_compose = |key: &str, mut changes: Value| {
+        let labels = [("project", "shop"), ("service", key), ("config-hash", "1")];
+        labels
+            .iter()
+            .for_each(|(name, value)| changes["Config"]["Labels"][format!("com.docker.compose.{name}")] = json!(value));
+        container(key, changes)
+    };
+    let db =
+        of_compose("db", json!({"Mounts": [{"Type": "volume", "Name": "data", "Destination": "/data", "RW": true}]}));
+    let reset = of_compose("reset", json!({"State": {"Running": false}}));
+    let volumes = json!([{"Name": "data", "Driver": "local", "Options": {"o": "bind", "device": "/mnt/data"}}]);
+    let (file, _) =
+        adopt(vec![host(1, json!({})), host(2, json!({"Containers": [db, reset], "Volumes": volumes}))], "shop", None);
+    assert!(!file.contains("reset") && file.contains("node.hostname==n2"), "{file}");
+}
+
+#[test]
+fn constraints_select_the_same_hosts_as_in_docker() {
+    let constraints = ["node.id == b", "node.role==worker", "engine.labels.gpu==1", "node.id!=gone"];
+    let swarm = json!({
+        "Nodes": [{"ID": "a", "IsManager": true}, {"ID": "b", "Hostname": "old"}],
+        "Services": [{"ID": "s", "Spec": {"Name": "db", "TaskTemplate": {"Placement": {"Constraints": constraints}}}}],
+        "Tasks": [{"ID": "t", "ServiceID": "s", "NodeID": "b"}],
+    });
+    let manager = || host(1, json!({"SwarmNode": "a", "Swarm": swarm}));
+    let (file, remarks) = adopt(vec![manager(), host(2, json!({"SwarmNode": "b"}))], "db", None);
+    let expected = "constraints: - node.hostname==n2 - node.labels.docker-role==worker - node.labels.gpu==1";
+    assert!(file.ends_with(expected), "{file} {remarks}");
+    assert!(adopt(vec![manager()], "db", None).1.contains("has a task on old"));
+}
+
+#[test]
+fn route_is_never_easier_to_reach_than_through_traefik() {
+    let translate = |labels: &[(&str, &str)], extra_arg: &str| {
+        let mut all = json!({"traefik.http.routers.web.rule": "Host(`a.com`)", "traefik.http.routers.web.tls": "true"});
+        labels.iter().for_each(|(key, value)| all[format!("traefik.http.{key}")] = json!(value));
+        let web = container("web", json!({"Config": {"Labels": all, "ExposedPorts": {"80/tcp": {}}}}));
+        let args = ["--entrypoints.https.address=:443", "--entryPoints.vpn.address", ":8443", extra_arg];
+        let ports = json!({"443/tcp": [{"HostPort": "443"}], "8443/tcp": [{"HostPort": "8443"}]});
+        let traefik = container(
+            "proxy",
+            json!({"Args": args, "Config": {"Image": "traefik:v3"}, "HostConfig": {"PortBindings": ports}}),
+        );
+        let (file, remarks) = adopt(
+            vec![host(1, json!({"Containers": [web, traefik]}))],
+            "web",
+            Some(if extra_arg.starts_with('{') { extra_arg } else { "{}" }),
+        );
+        format!("{} {remarks}", file.replace('"', ""))
+    };
+    let uses = ("routers.web.middlewares", "m@docker");
+    let www = [
+        uses,
+        ("routers.web.rule", "Host(`a.com`) || Host(`www.a.com`)"),
+        ("middlewares.m.redirectregex.regex", r"^https?://www\.(.+)"),
+        ("middlewares.m.redirectregex.replacement", "https://${1}"),
+    ];
+    let admin =
+        [uses, ("routers.web.rule", "Host(`a.com`) && PathPrefix(`/admin`)"), ("middlewares.m.basicauth.users", "a:b")];
+    // The second value is an argument of Traefik, or its dynamic file.
+    let cases: [(&[_], _, _); 16] = [
+        (&admin, "", "plain_prefix: true"),
+        (
+            &[("routers.web.middlewares", "m@file")],
+            "{http: {middlewares: {m: {basicAuth: {users: ['a:b']}}}}}",
+            "basic_auth: m-file-users",
+        ),
+        (&[], "{http: {routers: {r: {rule: 'Host(`a.com`) && Path(`/x`)'}}}}", "router r may apply to the same sites"),
+        (&[], "{tls: {options: {default: {clientAuth: {caFiles: [a]}}}}}", "client certificates"),
+        (&[], "--providers.redis.endpoints=db", "the provider redis"),
+        (&[], "", "x-routes: - a.com:80 Remarks { blockers: []"),
+        (&[("services.s.loadbalancer.server.port", "81")], "", "- a.com:81"),
+        (&[uses, ("middlewares.m.basicauth.users", "ann:$apr1$a$b")], "", "basic_auth: m-users"),
+        (&[uses, ("middlewares.m.ipallowlist.sourcerange", "10.0.0.0/8")], "", "allow: - 10.0.0.0/8"),
+        (&www, "", "- a.com:80 - host: www.a.com redirect: a.com"),
+        (&[uses, ("middlewares.m.forwardauth.address", "http://sso")], "", "forwardauth.address has no counterpart"),
+        (&[("routers.web.middlewares", "sso@file")], "", "cannot find the middleware sso@file"),
+        (&[], "--entrypoints.https.http.middlewares=sso@file", "cannot find the middleware sso@file"),
+        (&[("routers.web.tls.options", "mtls@file")], "", "tls.options has no counterpart"),
+        (&[("routers.web.entrypoints", "vpn")], "", "the entry point vpn is not public"),
+        (&[], "--providers.docker.exposedByDefault=false", "none of its services has a router"),
+    ];
+    for (labels, arg, expected) in cases {
+        let result = translate(labels, arg);
+        assert!(result.contains(expected), "{labels:?} {arg}: {result}");
+    }
+}

@@ -1,0 +1,124 @@
+//! Writes the settings of a service's containers.
+
+use serde_json::Value;
+use skep_model::TaskSpec;
+use skep_model::container::{AppArmorMode, ContainerSpec, HealthConfig, Privileges, SeccompMode};
+use skep_model::units::{ByteSize, Nanos};
+
+use super::entry::{Entry, duration, optional_duration, own_labels, size};
+
+const STOP_GRACE_PERIOD_DEFAULT: Nanos = Nanos::from_secs(10);
+
+/// Returns the keys that a reader looks for first.
+pub(super) fn first_keys(container: &ContainerSpec) -> Entry {
+    // The release keeps the digest.
+    let image = match container.image.split_once('@') {
+        Some((name, _)) if name.rsplit('/').next().is_some_and(|last| last.contains(':')) => name,
+        _ => &container.image,
+    };
+    let mut entry = Entry::default().with("image", image.strip_suffix(":latest").unwrap_or(image));
+    if container.command == [""] {
+        entry.insert("entrypoint", Vec::<String>::new());
+    } else {
+        entry.set("entrypoint", command(&container.command));
+    }
+    let mut environment = Entry::default();
+    for (name, value) in container.env.iter().filter_map(|variable| variable.split_once('=')) {
+        environment.insert(name, value);
+    }
+    entry.with("command", command(&container.args)).with("environment", environment)
+}
+
+/// Writes plain words as one line.
+fn command(words: &[String]) -> Value {
+    let is_plain =
+        |word: &String| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./=:,".contains(c));
+    if words.iter().all(is_plain) { words.join(" ").into() } else { words.into() }
+}
+
+pub(super) fn add_other_keys(entry: &mut Entry, task: &TaskSpec) {
+    let container = &task.container;
+    entry.set("healthcheck", container.healthcheck.as_ref().map(health));
+    entry.set("hostname", &*container.hostname);
+    entry.set("user", &*container.user);
+    entry.set("group_add", &container.groups[..]);
+    entry.set("working_dir", &*container.dir);
+    entry.set("init", container.init);
+    entry.set("tty", container.tty);
+    entry.set("stdin_open", container.open_stdin);
+    entry.set("read_only", container.read_only);
+    entry.set("stop_signal", &*container.stop_signal);
+    entry.set(
+        "stop_grace_period",
+        optional_duration(container.stop_grace_period.filter(|it| *it != STOP_GRACE_PERIOD_DEFAULT)),
+    );
+
+    let mut hosts = Vec::new();
+    for line in &container.hosts {
+        let mut words = line.split_whitespace();
+        let address = words.next().unwrap_or_default();
+        hosts.extend(words.map(|name| format!("{name}={address}")));
+    }
+    entry.set("extra_hosts", hosts);
+    let dns = container.dns.clone().unwrap_or_default();
+    entry.set("dns", dns.nameservers);
+    entry.set("dns_search", dns.search);
+    entry.set("dns_opt", dns.options);
+
+    let short = |names: &[String]| names.iter().map(|name| name.trim_start_matches("CAP_")).collect::<Value>();
+    entry.set("privileged", container.privileged);
+    entry.set("cap_add", short(&container.capability_add));
+    entry.set("cap_drop", short(&container.capability_drop));
+    entry.set("security_opt", container.privileges.as_ref().map(security_options));
+    let devices =
+        container.devices.iter().map(|it| [&*it.path_on_host, &it.path_in_container, &it.cgroup_permissions].join(":"));
+    entry.set("devices", devices.map(|text| text.trim_end_matches(':').to_owned()).collect::<Value>());
+    entry.set("sysctls", Entry::of(&container.sysctls));
+    let mut ulimits = Entry::default();
+    for limit in &container.ulimits {
+        let mut both = Entry::default();
+        both.insert("soft", limit.soft);
+        both.insert("hard", limit.hard);
+        ulimits.insert(&limit.name, if limit.soft == limit.hard { Value::from(limit.soft) } else { both.into() });
+    }
+    entry.set("ulimits", ulimits);
+    entry.set("oom_score_adj", container.oom_score_adj);
+
+    let memory = task.resources.limits.as_ref().map_or(0, |limits| limits.memory_bytes.0);
+    match task.resources.swap_bytes {
+        Some(-1) => entry.set("memswap_limit", -1),
+        Some(swap) => entry.set("memswap_limit", size(ByteSize(memory.saturating_add(swap)))),
+        None => {}
+    }
+    entry.set("mem_swappiness", task.resources.memory_swappiness);
+    let logging = task.log_driver.clone().unwrap_or_default();
+    entry.set("logging", Entry::default().with("driver", logging.name).with("options", Entry::of(&logging.options)));
+    entry.set("labels", own_labels(&container.labels));
+}
+
+fn health(check: &HealthConfig) -> Entry {
+    let entry = match &check.test[..] {
+        [kind, ..] if kind == "NONE" => return Entry::default().with("disable", true),
+        [kind, line] if kind == "CMD-SHELL" => Entry::default().with("test", &**line),
+        words => Entry::default().with("test", words),
+    };
+    entry
+        .with("interval", duration(check.interval))
+        .with("timeout", duration(check.timeout))
+        .with("retries", check.retries)
+        .with("start_period", duration(check.start_period))
+        .with("start_interval", duration(check.start_interval))
+}
+
+fn security_options(privileges: &Privileges) -> Vec<&'static str> {
+    let seccomp = privileges.seccomp.as_ref().map(|seccomp| seccomp.mode);
+    let options = [
+        ("no-new-privileges", privileges.no_new_privileges == Some(true)),
+        ("seccomp=unconfined", seccomp == Some(SeccompMode::Unconfined)),
+        // A deployment then asks for this file, instead of running the service without its profile.
+        ("seccomp=seccomp-profile.json", seccomp == Some(SeccompMode::Custom)),
+        ("apparmor=unconfined", privileges.apparmor.as_ref().is_some_and(|it| it.mode == AppArmorMode::Disabled)),
+        ("label=disable", privileges.selinux.as_ref().is_some_and(|context| context.disable)),
+    ];
+    options.into_iter().filter(|(_, is_set)| *is_set).map(|(text, _)| text).collect()
+}

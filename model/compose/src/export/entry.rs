@@ -1,0 +1,116 @@
+//! A YAML map that leaves out empty values, and the ways in which people write sizes and times.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+use skep_model::units::{ByteSize, Nanos};
+
+/// The prefixes of the labels that Docker, Compose and Skep add themselves.
+const GENERATED_LABELS: [&str; 7] = [
+    "com.docker.compose.",
+    "com.docker.stack.",
+    "com.docker.swarm.",
+    "com.docker.volume.",
+    "desktop.docker.io/",
+    "skep.anonymous-volume-of",
+    "skep.file",
+];
+
+/// A map whose keys keep their order.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Entry(Map<String, Value>);
+
+impl From<Entry> for Value {
+    fn from(entry: Entry) -> Self {
+        Self::Object(entry.0)
+    }
+}
+
+impl Entry {
+    pub(super) fn of(texts: &BTreeMap<String, String>) -> Self {
+        Self(texts.iter().map(|(key, value)| (key.clone(), value.as_str().into())).collect())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds any value.
+    pub(super) fn insert(&mut self, key: &str, value: impl Into<Value>) {
+        self.0.insert(key.to_owned(), value.into());
+    }
+
+    /// Adds a value, unless it is missing, false, zero or empty.
+    pub(super) fn set(&mut self, key: &str, value: impl Into<Value>) {
+        let value = value.into();
+        let is_empty = match &value {
+            Value::Null => true,
+            Value::Bool(flag) => !flag,
+            Value::Number(number) => number.as_f64() == Some(0.0),
+            Value::String(text) => text.is_empty(),
+            Value::Array(items) => items.is_empty(),
+            Value::Object(members) => members.is_empty(),
+        };
+        if !is_empty {
+            self.insert(key, value);
+        }
+    }
+
+    /// Like [`set`](Self::set), for chains.
+    pub(super) fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
+        self.set(key, value);
+        self
+    }
+
+    pub(super) fn and(mut self, other: Self) -> Self {
+        self.0.extend(other.0);
+        self
+    }
+
+    pub(super) fn to_yaml(&self) -> anyhow::Result<String> {
+        let mut value = Value::Object(self.0.clone());
+        escape_variables(&mut value);
+        Ok(serde_saphyr::to_string(&value)?)
+    }
+}
+
+fn escape_variables(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = text.replace('$', "$$"),
+        Value::Array(items) => items.iter_mut().for_each(escape_variables),
+        Value::Object(members) => members.values_mut().for_each(escape_variables),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Returns whether a program has added a label, instead of the user.
+#[must_use]
+pub fn is_generated_label(key: &str) -> bool {
+    GENERATED_LABELS.iter().any(|prefix| key.starts_with(prefix))
+}
+
+pub(super) fn own_labels(labels: &BTreeMap<String, String>) -> Entry {
+    let mut entry = Entry::of(labels);
+    entry.0.retain(|key, _| !is_generated_label(key));
+    entry
+}
+
+/// Writes a number in the largest of `units` that it is a multiple of. Returns `None` for zero.
+fn in_units(number: i64, units: &[(i64, &str)]) -> Option<String> {
+    let (factor, unit) = units.iter().find(|(factor, _)| number != 0 && number % factor == 0)?;
+    Some(format!("{}{unit}", number / factor))
+}
+
+pub(super) fn size(ByteSize(bytes): ByteSize) -> Option<String> {
+    in_units(bytes, &[(1 << 30, "g"), (1 << 20, "m"), (1 << 10, "k"), (1, "b")])
+}
+
+pub(super) fn duration(Nanos(nanos): Nanos) -> Option<String> {
+    const SECOND: i64 = 1_000_000_000;
+    in_units(nanos, &[(3600 * SECOND, "h"), (60 * SECOND, "m"), (SECOND, "s"), (1_000_000, "ms"), (1, "ns")])
+}
+
+/// Like [`duration`], for a setting in which zero differs from the default.
+pub(super) fn optional_duration(nanos: Option<Nanos>) -> Option<String> {
+    nanos.map(|nanos| duration(nanos).unwrap_or_else(|| "0s".to_owned()))
+}

@@ -1,0 +1,97 @@
+//! Writes Skep's own keys.
+
+use serde_json::Value;
+use skep_model::ServiceSpec;
+use skep_model::route::Route;
+use skep_model::volume_policy::{BackupPolicy, Retention};
+
+use super::entry::{Entry, duration, optional_duration, size};
+
+/// Returns an entry of `x-routes`. `secret` and `service` return the keys of a secret and of a service.
+pub(super) fn route(route: &Route, mut secret: impl FnMut(&str) -> String, service: impl Fn(&str) -> String) -> Value {
+    let forward_auth = route.forward_auth.as_ref().map(|auth| {
+        let entry = Entry::default().with("service", service(&auth.service)).with("port", auth.port);
+        entry.with("path", &*auth.path).with("headers", &auth.headers[..])
+    });
+    let settings = Entry::default()
+        .with("redirect", &*route.redirect)
+        .with("plain_prefix", route.plain_prefix)
+        .with("strip_prefix", route.strip_prefix)
+        .with("http_only", route.http_only)
+        .with("container_https", route.container_https)
+        .with("certificate", route.certificate.as_ref().map(|it| secret(&it.name)))
+        .with("basic_auth", route.basic_auth.as_ref().map(|it| secret(&it.name)))
+        .with("forward_auth", forward_auth)
+        .with("allow", route.allow.iter().map(ToString::to_string).collect::<Value>())
+        .with("rate_limit", route.rate_limit.map(String::from))
+        .with("concurrency_limit", route.concurrency_limit.map(u32::from))
+        .with("request_headers", Entry::of(&route.request_headers))
+        .with("response_headers", Entry::of(&route.response_headers))
+        .with("max_body", route.max_body.and_then(size))
+        .with("response_timeout", optional_duration(route.response_timeout))
+        .with("idle_timeout", optional_duration(route.idle_timeout))
+        .with("drain_timeout", optional_duration(route.drain_timeout))
+        .with("sticky", &*route.sticky_cookie)
+        .with("compress", route.compress);
+    if settings.is_empty() {
+        return format!("{}:{}", route.address(), route.port).into();
+    }
+    Entry::default().with("host", &*route.host).with("path", &*route.path).with("port", route.port).and(settings).into()
+}
+
+pub(super) fn add_to_service(entry: &mut Entry, spec: &ServiceSpec) {
+    if let Some(schedule) = &spec.schedule {
+        let settings = Entry::default()
+            .with("timezone", &*schedule.time_zone)
+            .with("overlap", schedule.overlap)
+            .with("timeout", optional_duration(schedule.timeout));
+        if settings.is_empty() {
+            entry.set("x-schedule", &*schedule.cron);
+        } else {
+            entry.set("x-schedule", Entry::default().with("cron", &*schedule.cron).and(settings));
+        }
+    }
+    if let Some(autoscale) = &spec.autoscale {
+        let limits = Entry::default().with("min", autoscale.min).with("max", autoscale.max);
+        let cpu = autoscale.cpu_percent.map(|percent| format!("{percent}%"));
+        entry.set("x-autoscale", limits.with("cpu", cpu).with("requests", autoscale.requests));
+    }
+    entry.set("x-exclusive", spec.task_template.exclusive);
+}
+
+/// Adds the policies that the services have for a volume. `key` returns the key of a service.
+pub(super) fn add_to_volume(entry: &mut Entry, services: &[ServiceSpec], volume: &str, key: impl Fn(&str) -> String) {
+    let policies = || services.iter().flat_map(|spec| spec.volume_policies.iter().map(move |policy| (spec, policy)));
+    let own = || policies().filter(|(_, policy)| policy.volume == volume);
+    let has_hooks = |policy: &BackupPolicy| !policy.before.is_empty() || !policy.after.is_empty();
+    let backups = own().filter_map(|(spec, policy)| Some((spec, policy.backup.as_ref()?)));
+    match backups.max_by_key(|(_, policy)| has_hooks(policy)) {
+        None => {}
+        Some((_, policy)) if policy.disabled => entry.insert("x-backup", false),
+        Some((spec, policy)) => {
+            let settings = Entry::default()
+                .with("schedule", policy.schedule.as_ref().map(|schedule| &*schedule.cron))
+                .with("timezone", policy.schedule.as_ref().map(|schedule| &*schedule.time_zone))
+                .with("keep", policy.keep.as_ref().map(retention))
+                .with("live", policy.live)
+                .with("max-pause", optional_duration(policy.max_pause))
+                .with("service", has_hooks(policy).then(|| key(&spec.name)))
+                .with("before", &policy.before[..])
+                .with("after", &policy.after[..]);
+            entry.set("x-backup", settings);
+        }
+    }
+    if let Some(standby) = own().find_map(|(_, policy)| policy.standby.as_ref()) {
+        let failover = Entry::default().with("max-loss", optional_duration(standby.failover_max_loss));
+        let settings = Entry::default().with("every", duration(standby.every));
+        entry.set(
+            "x-standby",
+            settings.with("max-pause", optional_duration(standby.max_pause)).with("failover", failover),
+        );
+    }
+}
+
+fn retention(keep: &Retention) -> Entry {
+    let entry = Entry::default().with("last", keep.last).with("hourly", keep.hourly).with("daily", keep.daily);
+    entry.with("weekly", keep.weekly).with("monthly", keep.monthly).with("yearly", keep.yearly)
+}
