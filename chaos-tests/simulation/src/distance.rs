@@ -49,6 +49,9 @@ mod tests {
             let cluster = Cluster::with(3, 0, round_trip).await.unwrap();
             cluster.network.set_delay(Duration::ZERO);
             check_stable(&cluster, Duration::from_secs(20)).await.unwrap();
+            // Losses would add retransmissions, and can make the distance seem longer for a while.
+            cluster.network.stop_losing_packets();
+            tokio::time::sleep(MEASURING_TIME).await;
             let managers = managers(&cluster);
             let leader = managers.iter().position(Manager::is_leader).unwrap();
             cluster.network.set_partition(cluster.hosts[leader].addr, 1);
@@ -64,13 +67,11 @@ mod tests {
     fn time_of_a_failover_follows_the_distance() {
         for round_trip in [0, 70, 300] {
             // The lease, the election, a new connection and the write each take several round trips.
-            let limit = 450 + 22 * round_trip;
-            let mut times: Vec<_> = (1..=5).map(|seed| failover(seed, Duration::from_millis(round_trip))).collect();
-            times.sort();
-            println!("{times:?} with a round trip of {round_trip} ms");
-            // The timeouts are random, so a single election can take longer.
-            let limit = Duration::from_millis(limit);
-            assert!(times[3] < limit && times[4] < limit * 5 / 4, "{times:?} with a round trip of {round_trip} ms");
+            let limit = 450 + 16 * round_trip;
+            let times = (1..=5).map(|seed| failover(seed, Duration::from_millis(round_trip)));
+            let longest = times.max().unwrap();
+            println!("{longest:?} with a round trip of {round_trip} ms");
+            assert!(longest < Duration::from_millis(limit), "{longest:?} with a round trip of {round_trip} ms");
         }
     }
 }

@@ -46,6 +46,8 @@ struct NetworkState {
     delay_max: Duration,
     /// The average round-trip time between any two hosts, without that delay. Zero in a LAN.
     round_trip: Duration,
+    /// Whether long-distance links deliver every packet at the first attempt.
+    is_lossless: bool,
 }
 
 impl NetworkState {
@@ -54,7 +56,7 @@ impl NetworkState {
         if !self.round_trip.is_zero() {
             time += (self.round_trip / 2).mul_f64(rand::random_range(1.0 - JITTER..1.0 + JITTER));
             let mut retransmission = self.round_trip + RETRANSMISSION_DELAY;
-            while rand::random_bool(LOSS) {
+            while rand::random_bool(LOSS) && !self.is_lossless {
                 time += retransmission;
                 retransmission *= 2;
             }
@@ -77,6 +79,11 @@ impl Network {
 
     pub(crate) fn set_delay(&self, max: Duration) {
         self.links().delay_max = max;
+    }
+
+    #[cfg(test)]
+    pub(crate) fn stop_losing_packets(&self) {
+        self.links().is_lossless = true;
     }
 
     pub(crate) fn set_round_trip(&self, round_trip: Duration) {
