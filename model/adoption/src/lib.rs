@@ -22,7 +22,7 @@ pub use file::compose_file;
 pub use fleet::{Fleet, Host, Kind, Member, Replica, Workload};
 pub use plan::{Plan, PlannedService, SecretSource};
 
-/// What the user has to know about an adoption.
+/// The warnings and blocking problems of a planned adoption.
 #[derive(Clone, Debug, Default)]
 pub struct Remarks {
     /// The reasons why it cannot begin.

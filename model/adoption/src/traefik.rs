@@ -43,7 +43,7 @@ pub struct Traefik<'a> {
     providers: Vec<(&'a Member<'a>, Settings)>,
 }
 
-/// What a router does for one host and path, on one entry point.
+/// The translation of a router for one host, path and entry point.
 #[derive(PartialEq)]
 struct Translated {
     address: String,
@@ -210,7 +210,7 @@ impl<'a> Traefik<'a> {
         }
         if self.member.is_running() && !elsewhere.is_empty() {
             let sites = Vec::from_iter(elsewhere).join(", ");
-            plan.remarks.warn(format!("Traefik stops, so these sites are away until they have routes: {sites}"));
+            plan.remarks.warn(format!("stopping Traefik takes these sites offline until they have routes: {sites}"));
         }
         middlewares.secrets
     }

@@ -1,4 +1,4 @@
-//! What a node knows about the Docker Engine on its host, below `/skep/v1/docker`. Only for `skep adopt`.
+//! Types of `/skep/v1/docker`, which describes the Docker Engine on a node's host for `skep adopt`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

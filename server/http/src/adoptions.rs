@@ -29,7 +29,7 @@ async fn read_request(
     let ports = ports.map(|port| PortConfig { publish_mode: PublishMode::Ingress, ..port.clone() }).collect();
     let mut deployment = read_deployment(state, caller, tables, name, request.deployment, ports).await?;
     sign(&mut deployment.options.origin, caller);
-    // Nobody is there to answer or to upload anything when the leader deploys.
+    // The leader deploys later, without a client that could answer questions or upload files.
     deployment.answers_questions = false;
     deployment.project.directories.iter_mut().for_each(|directory| directory.has_files = false);
 

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use skep_docker::Installation;
 use skep_model::node_ports::NodePorts;
 
-/// Returns those of `ports` on which a program listens, each after its protocol.
+/// Returns the protocol and number of each of `ports` that is already in use.
 #[must_use]
 pub fn in_use(ports: NodePorts) -> Vec<(&'static str, u16)> {
     let any = Ipv4Addr::UNSPECIFIED;

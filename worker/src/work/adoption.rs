@@ -26,7 +26,7 @@ use crate::tracking::{Role, tracked};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for which a node waits until the tasks of Docker's swarm have ended.
 const TASKS_TIMEOUT: Duration = Duration::from_secs(600);
-/// The time for which a node waits until the other side has closed its ports. After that, it goes on anyway.
+/// How long a node waits for Docker or Skep to release the ports. A timeout is not an error.
 const PORTS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a node tries to start a container that Docker refuses to start, and the delay between attempts.
 const START_TIMEOUT: Duration = Duration::from_secs(30);

@@ -31,7 +31,7 @@ pub(super) async fn plan<'a>(
         let moves_along =
             traefik.is_ok_and(|traefik| members.iter().any(|member| member.ids() == traefik.member.ids()));
         if !moves_along && members.iter().any(|member| traefik::has_labels(member)) {
-            plan.remarks.warn("Traefik cannot reach it any more, so its site goes away: add --routes".to_owned());
+            plan.remarks.warn("Traefik cannot reach the application after the move: add --routes".to_owned());
         }
         return Ok((plan, Routes::default()));
     }

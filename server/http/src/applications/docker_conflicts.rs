@@ -62,7 +62,7 @@ async fn ask_nodes(state: &State, tables: &Tables, added: &Additions) -> Result<
         let conflict = match (claims, added.volumes.first()) {
             (Some(claims), _) => claims.iter().filter_map(|claim| added.conflict(claim, node.id, &host)).min(),
             (None, Some(volume)) if node.description.has_docker => Some(Conflict::Data(format!(
-                "node {host} does not say whether its Docker has data for the new volume {volume}. Try again later"
+                "cannot check whether Docker on node {host} has data for the new volume {volume}. Try again later"
             ))),
             (None, _) => None,
         };
