@@ -84,9 +84,8 @@ fn shop_moves_in_under_load_goes_back_and_moves_in_again() {
     Example::new(host, "shop").write(".env", "");
     let in_shop = |commands: &str| docker.shell(&format!("cd shop; {commands}"));
     // The builder of Docker 20.10 lacks this option, and Compose before version 2.27 refuses a start interval for it.
-    in_shop(
-        "sed -i 's/--chmod=755 //' */Dockerfile; chmod 755 db/start; sed -i 's/interval: 10s.*ms/interval: 1s/' compose.yaml",
-    );
+    in_shop("sed -i 's/--chmod=755 //' */Dockerfile; chmod 755 db/start");
+    in_shop("sed -i 's/, start_interval: 500ms//; s/interval: 10s/interval: 1s/' compose.yaml");
     in_shop("openssl rand -hex 16 >password.txt; docker compose build --quiet; docker compose up --detach");
     await_page(host, "http://127.0.0.1:8080/health", "{}\n");
     let megabytes: u32 = std::env::var("SKEP_ADOPTION_MB").map_or(5, |text| text.parse().unwrap());
