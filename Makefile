@@ -17,7 +17,7 @@ WORKSPACE = --locked --workspace --all-features
 SEED ?= 1
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme try-examples demo check test soak fuzz compare-compose grpc format dependencies lint bench clean
+.PHONY: help build install packages dist try-readme try-examples demo docs check test soak fuzz compare-compose grpc format dependencies lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -57,6 +57,10 @@ ifndef SKEP_BIN
 	cargo build $(WORKSPACE) --bin skep --test remove
 endif
 	@scripts/as-root $(abspath $(or $(SKEP_BIN),target/debug/skep)) demo
+
+docs: ## Build the documentation as a site, and check its links: target/docs/book
+	@scripts/bootstrap docs
+	@scripts/docs
 
 check: format ## Run lints, and the unit tests that a change affects (needs no root)
 	@scripts/bootstrap test

@@ -42,6 +42,8 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
+          # All packages, but not the artifact with the site.
+          pattern: "!github-pages"
           path: target/dist
           merge-multiple: true
       - name: Sign
@@ -57,3 +59,28 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file CHANGELOG.md target/dist/*
+
+  # This job runs mdBook, so it gets no right to publish.
+  docs:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make docs
+      - uses: actions/upload-pages-artifact@v3
+        with:
+          path: target/docs/book
+
+  publish-docs:
+    needs: [docs, publish]
+    runs-on: ubuntu-24.04
+    permissions:
+      pages: write
+      id-token: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deploy.outputs.page_url }}
+    steps:
+      - id: deploy
+        uses: actions/deploy-pages@v4
