@@ -51,6 +51,7 @@ mod networks;
 mod node_calls;
 mod node_roles;
 mod path_mtu;
+mod platforms;
 mod private_images;
 mod published_ports;
 mod races;

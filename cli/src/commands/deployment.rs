@@ -204,6 +204,9 @@ pub(super) async fn prepare(
             // The leader must know that the image is not the user's own choice.
             Arc::make_mut(&mut spec.task_template).container.image.clone_from(&tag);
         }
+        if action == Action::Plan && !kept.contains_key(&tag) {
+            builds::predict_platforms(&project, &tag, &info.architecture, &mut spec)?;
+        }
         // Nodes fetch an image that was built here from each other.
         let needs_auth =
             options.with_registry_auth && (service.build.is_none() || service.pull_policy == PullPolicy::Always);

@@ -34,6 +34,7 @@ pub mod cluster_version;
 pub mod confinement;
 pub mod leases;
 pub mod ownership;
+pub mod platforms;
 pub mod quorum;
 mod references;
 mod releases;

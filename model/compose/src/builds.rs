@@ -23,6 +23,8 @@ pub struct BuildSection {
     /// The text of `dockerfile_inline`.
     pub dockerfile_inline: Option<String>,
     pub secrets: Vec<BuildSecret>,
+    /// The platforms to build for, separated by commas. Empty for that of the node that builds.
+    pub platforms: String,
     /// The images of other services that `additional_contexts` names, with their builds. They must
     /// be built first.
     pub bases: Vec<(String, Self)>,
@@ -84,7 +86,7 @@ pub(crate) fn read(
     }
     let platforms = keys.texts("platforms")?.join(",");
     if !platforms.is_empty() {
-        add("platform", platforms);
+        add("platform", platforms.clone());
     }
     if let Some(field) = keys.take("extra_hosts") {
         crate::container::hosts(&field)?.into_iter().for_each(|(name, ip)| add("add-host", format!("{name}:{ip}")));
@@ -111,7 +113,17 @@ pub(crate) fn read(
         }
     }
     keys.finish()?;
-    Ok(BuildSection { options, context, additional_dirs, dockerfile, dockerfile_inline, secrets, bases, ..section })
+    Ok(BuildSection {
+        options,
+        context,
+        additional_dirs,
+        dockerfile,
+        dockerfile_inline,
+        secrets,
+        platforms,
+        bases,
+        ..section
+    })
 }
 
 /// Returns the names and values of a map or of a list of `NAME[=VALUE]`. Each comes with its own
@@ -167,6 +179,14 @@ fn secret(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<B
 }
 
 impl BuildSection {
+    /// Builds for the `platform` of the service, unless the section has its own `platforms`.
+    pub(crate) fn set_default_platform(&mut self, platform: String) {
+        if self.platforms.is_empty() && !platform.is_empty() {
+            self.options.extend(["--platform".to_owned(), platform.clone()]);
+            self.platforms = platform;
+        }
+    }
+
     /// Returns whether this build or one of its bases uses the secret with this name in the cluster.
     pub(crate) fn uses_secret(&self, name: &str) -> bool {
         self.secrets.iter().any(|secret| secret.name == name)

@@ -131,7 +131,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     skip_unsupported(scope, &mut keys)?;
     skip_float_sizes(scope, field, &mut keys)?;
     let image = keys.text("image")?.filter(|image| !image.is_empty());
-    let build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some(), &[key])).transpose()?;
+    let mut build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some(), &[key])).transpose()?;
     let image = match (image, &build) {
         (Some(image), _) => image,
         (None, Some(_)) => scope.default_image(key),
@@ -146,6 +146,9 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         labels = scheduling::apply_deploy(&mut spec, &mut task, deploy.keys()?)?;
     }
     scheduling::apply_service_keys(&mut spec, &mut task, &mut keys)?;
+    if let Some(build) = &mut build {
+        build.set_default_platform(field.keys()?.text("platform")?.unwrap_or_default());
+    }
     schedule::apply(&mut spec, &mut keys)?;
     task.exclusive = keys.flag("x-exclusive")?;
     set_restart_policy(scope, key, &mut spec, &mut task, &mut keys)?;

@@ -451,6 +451,15 @@ fn missing_source_of_a_bind_mount_is_only_created_on_request() {
 }
 
 #[test]
+fn image_is_built_for_the_platform_of_its_service() {
+    for (build, want) in [(".", "linux/arm64"), ("{platforms: [linux/arm64, linux/amd64]}", "linux/arm64,linux/amd64")]
+    {
+        let project = read(&format!("services: {{web: {{platform: linux/arm64, build: {build}}}}}"), &[]).unwrap();
+        assert_eq!(project.services[0].build.as_ref().unwrap().options, ["--platform", want]);
+    }
+}
+
+#[test]
 fn images_are_built_with_the_options_in_the_file() {
     let text = "services:
   web: {build: .}

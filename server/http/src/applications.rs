@@ -185,6 +185,9 @@ pub(crate) async fn read_deployment(
     let endpoint_spec = Some(EndpointSpec { ports: adopted_ports, ..EndpointSpec::default() });
     let adopted = ServiceSpec { endpoint_spec, ..ServiceSpec::default() };
     let running: Vec<&ServiceSpec> = running.map(|service| &service.spec).chain([&adopted]).collect();
+    let releases = tables.applications.by_name(&name).map(|it| applications::releases(tables, it)).unwrap_or_default();
+    let released = releases.iter().rev().flat_map(|release| &release.spec.services);
+    let released: Vec<&ServiceSpec> = released.map(|service| &service.spec).collect();
     let mut services = Vec::new();
     for service in request.services {
         let mut spec = service.spec;
@@ -206,7 +209,7 @@ pub(crate) async fn read_deployment(
             Some(image) => Arc::make_mut(&mut spec.task_template).container.image = image,
             None => drop(services::pin_image(state, &mut spec).await?),
         }
-        services::platforms::restrict(state, tables, &mut spec).await;
+        services::platforms::restrict(state, &released, &mut spec).await?;
         let container = &mut Arc::make_mut(&mut spec.task_template).container;
         container.registry_auth = service.registry_auth;
         if keeps_image.is_some() {
@@ -351,6 +354,7 @@ pub(super) async fn plan(
     deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
     let (preview, mut changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
     docker_conflicts::check(&state, &tables, &deployment, &preview, ignores_volumes).await?;
+    changes.notes.extend(deployment.services.iter().filter_map(|service| services::platforms::note(&tables, service)));
     let mut forecasts = tokio::task::spawn_blocking(move || preview.forecast()).await.map_err(ApiError::internal)?;
     for service in &mut changes.services {
         if let Some(forecast) = forecasts.remove(&service.name) {
@@ -382,7 +386,11 @@ pub(super) async fn deploy(
     let ignores_volumes = request.ignores_docker_volumes;
     let mut deployment = Box::new(read_deployment(&state, &caller, &tables, name.clone(), request, Vec::new()).await?);
     sign(&mut deployment.options.origin, &caller);
-    let (preview, changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
+    let (preview, mut changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
+    let is_changed =
+        |name: &str| changes.services.iter().any(|it| it.name == name && it.action != api::ServiceAction::Keep);
+    let changed = deployment.services.iter().filter(|service| is_changed(&service.spec.name));
+    changes.notes.extend(changed.filter_map(|service| services::platforms::note(&tables, service)));
     docker_conflicts::check(&state, &tables, &deployment, &preview, ignores_volumes).await?;
     if preview.notes.needs_client() {
         return Ok(Json(api::Changes { is_new: false, ..changes }));

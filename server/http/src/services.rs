@@ -225,7 +225,7 @@ pub(super) async fn create(
     let application = requested_application(&spec.labels);
     let owner = application.as_ref().and_then(|name| tables.applications.by_name(name)).map(|it| it.owner());
     warnings.extend(skep_manager_core::problems::socket_warning(&tables, owner.unwrap_or_default(), &spec));
-    platforms::restrict(&state, &tables, &mut spec).await;
+    platforms::restrict(&state, &[], &mut spec).await?;
     let outcome =
         state.swarm.manager().await?.execute(caller.principal(), Command::CreateService { application, spec }).await?;
     warnings.extend(trust_warnings(&tables, &*state.swarm.manager().await?.read().await?));
@@ -383,8 +383,8 @@ pub(super) async fn update(
             // Only add a digest if the update changes the image.
             if spec.task_template.container.image != before.spec.task_template.container.image {
                 warnings.extend(pin_image(&state, &mut spec).await?);
-                platforms::restrict(&state, &tables, &mut spec).await;
             }
+            platforms::update(&state, &before.spec, &mut spec).await?;
             warnings.extend(warnings::for_spec(&state, &spec, Some(&before.spec)));
             ServiceChange::Spec(Box::new(spec))
         }

@@ -1,6 +1,8 @@
 //! Builds the images of an application's services.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::Parser as _;
@@ -9,6 +11,10 @@ use skep_api_types::progress::{Aux, Progress};
 use skep_compose::builds::BuildSection;
 use skep_compose::project::ComposeProject;
 use skep_compose::service::ComposeService;
+use skep_image_spec::name::with_default_tag;
+use skep_image_spec::platform::Platform as ImagePlatform;
+use skep_model::ServiceSpec;
+use skep_model::resources::Platform;
 
 use crate::client::Client;
 use crate::commands::build::compact_progress::CompactProgress;
@@ -71,6 +77,27 @@ pub(super) async fn build(
         id = built.with_context(|| format!("cannot build image {image} of application {}", project.name))?;
     }
     Ok(id)
+}
+
+/// Lists in `spec` the platforms that a build would give the image `tag`, because a plan builds nothing.
+/// `architecture` is that of the node that builds.
+pub(super) fn predict_platforms(
+    project: &ComposeProject,
+    tag: &str,
+    architecture: &str,
+    spec: &mut ServiceSpec,
+) -> anyhow::Result<()> {
+    let mut users = project.services.iter().filter(|service| with_default_tag(&service.image) == tag);
+    let Some(section) = users.find_map(|service| service.build.as_ref()) else { return Ok(()) };
+    if !spec.task_template.placement.platforms.is_empty() {
+        return Ok(());
+    }
+    let built =
+        ImagePlatform::parse_list(if section.platforms.is_empty() { architecture } else { &section.platforms })?;
+    let names: BTreeSet<_> = built.into_iter().map(|platform| (platform.os, platform.architecture)).collect();
+    let platforms = names.into_iter().map(|(os, architecture)| Platform { os, architecture });
+    Arc::make_mut(&mut spec.task_template).placement.platforms = platforms.collect();
+    Ok(())
 }
 
 /// Adds a build to `order` after its bases, unless it is already there.

@@ -10,8 +10,8 @@ use skep_model::project::{Project, VolumeQuestion};
 use skep_model::service::{UpdateConfig, UpdateOrder};
 use skep_model::units::Nanos;
 use skep_model::{
-    Application, ConfigSpec, CsiVolumeSpec, Extensible, NetworkSpec, Node, NodeId, SecretSpec, ServiceMode,
-    ServiceSpec, Timestamp,
+    Application, ConfigSpec, CsiVolumeSpec, Extensible, NetworkSpec, NodeId, SecretSpec, ServiceMode, ServiceSpec,
+    Timestamp,
 };
 use skep_tables::Tables;
 
@@ -257,12 +257,7 @@ fn check_platform(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlErro
     // These services are ready even if no task runs.
     let needs_task = !matches!(spec.mode, ServiceMode::Global | ServiceMode::Replicated { replicas: 0 });
     let Some(first) = platforms.first().filter(|_| needs_task) else { return Ok(()) };
-    let is_suitable = |node: &Arc<Node>| {
-        let actual = &node.description.platform;
-        // A node that has just joined may not have reported its platform yet.
-        actual.os.is_empty() || platforms.iter().any(|platform| platform.runs_on(actual))
-    };
-    if tables.nodes.iter().any(is_suitable) {
+    if tables.nodes.iter().any(|node| crate::platforms::can_run(&spec.task_template, node)) {
         return Ok(());
     }
     let available = tables.nodes.iter().map(|node| &node.description.platform);

@@ -113,10 +113,11 @@ impl<'a> Neighbours<'a> {
         self.services.iter().map(|service| service.spec.name.as_str()).collect()
     }
 
-    /// Returns whether the constraints and the other data of the services let them run on a node.
+    /// Returns whether the constraints, the images and the other data of the services let them run on a node.
     fn can_run_on(&self, node: &Node) -> bool {
         let is_allowed = |service: &&Arc<Service>| {
             bind_mounts::allows(self.tables, &service.spec.task_template, node)
+                && !crate::platforms::avoids(self.tables, &service.spec.task_template, node)
                 && bind_mounts::home(self.tables, service, Slot::Replica(1)).is_none_or(|(home, _)| home == node.id)
         };
         self.services.iter().all(is_allowed) && self.data_nodes.iter().all(|nodes| nodes.contains(&node.id))

@@ -101,9 +101,13 @@ fn choose_node(
     let size = volumes.iter().fold(0, |sum, (backup, _)| backup.size.0.saturating_add(sum));
     let check = |node: &Node| {
         check_available(node)?;
-        let mut services = volumes.iter().flat_map(|(_, it)| tables.services.find(Key::Mounts(it.volume.clone())));
-        if let Some(constraint) = services.find_map(|service| violated_constraint(&service.spec, node)) {
-            return Err(format!("a service has the constraint {constraint}"));
+        for service in volumes.iter().flat_map(|(_, it)| tables.services.find(Key::Mounts(it.volume.clone()))) {
+            if let Some(constraint) = violated_constraint(&service.spec, node) {
+                return Err(format!("a service has the constraint {constraint}"));
+            }
+            if crate::platforms::avoids(tables, &service.spec.task_template, node) {
+                return Err("the image of a service is for another processor".to_owned());
+            }
         }
         let disk = node.description.disk;
         let total = disk.used.0.saturating_add(disk.free.0);

@@ -256,12 +256,14 @@ impl ServicePlan {
     /// keeps its task, but gets no new one.
     fn eligible_node_slots<'a>(&self, cluster: &'a ClusterSnapshot<'_>) -> impl Iterator<Item = Slot> + use<'a> {
         let constraints = self.constraints();
-        let files_node = crate::bind_mounts::files_node(cluster.tables, &self.service.spec.task_template);
+        let task = self.service.spec.task_template.clone();
+        let files_node = crate::bind_mounts::files_node(cluster.tables, &task);
         let live = self.live_slots();
         let fits = move |node: &Node| {
             let takes_tasks = !cluster.must_evict_tasks(node.id) && !cluster.is_paused(Slot::Node(node.id));
             (takes_tasks || live.contains(&Slot::Node(node.id)))
                 && files_node.is_none_or(|id| id == node.id)
+                && !crate::platforms::avoids(cluster.tables, &task, node)
                 && constraints.iter().all(|constraint| constraint.is_satisfied_by(node))
         };
         cluster.tables.nodes.iter().filter(move |node| fits(node)).map(|node| Slot::Node(node.id))

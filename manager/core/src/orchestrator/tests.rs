@@ -70,6 +70,18 @@ fn global_service_has_one_task_on_each_available_node() {
 }
 
 #[test]
+fn global_service_leaves_out_nodes_that_cannot_run_its_image() {
+    let platform = |name: &str| skep_model::resources::Platform { os: "linux".into(), architecture: name.into() };
+    let mut spec = ServiceSpec { mode: ServiceMode::Global, ..replicated(0) };
+    std::sync::Arc::make_mut(&mut spec.task_template).placement.platforms = vec![platform("amd64")];
+    let mut world = World::new(2, spec);
+    world.node(2, |node| node.description.platform = platform("aarch64"));
+    world.settle();
+    let live = world.tables.tasks.iter().filter(|task| task.is_runnable()).count();
+    assert_eq!((world.running().as_str(), live), ("n1:1", 1));
+}
+
+#[test]
 fn global_task_of_a_lost_node_is_kept_while_it_matches_its_service() {
     let mut world = World::new(2, ServiceSpec { mode: ServiceMode::Global, ..replicated(0) });
     world.settle();

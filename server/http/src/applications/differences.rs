@@ -145,6 +145,10 @@ fn settings(spec: &ServiceSpec) -> Settings {
         let words: Vec<String> = network.aliases.iter().cloned().chain(options).collect();
         add(&mut all, format!("networks.{}", network.target), words.join(", "));
     }
+    let platforms = std::mem::take(&mut task.placement.platforms);
+    if !platforms.is_empty() {
+        add(&mut all, "platform".into(), crate::services::platforms::describe(&platforms));
+    }
     take_container_settings(&mut all, &mut task.container);
     flatten(&mut all, "", &serde_json::to_value(&rest).unwrap_or_default());
     all
