@@ -19,6 +19,7 @@ mod requirements;
 mod schema;
 mod security_fixture;
 mod shared_host;
+mod ssh;
 mod test_cluster;
 mod wait;
 
@@ -31,6 +32,7 @@ pub use host::{CommandOutput, Host};
 pub use requirements::{TestGuard, has_aes_instructions, has_docker, is_root, skip, start_test};
 pub use security_fixture::{SECRET, SecurityFixture};
 pub use shared_host::SharedHost;
+pub use ssh::serve_ssh;
 pub use test_cluster::{TestCluster, program};
 pub use wait::{LIMIT, poll_quickly, wait_for, wait_until};
 

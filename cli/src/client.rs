@@ -147,6 +147,16 @@ impl Client {
         Ok(Self { endpoint: target.endpoint()?, node: target.node.clone(), token })
     }
 
+    /// Returns a client without a token for the daemon at an address, such as `ssh://root@HOST`.
+    pub(crate) fn for_host(host: &str) -> anyhow::Result<Self> {
+        Ok(Self { endpoint: DaemonEndpoint::parse(host, None)?, node: None, token: None })
+    }
+
+    /// Returns the `ssh://` URL of the daemon's host, or `None` if it is reached in another way.
+    pub(crate) fn ssh_url(&self) -> Option<&str> {
+        Some(self.endpoint.host().trim_end_matches('/')).filter(|host| host.starts_with("ssh://"))
+    }
+
     /// Returns the path of the daemon's Unix socket, or `None` if it is reached in another way.
     pub(crate) fn socket(&self) -> Option<&Path> {
         self.endpoint.socket().filter(|_| self.node.is_none() && self.token.is_none())
@@ -229,12 +239,14 @@ impl Client {
             // The request body could not be produced, for example because a file is unreadable.
             bail!("{}", error.root_cause());
         }
-        exchanged.with_context(|| {
-            format!(
-                "cannot connect to the daemon at {}: check that it is running and that you may access its socket",
-                self.endpoint.host()
-            )
-        })
+        let host = self.endpoint.host();
+        let remedy = match host {
+            DEFAULT_HOST if cfg!(not(target_os = "linux")) => {
+                "select a cluster with SKEP_CONTEXT, or create one with 'skep init root@HOST'"
+            }
+            _ => "check that it is running and that you may access its socket",
+        };
+        exchanged.with_context(|| format!("cannot connect to the daemon at {host}: {remedy}"))
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {

@@ -15,6 +15,7 @@ mod file_tree;
 mod help;
 #[cfg(feature = "daemon")]
 mod host;
+mod install;
 mod local_files;
 mod names;
 mod operations;
@@ -63,7 +64,7 @@ enum Command {
     /// Install Skep on this host and start the daemon
     #[cfg(feature = "daemon")]
     Setup(host::setup::SetupArgs),
-    /// Create a cluster with this host as its first node ('swarm init' with fewer options)
+    /// Create a cluster on this host, or install Skep on a server and create one there
     Init(commands::init::InitArgs),
     /// Add this host to a cluster ('swarm join' with fewer options)
     Join(commands::init::JoinArgs),

@@ -30,6 +30,8 @@ pub(crate) struct RootShell {
 struct SshConnection {
     /// `[USER@]HOST`, as `ssh` accepts it.
     target: String,
+    /// The host that relays the connection.
+    jump: Option<String>,
     /// Options for `ssh`.
     options: Vec<String>,
     /// The directory that contains the control socket of the shared SSH connection.
@@ -45,6 +47,12 @@ impl RootShell {
 
     /// Connects to a host over SSH, and detects whether commands need `sudo` there.
     pub(crate) fn connect(target: &str, port: Option<u16>) -> anyhow::Result<Self> {
+        Self::connect_through(None, target, port)
+    }
+
+    /// Like [`connect`](Self::connect), but through another host if `jump` has its `ssh://` URL. That host only
+    /// relays the encrypted connection.
+    pub(crate) fn connect_through(jump: Option<&str>, target: &str, port: Option<u16>) -> anyhow::Result<Self> {
         // ssh would interpret a leading dash as an option.
         ensure!(!target.is_empty() && !target.starts_with('-'), "invalid host {target:?}: expected [USER@]HOST");
         static COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -70,7 +78,10 @@ impl RootShell {
         if let Some(port) = port {
             options.extend(["-p".to_owned(), port.to_string()]);
         }
-        let ssh = SshConnection { target: target.to_owned(), options, directory };
+        if let Some(jump) = jump {
+            options.extend(["-J".to_owned(), jump.to_owned()]);
+        }
+        let ssh = SshConnection { target: target.to_owned(), jump: jump.map(str::to_owned), options, directory };
         let mut shell = Self { ssh: Some(ssh), command: "sh -c" };
         let user = shell.run("id -u", None)?;
         if user.trim() != "0" {
@@ -106,11 +117,12 @@ impl RootShell {
         command.stdin(input.map_or_else(Stdio::null, Stdio::from));
         let output = command.output().context("cannot run ssh: check that it is installed")?;
         let errors = printable(&output.stderr);
-        if let Some(SshConnection { target, .. }) = &self.ssh {
+        if let Some(SshConnection { target, jump, .. }) = &self.ssh {
             let reason = if errors.trim().is_empty() { "connection lost" } else { errors.trim() };
+            let jump = jump.as_ref().map(|jump| format!("-J {jump} ")).unwrap_or_default();
             ensure!(
                 output.status.code() != Some(SSH_FAILED),
-                "the SSH connection to {target} failed: {reason}\nCheck that 'ssh {target}' works."
+                "the SSH connection to {target} failed: {reason}\nCheck that 'ssh {jump}{target}' works."
             );
         }
         let reason = match errors.trim().trim_start_matches("skep: ") {

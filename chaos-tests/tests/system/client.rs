@@ -328,7 +328,8 @@ fn client_connects_to_remote_daemons_by_tls_ssh_and_context() {
     fails_with(&["-c", "comb", "ps"], "comb");
     fails_with(&["-c", "hive", "-H", &address, "ps"], "conflicting");
 
-    serve_ssh(&cluster);
+    skep_chaos_tests::serve_ssh(host, other, &format!("SKEP_HOST={}", host.socket()));
+    std::os::unix::fs::symlink(&program, host.dir().join("ssh/skep")).unwrap();
     let ssh = format!("host=ssh://root@{}:2222", host.addr());
     assert!(skep(&["context", "create", "far", "--docker", &ssh]).success);
     wait_until("the daemon is reachable by SSH", LIMIT, || {
@@ -338,36 +339,6 @@ fn client_connects_to_remote_daemons_by_tls_ssh_and_context() {
     check_exported_contexts(&skep, (other, &config_dir), &address);
     assert!(skep(&["context", "rm", "--force", "hive", "far"]).success);
     assert_eq!(skep(&["context", "show"]).stdout, "default\n");
-}
-
-/// Starts an SSH server on host 1 with `skep` in `PATH`, and gives host 2 a key to log in.
-///
-/// The server is dropbear, because its package does not start a system service.
-fn serve_ssh(cluster: &TestCluster) {
-    let (host, other) = (cluster.host(1), cluster.host(2));
-    let (dir, bin) = (host.dir().join("ssh"), other.dir().join("bin"));
-    std::fs::create_dir_all(dir.join("home/.ssh")).unwrap();
-    std::fs::create_dir(&bin).unwrap();
-    let at = |name: &str| dir.join(name).display().to_string();
-    let script = |path: &Path, text: String| {
-        std::fs::write(path, text).unwrap();
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
-    };
-    assert!(host.exec("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", &at("client")]).success);
-    assert!(host.exec("dropbearkey", &["-t", "ed25519", "-f", &at("host")]).success);
-    std::os::unix::fs::symlink(program(), dir.join("skep")).unwrap();
-    let path = format!("PATH={}:/usr/bin:/bin SKEP_HOST={}", dir.display(), host.socket());
-    script(&dir.join("login"), format!("#!/bin/sh\nexport {path}\nexec sh -c \"$SSH_ORIGINAL_COMMAND\"\n"));
-    let key = std::fs::read_to_string(dir.join("client.pub")).unwrap();
-    std::fs::write(dir.join("home/.ssh/authorized_keys"), format!("command=\"{}\" {key}", at("login"))).unwrap();
-    for (path, mode) in [("home", 0o700), ("home/.ssh", 0o700), ("home/.ssh/authorized_keys", 0o600)] {
-        std::fs::set_permissions(dir.join(path), std::fs::Permissions::from_mode(mode)).unwrap();
-    }
-    // Mount root's home directory in the host's mount namespace only.
-    assert!(host.exec("mount", &["--bind", &at("home"), "/root"]).success);
-    host.spawn("dropbear", &["-F", "-s", "-r", &at("host"), "-p", &format!("{}:2222", host.addr()), "-P", &at("pid")]);
-    let options = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -q";
-    script(&bin.join("ssh"), format!("#!/bin/sh\nexec /usr/bin/ssh -i {} {options} \"$@\"\n", at("client")));
 }
 
 /// Commands and flags of `docker` 28 that `skep` does not have. They belong to unsupported features

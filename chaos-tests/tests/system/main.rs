@@ -39,6 +39,7 @@ mod hostile_containers;
 mod hostile_images;
 mod hostile_mounts;
 mod image_sharing;
+mod installation;
 mod ipv6;
 mod isolation;
 mod jobs;

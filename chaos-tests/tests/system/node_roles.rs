@@ -11,7 +11,7 @@ const SSH: &str = r#"#!/bin/sh
 case "$*" in *ForwardAgent=no*) ;; *) echo "the agent may be forwarded" >&2; exit 255 ;; esac
 for line; do :; done
 case "$line" in
-    *setup*) cat >/dev/null ;;
+    *skep-new*) cat >/dev/null ;;
     *NodeID*) id=$(sh -c "$line"); [ -z "$id" ] || echo "${FALSE_ID:-$id}" ;;
     "sh -c"*) exec sh -c "$line" ;;
 esac

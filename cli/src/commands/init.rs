@@ -1,5 +1,7 @@
 //! `skep init` and `skep join`: short forms of `skep swarm init` and `skep swarm join`.
 
+mod server;
+
 use std::io::{BufRead as _, Read as _};
 
 use skep_api_types::swarm::{InitRequest, JoinRequest};
@@ -15,10 +17,12 @@ const TOKEN_LEN_MAX: u64 = 1024;
 
 #[derive(clap::Args)]
 pub(crate) struct InitArgs {
-    /// Address at which other nodes reach this host: IP[:PORT] or INTERFACE[:PORT] [default: a
+    /// Address at which other nodes reach the host: IP[:PORT] or INTERFACE[:PORT] [default: a
     /// private address, if there is one]
     #[arg(long, value_name = "ADDR")]
     advertise_addr: Option<String>,
+    #[command(flatten)]
+    server: server::ServerArgs,
 }
 
 #[derive(clap::Args)]
@@ -35,9 +39,12 @@ pub(crate) struct JoinArgs {
 }
 
 pub(crate) async fn init(client: &Client, args: InitArgs) -> anyhow::Result<()> {
+    let server = server::set_up(&args.server).await?;
+    let (client, host) = server.as_ref().map_or((client, "This host"), |server| (&server.client, &server.host));
+    let selection = server.as_ref().map(server::Server::selection).unwrap_or_default();
     let before: Info = client.get("/info").await?;
     if before.swarm.local_node_state == "active" {
-        return print_line("This host is already in a cluster: see 'skep status'.");
+        return print_line(&format!("{host} is already in a cluster: see 'skep status'.{selection}"));
     }
     create_cluster(client, args.advertise_addr.unwrap_or_default()).await?;
     let SwarmInfo { node_addr, has_alternate_ports, .. } = client.get::<Info>("/info").await?.swarm;
@@ -46,10 +53,9 @@ pub(crate) async fn init(client: &Client, args: InitArgs) -> anyhow::Result<()> 
         None => node_addr,
     };
     print_line(&format!(
-        "This host is now a cluster of one. Other hosts reach it at {}.\n\nNext, you can:\n  \
+        "{host} is now a cluster of one. Other hosts reach it at {address}.{selection}\n\nNext, you can:\n  \
          deploy an application   skep up                (in a directory with a compose.yaml)\n  \
-         add a host              skep node add root@HOST",
-        address
+         add a host              skep node add root@HOST"
     ))
 }
 

@@ -2,7 +2,6 @@
 
 mod add;
 mod drain;
-pub(crate) mod install;
 mod remove;
 mod roles;
 

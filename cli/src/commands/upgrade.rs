@@ -1,7 +1,8 @@
 //! `skep upgrade`: replaces the `skep` binary on all nodes, one node at a time.
 
+mod history;
+
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -11,8 +12,9 @@ use skep_api_types::swarm::{Swarm, UnlockKey};
 use skep_api_types::system::Info;
 use skep_model::ClusterVersion;
 
-use super::node::install::{SkepBinary, install};
+use self::history::{History, PREVIOUS};
 use crate::client::Client;
+use crate::install::{Binaries, BinaryArgs, Processor, StagedBinary, reported_id};
 use crate::output::print_line;
 use crate::remote::{RootShell, line_as_input};
 
@@ -22,21 +24,13 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
 /// upgraded.
 const STABLE_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A shell command that prints the digests of the installed binary and of the previous one.
-const DIGESTS_SCRIPT: &str =
-    "sha256sum </usr/local/bin/skep; sha256sum </usr/local/lib/skep/previous 2>/dev/null || true";
-/// A shell command that prints the highest cluster version that the previous binary supports.
-const PREVIOUS_VERSION_SCRIPT: &str = "/usr/local/lib/skep/previous cluster-version 2>/dev/null || true";
-/// A shell command that reinstalls the previous binary.
-const ROLLBACK_SCRIPT: &str = "/usr/local/lib/skep/previous setup";
 
 #[derive(clap::Args)]
 pub(crate) struct UpgradeArgs {
-    /// Skep binary to install on all nodes [default: the running binary]
-    #[arg(long, value_name = "FILE", conflicts_with = "rollback")]
-    program: Option<PathBuf>,
+    #[command(flatten)]
+    binary: BinaryArgs,
     /// Restore the binary that the last upgrade replaced
-    #[arg(long)]
+    #[arg(long, conflicts_with = "program")]
     rollback: bool,
     /// SSH user on the other nodes
     #[arg(long, default_value = "root")]
@@ -48,8 +42,6 @@ pub(crate) struct UpgradeArgs {
 
 /// Upgrades workers first, then managers, and the leader last. Stops at the first failure.
 pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()> {
-    // Even with --program, this host must be a node, and must be able to run the new binary.
-    ensure!(cfg!(feature = "daemon"), "this skep binary only contains the client: run 'skep upgrade' on a manager");
     let local_info: Info = client.get("/info").await?;
     ensure!(local_info.swarm.control_available, "this host is not a manager: run the command on a manager");
     let mut nodes: Vec<Node> = client.get("/nodes").await?;
@@ -59,33 +51,37 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
     ensure!(down.is_empty(), "cannot upgrade while nodes are down: {}", down.join(", "));
     // Connect to all nodes before anything changes.
     let connect = |node| {
-        let shell = connect(&args, &local_info, node).context("no node was changed")?;
+        let shell = connect(client, &args, &local_info, node).context("no node was changed")?;
         Ok((node, shell))
     };
     let mut targets = nodes.iter().map(connect).collect::<anyhow::Result<Vec<_>>>()?;
     let Swarm { cluster_version, .. } = client.get("/swarm").await?;
+    let mut staged = Vec::new();
     if args.rollback {
         targets = nodes_to_roll_back(targets)?;
         for (node, shell) in &targets {
             let binary = format!("the previous binary on {}", node.description.hostname);
-            let checked = check_version(&binary, &shell.run(PREVIOUS_VERSION_SCRIPT, None)?, cluster_version);
-            checked.context("it is too late for a rollback")?;
+            let answer = shell.run(&format!("{PREVIOUS} cluster-version 2>/dev/null || true"), None)?;
+            check_version(&binary, &answer, cluster_version).context("it is too late for a rollback")?;
+        }
+    } else {
+        staged = stage(&args.binary, &targets).context("no node was changed")?;
+        for binary in &staged {
+            check_version("the new binary", &binary.run("cluster-version || true")?, cluster_version)?;
+        }
+        for ((_, shell), binary) in targets.iter().zip(&staged) {
+            History::record(shell, &binary.digest).context("no node was changed")?;
         }
     }
-    let program = if args.rollback { None } else { Some(SkepBinary::read(args.program)?) };
-    if let Some(program) = &program {
-        let answer = std::process::Command::new(program.path()).arg("cluster-version").output();
-        let answer = answer.with_context(|| format!("cannot run {}", program.path().display()))?;
-        check_version("the new binary", &String::from_utf8_lossy(&answer.stdout), cluster_version)?;
-    }
+    let mut staged = staged.into_iter();
     let UnlockKey { unlock_key } = client.find("/swarm/unlockkey").await?.unwrap_or_default();
     let missing_before = missing_tasks(client).await?;
     let total = targets.len();
     for (index, (node, shell)) in targets.iter().enumerate() {
         let name = &node.description.hostname;
-        let changed = match &program {
-            Some(program) => install(shell, program),
-            None => shell.run(ROLLBACK_SCRIPT, None).map(drop),
+        let changed = match staged.next() {
+            Some(binary) => binary.install(),
+            None => shell.run(&format!("{PREVIOUS} setup"), None).map(drop),
         };
         let hint = "'skep upgrade --rollback' undoes the upgrade";
         changed.with_context(|| match index {
@@ -119,35 +115,57 @@ fn check_version(binary: &str, answer: &str, cluster: ClusterVersion) -> anyhow:
     Ok(())
 }
 
-fn connect(args: &UpgradeArgs, local_info: &Info, node: &Node) -> anyhow::Result<RootShell> {
-    if node.id == local_info.swarm.node_id {
-        return RootShell::local();
-    }
-    RootShell::connect(&format!("{}@{}", args.user, node.status.addr), args.port)
+/// Opens a shell on a node. If the client reaches its manager over SSH, the other nodes are reached through that
+/// manager, because their addresses are often private.
+fn connect(client: &Client, args: &UpgradeArgs, manager: &Info, node: &Node) -> anyhow::Result<RootShell> {
+    let is_own = node.id == manager.swarm.node_id;
+    let shell = match client.ssh_url() {
+        Some(url) if is_own => RootShell::connect(url, None)?,
+        None if is_own && client.socket().is_some() => RootShell::local()?,
+        jump => RootShell::connect_through(jump, &format!("{}@{}", args.user, node.status.addr), args.port)?,
+    };
+    ensure!(
+        reported_id(&shell)?.as_ref() == Some(&node.id),
+        "the host that was reached for node {} is another one, or 'skep info' fails there for root: run the command on \
+         a manager",
+        node.description.hostname
+    );
+    Ok(shell)
 }
 
-/// Returns the nodes that run the newest version. Nodes that an interrupted upgrade did not reach
-/// need no rollback.
-fn nodes_to_roll_back(targets: Vec<(&Node, RootShell)>) -> anyhow::Result<Vec<(&Node, RootShell)>> {
-    let mut found = Vec::new();
+/// Copies to each node the binary for its processor, without installing it.
+fn stage<'a>(args: &BinaryArgs, targets: &'a [(&Node, RootShell)]) -> anyhow::Result<Vec<StagedBinary<'a>>> {
+    // Find all binaries before the first copy.
+    let mut binaries = Binaries::new(args)?;
+    let mut processors = Vec::new();
     for (node, shell) in targets {
-        let output = shell.run(DIGESTS_SCRIPT, None)?;
-        let mut digests = output.split_whitespace().filter(|word| word.len() == 64).map(str::to_owned);
-        found.push((node, shell, digests.next(), digests.next()));
+        let processor = Processor::of_host(shell, &node.description.hostname)?;
+        binaries.get(&node.description.hostname, processor)?;
+        processors.push(processor);
     }
-    let current: BTreeSet<Option<String>> = found.iter().map(|(_, _, current, _)| current.clone()).collect();
-    let is_upgraded = |current_here: &Option<String>, previous: &Option<String>| {
-        current.len() == 1 || (previous != current_here && current.contains(previous))
-    };
-    found.retain(|(_, _, current, previous)| is_upgraded(current, previous));
-    for (node, _, _, previous) in &found {
-        ensure!(previous.is_some(), "there is no previous version on {}", node.description.hostname);
+    let mut staged = Vec::new();
+    for ((node, shell), processor) in targets.iter().zip(processors) {
+        let name = &node.description.hostname;
+        let copy = StagedBinary::copy(shell, binaries.get(name, processor)?);
+        staged.push(copy.with_context(|| format!("cannot copy the binary to {name}"))?);
     }
-    ensure!(
-        !found.is_empty(),
-        "the nodes run different versions: use --program to install the same binary on all nodes"
-    );
-    Ok(found.into_iter().map(|(node, shell, ..)| (node, shell)).collect())
+    let versions: BTreeSet<&str> = staged.iter().map(|binary| binary.version.as_str()).collect();
+    ensure!(versions.len() <= 1, "the binaries have different versions: {}", Vec::from_iter(versions).join(", "));
+    Ok(staged)
+}
+
+/// Returns the nodes that run the newest version.
+fn nodes_to_roll_back(targets: Vec<(&Node, RootShell)>) -> anyhow::Result<Vec<(&Node, RootShell)>> {
+    let histories = targets.iter().map(|(_, shell)| History::read(shell)).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut selected = Vec::new();
+    for ((target, history), is_needed) in targets.into_iter().zip(&histories).zip(history::needs_rollback(&histories)?)
+    {
+        if is_needed {
+            ensure!(history.has_previous(), "there is no previous version on {}", target.0.description.hostname);
+            selected.push(target);
+        }
+    }
+    Ok(selected)
 }
 
 /// Unlocks a manager after its restart, if autolock has locked it.

@@ -1,22 +1,18 @@
 //! `skep node add`: installs Skep on another host and makes it a node of this cluster.
 
-use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use skep_api_types::node::Node;
 use skep_api_types::system::Info;
 use skep_model::NodeRole;
 
-use super::install::{SkepBinary, install};
 use super::roles;
 use crate::client::Client;
+use crate::install::{self, BinaryArgs, reported_id};
 use crate::output::{print_line, print_warning};
 use crate::remote::{RootShell, line_as_input};
 
-/// Maximum difference between the clocks of two hosts. A host whose clock is behind would reject
-/// new certificates as not yet valid.
-const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(60);
 const TOKEN_LIFETIME: Duration = Duration::from_secs(10 * 60);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,10 +29,8 @@ pub(crate) struct NodeAddArgs {
     /// SSH port [default: as in your SSH configuration, or 22]
     #[arg(short, long)]
     port: Option<u16>,
-    /// Skep binary to install, if the host has another CPU architecture [default: the running
-    /// binary]
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
+    #[command(flatten)]
+    binary: BinaryArgs,
     /// Address at which other nodes reach the host: IP[:PORT] or INTERFACE[:PORT] [default: detected]
     #[arg(long, value_name = "ADDR")]
     advertise_addr: Option<String>,
@@ -48,22 +42,19 @@ pub(crate) struct NodeAddArgs {
 /// Adds a host to the cluster. All steps are idempotent, so the command can be rerun after a
 /// failure.
 pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()> {
-    ensure!(
-        cfg!(feature = "daemon") || args.program.is_some(),
-        "this skep binary only contains the client: specify a binary with the daemon with --program FILE"
-    );
     let local: Info = client.get("/info").await?;
     ensure!(local.swarm.control_available, "this host is not a manager of a cluster: run 'skep init' first");
     let host = &args.host;
     let shell = RootShell::connect(host, args.port)?;
-    check_host(&shell, host, args.program.is_some())?;
     let before: Vec<Node> = client.get("/nodes").await?;
     let member = reported_id(&shell)?;
     ensure!(
         member.as_ref().is_none_or(|id| before.iter().any(|node| node.id == *id)),
         "{host} is a node of another cluster: first remove it there, or run 'skep swarm leave --force' on it"
     );
-    install(&shell, &SkepBinary::read(args.program)?).with_context(|| format!("cannot install Skep on {host}"))?;
+    install::prepare(&shell, host, &args.binary)?
+        .install()
+        .with_context(|| format!("cannot install Skep on {host}"))?;
     let id = match &member {
         Some(id) => id.clone(),
         None => {
@@ -101,13 +92,6 @@ pub(super) async fn run(client: &Client, args: NodeAddArgs) -> anyhow::Result<()
     Ok(())
 }
 
-/// Returns the node ID that the host reports, which may be false. Returns `None` if the host is not
-/// in a cluster, or if Skep is not installed.
-fn reported_id(shell: &RootShell) -> anyhow::Result<Option<String>> {
-    let script = "command -v skep >/dev/null && skep info --format '{{.Swarm.NodeID}}' 2>/dev/null || true";
-    Ok(Some(shell.run(script, None)?.trim().to_owned()).filter(|id| !id.is_empty()))
-}
-
 /// Returns the ID of the node that a join has added. `before` and `after` are the cluster's nodes.
 /// The ID that the host has `reported` only counts if it is that of a new node.
 fn joined_id(before: &[Node], after: &[Node], reported: Option<String>) -> anyhow::Result<String> {
@@ -119,34 +103,6 @@ fn joined_id(before: &[Node], after: &[Node], reported: Option<String>) -> anyho
          token for one worker, which works for ten minutes: if you do not trust it, check 'skep node ls' after that"
     );
     Ok(id)
-}
-
-/// Returns an error if the remote host's OS or architecture does not match the binary, or if its
-/// clock is too far off for certificates to be valid.
-fn check_host(shell: &RootShell, host: &str, has_other_program: bool) -> anyhow::Result<()> {
-    let output = shell.run("uname -sm; date +%s", None)?;
-    let (system, time) = output
-        .trim()
-        .split_once('\n')
-        .context("cannot detect the remote host's platform and clock: unexpected output from uname and date")?;
-    let local = format!("Linux {}", std::env::consts::ARCH);
-    ensure!(
-        system == local || has_other_program && system.starts_with("Linux "),
-        "{host} runs {system}, but this skep binary is built for {local}: specify a matching binary with --program FILE"
-    );
-    let time = time.trim().parse().ok().and_then(|secs| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(secs)));
-    let time = time.context("cannot parse the output of date on the remote host")?;
-    let now = SystemTime::now();
-    let (difference, direction) = match now.duration_since(time) {
-        Ok(late) => (late, "behind"),
-        Err(early) => (early.duration(), "ahead of"),
-    };
-    ensure!(
-        difference < CLOCK_DIFFERENCE_MAX,
-        "the clock of {host} is {} s {direction} this host's: correct it, for example with 'timedatectl set-ntp true'",
-        difference.as_secs()
-    );
-    Ok(())
 }
 
 async fn join(client: &Client, shell: &RootShell, local: &Info, advertise_addr: Option<&str>) -> anyhow::Result<()> {

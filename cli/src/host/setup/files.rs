@@ -19,6 +19,8 @@ const UNITS: [(&str, &str); 2] = [
 const SERVICE_PROGRAM: &str = "/usr/local/bin/skep";
 /// Backup path of the previously installed binary, for `skep upgrade --rollback`.
 const PREVIOUS: &str = "/usr/local/lib/skep/previous";
+/// The file in which `skep upgrade` records the binaries of the last upgrade.
+const UPGRADE_RECORD: &str = "/usr/local/lib/skep/upgrade";
 const CONFIG: &str = "/etc/skep/daemon.json";
 const DOCKER_PROGRAM: &str = "/usr/bin/docker";
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
@@ -127,7 +129,7 @@ impl InstallLayout {
         let mut files: Vec<PathBuf> = pages.filter(is_ours).collect();
         files.extend(self.completions().map(|(_, path)| path));
         files.extend(UNITS.map(|(name, _)| self.path(self.units_dir).join(name)));
-        files.extend([self.program.clone(), PREVIOUS.into()]);
+        files.extend([self.program.clone(), PREVIOUS.into(), UPGRADE_RECORD.into()]);
         if fs::read_link(DOCKER_PROGRAM).is_ok_and(|target| target == self.program) {
             files.push(DOCKER_PROGRAM.into());
         }

@@ -1,0 +1,74 @@
+//! Tests the installation of the first node from another machine.
+
+use std::fs;
+
+use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, serve_ssh, wait_until};
+
+/// Gives a host its own system directories, so that `skep setup` does not change this machine.
+fn isolate(host: &Host) {
+    host.isolate_etc();
+    let config = format!(
+        r#"{{"data-root": {:?}, "exec-root": {:?}, "cgroup-parent": {:?}, "pidfile": "/run/daemon.pid",
+            "hosts": ["unix:///run/skep/skep.sock"]}}"#,
+        host.data(),
+        host.dir().join("run"),
+        host.cgroup()
+    );
+    let script = format!(
+        "for dir in /usr/local /run /var/log; do mount -t tmpfs own $dir; done
+        mkdir -p /etc/skep; echo '{config}' >/etc/skep/daemon.json"
+    );
+    assert!(host.exec("sh", &["-ec", &script]).success);
+}
+
+/// Kills the installed daemon, which the cluster cannot find by its command line.
+struct InstalledDaemon<'a>(&'a Host);
+
+impl Drop for InstalledDaemon<'_> {
+    fn drop(&mut self) {
+        drop(self.0.exec("sh", &["-c", "kill -KILL $(cat /run/daemon.pid)"]));
+    }
+}
+
+#[test]
+fn init_installs_a_server_and_creates_a_context() {
+    require_root!();
+    let cluster = TestCluster::new(2);
+    let (server, laptop) = (cluster.host(1), cluster.host(2));
+    isolate(server);
+    serve_ssh(server, laptop, "");
+    let _daemon = InstalledDaemon(server);
+    let path = format!("PATH={}:/usr/bin:/bin", laptop.dir().join("bin").display());
+    let config = format!("DOCKER_CONFIG={}", laptop.dir().join("config").display());
+    // Without its symbols, the binary is copied much faster.
+    let binary = laptop.dir().join("skep").display().to_string();
+    assert!(laptop.exec("strip", &["-o", &binary, program().to_str().unwrap()]).success);
+    let skep = |args: &[&str]| laptop.exec("env", &[&[path.as_str(), &config, &binary], args].concat());
+    let init =
+        |flags: &[&str]| skep(&[&["init", "--port", "2222", "--name", "shop", "root@10.77.0.1"], flags].concat());
+
+    // A binary for the other processor is refused before anything changes.
+    let foreign = laptop.dir().join("foreign");
+    let machine = if cfg!(target_arch = "x86_64") { 183 } else { 62 };
+    fs::write(&foreign, [&b"\x7fELF\x02\x01"[..], &[0; 12], &[machine, 0]].concat()).unwrap();
+    let with_foreign = ["--program", foreign.to_str().unwrap()];
+    wait_until("the server is reachable by SSH", LIMIT, || {
+        let refused = init(&with_foreign);
+        (!refused.success && refused.stderr.contains("make build ARCH="), format!("{refused:?}"))
+    });
+    assert_eq!(server.exec("ls", &["-A", "/usr/local"]).stdout, "");
+
+    let created = init(&[]);
+    assert!(created.success && created.stdout.contains("export SKEP_CONTEXT=shop"), "{created:?}");
+    assert_eq!(
+        skep(&["-c", "shop", "node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"]).stdout,
+        "n1 Leader\n"
+    );
+    assert_eq!(skep(&["context", "show"]).stdout, "default\n", "Docker's client stays with its daemon");
+    assert_eq!(server.exec("ls", &["-A", "/usr/local/bin"]).stdout, "skep\n");
+
+    // A colleague's client does not replace the binary of a running cluster.
+    let again = init(&with_foreign);
+    assert!(again.success && again.stdout.contains("already in a cluster"), "{again:?}");
+    assert!(skep(&["init", "--name", "shop", "root@10.77.0.9"]).stderr.contains("exists already"));
+}
