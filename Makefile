@@ -2,7 +2,10 @@
 # With SKEP_BIN=FILE, `demo`, `install` and the `try-` targets use that binary instead of building one.
 
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
-TARGET = $$(rustc -vV | sed -n 's/^host: //p')
+# The processor to build for: x86_64 or aarch64.
+ARCH = $(shell uname -m)
+IS_CROSS = $(filter-out $(shell uname -m),$(ARCH))
+TARGET = $(if $(IS_CROSS),$(ARCH)-unknown-linux-gnu,$$(rustc -vV | sed -n 's/^host: //p'))
 # `scripts/libdir` runs inside the recipe, after `scripts/bootstrap` has installed libseccomp.
 STATIC := LIBSECCOMP_LINK_TYPE=static LIBSECCOMP_LIB_PATH="$$(scripts/libdir)" \
 	RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static"
@@ -11,21 +14,24 @@ PROTO := $(wildcard model/rpc/proto/*.proto host/buildkit-protocol/proto/*.proto
 
 PROFILE = quick
 FEATURES = $(if $(filter release,$(PROFILE)),cloud-logs)
-BINARY = target/$(PROFILE)/skep
+# Cargo's directory for the profile dev is called debug.
+PROFILE_DIR = $(PROFILE:dev=debug)
+BINARY = target/$(PROFILE)/skep$(if $(IS_CROSS),-$(ARCH))
 # `demo` and `test` select the same packages and features, so that they share one build.
 WORKSPACE = --locked --workspace --all-features
 SEED ?= 1
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme try-examples demo docs check test soak fuzz compare-compose grpc format dependencies lint bench clean
+.PHONY: help build install packages dist try-readme try-examples try-arm64 client-check macos-check demo docs check test soak fuzz compare-compose grpc format dependencies lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
-build: ## Build a static binary: target/quick/skep, or with PROFILE=release the one that is shipped
+build: ## Build a static binary: target/quick/skep. PROFILE=release is what is shipped, ARCH=aarch64 is for ARM64
 	@scripts/bootstrap build
-	$(STATIC) cargo build --profile $(PROFILE) --locked --target $(TARGET) --package skep --features '$(FEATURES)'
-	@mkdir -p $(dir $(BINARY)) && cp --force target/$(TARGET)/$(PROFILE)/skep $(BINARY)
+	$(STATIC) $(if $(IS_CROSS),scripts/cross $(TARGET)) \
+		cargo build --profile $(PROFILE) --locked --target $(TARGET) --package skep --features '$(FEATURES)'
+	@mkdir -p $(dir $(BINARY)) && cp --force target/$(TARGET)/$(PROFILE_DIR)/skep $(BINARY)
 	@ls -l $(BINARY)
 
 install: $(if $(SKEP_BIN),,build) ## Install Skep on this host, or update it, and start its daemon
@@ -39,7 +45,7 @@ packages: ## Build an archive and packages with the release binary: target/dist
 dist: ## Build and sign a release: make dist SKEP_SIGNING_KEY=FILE RELEASE_URL=URL
 	@scripts/bootstrap dist
 	@scripts/dist check
-	$(MAKE) packages
+	SKEP_RELEASE_URL='$(RELEASE_URL)' SKEP_RELEASE_KEY="$$(scripts/dist key)" $(MAKE) packages
 	scripts/dist sign
 
 try-readme: $(if $(SKEP_BIN),,build) ## Run the README's commands on fresh Debian hosts
@@ -49,6 +55,11 @@ try-readme: $(if $(SKEP_BIN),,build) ## Run the README's commands on fresh Debia
 try-examples: $(if $(SKEP_BIN),,build) ## Build and deploy all examples with real downloads (needs micromamba)
 	@scripts/bootstrap try-examples
 	@scripts/as-root scripts/try-examples $(abspath $(or $(SKEP_BIN),$(BINARY)))
+
+try-arm64: $(if $(SKEP_BIN),,build) ## Run Skep on emulated ARM64, in a cluster with an x86-64 node
+	$(MAKE) build ARCH=aarch64
+	@scripts/bootstrap try-arm64
+	@scripts/as-root scripts/try-arm64 $(abspath $(or $(SKEP_BIN),$(BINARY))) target/$(PROFILE)/skep-aarch64
 
 # Cargo only enables the features that tests need if it builds a test. `remove` is the smallest one.
 demo: ## Show three nodes, a service, an update and a lost leader on this machine
@@ -106,9 +117,15 @@ dependencies: ## Check licences, duplicate versions and security advisories of d
 	@scripts/bootstrap build
 	@scripts/check-dependencies
 
-lint: format dependencies ## Check format and lints, warnings as errors
-	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
+client-check: ## Check that the client compiles without the daemon
 	cargo clippy --locked --package skep --no-default-features -- -D warnings
+
+macos-check: ## Compile the client for macOS, without linking it
+	scripts/cross aarch64-apple-darwin \
+		cargo rustc --locked --package skep --bin skep --no-default-features --target aarch64-apple-darwin -- -D warnings
+
+lint: format dependencies client-check ## Check format and lints, warnings as errors
+	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
 
 bench: ## Run the benchmarks (see docs/PERFORMANCE.md)
 	@scripts/bootstrap bench

@@ -1,5 +1,6 @@
 #!/bin/sh
 # Installs a release of Skep on this host, or updates it: sh install.sh [OPTIONS]
+# On macOS, it installs the client.
 #
 #   --from SOURCE    directory, or URL of a directory, with the release's files
 #   --uninstall      removes Skep, and asks before it deletes data
@@ -46,6 +47,10 @@ fetch_checksums() {
 
 uninstall() {
     command -v skep >/dev/null || fail "Skep is not installed"
+    if [ "$(uname -s)" = Darwin ]; then
+        $sudo rm /usr/local/bin/skep
+        return
+    fi
     echo "This stops all containers on this host and removes Skep." >&2
     printf 'Also delete all images, volumes and keys? [y/N] ' >&2
     read -r answer </dev/tty || fail "cannot ask without a terminal: use 'skep uninstall --force --delete-program'"
@@ -81,22 +86,32 @@ main() {
         shift
         left=$((left - 1))
     done
-    [ "$(uname -s)" = Linux ] || fail "Skep needs Linux"
+    case $(uname -s) in
+        Linux) system=linux hash=sha256sum ;;
+        Darwin) system=darwin hash='shasum -a 256' ;;
+        *) fail "Skep needs Linux, and its client Linux or macOS" ;;
+    esac
     case $from in
         http://* | https://*) ;;
         '') fail "this copy does not know where the release is: use --from DIRECTORY or --from URL" ;;
         *) from=$(cd "$from" && pwd) ;;
     esac
-    archive=skep-linux-$(uname -m).tar.gz
+    archive=skep-$system-$(uname -m).tar.gz
     directory=$(mktemp -d)
     trap 'rm -rf "$directory"' EXIT
     cd "$directory"
     fetch_checksums
     checksum=$(grep " $archive\$" SHA256SUMS) || fail "there is no release for $(uname -m) processors"
     fetch "$archive"
-    [ "$(sha256sum "$archive")" = "$checksum" ] || fail "the checksum of $archive is wrong: try again"
+    [ "$($hash "$archive")" = "$checksum" ] || fail "the checksum of $archive is wrong: try again"
     tar -xzf "$archive"
-    $sudo ./usr/bin/skep setup "$@"
+    if [ $system = darwin ]; then
+        $sudo mkdir -p /usr/local/bin
+        $sudo install -m 755 usr/bin/skep /usr/local/bin/skep
+        echo "Installed the client as /usr/local/bin/skep. 'skep init root@HOST' creates a cluster on a server."
+    else
+        $sudo ./usr/bin/skep setup "$@"
+    fi
 }
 
 main "$@"

@@ -8,9 +8,31 @@ on:
 permissions:
   contents: read
 
+env:
+  # Each binary knows its release, from which it downloads the binaries for other hosts.
+  SKEP_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
+
 jobs:
-  # This job compiles the code of other people, so it does not get the signing key.
+  public-key:
+    runs-on: ubuntu-24.04
+    outputs:
+      key: ${{ steps.derive.outputs.key }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - id: derive
+        env:
+          KEY: ${{ secrets.SKEP_SIGNING_KEY }}
+        run: |
+          key=$(printenv KEY | SKEP_SIGNING_KEY=/dev/stdin scripts/dist key)
+          echo "key=$key" >>"$GITHUB_OUTPUT"
+
+  # The next two jobs compile the code of other people, so they do not get the signing key.
   build:
+    needs: public-key
+    env:
+      SKEP_RELEASE_KEY: ${{ needs.public-key.outputs.key }}
     strategy:
       fail-fast: false
       matrix:
@@ -31,8 +53,33 @@ jobs:
           path: target/dist
           if-no-files-found: error
 
+  macos-client:
+    needs: public-key
+    env:
+      SKEP_RELEASE_KEY: ${{ needs.public-key.outputs.key }}
+    runs-on: macos-15
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install Rust
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+          rustup toolchain install --profile minimal "$version"
+          rustup default "$version"
+      - run: cargo install --locked --path cli --no-default-features --root target/client/usr
+      - name: Compare the tag with the version
+        run: test "v$(target/client/usr/bin/skep --version | cut -d ' ' -f 2)" = "$GITHUB_REF_NAME"
+      - name: Pack
+        run: mkdir target/dist && tar -C target/client -czf "target/dist/skep-darwin-$(uname -m).tar.gz" usr/bin/skep
+      - uses: actions/upload-artifact@v4
+        with:
+          name: macos-15
+          path: target/dist
+          if-no-files-found: error
+
   publish:
-    needs: build
+    needs: [build, macos-client]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -46,6 +46,20 @@ fn signed_release_is_installed() {
 }
 
 #[test]
+fn mac_gets_the_client() {
+    let mac = r#"
+        cp "$ARCHIVE" dist/skep-darwin-arm64.tar.gz && rm tools/uname
+        printf '#!/bin/sh\n[ $1 = -s ] && echo Darwin || echo arm64\n' >tools/uname
+        printf '#!/bin/sh\nsha256sum $3\n' >tools/shasum
+        printf '#!/bin/sh\necho "$*"\n' | tee tools/install >tools/mkdir
+        chmod +x tools/uname tools/shasum tools/install tools/mkdir
+    "#;
+    let printed = run(&[mac, SIGN, INSTALL]).unwrap();
+    assert!(printed.contains("usr/bin/skep /usr/local/bin/skep") && !printed.contains("ran skep"), "{printed}");
+    check_refused(&[mac, SIGN, "echo >>dist/skep-darwin-arm64.tar.gz", INSTALL], "checksum of skep-darwin");
+}
+
+#[test]
 fn install_script_downloads_from_the_release_url() {
     let url = "export RELEASE_URL=https://example.com/skep/";
     let curl = r#"printf '#!/bin/sh\necho "$*"; exit 1\n' >tools/curl; chmod +x tools/curl"#;
