@@ -1,19 +1,17 @@
-//! Reads `x-autoscale`.
+//! Converts `x-autoscale`.
 
-use skep_model::ServiceSpec;
+use skep_model::scaling::Autoscale;
 
-use crate::document::YamlMapReader;
+use crate::extensions::shape::Located;
+use crate::extensions::syntax::AutoscaleKeys;
 
-/// Applies `x-autoscale`: a map with `min`, `max`, and at least one of `cpu` and `requests`.
-pub(crate) fn apply(spec: &mut ServiceSpec, keys: &mut YamlMapReader<'_>) -> anyhow::Result<()> {
-    let Some(field) = keys.take("x-autoscale") else { return Ok(()) };
-    let mut keys = field.keys()?;
-    let mut settings = Vec::new();
-    for key in ["min", "max", "cpu", "requests"] {
-        settings.extend(keys.text(key)?.map(|value| format!("{key}={value}")));
+pub(crate) fn convert(keys: &Located<AutoscaleKeys>) -> anyhow::Result<Autoscale> {
+    let AutoscaleKeys { min, max, cpu, requests } = &keys.value;
+    let mut text = format!("max={max}");
+    for (key, value) in [("min", min), ("cpu", cpu), ("requests", requests)] {
+        if let Some(value) = value.as_ref().filter(|value| !value.is_empty()) {
+            text += &format!(",{key}={value}");
+        }
     }
-    keys.finish()?;
-    let text = if settings.is_empty() { "min=1".to_owned() } else { settings.join(",") };
-    spec.autoscale = Some(text.parse().map_err(|reason: String| field.error_here(reason))?);
-    Ok(())
+    text.parse().map_err(|reason: String| keys.error(reason))
 }

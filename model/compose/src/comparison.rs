@@ -173,7 +173,8 @@ fn compare(case: &Case) -> Result<Vec<String>, String> {
     if got != want {
         return Err(format!("\n  got  {:?}\n  want {:?}", &got - &want, &want - &got));
     }
-    Ok(project.warnings.iter().filter_map(|warning| row("warning", warning)).collect())
+    let remarks = project.services.iter().flat_map(|service| &service.remarks);
+    Ok(project.warnings.iter().chain(remarks).filter_map(|warning| row("warning", warning)).collect())
 }
 
 /// Checks the cases in `files`, and returns the page of limitations.

@@ -1,7 +1,10 @@
-//! Finds Skep's `x-` keys that are misspelt or in the wrong place.
+//! Skep's `x-` keys. [`syntax`] declares them, and this module finds those that are misspelt or in the wrong place.
 //!
 //! Compose ignores all `x-` keys, so such a mistake would silently leave a volume without backups.
 //! Other `x-` keys and their content stay free. So does the top level, where people keep YAML anchors.
+
+pub(crate) mod shape;
+pub(crate) mod syntax;
 
 use crate::document::{YamlField, YamlValue};
 
@@ -269,6 +272,16 @@ mod tests {
         ] {
             let error = with(service, volume).expect_err(want);
             assert!(error.contains(want), "{service}{volume}: {error}");
+        }
+    }
+
+    #[test]
+    fn all_extensions_are_checked() {
+        use shape::Keys as _;
+        let keys =
+            [syntax::ServiceExtensions::keys(), syntax::PolicyExtensions::keys(), syntax::VolumeExtensions::keys()];
+        for key in keys.iter().flatten() {
+            assert!(EXTENSIONS.iter().any(|extension| extension.key == key.name), "{}", key.name);
         }
     }
 

@@ -46,6 +46,7 @@ pub mod small_files;
 
 // The other direction.
 pub mod export;
+pub mod schema;
 
 #[cfg(test)]
 mod comparison;

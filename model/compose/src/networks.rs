@@ -46,7 +46,7 @@ pub(crate) fn attachments(
     let container_name = keys.take("container_name");
     let container_alias = container_name.as_ref().map(YamlField::text).transpose()?;
     if let Some(field) = &container_name {
-        scope.warn(field, "only used as a DNS alias: the names of task containers are generated");
+        scope.remark(field, "only used as a DNS alias: the names of task containers are generated");
     }
     // As with `docker compose`, `container_name`, `hostname` and the aliases in `links` are DNS names
     // of the service.

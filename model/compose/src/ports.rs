@@ -114,7 +114,7 @@ fn protocol(field: &YamlField<'_>, text: &str) -> anyhow::Result<Protocol> {
 /// Chooses the published port for one target. Compose takes a range to give each replica its own port.
 fn first_port(scope: &ComposeContext<'_>, field: &YamlField<'_>, published: &RangeInclusive<u16>) -> u16 {
     if published.len() > 1 {
-        scope.warn(field, "only the first port of the range is published: all replicas share it");
+        scope.remark(field, "only the first port of the range is published: all replicas share it");
     }
     *published.start()
 }
@@ -124,11 +124,11 @@ fn host_ip(scope: &ComposeContext<'_>, field: &YamlField<'_>, text: &str) -> any
     match text.parse().map_err(|_| field.error_here(format_args!("invalid host address {text:?}")))? {
         IpAddr::V4(address) => Ok(Some(address)),
         IpAddr::V6(address) if address.is_unspecified() => {
-            scope.warn(field, "a port on [::] is published on all IPv4 addresses, too");
+            scope.remark(field, "a port on [::] is published on all IPv4 addresses, too");
             Ok(None)
         }
         IpAddr::V6(address) if address.is_loopback() => {
-            scope.warn(field, "a port on [::1] is published on 127.0.0.1 instead");
+            scope.remark(field, "a port on [::1] is published on 127.0.0.1 instead");
             Ok(Some(Ipv4Addr::LOCALHOST))
         }
         IpAddr::V6(_) => {

@@ -18,6 +18,8 @@ use skep_model::{SecretBytes, ServiceMode};
 use crate::builds::BuildSection;
 use crate::cluster_limits::{self, check_config, check_network, check_secret};
 use crate::document::{YamlField, YamlMapReader};
+use crate::extensions::shape::Keys as _;
+use crate::extensions::syntax::VolumeExtensions;
 use crate::files::{ComposeSources, MergedComposeFiles};
 use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume, OVERLAY};
 use crate::service::{self, ComposeService};
@@ -95,6 +97,7 @@ impl ComposeProject {
             awaited_jobs: BTreeSet::new(),
             links: BTreeMap::new(),
             warnings: RefCell::new(loaded.check_extensions()?),
+            remarks: RefCell::default(),
             files: RefCell::default(),
         };
         let [networks, secrets, configs] = ["networks", "secrets", "configs"].map(|key| entries(&mut keys, key));
@@ -400,8 +403,8 @@ impl ComposeContext<'_> {
             let driver_config = Some(driver).filter(|driver| *driver != Driver::default());
             options = Some(VolumeOptions { labels, driver_config, ..VolumeOptions::default() });
         }
-        let cluster =
-            keys.take("x-cluster-spec").map(|field| cluster_volume::read(&field, &self.secrets)).transpose()?;
+        let cluster = VolumeExtensions::take(field, &mut keys)?.cluster_spec;
+        let cluster = cluster.map(|keys| cluster_volume::convert(keys, &self.secrets));
         for key in volume_policies::KEYS {
             keys.ignore(key);
         }

@@ -2,22 +2,15 @@
 
 use skep_model::route::{AddressRange, ForwardAuth, RequestRate, Route, RouteSecret};
 
-use crate::document::{YamlField, YamlMapReader};
+use crate::document::YamlField;
+use crate::extensions::shape::{Form, Located, Texts};
+use crate::extensions::syntax::{ForwardAuthKeys, RouteKeys, Sticky};
 use crate::scope::ComposeContext;
 
 /// The name of the cookie for `sticky: true`.
 pub const DEFAULT_STICKY_COOKIE: &str = "skep_task";
 /// The keys of a route that name a secret.
 const SECRET_KEYS: [&str; 2] = ["basic_auth", "certificate"];
-
-/// Reads `x-routes`. Each entry is `HOST[/PATH]:PORT`, or a map.
-pub(crate) fn read(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<Vec<Route>> {
-    let route = |field: &YamlField<'_>| match field.node.map() {
-        Some(_) => long_form(scope, field),
-        None => field.text()?.parse().map_err(|error: String| field.error_here(error)),
-    };
-    keys.items("x-routes")?.iter().map(route).collect()
-}
 
 /// Returns the keys of the top-level secrets that the routes of a service refer to.
 pub(crate) fn secret_keys(service: &YamlField<'_>) -> Vec<String> {
@@ -26,77 +19,68 @@ pub(crate) fn secret_keys(service: &YamlField<'_>) -> Vec<String> {
     maps.flat_map(|mut keys| SECRET_KEYS.map(|key| keys.text(key).ok().flatten())).flatten().collect()
 }
 
-fn long_form(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<Route> {
-    let mut keys = field.keys()?;
-    let host = keys.text("host")?.unwrap_or_default();
-    let path = keys.text("path")?.unwrap_or_default();
-    let route = Route {
-        port: keys.number("port")?.unwrap_or_default(),
-        container_https: keys.flag("container_https")?,
-        redirect: keys.text("redirect")?.unwrap_or_default(),
-        strip_prefix: keys.flag("strip_prefix")?,
-        plain_prefix: keys.flag("plain_prefix")?,
-        basic_auth: keys.take("basic_auth").map(|field| secret(scope, &field)).transpose()?,
-        forward_auth: keys.take("forward_auth").map(|field| forward_auth(scope, &field)).transpose()?,
-        allow: keys.take("allow").map(|field| address_ranges(&field)).transpose()?.unwrap_or_default(),
-        rate_limit: keys.take("rate_limit").map(|field| request_rate(&field)).transpose()?,
-        concurrency_limit: keys.number("concurrency_limit")?,
-        request_headers: keys.labels("request_headers")?,
-        response_headers: keys.labels("response_headers")?,
-        max_body: keys.bytes("max_body")?.filter(|size| !size.is_zero()),
-        response_timeout: keys.duration("response_timeout")?,
-        idle_timeout: keys.duration("idle_timeout")?,
-        drain_timeout: keys.duration("drain_timeout")?,
-        sticky_cookie: keys.take("sticky").map(|field| sticky_cookie(&field)).transpose()?.unwrap_or_default(),
-        compress: keys.flag("compress")?,
-        http_only: keys.flag("http_only")?,
-        certificate: keys.take("certificate").map(|field| secret(scope, &field)).transpose()?,
-        ..Route::at(&format!("{host}{path}"))
+/// Converts one entry of `x-routes`.
+pub(crate) fn convert(scope: &ComposeContext<'_>, entry: &Located<Form<String, RouteKeys>>) -> anyhow::Result<Route> {
+    let keys = match &entry.value {
+        Form::Short(text) => return text.parse().map_err(|error: String| entry.error(error)),
+        Form::Long(keys) => keys,
     };
-    keys.finish()?;
-    if host.is_empty() {
-        return Err(field.error_here("host is missing"));
+    let path = keys.path.as_deref().unwrap_or_default();
+    if keys.host.contains('/') || !(path.is_empty() || path.starts_with('/')) {
+        return Err(entry.error("host must only be a name, and path must start with /"));
     }
-    if host.contains('/') || !(path.is_empty() || path.starts_with('/')) {
-        return Err(field.error_here("host must only be a name, and path must start with /"));
-    }
-    route.validate().map_err(|error| field.error_here(error))?;
+    let route = Route {
+        port: keys.port.unwrap_or_default(),
+        container_https: keys.container_https,
+        redirect: keys.redirect.clone().unwrap_or_default(),
+        strip_prefix: keys.strip_prefix,
+        plain_prefix: keys.plain_prefix,
+        basic_auth: keys.basic_auth.as_ref().map(|key| secret(scope, key)).transpose()?,
+        forward_auth: keys.forward_auth.as_ref().map(|keys| forward_auth(scope, keys)),
+        allow: keys.allow.as_ref().map(address_ranges).transpose()?.unwrap_or_default(),
+        rate_limit: keys.rate_limit.as_ref().map(request_rate).transpose()?,
+        concurrency_limit: keys.concurrency_limit,
+        request_headers: keys.request_headers.clone(),
+        response_headers: keys.response_headers.clone(),
+        max_body: keys.max_body.filter(|size| !size.is_zero()),
+        response_timeout: keys.response_timeout,
+        idle_timeout: keys.idle_timeout,
+        drain_timeout: keys.drain_timeout,
+        sticky_cookie: match &keys.sticky {
+            None | Some(Sticky::Enabled(false)) => String::new(),
+            Some(Sticky::Enabled(true)) => DEFAULT_STICKY_COOKIE.to_owned(),
+            Some(Sticky::Cookie(name)) => name.clone(),
+        },
+        compress: keys.compress,
+        http_only: keys.http_only,
+        certificate: keys.certificate.as_ref().map(|key| secret(scope, key)).transpose()?,
+        ..Route::at(&format!("{}{path}", keys.host))
+    };
+    route.validate().map_err(|error| entry.error(error))?;
     Ok(route)
 }
 
-fn address_ranges(field: &YamlField<'_>) -> anyhow::Result<Vec<AddressRange>> {
-    field.texts()?.iter().map(|text| text.parse().map_err(|error: String| field.error_here(error))).collect()
+fn address_ranges(texts: &Located<Texts>) -> anyhow::Result<Vec<AddressRange>> {
+    texts.value.0.iter().map(|text| text.parse().map_err(|error: String| texts.error(error))).collect()
 }
 
-fn request_rate(field: &YamlField<'_>) -> anyhow::Result<RequestRate> {
-    field.text()?.parse().map_err(|error: String| field.error_here(error))
+fn request_rate(text: &Located<String>) -> anyhow::Result<RequestRate> {
+    text.value.parse().map_err(|error: String| text.error(error))
 }
 
 /// Resolves the key of a top-level secret. An empty key is an error, so that an unset variable does
 /// not remove a password.
-fn secret(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<RouteSecret> {
-    let key = field.text()?;
-    let undefined = || field.error_here(format_args!("undefined secret {key:?}: add it to the top level of the file"));
-    Ok(RouteSecret { name: scope.secrets.get(&key).ok_or_else(undefined)?.clone(), id: None })
+fn secret(scope: &ComposeContext<'_>, key: &Located<String>) -> anyhow::Result<RouteSecret> {
+    let undefined = || key.error(format_args!("undefined secret {:?}: add it to the top level of the file", key.value));
+    Ok(RouteSecret { name: scope.secrets.get(&key.value).ok_or_else(undefined)?.clone(), id: None })
 }
 
-fn forward_auth(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<ForwardAuth> {
-    let mut keys = field.keys()?;
-    let service = keys.text("service")?;
-    let port = keys.number("port")?;
-    let path = keys.text("path")?.unwrap_or_default();
-    let headers = keys.texts("headers")?;
-    keys.finish()?;
-    let (service, port) = service.zip(port).ok_or_else(|| field.error_here("service and port are required"))?;
-    let service = if scope.services.contains_key(service.as_str()) { scope.service_name(&service) } else { service };
-    Ok(ForwardAuth { service, port, path, headers })
-}
-
-/// Reads `sticky`: true, false, or the name of the cookie.
-fn sticky_cookie(field: &YamlField<'_>) -> anyhow::Result<String> {
-    match field.flag() {
-        Ok(true) => Ok(DEFAULT_STICKY_COOKIE.to_owned()),
-        Ok(false) => Ok(String::new()),
-        Err(_) => field.text(),
+fn forward_auth(scope: &ComposeContext<'_>, keys: &ForwardAuthKeys) -> ForwardAuth {
+    let is_own = scope.services.contains_key(keys.service.as_str());
+    ForwardAuth {
+        service: if is_own { scope.service_name(&keys.service) } else { keys.service.clone() },
+        port: keys.port,
+        path: keys.path.clone().unwrap_or_default(),
+        headers: keys.headers.0.clone(),
     }
 }

@@ -70,6 +70,8 @@ pub(crate) struct ComposeContext<'a> {
     /// The aliases that `links` entries define, by the key of the linked service.
     pub(crate) links: BTreeMap<String, Vec<String>>,
     pub(crate) warnings: RefCell<Vec<String>>,
+    /// The [remarks](crate::service::ComposeService::remarks) of the service that is being read.
+    pub(crate) remarks: RefCell<Vec<String>>,
     pub(crate) files: RefCell<Vec<PathBuf>>,
 }
 
@@ -120,6 +122,11 @@ impl ComposeContext<'_> {
     /// Records a file that the project reads, so that `skep up --watch` monitors it.
     pub(crate) fn track_file(&self, path: &Path) {
         self.files.borrow_mut().push(path.to_owned());
+    }
+
+    /// Adds a remark about the service that is being read, prefixed with the file name and line of `field`.
+    pub(crate) fn remark(&self, field: &YamlField<'_>, text: &str) {
+        self.remarks.borrow_mut().push(format!("{}: {text}", field.location()));
     }
 
     /// Adds a warning, prefixed with the file name and line of `field`.

@@ -13,6 +13,8 @@ use skep_model::{ServiceSpec, TaskSpec};
 use crate::builds::{self, BuildSection};
 use crate::dependencies::{self, ServiceDependency};
 use crate::document::{YamlField, YamlMapReader, YamlValue};
+use crate::extensions::shape::Keys as _;
+use crate::extensions::syntax::ServiceExtensions;
 use crate::mounts::LocalBindMount;
 use crate::references::{SecretOrConfigMount, reference};
 use crate::scope::{ComposeContext, DefaultRestartCondition};
@@ -72,6 +74,8 @@ pub struct ComposeService {
     pub has_update_order: bool,
     /// Whether the service must run on this host, because it mounts files that other nodes do not get.
     pub needs_host_files: bool,
+    /// Differences from Compose that are good to know, but need no action.
+    pub remarks: Vec<String>,
     /// The service spec without secrets, configs and dependencies. Networks have names instead of
     /// IDs.
     pub spec: ServiceSpec,
@@ -146,21 +150,24 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         labels = scheduling::apply_deploy(&mut spec, &mut task, deploy.keys()?)?;
     }
     scheduling::apply_service_keys(&mut spec, &mut task, &mut keys)?;
+    let extensions = ServiceExtensions::take(field, &mut keys)?;
+    if let Some(value) = &extensions.schedule {
+        schedule::apply(&mut spec, value)?;
+    }
+    task.exclusive = extensions.exclusive;
     if let Some(build) = &mut build {
         build.set_default_platform(field.keys()?.text("platform")?.unwrap_or_default());
     }
-    schedule::apply(&mut spec, &mut keys)?;
-    task.exclusive = keys.flag("x-exclusive")?;
     set_restart_policy(scope, key, &mut spec, &mut task, &mut keys)?;
     if let Some(deploy) = deploy.filter(|_| spec.mode.is_job()) {
         skip_update_config(scope, &deploy, &mut spec)?;
     }
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
     spec.labels = scope.with_stack_label(labels);
-    autoscale::apply(&mut spec, &mut keys)?;
+    spec.autoscale = extensions.autoscale.as_ref().map(autoscale::convert).transpose()?;
     let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
     endpoint.ports = ports::read(scope, &mut keys, mode.as_ref())?;
-    spec.routes = routes::read(scope, &mut keys)?;
+    spec.routes = extensions.routes.iter().map(|route| routes::convert(scope, route)).collect::<Result<_, _>>()?;
     task.networks = networks::attachments(scope, key, &task.container.hostname, &mut keys, mode.as_ref())?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
     let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;
@@ -187,6 +194,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
         build,
         has_update_order: has_update_order(field),
         needs_host_files: false,
+        remarks: scope.remarks.take(),
         spec,
         secrets,
         configs,

@@ -95,7 +95,7 @@ fn invalid_routes_are_refused_with_their_line() {
         ("{host: a.test, port: 80, basic_auth: ''}", "undefined secret"),
         ("{host: a.test, port: 80, allow: [office]}", "invalid address"),
         ("{host: a.test, path: api, port: 80}", "must start with /"),
-        ("{host: a.test, port: 80, forward_auth: {service: web}}", "service and port are required"),
+        ("{host: a.test, port: 80, forward_auth: {service: web}}", "port is missing"),
         ("a.test:80, a.test:81", "listed twice"),
     ] {
         let refused = read(&format!("services: {{web: {{image: a, x-routes: [{routes}]}}}}"), &[]).unwrap_err();
@@ -157,10 +157,17 @@ fn single_host_compose_keys_are_converted() {
 }
 
 #[test]
+fn differences_that_need_no_action_are_remarks_of_their_service() {
+    let project = read("services: {db: {image: a, container_name: pg}, web: {image: a}}", &[]).unwrap();
+    let [db, web] = &project.services[..] else { panic!("{project:?}") };
+    assert!(db.remarks[0].contains("services.db.container_name: only used as a DNS alias"), "{db:?}");
+    assert!(web.remarks.is_empty() && project.warnings.is_empty());
+}
+
+#[test]
 fn keys_without_effect_are_reported_with_the_reason() {
     for (key, want) in [
         ("pid: host", "compose.yaml:1: services.web.pid: has no effect: each task has its own PID namespace"),
-        ("container_name: shop-web", "services.web.container_name: only used as a DNS alias"),
         ("network_mode: host, ports: [80]", "services.web.ports: has no effect: with network_mode"),
         ("security_opt: [apparmor=mine]", "services.web.security_opt[0]: has no effect"),
     ] {

@@ -1,11 +1,12 @@
 //! Converts `x-backup` and `x-standby` of the top-level volumes to policies of their services.
 
 use skep_model::schedule::Schedule;
-use skep_model::units::Nanos;
 use skep_model::volume_policy::{BackupPolicy, Retention, StandbyPolicy, VolumePolicy};
 use skep_model::{ServiceMode, Timestamp};
 
-use crate::document::{YamlField, YamlMapReader, YamlValue};
+use crate::document::YamlField;
+use crate::extensions::shape::{Form, Keys as _, Located};
+use crate::extensions::syntax::{BackupKeys, KeepKeys, PolicyExtensions};
 use crate::scope::ComposeContext;
 use crate::service::ComposeService;
 
@@ -19,9 +20,13 @@ pub(crate) fn apply(
     field: &YamlField<'_>,
     services: &mut [ComposeService],
 ) -> anyhow::Result<()> {
-    let mut keys = field.keys()?;
-    let (backup, wanted) = keys.take("x-backup").map(|field| backup(scope, &field)).transpose()?.unzip();
-    let standby = keys.take("x-standby").map(|field| standby(&field)).transpose()?;
+    let extensions = PolicyExtensions::take(field, &mut field.keys()?)?;
+    let (backup, wanted) = extensions.backup.map(|value| backup(scope, &value)).transpose()?.unzip();
+    let standby = extensions.standby.map(|keys| StandbyPolicy {
+        every: keys.every,
+        max_pause: keys.max_pause,
+        failover_max_loss: keys.failover.map(|failover| failover.max_loss),
+    });
     if backup.is_none() && standby.is_none() {
         return Ok(());
     }
@@ -84,76 +89,55 @@ fn hook_service(
     }
 }
 
-/// Reads `x-backup`. Also returns the value of its key `service`.
-fn backup(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<(BackupPolicy, Option<String>)> {
-    if !matches!(field.node.kind, YamlValue::Map(_)) {
-        return Ok((BackupPolicy { disabled: !field.flag()?, ..BackupPolicy::default() }, None));
-    }
-    let mut keys = field.keys()?;
-    let cron = keys.text("schedule")?;
-    let time_zone = keys.text("timezone")?;
-    let service = keys.text("service")?;
+/// Converts `x-backup`. Also returns the value of its key `service`.
+fn backup(
+    scope: &ComposeContext<'_>,
+    value: &Located<Form<bool, BackupKeys>>,
+) -> anyhow::Result<(BackupPolicy, Option<String>)> {
+    let keys = match &value.value {
+        Form::Short(is_enabled) => {
+            return Ok((BackupPolicy { disabled: !is_enabled, ..BackupPolicy::default() }, None));
+        }
+        Form::Long(keys) => keys,
+    };
+    // An unset variable becomes an empty text.
+    let cron = keys.schedule.clone().filter(|text| !text.is_empty());
+    let service = keys.service.clone().filter(|text| !text.is_empty());
+    let time_zone = keys.timezone.clone().unwrap_or_default();
     let policy = BackupPolicy {
-        schedule: cron.map(|cron| Schedule { cron, time_zone: time_zone.unwrap_or_default(), ..Schedule::default() }),
-        keep: keys.take("keep").map(|field| retention(&field)).transpose()?,
-        live: keys.flag("live")?,
-        max_pause: duration(&mut keys, "max-pause")?,
-        before: command(&mut keys, "before")?,
-        after: command(&mut keys, "after")?,
+        schedule: cron.map(|cron| Schedule { cron, time_zone, ..Schedule::default() }),
+        keep: keys.keep.as_ref().map(retention),
+        live: keys.live,
+        max_pause: keys.max_pause,
+        before: command(keys.before.as_ref()),
+        after: command(keys.after.as_ref()),
         disabled: false,
     };
-    keys.finish()?;
     if let Some(schedule) = &policy.schedule {
-        schedule.next_after(Timestamp::NEVER).map_err(|error| field.error_here(error))?;
+        schedule.next_after(Timestamp::NEVER).map_err(|error| value.error(error))?;
     }
     if let Some(key) = service.as_deref().filter(|key| !scope.services.contains_key(*key)) {
-        return Err(field.error_here(format_args!("no such service: {key}")));
+        return Err(value.error(format_args!("no such service: {key}")));
     }
     Ok((policy, service))
 }
 
-fn retention(field: &YamlField<'_>) -> anyhow::Result<Retention> {
-    let mut keys = field.keys()?;
-    let mut count = |key| keys.number::<u32>(key).map(Option::unwrap_or_default);
-    let keep = Retention {
-        last: count("last")?,
-        hourly: count("hourly")?,
-        daily: count("daily")?,
-        weekly: count("weekly")?,
-        monthly: count("monthly")?,
-        yearly: count("yearly")?,
-    };
-    keys.finish().map(|()| keep)
-}
-
-fn standby(field: &YamlField<'_>) -> anyhow::Result<StandbyPolicy> {
-    let mut keys = field.keys()?;
-    let every = keys.duration("every")?;
-    let max_pause = duration(&mut keys, "max-pause")?;
-    let failover_max_loss = keys.take("failover").map(|field| max_loss(&field)).transpose()?;
-    keys.finish()?;
-    let every = every.ok_or_else(|| field.error_here("every is missing: set an interval, such as every: 1m"))?;
-    Ok(StandbyPolicy { every, max_pause, failover_max_loss })
-}
-
-fn max_loss(failover: &YamlField<'_>) -> anyhow::Result<Nanos> {
-    let mut keys = failover.keys()?;
-    let max_loss = duration(&mut keys, "max-loss")?;
-    keys.finish()?;
-    max_loss.ok_or_else(|| failover.error_here("max-loss is missing: set the time whose writes you can lose"))
-}
-
-/// Reads a duration whose key may have `_` instead of `-`.
-fn duration(keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Option<Nanos>> {
-    keys.take(key).or_else(|| keys.take(&key.replace('-', "_"))).map(|field| field.duration()).transpose()
-}
-
-/// Reads a command: a string for the shell, or a list of a program and its arguments.
-fn command(keys: &mut YamlMapReader<'_>, key: &str) -> anyhow::Result<Vec<String>> {
-    let Some(field) = keys.take(key) else { return Ok(Vec::new()) };
-    if matches!(field.node.kind, YamlValue::List(_)) {
-        return field.texts();
+fn retention(keys: &KeepKeys) -> Retention {
+    Retention {
+        last: keys.last.unwrap_or(0),
+        hourly: keys.hourly.unwrap_or(0),
+        daily: keys.daily.unwrap_or(0),
+        weekly: keys.weekly.unwrap_or(0),
+        monthly: keys.monthly.unwrap_or(0),
+        yearly: keys.yearly.unwrap_or(0),
     }
-    let script = field.text()?;
-    Ok(if script.is_empty() { Vec::new() } else { vec!["/bin/sh".into(), "-c".into(), script] })
+}
+
+/// Converts a command: a string for the shell, or a list of a program and its arguments.
+fn command(value: Option<&Form<String, Vec<String>>>) -> Vec<String> {
+    match value {
+        Some(Form::Long(words)) => words.clone(),
+        Some(Form::Short(script)) if !script.is_empty() => vec!["/bin/sh".into(), "-c".into(), script.clone()],
+        Some(Form::Short(_)) | None => Vec::new(),
+    }
 }
