@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use skep_chaos_tests::{Example, Host, TestCluster};
 
 use crate::report;
+use crate::results::{SKEP, Unit, record, record_median};
 
 const ROUNDS: usize = 20;
 const UPDATES: usize = 5;
@@ -25,14 +26,14 @@ pub(crate) fn application() {
     shop.shell("openssl rand -hex 16 >password.txt; skep up");
 
     let containers = cluster.running();
-    report("skep up without a change", repeat(ROUNDS, |_| shop.shell("skep up")));
+    record_median("`skep up` of the example `shop`, without a change", SKEP, repeat(ROUNDS, |_| shop.shell("skep up")));
     assert_eq!(cluster.running(), containers, "skep up without a change restarted tasks");
 
     let database_node = shop.shell("skep service ps --filter desired-state=running --format {{.Node}} shop_db");
-    for host in cluster.hosts() {
-        let place = if host.name() == database_node.trim() { "this" } else { "another" };
+    for (place, is_same) in [("this", true), ("another", false)] {
+        let host = cluster.hosts().find(|host| (host.name() == database_node.trim()) == is_same).expect("three hosts");
         let times = repeat(ROUNDS, |_| host.ok(&["exec", "shop_db", "true"]));
-        report(&format!("skep exec from {}, task on {place} node", host.name()), times);
+        record_median(&format!("`skep exec`, with the task on {place} node"), SKEP, times);
     }
 
     update_under_load(&cluster, "the API", |round| {
@@ -69,7 +70,8 @@ fn update_under_load(cluster: &TestCluster, service: &str, update: impl Fn(usize
     });
     report(&format!("skep up with a change of {service}, under load"), times);
     let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
-    println!("  {} of {} requests failed", errors.len(), results.len());
+    record(&format!("failed requests during {UPDATES} updates of {service}"), SKEP, errors.len() as f64, Unit::Count);
+    println!("  of {} requests", results.len());
     if let Some(error) = errors.first() {
         println!("  for example: {error}");
     }

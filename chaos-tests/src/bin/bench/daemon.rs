@@ -2,39 +2,55 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use skep_chaos_tests::{ApiClient, Host, LIMIT, program, wait_for, wait_until};
 
+use crate::results::{SKEP, repository};
+
 /// Address of the registry that `Host::start_registry` starts.
 pub(crate) const REGISTRY: &str = "10.77.0.1:5000";
+/// The variable that leaves out the baselines, which take most of the time.
+pub(crate) const ONLY_SKEP_VARIABLE: &str = "SKEP_BENCH_ONLY_SKEP";
 /// Timeout for swarm operations. Without a leader, dockerd needs much longer than Skep.
 const SWARM_TIMEOUT: Duration = Duration::from_secs(240);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Implementation {
     Skep,
-    /// dockerd 20.10 from Debian, with its own containerd.
+    /// dockerd from Debian 13, with its own containerd.
     Docker,
 }
 
 impl Implementation {
-    /// Returns the installed implementations.
+    /// Returns the implementations to measure.
     pub(crate) fn all() -> Vec<Self> {
-        let has_docker = Command::new("dockerd").arg("--version").output().is_ok();
-        if !has_docker {
-            println!("dockerd is not installed (package docker.io): measuring only skep");
-        }
-        if has_docker { vec![Self::Skep, Self::Docker] } else { vec![Self::Skep] }
+        if measures_baselines() { vec![Self::Skep, Self::Docker] } else { vec![Self::Skep] }
     }
 
-    pub(crate) const fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
+        static DOCKER: LazyLock<String> = LazyLock::new(|| {
+            let output = Command::new(docker_programs().join("dockerd")).arg("--version").output();
+            let text = String::from_utf8(output.expect("scripts/bootstrap bench installs dockerd").stdout);
+            // The text is "Docker version 26.1.5+dfsg1, build 411e817".
+            let words: Vec<&str> = text.as_deref().unwrap_or_default().split([' ', '.']).collect();
+            format!("Docker {}.{}", words[2], words[3])
+        });
         match self {
-            Self::Skep => "skep",
-            Self::Docker => "dockerd 20.10",
+            Self::Skep => SKEP,
+            Self::Docker => &DOCKER,
         }
     }
+}
+
+pub(crate) fn measures_baselines() -> bool {
+    std::env::var_os(ONLY_SKEP_VARIABLE).is_none()
+}
+
+fn docker_programs() -> PathBuf {
+    repository().join("target/newest/docker-engine")
 }
 
 /// A daemon on a host, and the client that sends commands to it.
@@ -61,7 +77,6 @@ impl<'a> Daemon<'a> {
     pub(crate) fn with_docker_client(host: &'a Host) -> Self {
         let mut daemon = Self::new(host, Implementation::Skep);
         "docker".clone_into(&mut daemon.client[0]);
-        daemon.name = "skep, docker client";
         daemon
     }
 
@@ -175,10 +190,9 @@ impl<'a> Daemon<'a> {
         let _ = std::fs::remove_file(dir.join("pid"));
         let socket = format!("unix://{}", at("sock"));
         let dirs = ["--data-root", &at("data"), "--exec-root", &at("exec"), "-p", &at("pid"), "-H", &socket];
-        self.host.spawn(
-            "dockerd",
-            &[&dirs[..], &["--cgroup-parent", "/skep-bench-docker", "--insecure-registry", REGISTRY]].concat(),
-        );
+        let path = format!("PATH={}:{}", docker_programs().display(), std::env::var("PATH").unwrap_or_default());
+        let options = ["--cgroup-parent", "/skep-bench-docker", "--insecure-registry", REGISTRY];
+        self.host.spawn("env", &[&[&path, "dockerd"], &dirs[..], &options].concat());
         wait_until("dockerd responds", LIMIT, || (self.get("/_ping").is_some(), String::new()));
     }
 

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 
+use crate::cpu_seconds;
 use crate::daemon::{Daemon, Implementation};
 use crate::hollow::HollowWorkers;
-use crate::{cpu_seconds, report};
+use crate::results::{SKEP, Unit, record, record_median};
 
 const NODES: u32 = 100;
 const SERVICES: u32 = 100;
@@ -50,7 +51,7 @@ fn measure(host: &Host) {
             let timed = ["-sf", "-o", "/dev/null", "-w", "%{time_total}", "-b", &cookies, &format!("{site}{path}")];
             Duration::from_secs_f64(host.exec("curl", &timed).stdout.parse().expect("curl prints the time"))
         };
-        report(&format!("page {path}"), (0..10).map(fetch).collect());
+        record_median(&format!("the page `{path}` after a change"), SKEP, (0..10).map(fetch).collect());
     }
 
     let usage = |first: usize| [cpu_share(host, |_| ()), cpu_share(host, |second| change(first + second))];
@@ -71,12 +72,10 @@ fn measure(host: &Host) {
         }
         start.elapsed()
     };
-    report("from a command until its change is on the page", (200..210).map(appear).collect());
+    record_median("from a command until its change is on the page", SKEP, (200..210).map(appear).collect());
     for ((name, with), without) in ["no changes", "one change per second"].into_iter().zip(usage(300)).zip(without) {
-        println!(
-            "{:<58} {with:.1} % of a core, {without:.1} % without viewers",
-            format!("manager with {VIEWERS} viewers, {name}")
-        );
+        record(&format!("the manager without viewers, {name}"), SKEP, without, Unit::PercentOfCore);
+        record(&format!("the manager with {VIEWERS} viewers, {name}"), SKEP, with, Unit::PercentOfCore);
     }
 }
 
@@ -114,5 +113,5 @@ pub(crate) fn metrics() {
     create_service(host, "app", "web", 100);
     Daemon::new(host, Implementation::Skep).await_replicas("app_web", 100);
     std::thread::sleep(CPU_TIME);
-    println!("{:<58} {:.2} % of a core", "idle daemon with 100 containers, including metrics", cpu_share(host, |_| ()));
+    record("an idle daemon with 100 containers, including metrics", SKEP, cpu_share(host, |_| ()), Unit::PercentOfCore);
 }

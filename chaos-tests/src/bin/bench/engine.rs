@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use skep_chaos_tests::TestCluster;
 
 use crate::daemon::{Daemon, Implementation, REGISTRY};
-use crate::report;
+use crate::results::{Unit, record, record_median};
 
+pub(crate) const RUN: &str = "`docker run --rm IMAGE true`";
 const ROUNDS: usize = 15;
 const PARALLEL_CONTAINERS: usize = 200;
 /// Number of lines that a container writes to measure log throughput.
@@ -25,19 +26,19 @@ pub(crate) fn engine() {
         .then(|| Daemon::new(cluster.host(2), Implementation::Docker));
     docker.iter().for_each(Daemon::start);
     let servers: Vec<&Daemon<'_>> = [Some(&skep), docker.as_ref()].into_iter().flatten().collect();
-    let all: Vec<&Daemon<'_>> = [Some(&skep), Some(&own_client), docker.as_ref()].into_iter().flatten().collect();
     for daemon in &servers {
         daemon.import_busybox();
     }
-    compare("run --rm --network none busybox true", &all, |daemon| {
-        daemon.run(&["run", "--rm", "--network", "none", "busybox", "true"])
-    });
-    compare("run --rm busybox true, on the bridge", &all, |daemon| daemon.run(&["run", "--rm", "busybox", "true"]));
+    let run = |daemon: &Daemon<'_>| daemon.run(&["run", "--rm", "busybox", "true"]);
+    compare(RUN, &servers, run);
+    compare("`skep run --rm IMAGE true`", &[&own_client], run);
     for daemon in &servers {
         daemon.run(&["run", "-d", "--name", "box", "busybox", "sleep", "100000"]);
     }
-    compare("exec box true", &all, |daemon| daemon.run(&["exec", "box", "true"]));
-    build(&all, cluster.host(1).dir());
+    let exec = |daemon: &Daemon<'_>| daemon.run(&["exec", "box", "true"]);
+    compare("`docker exec CONTAINER true`", &servers, exec);
+    compare("`skep exec CONTAINER true`", &[&own_client], exec);
+    build(&servers, cluster.host(1).dir());
     for daemon in &servers {
         parallel(daemon);
         log_throughput(daemon);
@@ -69,9 +70,9 @@ pub(crate) fn pull() {
         }
         times[daemons.len()].push(untar(cluster.host(1).dir()));
     }
-    let names = daemons.iter().map(|daemon| daemon.name).chain(["tar x of the same layers, one by one"]);
+    let names = daemons.iter().map(|daemon| daemon.name).chain(["`tar x`, without a download"]);
     for (name, times) in names.zip(times) {
-        report(&format!("{} layers of {} MiB: {name}", LAYERS, LAYER_LEN >> 20), times);
+        record_median(&format!("pull of {LAYERS} layers of {} MiB", LAYER_LEN >> 20), name, times);
     }
 }
 
@@ -132,7 +133,7 @@ fn compare(name: &str, daemons: &[&Daemon<'_>], work: impl Fn(&Daemon<'_>) -> Du
         }
     }
     for (daemon, times) in daemons.iter().zip(times) {
-        report(&format!("{name}: {}", daemon.name), times);
+        record_median(name, daemon.name, times);
     }
 }
 
@@ -147,7 +148,7 @@ fn build(daemons: &[&Daemon<'_>], dir: &Path) {
     }
     std::fs::write(context.join("Dockerfile"), text).expect("the host's directory is writable");
     let context = context.display().to_string();
-    for (cache, flags) in [("cold", &["--no-cache"][..]), ("cached", &[])] {
+    for (cache, flags) in [("without cache", &["--no-cache"][..]), ("cached", &[])] {
         let mut times = vec![Vec::new(); daemons.len()];
         for _ in 0..5 {
             for (daemon, times) in daemons.iter().zip(&mut times) {
@@ -155,7 +156,7 @@ fn build(daemons: &[&Daemon<'_>], dir: &Path) {
             }
         }
         for (daemon, times) in daemons.iter().zip(times) {
-            report(&format!("build of 20 steps, {cache}: {}", daemon.name), times);
+            record_median(&format!("build of 20 steps, {cache}"), daemon.name, times);
         }
     }
 }
@@ -174,10 +175,7 @@ fn parallel(daemon: &Daemon<'_>) {
         }
     });
     let rate = PARALLEL_CONTAINERS as f64 / start.elapsed().as_secs_f64();
-    println!(
-        "{:<58} {rate:.1} per second",
-        format!("{PARALLEL_CONTAINERS} containers by {CLIENTS} clients: {}", daemon.name)
-    );
+    record(&format!("containers started per second, {CLIENTS} at a time"), daemon.name, rate, Unit::PerSecond);
     let names: Vec<String> = (0..PARALLEL_CONTAINERS).map(|number| format!("many{number}")).collect();
     let names: Vec<&str> = ["rm", "-f"].into_iter().chain(names.iter().map(String::as_str)).collect();
     daemon.run(&names);
@@ -193,9 +191,7 @@ fn log_throughput(daemon: &Daemon<'_>) {
     let output = daemon.command(&["logs", "writer"]).output().expect("the client runs").stdout;
     let stored = output.iter().filter(|&&byte| byte == b'\n').count();
     let rate = LINES as f64 / duration;
-    println!(
-        "{:<58} {rate:.0} lines per second, {stored} of {LINES} stored",
-        format!("output of one container: {}", daemon.name)
-    );
+    assert_eq!(stored, LINES, "{} has lost lines", daemon.name);
+    record("lines of output per second, of one container", daemon.name, rate, Unit::PerSecond);
     daemon.run(&["rm", "writer"]);
 }

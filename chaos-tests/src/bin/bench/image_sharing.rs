@@ -7,7 +7,7 @@ use skep_chaos_tests::TestCluster;
 
 use crate::daemon::{Daemon, Implementation, REGISTRY};
 use crate::engine::build_large;
-use crate::report;
+use crate::results::{SKEP, record_time};
 
 const NODES: u8 = 10;
 /// Number of layers in the image, which has 1 GB in total.
@@ -33,8 +33,9 @@ pub(crate) fn image_sharing() {
             }
         });
     });
-    report("1 GB to 10 nodes: image distribute", vec![direct]);
-    report("1 GB to 10 nodes: push to a registry and pull", vec![registry]);
+    let what = "send a 1 GB image to nine nodes, with 200 Mbit/s each";
+    record_time(what, SKEP, direct);
+    record_time(what, "push to a registry, and pull", registry);
 }
 
 /// Builds a new image on the first node, and measures how long `copy` takes to distribute it.

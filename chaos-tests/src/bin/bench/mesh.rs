@@ -9,6 +9,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::overlay::{DEBIAN_BUILD, HOST_ADDRS, WireguardGo, busy_seconds, pid_of, two_hosts};
 use super::report;
+use crate::results::{SKEP, Unit, record};
 
 /// Port of the service in the routing mesh. Its task runs on the second host, and clients connect
 /// to the first.
@@ -31,7 +32,7 @@ pub(crate) fn mesh() {
     first.await_replicas("direct", "1/1");
     proxy(first);
     publish(first);
-    measure(first, "the mesh, encrypted");
+    measure(first, "encrypted");
     flows(&cluster);
     // Measure the mesh without encryption, too, because HAProxy and direct connections have none.
     first.ok(&["service", "rm", "mesh"]);
@@ -41,7 +42,7 @@ pub(crate) fn mesh() {
     });
     first.ok(&["network", "create", "--ingress", "--opt", "encrypted=false", "open"]);
     publish(first);
-    measure(first, "the mesh, not encrypted");
+    measure(first, "not encrypted");
 }
 
 fn publish(host: &Host) {
@@ -58,11 +59,11 @@ fn publish(host: &Host) {
 
 const CREATE_ON_SECOND_HOST: [&str; 5] = ["service", "create", "-d", "--constraint", "node.hostname==n2"];
 
-fn measure(first: &Host, mesh: &str) {
+fn measure(first: &Host, encryption: &str) {
     let paths = [
-        ("direct", format!("{}:{DIRECT_PORT}", HOST_ADDRS[1])),
-        (mesh, format!("{}:{MESH_PORT}", HOST_ADDRS[0])),
-        ("HAProxy in TCP mode", format!("{}:{PROXY_PORT}", HOST_ADDRS[0])),
+        ("directly to the task", format!("{}:{DIRECT_PORT}", HOST_ADDRS[1])),
+        (SKEP, format!("{}:{MESH_PORT}", HOST_ADDRS[0])),
+        ("HAProxy, not encrypted", format!("{}:{PROXY_PORT}", HOST_ADDRS[0])),
     ];
     // The second command-line argument selects measurements by name prefix, for profiling.
     let only = std::env::args().nth(2).unwrap_or_default();
@@ -79,7 +80,7 @@ fn measure(first: &Host, mesh: &str) {
         );
     }
     for (kind, header) in [("new connections", "Connection: close"), ("requests", "Connection: keep-alive")] {
-        connections(first, &paths, kind, header);
+        connections(first, &paths, &format!("{kind} per second to a published port, {encryption}"), header);
     }
 }
 
@@ -107,7 +108,7 @@ fn first_responses(cluster: &TestCluster) {
 }
 
 /// Measures HTTP requests per second. `header` decides whether each has a new connection.
-fn connections(from: &Host, paths: &[(&str, String)], kind: &str, header: &str) {
+fn connections(from: &Host, paths: &[(&str, String)], what: &str, header: &str) {
     const ROUNDS: usize = 5;
     let mut measured = vec![Vec::new(); paths.len()];
     for _ in 0..ROUNDS {
@@ -125,7 +126,8 @@ fn connections(from: &Host, paths: &[(&str, String)], kind: &str, header: &str) 
     for ((name, _), mut measured) in paths.iter().zip(measured) {
         measured.sort_by(|a, b| a.0.total_cmp(&b.0));
         let (rate, p99) = &measured[ROUNDS / 2];
-        println!("{kind:<15} {name:<41} median {rate:.0} per second, p99 {p99}, of {ROUNDS}");
+        record(what, name, *rate, Unit::PerSecond);
+        println!("  99th percentile: {p99}");
     }
 }
 

@@ -7,10 +7,19 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Host, TestCluster, within_network_of};
 
+use crate::daemon::measures_baselines;
+use crate::results::{SKEP, Unit, record};
+
 /// Addresses of the two hosts on the link between them.
 pub(crate) const HOST_ADDRS: [&str; 2] = ["10.97.0.1", "10.97.0.2"];
 /// Flags that make iperf3 send datagrams of 1,300 bytes as fast as possible.
 pub(crate) const UDP_FLAGS: &[&str] = &["-u", "-b", "0", "-l", "1300"];
+
+const WIREGUARD: &str = "WireGuard (the default)";
+const AES_GCM: &str = "`aes-gcm`";
+const UNENCRYPTED: &str = "no encryption";
+const WIREGUARD_GO: &str = "newest wireguard-go";
+const VXLAN: &str = "VXLAN between the hosts";
 
 /// Creates a swarm of two hosts that are connected directly by a veth pair, without a bridge.
 /// `start_daemon` is called for each host.
@@ -42,7 +51,6 @@ pub(crate) fn two_hosts(start_daemon: impl Fn(&Host)) -> TestCluster {
 /// disturbance on this machine affects them equally.
 pub(crate) fn overlay() {
     const ROUNDS: usize = 5;
-    const AES_GCM: &str = "AES-GCM network, container to container";
     let cluster = two_hosts(Host::start_daemon);
     let (first, second) = (cluster.host(1), cluster.host(2));
     for (network, option) in [("green", "encrypted=true"), ("plain", "encrypted=false")] {
@@ -55,21 +63,17 @@ pub(crate) fn overlay() {
         let own = Command::new("nsenter").args(["-t", &pid_of(second, network), "-n", "hostname", "-I"]).output();
         String::from_utf8_lossy(&own.expect("hostname runs").stdout).trim().to_owned()
     };
-    let _tunnels = [WireguardGo::start(&cluster, &DEBIAN_BUILD), WireguardGo::start(&cluster, &NEWEST_BUILD)];
+    let _tunnel = WireguardGo::start(&cluster, &NEWEST_BUILD);
     create_vxlan(&cluster);
     let holders = [first.holder_pid().to_string(), second.holder_pid().to_string()];
     let [client_host, server_host] = &holders;
     let hosts = |name, addr: &str| (name, client_host.clone(), server_host.clone(), addr.to_owned());
     let containers = |name, service| (name, pid_of(first, service), pid_of(second, service), address_of(service));
-    let paths = [
-        hosts("host to host, no tunnel", HOST_ADDRS[1]),
-        hosts("plain VXLAN of the kernel, host to host", "10.98.0.2"),
-        hosts("wireguard-go from Debian, host to host", "10.99.0.2"),
-        hosts("wireguard-go, newest, host to host", "10.96.0.2"),
-        containers("WireGuard network, container to container", "green"),
-        containers(AES_GCM, "green"),
-        containers("unencrypted network, container to container", "plain"),
-    ];
+    let mut paths =
+        vec![containers(WIREGUARD, "green"), containers(AES_GCM, "green"), containers(UNENCRYPTED, "plain")];
+    if measures_baselines() {
+        paths.extend([hosts(WIREGUARD_GO, "10.96.0.2"), hosts(VXLAN, "10.98.0.2")]);
+    }
     let only = std::env::args().nth(2).unwrap_or_default();
     let paths: Vec<_> = paths.into_iter().filter(|(name, ..)| name.starts_with(&only)).collect();
     for server in paths.iter().map(|(_, _, server, _)| server).collect::<std::collections::BTreeSet<_>>() {
@@ -85,8 +89,7 @@ pub(crate) fn overlay() {
         select_encryption(name, client, server, addr);
         let mut times = round_trip_times(client, server, addr);
         times.sort();
-        let micros = |share: usize| times[times.len() * share / 100].as_secs_f64() * 1e6;
-        println!("exchange, {name:<46} median {:.0} µs, p99 {:.0} µs of {}", micros(50), micros(99), times.len());
+        record_path("round trip", name, times[times.len() / 2].as_secs_f64(), Unit::Seconds);
     }
     for (kind, args) in [("TCP", [].as_slice()), ("UDP", UDP_FLAGS)] {
         let mut measured = vec![Vec::new(); paths.len()];
@@ -103,7 +106,17 @@ pub(crate) fn overlay() {
             };
             let rate = median(measured.iter().map(|(rate, _)| *rate).collect());
             let cpu = median(measured.iter().map(|(_, cpu)| *cpu).collect());
-            println!("{kind} {name:<48} median {rate:.2} Gbit/s, {cpu:.2} CPU s per Gbit, of {ROUNDS}");
+            record_path(&format!("one {kind} stream"), name, rate, Unit::GigabitsPerSecond);
+            println!("  {cpu:.2} CPU seconds per Gbit");
+        }
+    }
+}
+
+/// Records a figure of one of Skep's paths, or of a baseline for each path that is compared with it.
+fn record_path(what: &str, path: &str, value: f64, unit: Unit) {
+    for (own, baseline) in [(WIREGUARD, WIREGUARD_GO), (AES_GCM, WIREGUARD_GO), (UNENCRYPTED, VXLAN)] {
+        if path == own || path == baseline {
+            record(&format!("{what}, {own}"), if path == own { SKEP } else { baseline }, value, unit);
         }
     }
 }

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 
+use crate::daemon::measures_baselines;
 use crate::kilobytes;
+use crate::results::{SKEP, Unit, record};
 
 /// The name, number of requests, number of connections and further options of each load.
-const LOADS: [(&str, u32, u32, &[&str]); 5] = [
-    ("HTTP/1.1, kept alive", 100_000, 32, &["--h1"]),
+const LOADS: [(&str, u32, u32, &[&str]); 3] = [
+    ("HTTP/1.1", 100_000, 32, &["--h1"]),
     ("HTTP/2", 100_000, 8, &["-m", "4"]),
-    ("new connections, default groups", 3000, 3000, &["--h1", "-r", "4", "--rate-period", "20ms"]),
-    ("new connections, P-384", 3000, 3000, &["--h1", "--groups=P-384", "-r", "4", "--rate-period", "20ms"]),
-    ("new connections, X25519", 3000, 3000, &["--h1", "--groups=X25519", "-r", "4", "--rate-period", "20ms"]),
+    ("new connections", 3000, 3000, &["--h1", "-r", "4", "--rate-period", "20ms"]),
 ];
 const IDLE_CONNECTIONS: u32 = 900;
 /// The unit of the times in `/proc/PID/stat`, per second.
@@ -25,6 +25,8 @@ const CLOCK_TICKS: f64 = 100.0;
 const NGINX: &str = "daemon off; master_process off; pid @DIR/nginx.pid; error_log @DIR/nginx.log;
 events { worker_connections 4096; }
 http { access_log off; keepalive_requests 1000000;
+  client_body_temp_path @DIR/nginx; proxy_temp_path @DIR/nginx; fastcgi_temp_path @DIR/nginx;
+  uwsgi_temp_path @DIR/nginx; scgi_temp_path @DIR/nginx;
   upstream task { server @TASK; keepalive 64; keepalive_requests 1000000; }
   server { listen 8441 ssl http2; ssl_protocols TLSv1.3; ssl_certificate @DIR/cert.pem; ssl_certificate_key @DIR/key.pem;
     location / { proxy_pass http://task; proxy_http_version 1.1; proxy_set_header Connection '';
@@ -67,8 +69,8 @@ pub(crate) fn proxy() {
     assert!(host.exec("sh", &["-c", &format!("cd {dir} && {request}")]).success);
 
     let own = Candidate::find(host, &format!("proxy {dir}/"), 443, format!("/proc/{}/ns/net", host.holder_pid()));
-    let own = own.measure("skep", &[]);
-    for (name, port, config, arguments) in PEERS {
+    own.measure(SKEP);
+    for (name, port, config, arguments) in PEERS.into_iter().filter(|_| measures_baselines()) {
         if !host.exec("sh", &["-c", &format!("command -v {name}")]).success {
             println!("{name} is not installed");
             continue;
@@ -80,7 +82,7 @@ pub(crate) fn proxy() {
             arguments.replace("@FILE", &file)
         );
         host.spawn("sh", &["-c", &command]);
-        Candidate::find(host, &format!("^{name} .*{file}"), port, netns).measure(name, &own);
+        Candidate::find(host, &format!("^{name} .*{file}"), port, netns).measure(name);
     }
 }
 
@@ -111,9 +113,8 @@ impl<'a> Candidate<'a> {
         times.filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / CLOCK_TICKS
     }
 
-    /// Prints the memory use, and returns the requests per CPU second for each of [`LOADS`]. `own`
-    /// are the results of Skep's proxy.
-    fn measure(&self, name: &str, own: &[f64]) -> Vec<f64> {
+    /// Prints the memory use, and records the requests per CPU second for each of [`LOADS`].
+    fn measure(&self, name: &str) {
         let resident = || kilobytes(std::slice::from_ref(&self.pid), "Rss:");
         let idle = resident();
         // Each client sends one request, and the second after five seconds.
@@ -123,17 +124,12 @@ impl<'a> Candidate<'a> {
             (resident() - idle) / f64::from(IDLE_CONNECTIONS)
         });
         println!("{name}: {:.1} MB when idle, {per_connection:.1} kB per idle connection", idle / 1000.0);
-        let measure = |(index, (load, requests, connections, options)): (usize, (&str, u32, u32, &[&str]))| {
+        for (load, requests, connections, options) in LOADS {
             let before = self.cpu_seconds();
             let report = self.h2load(requests, connections, options);
             let rate = f64::from(requests) / (self.cpu_seconds() - before);
-            let ratio = own.get(index).map(|own| format!(" (Skep: {:.2} times)", own / rate)).unwrap_or_default();
-            match report.contains(&format!(" {requests} 2xx")) {
-                true => println!("{name}, {load}: {rate:.0} requests per CPU second{ratio}"),
-                false => println!("{name}, {load}: some requests failed\n{report}"),
-            }
-            rate
-        };
-        LOADS.into_iter().enumerate().map(measure).collect()
+            assert!(report.contains(&format!(" {requests} 2xx")), "{name}, {load}: some requests failed\n{report}");
+            record(&format!("requests to a route per CPU second, {load}"), name, rate, Unit::PerSecond);
+        }
     }
 }

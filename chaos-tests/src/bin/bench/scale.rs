@@ -11,6 +11,7 @@ use skep_chaos_tests::{ApiClient, Host, TestCluster, wait_until};
 
 use crate::daemon::{Daemon, Implementation};
 use crate::hollow::HollowWorkers;
+use crate::results::{SKEP, Unit, record, record_time};
 use crate::{cpu_seconds, kilobytes};
 
 const TASKS_PER_WORKER: u32 = 30;
@@ -143,13 +144,15 @@ impl LargeCluster {
         [1, 2, 3].map(|number| kilobytes(&[self.hosts.host(number).daemon_pid().to_string()], "Rss:") / 1000.0)
     }
 
-    fn show_point(&self, tasks: u32) {
+    /// Prints and returns the time to start one more service.
+    fn show_point(&self, tasks: u32) -> Duration {
         let time = time_to_run(self.hosts.host(1), 21, |name| service(name, 1));
         let memory = self.megabytes().into_iter().fold(0.0, f64::max);
         show(
             &format!("service create until it runs, with {tasks} tasks"),
             format!("{time:.1?}, largest manager {memory:.0} MB"),
         );
+        time
     }
 
     fn start_tasks(&self, total: u32) {
@@ -167,19 +170,22 @@ impl LargeCluster {
             assert!(are_all_running(host), "all reports are stored");
             (seconds, cpu) = (seconds + measured.0, std::array::from_fn(|index| cpu[index] + measured.1[index]));
             show(&format!("{} more tasks", total / STEPS), format!("{:.1} s", measured.0));
-            self.show_point(step * total / STEPS);
+            let time = self.show_point(step * total / STEPS);
+            if step == STEPS {
+                record_time(&format!("the same with {total} other tasks"), SKEP, time);
+            }
         }
-        show(
-            &format!("{total} tasks"),
-            format!("{seconds:.1} s, {:.0} per second; {}", f64::from(total) / seconds, cpu_times(cpu)),
-        );
+        record(&format!("tasks started per second, up to {total}"), SKEP, f64::from(total) / seconds, Unit::PerSecond);
+        show("", cpu_times(cpu));
     }
 
     fn rest(&self) {
         std::thread::sleep(Duration::from_secs(15));
         let (seconds, cpu) = self.measure(|| std::thread::sleep(Duration::from_secs(25)));
         show("at rest: share of a core (managers, workers)", format!("{:.1?} %", cpu.map(|it| it / seconds * 100.0)));
-        show("at rest: memory of the managers", format!("{:.0?} MB", self.megabytes()));
+        let leader = self.leader(1) - 1;
+        record("the leader at rest: processor", SKEP, cpu[leader] / seconds * 100.0, Unit::PercentOfCore);
+        record("the leader at rest: memory", SKEP, self.megabytes()[leader] * 1e6, Unit::Bytes);
     }
 
     fn list(&self, services: u32, existing: u32) {
@@ -188,12 +194,12 @@ impl LargeCluster {
         await_all_running(host);
         for command in [&["status"][..], &["service", "ls"]] {
             let seconds = self.measure(|| drop(host.ok(command))).0;
-            show(&format!("skep {}, with {services} services", command.join(" ")), format!("{seconds:.2} s"));
+            record(&format!("`skep {}` with {services} services", command.join(" ")), SKEP, seconds, Unit::Seconds);
         }
     }
 
-    /// Runs `work` while a client writes through the host `via`. Returns its time, and the slowest write.
-    fn while_writing(&self, via: usize, work: impl FnOnce() + Send) -> String {
+    /// Runs `work` while a client writes through the host `via`. Records its time, and the slowest write.
+    fn while_writing(&self, what: &str, via: usize, work: impl FnOnce() + Send) {
         let (start, mut slowest, mut api) = (Instant::now(), Duration::ZERO, api(self.hosts.host(via)));
         std::thread::scope(|scope| {
             let working = scope.spawn(work);
@@ -204,7 +210,8 @@ impl LargeCluster {
                 std::thread::sleep(Duration::from_millis(100));
             }
         });
-        format!("{:.1?}, slowest write {slowest:.2?}", start.elapsed())
+        record_time(what, SKEP, start.elapsed());
+        record_time(&format!("{what}: slowest write"), SKEP, slowest);
     }
 
     fn replace_leader(&self) {
@@ -213,11 +220,10 @@ impl LargeCluster {
         let (other, before, connected) = (old % 3 + 1, counts(), workers.count(|it| &it.connected));
         let sessions = workers.count(|it| &it.sessions);
         self.hosts.host(old).kill_daemon();
-        let back = self.while_writing(other, || {
+        self.while_writing("all workers return after the leader is killed", other, || {
             workers.await_count("all workers have a new session", |it| &it.sessions, sessions + connected);
             workers.await_count("all workers are back", |it| &it.connected, connected);
         });
-        show("leader killed: all workers back", back);
         let await_state = |host: &Host| {
             wait_until("the manager has the state", TIMEOUT, || {
                 (host.run(&["service", "inspect", "app-1-0"]).success, host.log())
@@ -227,12 +233,12 @@ impl LargeCluster {
             self.hosts.host(old).spawn_daemon();
             await_state(self.hosts.host(old));
         };
-        show("a manager restarts", self.while_writing(other, restart));
+        self.while_writing("a manager restarts", other, restart);
         let join = || {
             self.join_manager(4, other);
             await_state(self.hosts.host(4));
         };
-        show("a manager joins", self.while_writing(other, join));
+        self.while_writing("a manager joins", other, join);
         show(
             "tasks started and stopped since the leader was killed",
             format!("{:?}", [0, 1].map(|index| counts()[index] - before[index])),
@@ -254,9 +260,12 @@ impl LargeCluster {
         std::thread::sleep(due.saturating_sub(start.elapsed()));
         await_all_running(host);
         let moved = self.workers.count(|it| &it.started) - started;
-        let text =
-            format!("{moved} tasks run elsewhere {:.1?} after the usual delay of {due:.0?}", start.elapsed() - due);
-        show(&format!("{count} workers vanish"), text);
+        record_time(
+            &format!("{count} workers vanish: their tasks run again, after the usual delay"),
+            SKEP,
+            start.elapsed() - due,
+        );
+        show("", format!("{moved} tasks, and a delay of {due:.0?}"));
     }
 }
 
@@ -270,7 +279,10 @@ pub(crate) fn scale() {
         let (start, workers) = (Instant::now(), (count * step / STEPS).max(3));
         cluster.workers.grow_to(workers);
         show(&format!("joining up to {workers} workers"), format!("{:.1?}", start.elapsed()));
-        cluster.show_point(0);
+        let time = cluster.show_point(0);
+        if step == STEPS {
+            record_time(&format!("create a service until it runs, with {workers} workers"), SKEP, time);
+        }
     }
     let tasks = count * TASKS_PER_WORKER;
     cluster.start_tasks(tasks);
@@ -310,10 +322,8 @@ pub(crate) fn large_mesh() {
         });
         let [messages, bytes] = [0, 1].map(|index| (traffic()[index] - before[index]) / u64::from(ROUNDS));
         let (seconds, cpu) = (seconds / f64::from(ROUNDS), cpu_times(cpu.map(|it| it / f64::from(ROUNDS))));
-        show(
-            &format!("stopping one task, {name}"),
-            format!("{seconds:.2} s, {messages} messages, {bytes} bytes; {cpu}"),
-        );
+        record(&format!("stop a task with a published port, {count} workers: {name}"), SKEP, seconds, Unit::Seconds);
+        show("", format!("{messages} messages, {bytes} bytes; {cpu}"));
     }
     show("memory of the managers", format!("{:.0?} MB", cluster.megabytes()));
 }
@@ -333,7 +343,9 @@ pub(crate) fn many_volumes() {
     show("one more service, without and with a volume", format!("{:.1?}", times()));
     create_many(host, count, |number| with_volume(&format!("db-{number}")));
     await_all_running(host);
-    show(&format!("one more service, after {count} with volumes"), format!("{:.1?}", times()));
+    for (kind, time) in ["without", "with"].into_iter().zip(times()) {
+        record_time(&format!("create a service {kind} a volume, while {count} have one"), SKEP, time);
+    }
 }
 
 /// Measures how long one more service takes to start on a real node that runs many.
@@ -356,8 +368,7 @@ pub(crate) fn full_node() {
     // Measure a node at rest: it checks the ports of each new task for a minute.
     std::thread::sleep(Duration::from_secs(62));
     let full = time_to_run(host, 9, |name| spec(name, 0));
-    show(
-        "one more service, on an empty and on the full node",
-        format!("{empty:.0?}, {full:.0?}: ratio {:.2}", full.div_duration_f64(empty)),
-    );
+    let what = format!("a real node with {count} services starts one more");
+    record_time(&what, SKEP, full);
+    record_time(&what, "an empty node", empty);
 }

@@ -6,6 +6,7 @@ use serde_json::json;
 use skep_chaos_tests::{LIMIT, TestCluster, wait_until};
 
 use crate::daemon::{Daemon, Implementation, await_nodes, form_swarm, leader};
+use crate::results::{SKEP, Unit, record, record_median, record_time};
 use crate::{kilobytes, memory, report};
 
 /// Returns the number of trials. Docker gets only 3, because it needs about a minute for each
@@ -17,6 +18,11 @@ const fn trials(implementation: Implementation, for_skep: usize) -> usize {
     }
 }
 
+pub(crate) const SERVICE_START: &str = "create a service, until its task runs";
+pub(crate) const SCALE_UP: &str = "scale from 1 to 100 tasks on one node";
+pub(crate) const IDLE_MEMORY: &str = "memory of an idle manager";
+pub(crate) const LEADER_KILLED: &str = "first write after the leader of three is killed";
+pub(crate) const LOST_NODE: &str = "tasks of a disconnected node run again";
 const SLEEPER: [&str; 3] = ["busybox", "sleep", "100000"];
 
 pub(crate) fn one_node() {
@@ -32,7 +38,7 @@ pub(crate) fn one_node() {
     }
     std::thread::sleep(Duration::from_secs(3));
     for daemon in &daemons {
-        println!("idle manager and worker: {}: {}", daemon.name, memory(&daemon.daemon_pids()));
+        record(IDLE_MEMORY, daemon.name, 1e3 * kilobytes(&daemon.daemon_pids(), "Rss:"), Unit::Bytes);
         daemon.import_busybox();
     }
     let mut times = vec![Vec::new(); daemons.len()];
@@ -47,19 +53,17 @@ pub(crate) fn one_node() {
         }
     }
     for (daemon, times) in daemons.iter().zip(times) {
-        report(&format!("time to start a service with one task, without a pull: {}", daemon.name), times);
+        record_median(SERVICE_START, daemon.name, times);
     }
     for daemon in &daemons {
         let start = Instant::now();
         daemon.run(&["service", "scale", "-d", "one0=100"]);
         daemon.await_replicas("one0", 100);
-        println!(
-            "{:<58} {:.2} s",
-            format!("scale 1 to 100 on one node: {}", daemon.name),
-            start.elapsed().as_secs_f64()
-        );
+        record_time(SCALE_UP, daemon.name, start.elapsed());
         let shims = daemon.shim_pids();
-        println!("one of {} shims: {}: {}", shims.len(), daemon.name, memory(&shims[..1]));
+        // The shims share their program, so each counts with its proportional share.
+        let per_shim = 1e3 * kilobytes(&shims, "Pss:") / shims.len() as f64;
+        record("memory per container, outside of the container", daemon.name, per_shim, Unit::Bytes);
         println!("daemon with 109 containers: {}: {}", daemon.name, memory(&daemon.daemon_pids()));
         let services: Vec<String> = (0..10).map(|round| format!("one{round}")).collect();
         let remove = ["service", "rm"].into_iter().chain(services.iter().map(String::as_str));
@@ -94,24 +98,28 @@ fn write(daemon: &Daemon<'_>, value: &str) -> bool {
 }
 
 pub(crate) fn leader_killed() {
-    lost_leader("kill -9", |daemon| daemon.kill(), |daemon| daemon.start());
+    lost_leader(LEADER_KILLED, |daemon| daemon.kill(), |daemon| daemon.start());
 }
 
 pub(crate) fn leader_cut() {
-    lost_leader("link down", |daemon| daemon.host.disconnect(), |daemon| daemon.host.reconnect());
+    lost_leader(
+        "first write after the leader is disconnected",
+        |daemon| daemon.host.disconnect(),
+        |daemon| daemon.host.reconnect(),
+    );
 }
 
 /// Time that the kernel needs to resolve the address of a reconnected host again (ARP retries take
 /// 1 s). Without this pause, the next trial would measure that delay.
 const ARP_DELAY: Duration = Duration::from_millis(1500);
 
-fn lost_leader(failure: &str, fail: fn(&Daemon<'_>), restore: fn(&Daemon<'_>)) {
+fn lost_leader(what: &str, fail: fn(&Daemon<'_>), restore: fn(&Daemon<'_>)) {
     for implementation in Implementation::all() {
         let cluster = TestCluster::new(3);
         let daemons = swarm(&cluster, implementation, 3);
         create_empty_service(&daemons[0]);
         let mut times = Vec::new();
-        for trial in 0..trials(implementation, 30) {
+        for trial in 0..trials(implementation, 11) {
             let lost = leader(&daemons);
             let other = &daemons[usize::from(lost == 0)];
             fail(&daemons[lost]);
@@ -122,7 +130,7 @@ fn lost_leader(failure: &str, fail: fn(&Daemon<'_>), restore: fn(&Daemon<'_>)) {
             await_nodes(&daemons[lost], 3);
             std::thread::sleep(ARP_DELAY);
         }
-        report(&format!("first write after losing the leader of 3 ({failure}): {}", implementation.name()), times);
+        record_median(what, implementation.name(), times);
     }
 }
 
@@ -134,7 +142,7 @@ pub(crate) fn clean_stop() {
     create_empty_service(&daemons[0]);
     let mut times = Vec::new();
     let mut writes = 0;
-    for trial in 0..30 {
+    for trial in 0..11 {
         let leader = leader(&daemons);
         let mut writer = daemons[usize::from(leader == 0)].api();
         std::thread::scope(|scope| {
@@ -158,13 +166,13 @@ pub(crate) fn clean_stop() {
         daemons[leader].start();
         await_nodes(&daemons[leader], 3);
     }
-    report(&format!("slowest of {writes} writes around a clean stop of the leader"), times);
+    record_median("slowest write while the leader stops cleanly", SKEP, times);
 }
 
 pub(crate) fn lost_node() {
     for implementation in Implementation::all() {
         let mut times = Vec::new();
-        for _ in 0..trials(implementation, 5) {
+        for _ in 0..trials(implementation, 3) {
             let cluster = TestCluster::new(3);
             let daemons = swarm(&cluster, implementation, 1);
             let create = ["service", "create", "-d", "--no-resolve-image", "--name", "web", "--replicas", "6"];
@@ -179,7 +187,7 @@ pub(crate) fn lost_node() {
             times.push(start.elapsed());
             cluster.host(3).reconnect();
         }
-        report(&format!("lost node, until six replicas run again: {}", implementation.name()), times);
+        record_median(LOST_NODE, implementation.name(), times);
     }
 }
 
@@ -190,7 +198,7 @@ pub(crate) fn writes() {
         let cluster = TestCluster::new(3);
         let daemons = swarm(&cluster, implementation, 3);
         let leader_daemon = &daemons[leader(&daemons)];
-        for clients in [1, 64, 1024] {
+        for clients in [1, 64] {
             let before = log_activity(leader_daemon);
             let start = Instant::now();
             let written: usize = std::thread::scope(|scope| {
@@ -202,19 +210,11 @@ pub(crate) fn writes() {
             let seconds = start.elapsed().as_secs_f64();
             let after = log_activity(leader_daemon);
             let (entries, flushes) = (after.0 - before.0, after.1 - before.1);
-            println!(
-                "{:<58} {:.0} per second{}",
-                format!("write rate with {clients} clients and 3 managers: {}", implementation.name()),
-                written as f64 / seconds,
-                match implementation {
-                    Implementation::Skep => format!(
-                        ", {:.0} flushes per second, {:.1} entries per flush",
-                        flushes / seconds,
-                        entries / flushes
-                    ),
-                    Implementation::Docker => String::new(),
-                }
-            );
+            let what = format!("writes per second, {clients} at a time");
+            record(&what, implementation.name(), written as f64 / seconds, Unit::PerSecond);
+            if implementation == Implementation::Skep {
+                println!("  {:.0} flushes per second, {:.1} entries per flush", flushes / seconds, entries / flushes);
+            }
         }
     }
 }
@@ -260,10 +260,7 @@ pub(crate) fn stored_tasks() {
     std::thread::sleep(Duration::from_secs(25));
     let after = kilobytes(&daemon.daemon_pids(), "Rss:");
     let per_task = (after - before) * 1000.0 / f64::from(TASKS);
-    println!(
-        "{:<58} {per_task:.0} bytes ({before:.0} kB before, {after:.0} kB with {TASKS})",
-        "manager, per stored task"
-    );
+    record("memory of a manager, per stored task", SKEP, per_task, Unit::Bytes);
 }
 
 /// Measures how long a restarted worker with many old tasks needs until it is ready.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 
-use crate::volumes::{COMPOSE, report_transactions, shell, start_load};
+use crate::results::{SKEP, Unit, record, record_time};
+use crate::volumes::{COMPOSE, record_transactions, shell, start_load};
 
 const IDLE_SERVICE: &str = r#"
 name: bench
@@ -116,8 +117,21 @@ impl Bench {
         }
     }
 
-    /// Reports the cost of the next update of the standby copy.
-    fn measure_update(&self) {
+    /// Records the highest cost of three updates of the standby copy. `change` runs before each.
+    fn record_updates(&self, case: &str, change: impl Fn()) {
+        let (mut longest_pause, mut most_read) = (0.0_f64, 0.0_f64);
+        for _ in 0..3 {
+            change();
+            let (pause, read) = self.measure_update();
+            longest_pause = longest_pause.max(pause);
+            most_read = most_read.max(read);
+        }
+        record(&format!("{case}: pause for a standby update"), SKEP, longest_pause, Unit::Seconds);
+        record(&format!("{case}: data read for a standby update"), SKEP, most_read * 1e6, Unit::Bytes);
+    }
+
+    /// Returns the pause of the next update of the standby copy in seconds, and the megabytes that it reads.
+    fn measure_update(&self) -> (f64, f64) {
         let counters = || [read_bytes(self.home()), read_bytes(self.standby()), received_bytes(self.standby())];
         let before = counters();
         self.await_updates(1);
@@ -125,17 +139,24 @@ impl Bench {
         let [home, standby, sent] = [0, 1, 2].map(|index| megabytes(after[index] - before[index]));
         let pause = self.inspect("{{json .StandbyPause}}").parse::<f64>().expect("a number of nanoseconds") / 1e9;
         println!("standby update: pause {pause:.2} s, sent {sent:.1} MB, read {home:.1} MB and {standby:.1} MB there");
+        (pause, home)
     }
 
+    /// Sets a target, and makes the first backup.
     fn init_backups(&self) {
-        self.manager().ok(&["backup", "init", &format!("n2:{}/backups", self.home().dir().display())]);
+        shell(
+            self.manager(),
+            &format!("$SKEP backup init n2:{}/backups; $SKEP backup now", self.home().dir().display()),
+        );
     }
 
-    fn measure_backup(&self) {
+    fn measure_backup(&self, case: &str) {
         let before = read_bytes(self.home());
         let (time, output) = shell(self.manager(), "$SKEP backup now bench_data 2>&1 | grep bench_data | tail -n 1");
         let read = megabytes(read_bytes(self.home()) - before);
-        println!("backup: {:.1} s, read {read:.1} MB. {}", time.as_secs_f64(), output.trim());
+        print!("{output}");
+        record_time(&format!("{case}: backup"), SKEP, time);
+        record(&format!("{case}: data read for the backup"), SKEP, read * 1e6, Unit::Bytes);
     }
 
     /// Lets the hidden writer run during a few copies, and compares the standby copy with the volume.
@@ -173,11 +194,12 @@ pub(crate) fn idle_volume() {
     let stream = "openssl enc -aes-128-ctr -pbkdf2 -k key </dev/zero 2>/dev/null | head -c 5000000000";
     shell(bench.home(), &format!("cd data/volumes/bench_data/_data; {stream} | split -b 10000000; sync"));
     bench.init_backups();
-    (0..2).for_each(|_| bench.measure_backup());
+    let case = "ext4, 5 GB, unchanged";
+    bench.measure_backup(case);
     bench.start_standby("5s");
     // The second update fills the node's other copy.
     bench.await_updates(1);
-    (0..3).for_each(|_| bench.measure_update());
+    bench.record_updates(case, || ());
     bench.compare_all();
 }
 
@@ -193,21 +215,18 @@ pub(crate) fn many_files() {
     };
     write_every(1);
     bench.init_backups();
-    bench.measure_backup();
     write_every(100);
-    bench.measure_backup();
+    let case = "ext4, 200,000 files, 1 % changed";
+    bench.measure_backup(case);
     bench.start_standby("10s");
     bench.await_updates(1);
-    for _ in 0..2 {
-        write_every(100);
-        bench.measure_update();
-    }
+    bench.record_updates(case, || write_every(100));
     bench.compare_all();
 }
 
 /// Copies and moves a PostgreSQL of 1 GB and of 10 GB under `pgbench`.
 pub(crate) fn database_on_xfs() {
-    for scale in [65, 660] {
+    for (scale, case) in [(65, "XFS, database of 1 GB"), (660, "XFS, database of 10 GB")] {
         let bench = Bench::start(COMPOSE, Some("20G"));
         let manager = bench.manager();
         shell(
@@ -218,13 +237,13 @@ pub(crate) fn database_on_xfs() {
         start_load(manager);
         bench.start_standby("15s");
         bench.await_updates(1);
-        (0..3).for_each(|_| bench.measure_update());
+        bench.record_updates(case, || ());
         println!("used there: {}", shell(bench.standby(), "df -h --output=used data/volumes | tail -n 1").1.trim());
         for node in ["n3", "n2"] {
             print!("{}", shell(manager, &format!("$SKEP volume move bench_data {node} 2>&1 | tail -n 1")).1);
             bench.await_updates(2);
         }
-        report_transactions(manager);
+        record_transactions(manager, case);
         shell(manager, "$SKEP exec bench_db pg_amcheck --install-missing postgres && $SKEP service scale bench_db=0");
         bench.compare_standby(|| ());
     }

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 
+use crate::results::{SKEP, Unit, record, record_time};
+
 /// The scale factor of `pgbench` that gives about 2 GB of tables.
 const SCALE: &str = "135";
 /// The transactions per second of the load.
@@ -37,7 +39,10 @@ pub(crate) fn volumes() {
     let rsync = rsync(home, other, &files(home));
     let (time, output) =
         shell(manager, "$SKEP volume move bench_data n3 2>&1 | while read -r l; do echo \"$(date +%S.%2N) $l\"; done");
-    println!("{output}rsync over SSH {:.1} s; the whole move {:.1} s", rsync.as_secs_f64(), time.as_secs_f64());
+    print!("{output}");
+    let what = "ext4, database of 2 GB: the whole move";
+    record_time(what, SKEP, time);
+    record_time(what, "rsync over SSH", rsync);
 
     shell(other, "echo key >key");
     let restic = format!("restic -q --no-cache -r restic -p key backup {} || [ $? = 3 ]", files(other));
@@ -46,9 +51,12 @@ pub(crate) fn volumes() {
     for round in ["first", "second"] {
         let (peer, _) = shell(other, &restic);
         let (own, output) = shell(manager, "$SKEP backup now 2>&1");
-        println!("{output}{round} backup: Skep {:.1} s, restic {:.1} s", own.as_secs_f64(), peer.as_secs_f64());
+        print!("{output}");
+        let what = format!("the same: {round} backup");
+        record_time(&what, SKEP, own);
+        record_time(&what, "restic", peer);
     }
-    report_transactions(manager);
+    record_transactions(manager, "the same");
     shell(manager, "$SKEP restore --yes bench_data && $SKEP exec bench_db pg_amcheck --install-missing postgres");
     println!("the second backup was restored, and has passed pg_amcheck");
 }
@@ -63,8 +71,8 @@ pub(crate) fn start_load(manager: &Host) {
     manager.ok(&["run", "-d", "--name", "load", "--network", "host", "postgres", "sh", "-c", &load]);
 }
 
-/// Stops the load, and compares its log with the database.
-pub(crate) fn report_transactions(manager: &Host) {
+/// Stops the load, records its longest interruption, and checks that the database has all of its transactions.
+pub(crate) fn record_transactions(manager: &Host, case: &str) {
     manager.ok(&["exec", "load", "touch", "/tmp/stop"]);
     manager.ok(&[
         "exec",
@@ -81,10 +89,11 @@ pub(crate) fn report_transactions(manager: &Host) {
     };
     let mut ends: Vec<f64> = log.lines().filter_map(end_of).collect();
     ends.sort_by(f64::total_cmp);
-    let mut gaps: Vec<f64> = ends.windows(2).map(|pair| pair[1] - pair[0]).filter(|&gap| gap > 1.0).collect();
-    gaps.iter_mut().for_each(|gap| *gap = (*gap * 10.0).round() / 10.0);
+    let longest_gap = ends.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max);
+    record(&format!("{case}: longest interruption, including moves"), SKEP, longest_gap, Unit::Seconds);
     let stored = manager.ok(&["exec", "bench_db", "psql", "-Atc", "SELECT count(*) FROM pgbench_history"]);
-    println!("transactions: {} acknowledged, {} stored; gaps of over 1 s: {gaps:?}", ends.len(), stored.trim());
+    let stored: usize = stored.trim().parse().expect("a number");
+    assert!(stored >= ends.len(), "{} transactions were acknowledged, but only {stored} are stored", ends.len());
 }
 
 /// Returns the time that rsync takes to copy `files` and write them to disk.

@@ -18,11 +18,12 @@ use skep_host_net::Netns;
 use skep_host_net::nfnetlink::{GENERIC_LEN, messages};
 
 use super::report;
+use crate::results::{SKEP, record_median};
 
 const NODES: u8 = 25;
 const MANAGERS: usize = 3;
 const REPLICAS: usize = 10;
-const ROUNDS: usize = 40;
+const ROUNDS: usize = 15;
 /// Time to wait for earlier changes to settle.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 const WATCH_DURATION: Duration = Duration::from_millis(1500);
@@ -46,11 +47,11 @@ pub(crate) fn withdrawal() {
         first.await_replicas(name, "10/10");
     }
     let changes: Vec<OwnedFd> = cluster.hosts().map(watch_rules).collect();
-    measure(first, &changes, "endpoint removed on each of 25 nodes, otherwise idle");
+    measure(first, &changes, "a node of 25 stops routing to a stopping task");
     let stop = Arc::new(AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| churn(first, &stop));
-        measure(first, &changes, "endpoint removed on each of 25 nodes, with churn");
+        measure(first, &changes, "the same, while another service scales up and down");
         stop.store(true, Ordering::Relaxed);
     });
 }
@@ -98,10 +99,7 @@ fn measure(host: &Host, changes: &[OwnedFd], name: &str) {
         stopped.push(stopped_after.saturating_sub(committed));
         acknowledged.push(committed);
     }
-    nodes.sort();
-    let most = nodes[nodes.len() * 999 / 1000 - 1];
-    println!("{name:<57} 99.9 % within {:.3} s", most.as_secs_f64());
-    report(name, nodes);
+    record_median(name, SKEP, nodes);
     report("  until the response to the request", acknowledged);
     report("  on the slowest node", slowest);
     report("  from the response until the task has stopped", stopped);

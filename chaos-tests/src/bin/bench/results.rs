@@ -1,0 +1,124 @@
+//! The figures of a run. Each benchmark is a process of its own, which appends them to a file.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The variable with the file to which a benchmark appends its figures.
+pub(crate) const FILE_VARIABLE: &str = "SKEP_BENCH_RESULTS";
+/// The subject of Skep's own figures. Any other subject is a baseline.
+pub(crate) const SKEP: &str = "Skep";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Unit {
+    Seconds,
+    Bytes,
+    Count,
+    PercentOfCore,
+    PerSecond,
+    GigabitsPerSecond,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Figure {
+    /// What was measured. Figures with the same text are compared.
+    pub(crate) what: String,
+    pub(crate) subject: String,
+    pub(crate) value: f64,
+    pub(crate) unit: Unit,
+}
+
+impl Figure {
+    /// Returns how many times better this figure is than `baseline`.
+    pub(crate) fn advantage_over(&self, baseline: &Self) -> f64 {
+        match self.unit {
+            Unit::Seconds | Unit::Bytes | Unit::Count | Unit::PercentOfCore => baseline.value / self.value,
+            Unit::PerSecond | Unit::GigabitsPerSecond => self.value / baseline.value,
+        }
+    }
+}
+
+impl std::fmt::Display for Figure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (value, unit) = match (self.unit, self.value) {
+            (Unit::Count, value) => return write!(f, "{value:.0}"),
+            (Unit::Seconds, value @ ..1e-3) => (value * 1e6, " µs"),
+            (Unit::Seconds, value @ ..1.0) => (value * 1e3, " ms"),
+            (Unit::Seconds, value) => (value, " s"),
+            (Unit::Bytes, value @ ..1e6) => (value / 1e3, " kB"),
+            (Unit::Bytes, value) => (value / 1e6, " MB"),
+            (Unit::PercentOfCore, value) => (value, " % of a core"),
+            (Unit::PerSecond, value @ 1e6..) => (value / 1e6, " million"),
+            (Unit::PerSecond, value) => (value, ""),
+            (Unit::GigabitsPerSecond, value) => (value, " Gbit/s"),
+        };
+        write!(f, "{}{unit}", rounded(value))
+    }
+}
+
+/// Formats a number with a decimal place only if it is small.
+pub(crate) fn rounded(value: f64) -> String {
+    if value < 9.95 { format!("{value:.1}") } else { format!("{value:.0}") }
+}
+
+/// Prints a figure, and stores it for the tables.
+pub(crate) fn record(what: &str, subject: &str, value: f64, unit: Unit) {
+    let figure = Figure { what: what.to_owned(), subject: subject.to_owned(), value, unit };
+    println!("{:<90} {figure}", format!("{what}: {subject}"));
+    if let Some(path) = std::env::var_os(FILE_VARIABLE) {
+        let line = serde_json::to_string(&figure).expect("a figure is JSON");
+        let file = fs::OpenOptions::new().create(true).append(true).open(path);
+        file.and_then(|mut file| writeln!(file, "{line}")).expect("the file of the results is writable");
+    }
+}
+
+pub(crate) fn record_time(what: &str, subject: &str, time: Duration) {
+    record(what, subject, time.as_secs_f64(), Unit::Seconds);
+}
+
+/// Records the median of at least one time, and prints the worst.
+pub(crate) fn record_median(what: &str, subject: &str, mut times: Vec<Duration>) {
+    times.sort();
+    record_time(what, subject, times[times.len() / 2]);
+    println!("  worst of {}: {:.1?}", times.len(), times[times.len() - 1]);
+}
+
+/// A build of Skep.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Build {
+    /// The binary of `make dist`. The baselines are measured together with it.
+    Release,
+    /// The binary of `make install`.
+    Install,
+}
+
+impl Build {
+    /// Returns the name of Cargo's profile.
+    pub(crate) const fn profile(self) -> &'static str {
+        match self {
+            Self::Release => "release",
+            Self::Install => "quick",
+        }
+    }
+
+    /// Returns the file with the figures of a benchmark that has completed.
+    pub(crate) fn file(self, benchmark: &str) -> PathBuf {
+        directory().join(format!("{benchmark}.{}.jsonl", self.profile()))
+    }
+
+    pub(crate) fn figures(self, benchmark: &str) -> Vec<Figure> {
+        let text = fs::read_to_string(self.file(benchmark)).unwrap_or_default();
+        text.lines().map(|line| serde_json::from_str(line).expect("a figure")).collect()
+    }
+}
+
+pub(crate) fn repository() -> PathBuf {
+    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+}
+
+pub(crate) fn directory() -> PathBuf {
+    repository().join("target/bench")
+}
