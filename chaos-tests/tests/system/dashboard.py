@@ -158,7 +158,7 @@ def read_the_log_of_a_crashed_task():
     crash = ["--name", "mailer", "--constraint", "node.hostname==n3", "--restart-max-attempts", "2", "--restart-delay", "1s"]
     skep("service", "create", "-d", *crash, "busybox", "sh", "-c", "echo starting; echo cannot reach smtp.example.com:587; exit 3")
     browser.get(site)
-    see("its program exits with code 3")
+    see("its program exited with code 3")
     see("cannot reach smtp.example.com:587", ".problem pre")
     see("failures were within")
     see("%", ".nodes td:last-child")

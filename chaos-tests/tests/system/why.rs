@@ -16,13 +16,13 @@ const CAUSES: [(&str, &[&str]); 12] = [
     ("constraint", &["no node satisfies node.labels.disk==ssd", "n1: node.labels.disk is hdd", "is not set"]),
     ("reservation", &["it reserves 900 TiB of memory, but no node has more than", "n2 has "]),
     ("processor", &["its image is for linux/s390x, but the nodes are linux/"]),
-    ("memory", &["it runs out of memory at its limit of 16 MiB"]),
-    ("crash", &["its program exits with code 3", " failures were within ", "no such table: orders"]),
+    ("memory", &["it ran out of memory at its limit of 16 MiB"]),
+    ("crash", &["its program exited with code 3", " failures were within ", "no such table: orders"]),
     ("dependent", &["broken_constraint does not run: no node satisfies"]),
     ("taken", &["program busybox (process ", "on node n2 listens on port 8083/tcp"]),
-    ("image", &["cannot get its image"]),
-    ("health", &["its health check fails"]),
-    ("secret", &["lacks the secret db_password"]),
+    ("image", &["could not get its image"]),
+    ("health", &["its health check failed"]),
+    ("secret", &["lacked the secret db_password"]),
 ];
 
 const BROKEN: &str = r#"

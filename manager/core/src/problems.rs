@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use backups::backup_notes;
 pub use failures::interruption_note;
+pub(crate) use failures::of_failed_task;
 pub use nodes::{network_problems, single_point_of_failure};
 pub use services::{TaskCounts, of_service, task_counts, waiting_reason};
 use skep_model::Timestamp;

@@ -103,10 +103,13 @@ fn result(
             return None;
         }
         let service_error = (progress.readiness == Readiness::Failed).then(|| progress.detail.clone());
-        return Some(RolloutResult::Failed(ReleaseFailure {
-            service_error,
-            ..failure(tables, service, cause, task, now)
-        }));
+        let mut failure = ReleaseFailure { service_error, ..failure(tables, service, cause, task, now) };
+        // The service's problem describes a state that the rollback ends. What happened to the task stays true.
+        if let Some(problem) = task.and_then(|task| problems::of_failed_task(tables, service, task)) {
+            failure.cause.clone_from(&problem.cause);
+            failure.problem = Some(Box::new(problem));
+        }
+        return Some(RolloutResult::Failed(failure));
     }
     all.iter().filter_map(|(_, progress)| progress.stable_at).for_each(|at| wakeup.request(at));
     let Some((service, waiting)) = all.iter().find(|(_, progress)| !progress.readiness.is_up()) else {
@@ -124,7 +127,7 @@ fn result(
         wakeup.request(deadline);
         return None;
     }
-    let cause = format!("service {} is not ready after {timeout:?}: {}", service.spec.name, waiting.detail);
+    let cause = format!("service {} was not ready after {timeout:?}: {}", service.spec.name, waiting.detail);
     let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.created_at);
     Some(RolloutResult::Failed(failure(tables, service, cause, waiting.failed.last().or(newest), now)))
 }

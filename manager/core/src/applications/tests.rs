@@ -224,7 +224,7 @@ fn task_without_a_node_is_predicted_and_fails_the_release_after_the_timeout() {
     up(&mut world, services);
     let state = state(&world);
     assert!(
-        state.contains("api is not ready after 300s: no suitable node") && state.ends_with("api:1 db:pg"),
+        state.contains("api was not ready after 300s: no suitable node") && state.ends_with("api:1 db:pg"),
         "{state}"
     );
 }

@@ -52,6 +52,17 @@ pub(super) fn crash_loop(tables: &Tables, service: &Service, tasks: &[&Task], no
     (now.since(latest.status.timestamp) < LOOP_END.max(interval * 2)).then(|| explain(tables, service, latest, tasks))
 }
 
+/// Describes the failure of a task as an event in the past. Returns `None` if the task has left no cause.
+pub(crate) fn of_failed_task(tables: &Tables, service: &Service, task: &Task) -> Option<Problem> {
+    let tasks: Vec<&Task> = tables.tasks_of_service(service.id).map(|task| &**task).collect();
+    let reason = explain(tables, service, task, &tasks);
+    if reason.cause.is_empty() {
+        return None;
+    }
+    let name = &service.spec.name;
+    Some(Problem { cause: format!("service {name} failed: {}", reason.cause), services: vec![name.clone()], ..reason })
+}
+
 /// Explains the failure of `task`. `tasks` are all tasks of its service.
 pub(super) fn explain(tables: &Tables, service: &Service, task: &Task, tasks: &[&Task]) -> Problem {
     let node = task.node_id.and_then(|id| tables.nodes.get(id));
@@ -138,30 +149,30 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
     };
     let (cause, remedy) = match (status.failure, limit, missing_secret(tables, &task.spec)) {
         (FailureKind::OutOfMemory, Some(limit), _) => (
-            format!("it runs out of memory at its limit of {limit}"),
+            format!("it ran out of memory at its limit of {limit}"),
             "Raise deploy.resources.limits.memory, or make the program use less.".to_owned(),
         ),
         (FailureKind::OutOfMemory, None, _) => (
-            format!("it has no memory limit, and node {node} has run out of memory"),
+            format!("it has no memory limit, and node {node} ran out of memory"),
             "Set deploy.resources.limits.memory for the services of that node, or add memory.".to_owned(),
         ),
         (FailureKind::Image, ..) => {
-            (format!("node {node} cannot get its image: {}", status.error), image_remedy(&task.spec.container.image))
+            (format!("node {node} could not get its image: {}", status.error), image_remedy(&task.spec.container.image))
         }
         (.., Some(secret)) => (
-            format!("it fails, and lacks the secret {secret} that its settings refer to"),
+            format!("it failed, and lacked the secret {secret} that its settings refer to"),
             format!("Create the secret if necessary, and list {secret} under 'secrets' of the service."),
         ),
         (FailureKind::Unhealthy, ..) if status.error.contains("not found") => (
-            "its health check fails".to_owned(),
+            "its health check failed".to_owned(),
             "Check that the image has the program that healthcheck.test runs.".to_owned(),
         ),
         (FailureKind::Unhealthy, ..) => (
-            "its health check fails".to_owned(),
+            "its health check failed".to_owned(),
             format!("If the program is only slow to start, raise healthcheck.start_period. {read_log}"),
         ),
         _ if status.state == TaskState::Complete => (
-            "its command has exited with code 0".to_owned(),
+            "its command exited with code 0".to_owned(),
             "Make the program run in the foreground. If it should run once, set 'restart: on-failure'.".to_owned(),
         ),
         _ if STOP_SIGNAL_CODES.contains(&code) => (
@@ -169,7 +180,7 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
             format!("'skep audit-log' shows whether somebody has stopped its container on node {node}. {read_log}"),
         ),
         _ if code != 0 && status.failure != FailureKind::Start => {
-            (format!("its program exits with code {code}"), read_log)
+            (format!("its program exited with code {code}"), read_log)
         }
         _ => (status.error.clone(), "Correct the settings of the service, and deploy it again.".to_owned()),
     };

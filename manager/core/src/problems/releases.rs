@@ -14,6 +14,7 @@ const VISIBLE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure: &ReleaseFailure) -> Problem {
     let name = &application.name;
     let reason = failure.problem.as_deref().cloned().unwrap_or_default();
+    let further_cause = Some(reason.cause).filter(|cause| !cause.is_empty() && *cause != failure.cause);
     let outcome = match &failure.rollback_error {
         None => format!("was rolled back to release {to}"),
         Some(error) => format!("has failed, and so has its rollback ({error})"),
@@ -21,7 +22,7 @@ pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure:
     Problem {
         key: ProblemKey::new(ProblemSubject::Application(application.id), ProblemKind::Rollback(number)),
         cause: format!("release {number} of {name} {outcome}: {}", failure.cause),
-        evidence: Some(reason.cause).into_iter().filter(|cause| !cause.is_empty()).chain(reason.evidence).collect(),
+        evidence: further_cause.into_iter().chain(reason.evidence).collect(),
         remedy: "Fix the cause, and run 'skep up' again.".to_owned(),
         services: reason.services,
         task: failure.task.map(|task| task.to_string()).unwrap_or_default(),

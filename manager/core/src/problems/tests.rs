@@ -94,10 +94,10 @@ fn failure_is_explained_by_its_kind() {
     for (spec, kind, expected) in [
         (limited.clone(), FailureKind::OutOfMemory, "out of memory at its limit of 64 MiB"),
         (spec(|_| {}), FailureKind::OutOfMemory, "it has no memory limit, and node n"),
-        (limited.clone(), FailureKind::Unhealthy, "its health check fails"),
-        (limited.clone(), FailureKind::Image, "cannot get its image"),
-        (limited, FailureKind::Other, "its program exits with code 3"),
-        (with_path, FailureKind::Other, "lacks the secret password"),
+        (limited.clone(), FailureKind::Unhealthy, "its health check failed"),
+        (limited.clone(), FailureKind::Image, "could not get its image"),
+        (limited, FailureKind::Other, "its program exited with code 3"),
+        (with_path, FailureKind::Other, "lacked the secret password"),
     ] {
         let mut lab = world(spec);
         fail(&mut lab, kind);
@@ -232,7 +232,7 @@ fn interrupted_task_is_not_blamed_on_its_program_and_leaves_a_note() {
         change_task(&mut lab, |task| task.status.interruption = Some(interruption));
         fail(&mut lab, FailureKind::Other);
         check(&lab, &expected);
-        assert!(!find(&lab.tables, &BTreeSet::new(), lab.now)[0].cause.contains("exits with code"));
+        assert!(!find(&lab.tables, &BTreeSet::new(), lab.now)[0].cause.contains("exited with code"));
         pass(&mut lab, 600);
         let note = |lab: &World| interruption_note(&lab.tables, lab.service(), lab.now);
         assert!(note(&lab).unwrap().contains("interrupted 10 min ago"), "{:?}", note(&lab));
