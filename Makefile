@@ -22,7 +22,7 @@ WORKSPACE = --locked --workspace --all-features
 SEED ?= 1
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme try-examples try-arm64 client-check macos-check demo docs check test soak fuzz compare-compose grpc format dependencies lint bench clean
+.PHONY: help build install packages dist try-readme try-examples try-arm64 client-check macos-check demo demo-shell docs check test soak fuzz compare-compose grpc format dependencies lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -31,7 +31,7 @@ build: ## Build a static binary: target/quick/skep. PROFILE=release is what is s
 	@scripts/bootstrap build
 	$(STATIC) $(if $(IS_CROSS),scripts/cross $(TARGET)) \
 		cargo build --profile $(PROFILE) --locked --target $(TARGET) --package skep --features '$(FEATURES)'
-	@mkdir -p $(dir $(BINARY)) && cp --force target/$(TARGET)/$(PROFILE_DIR)/skep $(BINARY)
+	@mkdir -p $(dir $(BINARY)) && cp --force --preserve=timestamps target/$(TARGET)/$(PROFILE_DIR)/skep $(BINARY)
 	@ls -l $(BINARY)
 
 install: $(if $(SKEP_BIN),,build) ## Install Skep on this host, or update it, and start its daemon
@@ -62,12 +62,15 @@ try-arm64: $(if $(SKEP_BIN),,build) ## Run Skep on emulated ARM64, in a cluster 
 	@scripts/as-root scripts/try-arm64 $(abspath $(or $(SKEP_BIN),$(BINARY))) target/$(PROFILE)/skep-aarch64
 
 # Cargo only enables the features that tests need if it builds a test. `remove` is the smallest one.
-demo: ## Show three nodes, a service, an update and a lost leader on this machine
+demo: ## Show a deployment, a bad release and a lost host, on three simulated hosts
 ifndef SKEP_BIN
 	@scripts/bootstrap build
 	cargo build $(WORKSPACE) --bin skep --test remove
 endif
-	@scripts/as-root $(abspath $(or $(SKEP_BIN),target/debug/skep)) demo
+	@scripts/as-root $(abspath $(or $(SKEP_BIN),target/debug/skep)) demo $(DEMO)
+
+demo-shell: ## Open a shell on the first of three simulated hosts, for the tutorial
+	@$(MAKE) --no-print-directory demo DEMO=shell
 
 docs: ## Build the documentation as a site, and check its links: target/docs/book
 	@scripts/bootstrap docs
@@ -127,12 +130,13 @@ macos-check: ## Compile the client for macOS, without linking it
 lint: format dependencies client-check ## Check format and lints, warnings as errors
 	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
 
-bench: ## Run the benchmarks (see docs/PERFORMANCE.md)
+bench: ## Run the benchmarks for two hours, and write their figures into docs/PERFORMANCE.md
 	@scripts/bootstrap bench
 	cargo bench --locked --package skep-scheduler --package skep-overlay-net --bench place --bench many_services
 	$(MAKE) build PROFILE=release
-	cargo build --locked --release --package skep-chaos-tests
-	@SKEP_BIN=$(CURDIR)/target/release/skep scripts/as-root target/release/bench
+	$(MAKE) build PROFILE=quick
+	cargo build --locked --release --package skep-chaos-tests --bin bench
+	@scripts/as-root target/release/bench
 
 clean: ## Remove build artifacts
 	cargo clean

@@ -30,12 +30,11 @@ const API_PREFIX: &str = "/v1.50";
 /// Global options that select the daemon. They take precedence over environment variables.
 #[derive(clap::Args)]
 pub(crate) struct ConnectionArgs {
-    /// Daemon socket to connect to: unix://PATH, tcp://HOST:PORT, ssh://[USER@]HOST, or https://HOST with a
-    /// token in SKEP_TOKEN [env: SKEP_HOST, DOCKER_HOST]
+    /// Daemon to use: ssh://[USER@]HOST, unix://PATH, tcp://HOST:PORT, or https://HOST with SKEP_TOKEN
+    /// [env: SKEP_HOST, DOCKER_HOST]
     #[arg(short = 'H', long, value_name = "SOCKET")]
     pub(crate) host: Option<String>,
-    /// Name of the context to use to connect to the daemon (see 'skep context') [env: SKEP_CONTEXT,
-    /// DOCKER_CONTEXT]
+    /// Context to use [env: SKEP_CONTEXT, DOCKER_CONTEXT]
     #[arg(short, long, value_name = "NAME")]
     context: Option<String>,
     /// Run the command on this node of the cluster, through the manager that the client connects to

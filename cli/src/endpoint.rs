@@ -157,7 +157,7 @@ impl TlsFiles {
     }
 
     /// If `is_public` is set and there is no CA file, the system's CAs are trusted.
-    fn config(&self, is_public: bool) -> anyhow::Result<ClientConfig> {
+    pub(crate) fn config(&self, is_public: bool) -> anyhow::Result<ClientConfig> {
         #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
         let provider = Arc::new(ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;

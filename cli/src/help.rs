@@ -1,31 +1,55 @@
-//! Groups the commands in `skep --help`.
+//! The help of the commands: their groups in `skep --help` and `skep help all`, and their examples.
+
+mod examples;
+#[cfg(test)]
+#[cfg(feature = "daemon")]
+mod reference;
 
 use std::fmt::Write as _;
 
+pub(crate) use self::examples::with_examples;
 use crate::output::{terminal_width, wrap};
 
 /// The column in which the description of a command starts.
 const INDENT: usize = 16;
-/// The title of each group and its commands, most important first.
-const GROUPS: [(&str, &str); 9] = [
-    ("Application", "up plan releases rollback down route adopt"),
-    ("Everyday", "status why dashboard logs exec cp port-forward stats top restart stop start"),
+/// The global options that `skep --help` shows.
+const MAIN_OPTIONS: [&str; 3] = ["host", "context", "version"];
+
+/// The title of each group for applications and clusters, and its commands, most important first.
+const MAIN_GROUPS: [(&str, &str); 6] = [
+    ("Application", "up plan releases rollback down route secret adopt"),
+    ("Everyday", "status why dashboard logs exec restart port-forward"),
     ("Data", "volume backup restore"),
-    ("Team", "alert app user audit-log"),
-    ("Cluster", "init join node rebalance upgrade service secret config network stack swarm"),
-    ("Container", "run ps create attach kill pause unpause update rm rename wait port diff export commit container"),
+    ("Team", "user app alert audit-log"),
+    ("Cluster", "init join node service rebalance upgrade context"),
+    ("Setup", "demo setup check schema completion"),
+];
+/// The further groups of `skep help all`. Nearly all of their commands are Docker's.
+const OTHER_GROUPS: [(&str, &str); 4] = [
+    ("Swarm", "swarm stack network config"),
+    (
+        "Container",
+        "run ps create start stop cp stats top attach kill pause unpause update rm rename wait port diff export commit \
+         container",
+    ),
     ("Image", "build images pull push tag rmi save load history import search login logout image builder"),
-    ("Host", "setup check demo daemon shutdown uninstall system info events"),
-    ("Other", "inspect context completion version"),
+    ("Daemon", "daemon shutdown uninstall system info events inspect version"),
 ];
 
-/// Replaces the list of subcommands in the help of `command` with one list for each group.
-pub(crate) fn with_groups(command: clap::Command) -> clap::Command {
+/// The commands and options that the help of `skep` itself lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    Main,
+    All,
+}
+
+/// Adds the examples, and replaces the list of subcommands with one list for each group.
+pub(crate) fn with_help(command: clap::Command, extent: Extent) -> clap::Command {
     let header = *command.get_styles().get_header();
     let literal = *command.get_styles().get_literal();
     let width = terminal_width().map_or(usize::MAX, |width| width.saturating_sub(INDENT));
     let mut lists = String::new();
-    for (title, names) in GROUPS {
+    for (title, names) in MAIN_GROUPS.iter().chain(OTHER_GROUPS.iter().filter(|_| extent == Extent::All)) {
         // Writing to a string cannot fail.
         let _ = writeln!(lists, "{header}{title} Commands:{header:#}");
         // A client without the feature `daemon` has fewer commands.
@@ -39,60 +63,47 @@ pub(crate) fn with_groups(command: clap::Command) -> clap::Command {
         lists.push('\n');
     }
     let options = format!("{header}Options:{header:#}\n{{options}}{{after-help}}");
-    command.help_template(format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{lists}{options}"))
+    let command = with_examples(command)
+        .help_template(format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{lists}{options}"));
+    match extent {
+        Extent::All => command,
+        Extent::Main => command.mut_args(hide_unless_main).after_help(
+            "'skep COMMAND --help' explains a command, with examples.\n\
+             'skep help all' also lists Docker's commands, such as run, ps and build.",
+        ),
+    }
+}
+
+fn hide_unless_main(option: clap::Arg) -> clap::Arg {
+    let is_main = MAIN_OPTIONS.contains(&option.get_id().as_str());
+    option.hide(!is_main)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use clap::CommandFactory as _;
 
     use super::*;
     use crate::Cli;
 
-    fn visible(command: &clap::Command) -> Vec<clap::Command> {
-        let is_shown = |found: &&clap::Command| !found.is_hide_set() && found.get_name() != "help";
-        command.get_subcommands().filter(is_shown).cloned().collect()
-    }
-
     #[test]
     fn each_command_is_in_one_group_and_fits_on_a_line() {
-        for command in visible(&Cli::command()) {
-            let names = GROUPS.iter().flat_map(|(_, names)| names.split(' '));
-            assert_eq!(names.filter(|name| *name == command.get_name()).count(), 1, "{command}");
-            assert!(command.get_about().unwrap().to_string().len() <= 84, "{command}");
+        let count = |groups: &[(&str, &str)], name: &str| {
+            groups.iter().flat_map(|(_, names)| names.split(' ')).filter(|listed| *listed == name).count()
+        };
+        for command in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
+            let main = count(&MAIN_GROUPS, command.get_name());
+            assert_eq!(main + count(&OTHER_GROUPS, command.get_name()), 1, "{command}");
+            let width = if main == 1 { 80 } else { 100 };
+            assert!(INDENT + command.get_about().unwrap().to_string().len() <= width, "{command}");
         }
-    }
-
-    /// Appends the help of `command` and its subcommands. `seen` maps each text to its first command.
-    fn describe(mut command: clap::Command, page: &mut String, seen: &mut BTreeMap<String, String>) {
-        let name = command.get_bin_name().unwrap().to_owned();
-        let help = command.render_help().to_string();
-        let help: String = help.lines().map(|line| format!("{}\n", line.trim_end())).collect();
-        match seen.get(&help.replace(&name, "")) {
-            Some(same) => {
-                writeln!(page, "\n## {name}\n\nThe same as [`{same}`](#{}).", same.replace(' ', "-")).unwrap()
-            }
-            None => writeln!(page, "\n## {name}\n\n```\n{help}```").unwrap(),
-        }
-        seen.entry(help.replace(&name, "")).or_insert(name);
-        visible(&command).into_iter().for_each(|child| describe(child, page, seen));
     }
 
     #[test]
-    #[cfg(feature = "daemon")]
-    fn reference_has_the_help_of_all_commands() {
-        let mut page = "# Command reference\n\nThis page is generated from `--help`. To update it, run\n\
-                        `SKEP_UPDATE_DOCS=1 cargo test -p skep reference`.\n"
-            .to_owned();
-        let mut command = with_groups(Cli::command()).bin_name("skep").term_width(100);
-        command.build();
-        describe(command, &mut page, &mut BTreeMap::new());
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/commands.md");
-        if std::env::var_os("SKEP_UPDATE_DOCS").is_some() {
-            std::fs::write(path, &page).unwrap();
-        }
-        assert!(std::fs::read_to_string(path).unwrap() == page, "update docs/commands.md with SKEP_UPDATE_DOCS=1");
+    fn main_help_is_short_and_says_where_the_rest_is() {
+        let help = |extent| with_help(Cli::command(), extent).term_width(80).render_help().to_string();
+        let main = help(Extent::Main);
+        assert!(main.lines().count() <= 64 && main.contains("skep help all") && !main.contains("unpause"), "{main}");
+        assert!(help(Extent::All).contains("unpause"));
     }
 }

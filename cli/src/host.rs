@@ -2,7 +2,7 @@
 //! that install and remove it.
 
 mod daemon_log;
-mod demo;
+pub(crate) mod demo;
 pub(crate) mod setup;
 pub(crate) mod shutdown;
 pub(crate) mod uninstall;
@@ -19,7 +19,7 @@ use crate::{Cli, Command, output};
 /// Returns whether [`run`] implements a command.
 pub(crate) fn has_command(command: &Command) -> bool {
     use Command::*;
-    matches!(command, Check | ClusterVersion | Daemon(_) | Demo | Setup(_) | Shutdown(_) | Uninstall(_))
+    matches!(command, Check | ClusterVersion | Daemon(_) | Demo(_) | Setup(_) | Shutdown(_) | Uninstall(_))
 }
 
 /// Runs a command for which [`has_command`] is true.
@@ -30,8 +30,8 @@ pub(crate) fn run(command: Command, target: ConnectionArgs) -> anyhow::Result<Ex
         Command::ClusterVersion => output::print_line(&skep_daemon::supported_version().to_string()),
         // With `daemon`, --host is the address to listen on.
         Command::Daemon(args) => return run_daemon(*args, target.host),
-        Command::Demo => demo::run(),
-        Command::Setup(args) => setup::run(&args, Cli::command()),
+        Command::Demo(args) => demo::run(args),
+        Command::Setup(args) => setup::run(&args, crate::help::with_examples(Cli::command())),
         Command::Shutdown(args) => shutdown::run(args),
         Command::Uninstall(args) => uninstall::run(args),
         _ => unreachable!("main passes all other commands to the client"),

@@ -5,6 +5,7 @@
 
 mod client;
 mod commands;
+mod completion;
 mod confirmation;
 mod content_trust;
 mod context;
@@ -34,8 +35,9 @@ use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use converge::release::Interrupted;
+use help::Extent;
 
-/// Run applications on one host or on a cluster, with the Docker Engine API
+/// Run the applications of your Compose files on one host or on a cluster
 #[derive(Parser)]
 #[command(
     name = "skep",
@@ -64,15 +66,15 @@ enum Command {
     /// Install Skep on this host and start the daemon
     #[cfg(feature = "daemon")]
     Setup(host::setup::SetupArgs),
-    /// Create a cluster on this host, or install Skep on a server and create one there
+    /// Create a cluster on this host, or on a server over SSH
     Init(commands::init::InitArgs),
-    /// Add this host to a cluster ('swarm join' with fewer options)
+    /// Add this host to a cluster, with a token
     Join(commands::init::JoinArgs),
     /// Move tasks away from the nodes that have more than their share
     Rebalance(commands::rebalance::RebalanceArgs),
-    /// Show nodes, services and their problems
+    /// Show nodes, services, domains and problems
     Status,
-    /// Explain what is wrong with a service, a node or an application, and what to do
+    /// Explain what is wrong, and what to do about it
     Why(commands::why::WhyArgs),
     /// Open the dashboard in a browser
     Dashboard(commands::dashboard::DashboardArgs),
@@ -89,9 +91,9 @@ enum Command {
     AuditLog(commands::user::AuditLogArgs),
     /// Upgrade all nodes to this version of Skep, one node at a time
     Upgrade(commands::upgrade::UpgradeArgs),
-    /// Run a temporary demo cluster of three hosts on this machine
+    /// Try Skep on three simulated hosts on this machine
     #[cfg(feature = "daemon")]
-    Demo,
+    Demo(host::demo::DemoArgs),
     /// Run the daemon
     // The last occurrence of an option wins, so that scripts can append their own options.
     #[cfg(feature = "daemon")]
@@ -120,7 +122,7 @@ enum Command {
     /// Back up volumes and the cluster's state
     #[command(subcommand)]
     Backup(commands::backup::BackupCommand),
-    /// Restore volumes from their backups, or a whole cluster on an empty host
+    /// Restore volumes or a whole cluster from backups
     Restore(commands::restore::RestoreArgs),
     /// Manage domains and their certificates
     #[command(subcommand)]
@@ -139,7 +141,7 @@ enum Command {
     /// Manage configs
     #[command(subcommand)]
     Config(commands::payload::ConfigCommand),
-    /// Manage volumes
+    /// Manage volumes: move them, and get removed data back
     #[command(subcommand)]
     Volume(commands::volume::VolumeCommand),
     #[command(flatten)]
@@ -155,7 +157,7 @@ enum Command {
     /// Manage images
     #[command(subcommand)]
     Image(commands::image::ImageSubcommand),
-    /// Manage contexts
+    /// Manage contexts, which name the clusters that you work with
     #[command(subcommand)]
     Context(commands::context::ContextCommand),
     /// Manage the daemon and its resources
@@ -209,7 +211,13 @@ enum Command {
     Info(output::FormatArg),
     /// Show the version information
     Version(output::FormatArg),
-    /// Generate a shell completion script
+    /// Print the JSON Schema with which editors check Skep's x- keys
+    Schema {
+        /// Do not refer to the schema of Compose's own keys, which an editor has to download
+        #[arg(long)]
+        extensions_only: bool,
+    },
+    /// Print the script that lets a shell complete commands and names
     Completion {
         /// Shell to generate the script for
         shell: clap_complete::Shell,
@@ -240,12 +248,8 @@ fn main() -> ExitCode {
         Some(code) => return code,
         None => host::expand_daemon_alias(args),
     };
-    let mut command = help::with_groups(Cli::command());
-    if Path::new(&args[0]).file_name().is_some_and(|name| name == "docker") {
-        // Scripts parse the output of `docker --version`, so use its format.
-        command = command.name("Docker").version(concat!("version ", env!("CARGO_PKG_VERSION"), ", build skep"));
-    }
-    let mut cli = parse(command, &args).unwrap_or_else(|error| error.exit());
+    completion::answer_if_asked();
+    let mut cli = parse(&args).unwrap_or_else(|error| error.exit());
     if let Some(dir) = cli.target.config.take() {
         credentials::DockerCliConfig::set_dir(dir);
     }
@@ -260,6 +264,13 @@ fn main() -> ExitCode {
             .context()
             .and_then(|current| commands::context::run(command, &current))
             .map(|()| ExitCode::SUCCESS),
+        Command::Completion { shell } => {
+            completion::script(shell).and_then(|script| output::print_text(&script)).map(|()| ExitCode::SUCCESS)
+        }
+        Command::Schema { extensions_only } => {
+            let schema = skep_compose::schema::Schema::of_compose_file(!extensions_only);
+            output::FormatArg::default().print(&schema).map(|()| ExitCode::SUCCESS)
+        }
         Command::Plugin(command) => commands::plugin::run(&cli.target, &command, &args),
         command => run_client(&cli.target, command),
     };
@@ -273,13 +284,27 @@ fn main() -> ExitCode {
     }
 }
 
-/// Parses the command line. As in Docker, a flag can have a value, such as `--rm=false` or `--rm=0`.
-///
-/// Such values are only allowed in a second attempt, so that they do not clutter `--help`.
-fn parse(command: clap::Command, args: &[OsString]) -> Result<Cli, clap::Error> {
-    let matches = command.try_get_matches_from(args).or_else(|error| match error.kind() {
+/// Parses the command line. A request for help is an error that contains the help.
+fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
+    let is_docker = Path::new(&args[0]).file_name().is_some_and(|name| name == "docker");
+    let command = || match Cli::command() {
+        // Scripts parse the output of `docker --version`, so use its format.
+        command if is_docker => {
+            command.name("Docker").version(concat!("version ", env!("CARGO_PKG_VERSION"), ", build skep"))
+        }
+        command => command,
+    };
+    let matches = command().try_get_matches_from(args).or_else(|error| match error.kind() {
+        // As in Docker, a flag can have a value, such as `--rm=false`. The first attempt keeps that out of the help.
         ErrorKind::TooManyValues | ErrorKind::UnknownArgument | ErrorKind::InvalidValue => {
-            allow_flag_values(Cli::command()).try_get_matches_from(args).map_err(|_| error)
+            allow_flag_values(command()).try_get_matches_from(args).map_err(|_| error)
+        }
+        // Other commands do not spend the time for the full help.
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            help::with_help(command(), if is_docker { Extent::All } else { Extent::Main }).try_get_matches_from(args)
+        }
+        ErrorKind::InvalidSubcommand if args.ends_with(&["help".into(), "all".into()]) => {
+            help::with_help(command(), Extent::All).try_get_matches_from(&args[..args.len() - 1])
         }
         _ => Err(error),
     })?;
@@ -320,12 +345,14 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::ContainerShorthand(command) => return container::run(client, command).await,
         Command::Container(command) => return container::run_group(client, command).await,
         Command::Service(command) => return commands::service::run(client, command).await,
-        Command::Context(_) | Command::Plugin(_) => unreachable!("main runs these commands without a client"),
+        Command::Completion { .. } | Command::Context(_) | Command::Plugin(_) | Command::Schema { .. } => {
+            unreachable!("main runs these commands without a client")
+        }
         #[cfg(feature = "daemon")]
         Command::Check
         | Command::ClusterVersion
         | Command::Daemon(_)
-        | Command::Demo
+        | Command::Demo(_)
         | Command::Setup(_)
         | Command::Shutdown(_)
         | Command::Uninstall(_) => unreachable!("main runs these commands without a client"),
@@ -371,11 +398,6 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Logout { server } => commands::system::logout(&server),
         Command::Info(format) => commands::info::info(client, format).await,
         Command::Version(format) => commands::info::version(client, format).await,
-        Command::Completion { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "skep", &mut script);
-            output::print_text(&String::from_utf8_lossy(&script))
-        }
     };
     done.map(|()| ExitCode::SUCCESS)
 }
@@ -434,6 +456,22 @@ mod tests {
     }
 
     #[test]
+    fn all_ways_to_ask_for_help_have_the_groups_and_examples() {
+        for (line, want) in [
+            ("skep", "skep help all"),
+            ("skep --help", "skep help all"),
+            ("skep help all", "Container Commands:"),
+            ("docker --help", "Container Commands:"),
+            ("skep help up", "Examples:"),
+            ("skep volume", "Examples:"),
+            ("skep volume move -h", "Example:"),
+        ] {
+            let help = parse(&line.split(' ').map(Into::into).collect::<Vec<_>>()).err().unwrap().to_string();
+            assert!(help.contains(want), "{line}: {help}");
+        }
+    }
+
+    #[test]
     fn stop_and_restart_list_timeout_and_accept_time() {
         for name in ["stop", "restart"] {
             let help = Cli::command().find_subcommand_mut(name).unwrap().render_help().to_string();
@@ -444,7 +482,7 @@ mod tests {
 
     #[test]
     fn flags_accept_true_and_false() {
-        let parsed = |line: &str| parse(Cli::command(), &line.split(' ').map(Into::into).collect::<Vec<_>>()).ok();
+        let parsed = |line: &str| parse(&line.split(' ').map(Into::into).collect::<Vec<_>>()).ok();
         let no_trunc = |flags: &str| match parsed(&format!("skep search {flags} term"))?.command {
             Command::Search { no_trunc, .. } => Some(no_trunc),
             _ => None,

@@ -12,7 +12,7 @@ use skep_model::operation::Phase;
 
 use crate::client::{Client, escape};
 use crate::converge::release::Interrupted;
-use crate::output::{bytes, escape_controls, print_line, print_note};
+use crate::output::{bytes, escape_controls, print_line, print_note, print_prose};
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long requests may fail, for example during the election of a leader, before the client gives up.
@@ -112,7 +112,7 @@ pub(crate) async fn cancel(client: &Client, is_selected: impl Fn(&Operation) -> 
 
 /// Prints a line that may contain text from a node.
 pub(crate) fn print_escaped(text: &str) -> anyhow::Result<()> {
-    print_line(&escape_controls(text))
+    print_prose(&escape_controls(text))
 }
 
 /// Prints the result of a move that has succeeded.

@@ -9,7 +9,7 @@ use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use console::StyledObject;
+use console::{StyledObject, Term, measure_text_width};
 use serde::Serialize;
 use serde_json::Value;
 use skep_model::Timestamp;
@@ -99,7 +99,7 @@ impl ListArgs {
                     let rows = std::iter::once(header_line)
                         .chain(texts?)
                         .map(|line| line.split('\t').map(str::to_owned).collect());
-                    return print_aligned(&rows.collect::<Vec<_>>());
+                    return lines(Table::custom(&rows.collect::<Vec<_>>()).render(terminal_width()).into_iter());
                 }
                 lines(texts?.into_iter())
             }
@@ -311,23 +311,38 @@ impl Tone {
 
 /// Returns the number of columns of standard output, or `None` if it is not a terminal.
 pub(crate) fn terminal_width() -> Option<usize> {
-    console::Term::stdout().size_checked().map(|(_, columns)| columns.into())
+    Term::stdout().size_checked().map(|(_, columns)| columns.into())
 }
 
-/// Breaks a text between words into lines of at most `width` characters. A longer word gets its own
-/// line.
+/// Breaks a text between words into lines of at most `width` columns. A longer word gets its own line. A quoted
+/// command stays on one line if it fits, so that it can be copied.
 pub(crate) fn wrap(text: &str, width: usize) -> Vec<String> {
-    if text.chars().count() <= width {
+    if measure_text_width(text) <= width {
         return vec![text.to_owned()];
     }
     let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
+    let mut rest = text.trim();
+    while !rest.is_empty() {
+        let word_end = |start: usize| rest[start..].find(char::is_whitespace).map_or(rest.len(), |len| start + len);
+        let command_end =
+            rest.strip_prefix("'skep ").and_then(|inner| Some(word_end("'skep ".len() + inner.find('\'')?)));
+        let end = command_end.filter(|&end| measure_text_width(&rest[..end]) <= width).unwrap_or_else(|| word_end(0));
+        let word = &rest[..end];
         match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < width => line.extend([" ", word]),
+            Some(line) if measure_text_width(line) + measure_text_width(word) < width => line.extend([" ", word]),
             Some(_) | None => lines.push(word.to_owned()),
         }
+        rest = rest[end..].trim_start();
     }
     lines
+}
+
+/// Wraps the sentences in `text` if `terminal` is one. Indented lines, such as commands and logs, stay as they are.
+pub(crate) fn fit(text: &str, terminal: &Term) -> String {
+    let Some((_, columns)) = terminal.size_checked() else { return text.to_owned() };
+    let fit_line =
+        |line: &str| if line.starts_with(' ') { line.to_owned() } else { wrap(line, columns.into()).join("\n") };
+    text.split('\n').map(fit_line).collect::<Vec<_>>().join("\n")
 }
 
 /// Wraps a text that follows `mark`, and indents its further lines by the length of the mark.
@@ -357,6 +372,11 @@ pub(crate) fn print_text(text: &str) -> anyhow::Result<()> {
 /// Prints one line, with [`print_text`].
 pub(crate) fn print_line(text: &str) -> anyhow::Result<()> {
     print_text(&format!("{text}\n"))
+}
+
+/// Prints sentences for people. On a terminal, they wrap between words.
+pub(crate) fn print_prose(text: &str) -> anyhow::Result<()> {
+    print_line(&fit(text, &Term::stdout()))
 }
 
 fn lines(mut texts: impl Iterator<Item = String>) -> anyhow::Result<()> {
@@ -409,9 +429,9 @@ pub(crate) fn age(then: u64) -> String {
     format!("{count} {unit}{} ago", if count == 1 { "" } else { "s" })
 }
 
-/// Prints a line to standard error. Unlike `eprintln!`, it does not panic if that was closed.
+/// Prints sentences to standard error, like [`print_prose`]. Unlike `eprintln!`, it does not panic if that was closed.
 pub(crate) fn print_note(text: impl Display) {
-    drop(writeln!(std::io::stderr(), "{text}"));
+    drop(writeln!(std::io::stderr(), "{}", fit(&text.to_string(), &Term::stderr())));
 }
 
 /// Prints an error and its causes to standard error.
@@ -510,6 +530,13 @@ mod tests {
         let mut names = ["web.10", "web.2", "b", "web", "web.2.x", "7"];
         names.sort_by_key(|name| natural_key(name));
         assert_eq!(names, ["7", "b", "web", "web.2", "web.2.x", "web.10"]);
+    }
+
+    #[test]
+    fn texts_wrap_between_words_and_around_commands() {
+        let text = "\x1b[33mwarning:\x1b[0m no backup: see 'skep backup ls'. It's late";
+        assert_eq!(wrap(text, 30), ["\x1b[33mwarning:\x1b[0m no backup: see", "'skep backup ls'. It's late"]);
+        assert_eq!(wrap("see 'skep backup ls' or 'skep why", 12), ["see 'skep", "backup ls'", "or 'skep why"]);
     }
 
     #[test]

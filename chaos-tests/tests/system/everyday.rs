@@ -10,6 +10,7 @@ services:
     image: busybox
     command: sh -c "echo one; echo stored > /data/page; exec httpd -f -p 127.0.0.1:5432 -h /data"
     environment: {ROLE: database}
+    container_name: database
     volumes: ["data:/data"]
     stop_grace_period: 0s
     deploy: {placement: {constraints: [node.role==worker]}, update_config: {monitor: 100ms}}
@@ -44,7 +45,19 @@ fn team_works_with_an_application_by_name() {
     let host = cluster.host(1);
     cluster.hosts().for_each(Host::import_busybox);
     std::fs::write(host.dir().join("compose.yaml"), SHOP).unwrap();
-    shell(host, "$skep up");
+    assert!(shell(host, "$skep up 2>&1").contains("note: compose.yaml:8: services.db.container_name"));
+    assert!(!shell(host, "$skep up 2>&1").contains("container_name"), "a remark is repeated");
+    for (line, want) in [
+        ("exec d", "db"),
+        ("service ps shop_w", "shop_web"),
+        ("rollback -p s", "shop"),
+        ("node drain n", "n1\nn2"),
+        ("volume move s", "shop_data"),
+    ] {
+        // This is how the script for fish calls the program.
+        let call = format!("set -- $skep; SKEP_COMPLETE=fish $1 -- $skep {line}");
+        assert_eq!(shell(host, &call).trim(), want, "{line}");
+    }
 
     assert_eq!(shell(host, "echo in | $skep exec db sh -c 'cat; exit 7'; echo $?"), "in\n7\n");
     assert_eq!(shell(host, "$skep cp db:/data/page . && cat page"), "stored\n");

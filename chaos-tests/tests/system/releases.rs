@@ -128,7 +128,9 @@ fn team_deploys_through_two_managers_survives_a_bad_release_and_rolls_back() {
     first.set_version("bad");
     without_downtime(cluster.host(3), || {
         let failed = first.run("up", false);
-        let parts = ["no such table", "release 3 of shop failed: service shop_api", "shop runs release 2 again"];
+        let cause = "release 3 of shop failed: service shop_api failed: its program exited with code";
+        let parts = ["no such table", cause, "shop runs release 2 again"];
+        assert!(!failed.contains("unfinished update"), "the rollback has ended that state: {failed}");
         assert!(parts.iter().all(|part| failed.contains(part)), "{failed}");
     });
     assert_eq!(first.deployed(), "two\npassword-two two\n");
@@ -151,34 +153,4 @@ fn team_deploys_through_two_managers_survives_a_bad_release_and_rolls_back() {
     assert_eq!((first.deployed().as_str(), tasks("db")), ("one\npassword-new one\n", database));
     first.ok("down");
     assert!(first.run("releases", false).contains("has no releases") && first.ok("secret ls -q").is_empty());
-}
-
-/// Runs the commands of the tutorial. A comment after a command is a part of its output, or `fails`.
-#[test]
-fn commands_of_the_tutorial_work() {
-    require_root!();
-    let cluster = TestCluster::new(3);
-    cluster.hosts().for_each(Host::start_daemon);
-    let (host, mut others) = (cluster.host(1), cluster.hosts().skip(1));
-    host.import_busybox();
-    let dir = host.dir().join("tutorial");
-    fs::create_dir(&dir).unwrap();
-    let (program, socket) = (skep_chaos_tests::program(), host.socket());
-    let start = format!("cd {}; exec 2>&1; skep() {{ {} -H {socket} \"$@\"; }}", dir.display(), program.display());
-    let blocks = include_str!("../../../docs/tutorial.md").split("```sh\n").skip(1);
-    for block in blocks.map(|rest| rest.split("```").next().unwrap()) {
-        let commands = if block.contains("<<") { vec![block] } else { block.lines().collect() };
-        for command in commands {
-            // These hosts have no SSH servers. `make try-readme` runs this command.
-            if command.starts_with("skep node add") {
-                let token = host.ok(&["swarm", "join-token", "-q", "manager"]);
-                others.next().unwrap().ok(&["join", token.trim(), host.addr()]);
-                continue;
-            }
-            let ran = host.exec("sh", &["-c", &format!("{start}; {command}")]);
-            let expected = command.split_once("   # ").map_or("", |(_, comment)| comment);
-            assert!(ran.success == (expected != "fails"), "{command}:\n{}", ran.stdout);
-            assert!(expected == "fails" || ran.stdout.contains(expected), "{command}:\n{}", ran.stdout);
-        }
-    }
 }

@@ -11,7 +11,7 @@ use skep_model::units::describe_duration;
 
 use super::values::nanos;
 use crate::client::{Client, escape};
-use crate::output::{CollectedErrors, ListArgs, escape_controls, print_line};
+use crate::output::{CollectedErrors, ListArgs, escape_controls, print_line, print_prose};
 
 const ALERTS_PATH: &str = "/skep/v1/alerts";
 const URL_LEN_MAX: u64 = 8192;
@@ -123,7 +123,7 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
         AlertFormat::Heartbeat => format!("{target} gets a request every {delay}"),
         _ => format!("{target} is told of each problem that lasts {delay}"),
     };
-    print_line(&format!("Added {name}: {effect}. Try it with 'skep alert test {name}'."))
+    print_prose(&format!("Added {name}: {effect}. Try it with 'skep alert test {name}'."))
 }
 
 async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {

@@ -21,7 +21,7 @@ use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
 use crate::confirmation::confirm;
 use crate::operations::{self, DetachArg, format_duration, print_escaped};
-use crate::output::{ListArgs, bytes, escape_controls, print_line, print_note, print_warning};
+use crate::output::{ListArgs, bytes, escape_controls, print_line, print_note, print_prose, print_warning};
 
 pub(super) const BACKUPS_PATH: &str = "/skep/v1/backups";
 pub(super) const CANCEL_COMMAND: &str = "skep backup cancel";
@@ -194,7 +194,7 @@ async fn take_over(client: &Client, is_confirmed: bool) -> anyhow::Result<()> {
                        original cluster must be gone for good, and what it has stored since the restore is not here.";
     confirm(is_confirmed, consequence)?;
     client.post(&format!("{BACKUPS_PATH}/take-over")).await?;
-    print_line("This cluster has taken over, and is no longer a drill.")
+    print_prose("This cluster has taken over, and is no longer a drill.")
 }
 
 async fn adopt(client: &Client, is_confirmed: bool, cluster: String) -> anyhow::Result<()> {

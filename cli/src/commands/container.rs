@@ -82,7 +82,7 @@ pub(crate) enum ContainerCommand {
         /// Only show the mappings of this container port, as PORT[/PROTOCOL]
         port: Option<String>,
     },
-    /// Fetch the logs of a container, of services, or of the whole application
+    /// Show the logs of an application, a service or a container
     Logs(LogsArgs),
     /// Display a live stream of the resource usage of containers, and of tasks on all nodes
     Stats(StatsArgs),

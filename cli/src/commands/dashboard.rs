@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::client::{CONNECTION_PATH, Client, escape};
 use crate::endpoint::from_environment;
-use crate::output::{print_line, print_warning};
+use crate::output::{print_line, print_prose, print_warning};
 
 const ROUTE_PATH: &str = "/skep/v1/routes/dashboard";
 
@@ -55,7 +55,7 @@ pub(crate) async fn run(client: &Client, args: DashboardArgs) -> anyhow::Result<
     let host = listener.local_addr()?.to_string();
     offer_link(client, "http", &host, args.no_open).await?;
     if from_environment(&["SSH_CONNECTION"]).is_some() {
-        print_line("Only this host can open it. On your own computer, run 'skep -H ssh://USER@HOST dashboard'.")?;
+        print_prose("Only this host can open it. On your own computer, run 'skep -H ssh://USER@HOST dashboard'.")?;
     }
     print_line("Press Ctrl-C to close the dashboard.")?;
     let mut connections = FuturesUnordered::new();
@@ -82,7 +82,7 @@ async fn offer_link(client: &Client, scheme: &str, host: &str, no_open: bool) ->
     let Credential { token } =
         client.post_json("/skep/v1/dashboard/links", &LinkRequest { host: host.to_owned() }).await?;
     let link = format!("{scheme}://{host}/login#{}", escape(&token));
-    print_line(&format!("This link opens the dashboard. It works once, within five minutes:\n\n    {link}\n"))?;
+    print_prose(&format!("This link opens the dashboard. It works once, within five minutes:\n\n    {link}\n"))?;
     if let Some(program) = browser().filter(|_| !no_open) {
         // If this fails, the user still has the link.
         drop(

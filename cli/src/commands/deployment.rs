@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::sync::Arc;
 
-use skep_api_types::application::{Application, Changes, DeployRequest, ImageQuery, RolloutOptions, ServiceRequest};
+use skep_api_types::application::{
+    Application, Changes, DeployRequest, ImageQuery, RolloutOptions, ServiceAction, ServiceChange, ServiceRequest,
+};
 use skep_api_types::image::LocalImageUse;
 use skep_api_types::service::Service;
 use skep_api_types::system::Info;
@@ -104,6 +106,8 @@ pub(super) async fn services(client: &Client, application: &str) -> anyhow::Resu
 
 async fn send(client: &Client, project: ComposeProject, options: &Options, action: Action) -> anyhow::Result<Changes> {
     let path = application_path(&project.name);
+    let remarks: BTreeMap<String, Vec<String>> =
+        project.services.iter().map(|service| (service.spec.name.clone(), service.remarks.clone())).collect();
     let Prepared { request, warnings, file_warnings } =
         prepare(client, project, options, action, BTreeMap::new()).await?;
     warnings.iter().for_each(print_warning);
@@ -112,9 +116,17 @@ async fn send(client: &Client, project: ComposeProject, options: &Options, actio
         print_warning(warning);
     }
     changes.warnings.iter().for_each(print_warning);
+    // Remarks ask for nothing, so they are not repeated for each new image.
+    for service in changes.services.iter().filter(|service| has_new_settings(service)) {
+        remarks.get(&service.name).into_iter().flatten().for_each(|remark| print_note(format!("note: {remark}")));
+    }
     changes.notes.iter().for_each(|note| print_note(escape_controls(note)));
     changes.questions.iter().for_each(|question| print_note(new_volumes::explain(question)));
     Ok(changes)
+}
+
+fn has_new_settings(change: &ServiceChange) -> bool {
+    change.action == ServiceAction::Create || change.fields.iter().any(|it| it.field != "image")
 }
 
 /// A request whose images and files the daemon has.

@@ -10,7 +10,7 @@ use skep_model::node_ports::NodePorts;
 
 use crate::client::Client;
 use crate::operations::print_escaped;
-use crate::output::print_line;
+use crate::output::{print_line, print_prose};
 
 /// Maximum length of a join token on standard input.
 const TOKEN_LEN_MAX: u64 = 1024;
@@ -44,7 +44,7 @@ pub(crate) async fn init(client: &Client, args: InitArgs) -> anyhow::Result<()> 
     let selection = server.as_ref().map(server::Server::selection).unwrap_or_default();
     let before: Info = client.get("/info").await?;
     if before.swarm.local_node_state == "active" {
-        return print_line(&format!("{host} is already in a cluster: see 'skep status'.{selection}"));
+        return print_prose(&format!("{host} is already in a cluster: see 'skep status'.{selection}"));
     }
     create_cluster(client, args.advertise_addr.unwrap_or_default()).await?;
     let SwarmInfo { node_addr, has_alternate_ports, .. } = client.get::<Info>("/info").await?.swarm;
@@ -52,7 +52,7 @@ pub(crate) async fn init(client: &Client, args: InitArgs) -> anyhow::Result<()> 
         Some(ip) => std::net::SocketAddr::new(ip, NodePorts::ALTERNATE.control).to_string(),
         None => node_addr,
     };
-    print_line(&format!(
+    print_prose(&format!(
         "{host} is now a cluster of one. Other hosts reach it at {address}.{selection}\n\nNext, you can:\n  \
          deploy an application   skep up                (in a directory with a compose.yaml)\n  \
          add a host              skep node add root@HOST"
@@ -69,7 +69,7 @@ async fn create_cluster(client: &Client, advertise_addr: String) -> anyhow::Resu
 pub(crate) async fn ensure_cluster(client: &Client) -> anyhow::Result<()> {
     if client.get::<Info>("/info").await?.swarm.local_node_state == "inactive" {
         create_cluster(client, String::new()).await?;
-        print_line("This host is now a cluster of one. Add others with 'skep node add'.")?;
+        print_prose("This host is now a cluster of one. Add others with 'skep node add'.")?;
     }
     Ok(())
 }

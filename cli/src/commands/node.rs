@@ -14,7 +14,7 @@ use skep_model::{Availability, NodeRole, NodeSpec, escape};
 use super::service::{TaskListArgs, print_tasks};
 use super::values::{parse_enum, replace, to_map};
 use crate::client::Client;
-use crate::output::{FormatArg, ListArgs, capitalize, print_line, print_note};
+use crate::output::{FormatArg, ListArgs, capitalize, print_line, print_note, print_prose};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -142,7 +142,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
 async fn activate(client: &Client, nodes: &[String]) -> anyhow::Result<()> {
     for node in nodes {
         update_spec(client, node, |spec| spec.availability = Availability::Active).await?;
-        print_line(&format!(
+        print_prose(&format!(
             "Activated {node}. Running tasks stay where they are: 'skep rebalance' moves some to it."
         ))?;
     }

@@ -8,7 +8,7 @@ use skep_api_types::service::Service;
 use skep_model::service::UpdateObstacle;
 
 use crate::client::{Client, escape};
-use crate::output::{escape_controls, print_aligned, print_line};
+use crate::output::{escape_controls, print_aligned, print_line, print_prose};
 
 const PATH: &str = "/skep/v1/rebalancing";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,7 +52,7 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> anyhow::Result<
     if args.detach {
         return Ok(());
     }
-    print_line("\nMoving the tasks. The cluster goes on if you press Ctrl-C.")?;
+    print_prose("\nMoving the tasks. The cluster goes on if you press Ctrl-C.")?;
     let mut failed = Vec::new();
     for name in moves.iter().map(|it| it.service.as_str()).collect::<BTreeSet<_>>() {
         while let Some(update) =

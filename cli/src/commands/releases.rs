@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::client::Client;
 use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::names::current_application;
-use crate::output::{ListArgs, Tone, ago, print_line, print_warning};
+use crate::output::{ListArgs, Tone, ago, print_line, print_prose, print_warning};
 
 /// The option that selects an application.
 #[derive(clap::Args)]
@@ -137,12 +137,12 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Re
     let application: Application = client.get(&application_path(&name)).await?;
     let number = changes.release;
     if let Some(ReleaseReason::Rollback(to)) = application.release(number).map(|release| &release.reason) {
-        print_line(&format!("Rolling {name} back to release {to}, as release {number}."))?;
+        print_prose(&format!("Rolling {name} back to release {to}, as release {number}."))?;
         if application.release(*to).is_some_and(|target| matches!(target.state, ReleaseState::Failed(_))) {
             print_warning(format!("release {to} failed when it was deployed"));
         }
     }
-    print_line("Volumes keep their current data, and jobs such as migrations do not run again.")?;
+    print_prose("Volumes keep their current data, and jobs such as migrations do not run again.")?;
     print_changes(&name, &changes)?;
     if release::wait(client, &name, number, &args.rollout, &mut interrupts).await? == WaitOutcome::Succeeded {
         print_line(&format!("Release {number} of {name} is running."))?;

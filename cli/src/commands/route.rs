@@ -10,7 +10,7 @@ use skep_api_types::route::{LoggedRequest, RouteCa, RouteCertificateState, Route
 
 use super::service::schedule::format_time;
 use crate::client::{Client, escape};
-use crate::output::{ListArgs, escape_controls, print_line, print_note, print_warning};
+use crate::output::{ListArgs, escape_controls, print_line, print_note, print_prose, print_warning};
 use crate::progress::for_each_object;
 
 pub(crate) const ROUTES_PATH: &str = "/skep/v1/routes";
@@ -49,7 +49,7 @@ pub(crate) async fn run(client: &Client, command: RouteCommand) -> anyhow::Resul
         }
         RouteCommand::Retry { host } => {
             client.post(&format!("{ROUTES_PATH}/certificates/{}/retry", escape(&host))).await?;
-            print_line(&format!("Ordering the certificate of {host} again. 'skep route ls' shows the result."))
+            print_prose(&format!("Ordering the certificate of {host} again. 'skep route ls' shows the result."))
         }
         RouteCommand::Settings(args) => settings::run(client, &args).await,
     }

@@ -9,12 +9,13 @@ use skep_api_types::service::Service;
 use skep_api_types::system::Info;
 use skep_api_types::task::Task;
 use skep_model::managed_volume::CopyState;
+use skep_model::route::Route;
 use skep_model::{Availability, TaskState};
 
 use super::service::schedule::format_time;
 use super::volume::copies::{VOLUMES_PATH, node_names};
 use crate::client::Client;
-use crate::output::{ago, escape_controls, print_aligned, print_line};
+use crate::output::{ago, escape_controls, print_aligned, print_line, print_prose};
 
 /// A cluster with more of any of these only gets a summary.
 const NODES_MAX: u64 = 40;
@@ -28,7 +29,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     match info.swarm.local_node_state.as_str() {
         "active" if info.swarm.control_available => {}
         "active" => {
-            print_line("This host is a worker of a cluster. Run 'skep status' on a manager:")?;
+            print_prose("This host is a worker of a cluster. Run 'skep status' on a manager:")?;
             return info
                 .swarm
                 .remote_managers
@@ -36,10 +37,10 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
                 .flatten()
                 .try_for_each(|manager| print_line(&format!("  {}", manager.addr)));
         }
-        "locked" => return print_line("This manager is locked. Enter its key with 'skep swarm unlock'."),
+        "locked" => return print_prose("This manager is locked. Enter its key with 'skep swarm unlock'."),
         "error" => return print_line(&format!("This host is in a cluster, but has a problem: {}", info.swarm.error)),
         _ => {
-            return print_line(&format!(
+            return print_prose(&format!(
                 "This host is not in a cluster. Running containers: {}. 'skep init' creates a cluster.",
                 info.containers_running
             ));
@@ -128,13 +129,13 @@ fn print_nodes(nodes: &[Node], services: &[Service], tasks: &[Task], local_id: &
 }
 
 fn print_services(services: &[Service]) -> anyhow::Result<()> {
-    let mut table = vec![["SERVICE", "RUNNING", "PUBLISHED PORTS"].map(str::to_owned).to_vec()];
+    let mut table = vec![["SERVICE", "RUNNING", "DOMAINS AND PORTS"].map(str::to_owned).to_vec()];
     for service in services {
         let status = service.service_status.unwrap_or_default();
         let ports = service.endpoint.ports.iter().filter(|port| port.published_port > 0);
         let ports = ports.map(|port| {
             let host = port.host_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
-            format!("{host}{} → {}/{}", port.published_port, port.target_port, port.protocol.as_str())
+            format!("{host}{}→{}/{}", port.published_port, port.target_port, port.protocol.as_str())
         });
         let running = if service.stopped {
             "stopped".to_owned()
@@ -147,7 +148,8 @@ fn print_services(services: &[Service]) -> anyhow::Result<()> {
         } else {
             format!("{}/{}", status.running_tasks, status.desired_tasks)
         };
-        table.push(vec![service.spec.name.clone(), running, ports.collect::<Vec<_>>().join(", ")]);
+        let addresses: Vec<String> = service.spec.routes.iter().map(Route::url).chain(ports).collect();
+        table.push(vec![service.spec.name.clone(), running, addresses.join(", ")]);
     }
     print_aligned(&table)
 }

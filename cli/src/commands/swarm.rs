@@ -14,7 +14,7 @@ use skep_model::units::Nanos;
 
 use super::values::{fields, lifetime, nanos};
 use crate::client::Client;
-use crate::output::{FormatArg, print_line, print_note, print_warning};
+use crate::output::{FormatArg, print_line, print_note, print_prose, print_warning};
 
 /// Maximum number of bytes to read from standard input for an unlock key.
 const KEY_LEN_MAX: u64 = 1024;
@@ -287,7 +287,7 @@ async fn reconnect(client: &Client, addresses: Vec<String>) -> anyhow::Result<()
         });
         match missing {
             Ok(missing) if missing.is_empty() => {
-                return print_line("The cluster has a leader, and its nodes are ready.");
+                return print_prose("The cluster has a leader, and its nodes are ready.");
             }
             _ if tokio::time::Instant::now() < deadline => {}
             Ok(missing) => {
@@ -305,7 +305,7 @@ async fn reconnect(client: &Client, addresses: Vec<String>) -> anyhow::Result<()
 async fn init(client: &Client, request: &InitRequest) -> anyhow::Result<()> {
     let before_recovery: Option<Info> = if request.force_new_cluster { Some(client.get("/info").await?) } else { None };
     let node: String = client.post_json("/swarm/init", request).await?;
-    print_line(&format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
+    print_prose(&format!("Swarm initialized: current node ({node}) is now a manager.\n"))?;
     show_token(client, "worker", false).await?;
     let after: Info = client.get("/info").await?;
     let Some(before) = before_recovery else { return super::init::explain_ports(&after) };
@@ -380,7 +380,7 @@ async fn show_unlock_key(client: &Client, quiet: bool) -> anyhow::Result<()> {
     if quiet {
         return print_line(&key);
     }
-    print_line(&format!(
+    print_prose(&format!(
         "To unlock a manager after it restarts, run 'skep swarm unlock' and provide the following key:\n\n    \
          {key}\n\nStore this key in a password manager: without it, you cannot restart the managers.\n"
     ))
@@ -411,7 +411,7 @@ async fn print_token(client: &Client, role: &str, token: &str, quiet: bool) -> a
     let info: Info = client.get("/info").await?;
     let node: Node = client.get(&format!("/nodes/{}", info.swarm.node_id)).await?;
     let addr = node.manager_status.unwrap_or_default().addr;
-    print_line(&format!(
+    print_prose(&format!(
         "To add a {role} to this swarm, run the following command:\n\n    skep swarm join --token {token} {addr}\n"
     ))
 }

@@ -31,7 +31,7 @@ use crate::confirmation::confirm;
 use crate::converge::release::{self, Interrupted, RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::{LocalFiles, open_sources};
 use crate::operations::print_escaped;
-use crate::output::{print_error, print_line};
+use crate::output::{print_error, print_line, print_prose};
 
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
 
@@ -185,7 +185,7 @@ pub(crate) async fn up(client: &Client, args: UpArgs) -> anyhow::Result<()> {
             result => return result.map(drop),
         }
         app = loop {
-            print_line("Watching for changes. Press Ctrl-C to stop watching; the application keeps running.")?;
+            print_prose("Watching for changes. Press Ctrl-C to stop watching; the application keeps running.")?;
             tokio::select! {
                 () = app.watched.changed() => print_line("The files have changed.")?,
                 _ = interrupts.recv() => return Ok(()),
@@ -233,11 +233,11 @@ pub(crate) async fn plan(client: &Client, args: DeployArgs) -> anyhow::Result<()
     let info = client.get::<Info>("/info").await?;
     if info.swarm.local_node_state == "inactive" {
         let keys: Vec<&str> = project.services.iter().map(|service| service.key.as_str()).collect();
-        return print_line(&format!("'skep up' would create a cluster of one, and start {}.", keys.join(", ")));
+        return print_prose(&format!("'skep up' would create a cluster of one, and start {}.", keys.join(", ")));
     }
     let changes = deployment::plan(client, project, &args.options(id, false, RolloutOptions::default())).await?;
     if !print_changes(&name, &changes)? {
-        print_line(&format!("No changes: {name} runs what is in this directory."))?;
+        print_prose(&format!("No changes: {name} runs what is in this directory."))?;
     }
     let blocked = changes.services.iter().filter(|service| !service.problem.is_empty());
     let blocked: Vec<&str> = blocked.map(|service| short_name(&name, &service.name)).collect();
@@ -315,7 +315,7 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
         }
         if !others.is_empty() {
             let list = Vec::from_iter(others).join(", ");
-            print_line(&format!(
+            print_prose(&format!(
                 "Keeping the volumes that the Compose files do not declare: {list}. 'skep volume rm' removes them."
             ))?;
         }
@@ -326,7 +326,7 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     let with_copies: BTreeSet<String> = own.filter(|it| !it.copies.is_empty()).map(|it| it.name.clone()).collect();
     let purged = if args.now { with_copies.clone() } else { BTreeSet::new() };
     if deleted.is_empty() && purged.is_empty() && !removal::is_deployed(&application) {
-        return print_line(&format!("Application {name} is not deployed: there is nothing to remove."));
+        return print_prose(&format!("Application {name} is not deployed: there is nothing to remove."));
     }
 
     let question = removal_question(&deleted, &with_copies, &purged);
@@ -340,7 +340,7 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
         watch.report(client, &deleted).await;
     }
     if deleted != volumes {
-        print_line("The volumes were kept. To delete them, repeat this command with --volumes.")?;
+        print_prose("The volumes were kept. To delete them, repeat this command with --volumes.")?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::io::IsTerminal as _;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use crate::client::Client;
-use crate::output::{Tone, print_line, print_note, wrap};
+use crate::output::{Tone, fit, print_line, print_note, wrap};
 use crate::streams::for_each_frame;
 
 /// The number of lines of a failed task's log that are printed.
@@ -69,6 +69,13 @@ impl ProgressDisplay {
         }
     }
 
+    /// Removes the lines of all services from the terminal.
+    pub(super) fn clear(&mut self) {
+        self.rows.values().for_each(|(bar, _)| bar.finish_and_clear());
+        self.rows.clear();
+        self.bars = None;
+    }
+
     /// Prints why a task has failed, unless another task of the service has failed in the same way.
     pub(super) fn print_failure(&mut self, service: &str, cause: &str) {
         let text = format!("{service} {} {cause}", Tone::Bad.paint("failed:").for_stderr());
@@ -96,7 +103,7 @@ impl ProgressDisplay {
         match &self.bars {
             _ if self.is_quiet => {}
             // Ignore errors: printing only fails if the terminal was closed.
-            Some(bars) => drop(bars.println(text)),
+            Some(bars) => drop(bars.println(fit(text, &console::Term::stderr()))),
             None => print_note(text),
         }
     }

@@ -14,7 +14,7 @@ use tokio::signal::unix::Signal;
 
 use super::display::ProgressDisplay;
 use crate::client::{Client, escape};
-use crate::output::{capitalize, escape_controls, print_line};
+use crate::output::{escape_controls, print_line, print_prose};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long requests may fail, for example during an election or a restart of the daemon.
@@ -60,7 +60,7 @@ pub(crate) async fn wait(
             _ = interrupts.recv() => print_line("\nStopped waiting.")?,
         }
     }
-    print_line(&format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result."))?;
+    print_prose(&format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result."))?;
     if args.detach { Ok(WaitOutcome::Detached) } else { Err(Interrupted.into()) }
 }
 
@@ -91,7 +91,7 @@ pub(crate) async fn watch(client: &Client, name: &str, number: u64, is_quiet: bo
                 ServiceState::Stopped => "stopped",
                 ServiceState::Failed => "failed",
             };
-            if !matches!(state, ReleaseState::Failed(_)) || is_rollback_shown {
+            if !matches!(state, ReleaseState::Failed(_)) {
                 display.show(short, text);
             }
         }
@@ -105,7 +105,9 @@ pub(crate) async fn watch(client: &Client, name: &str, number: u64, is_quiet: bo
                 let is_rolling_back = application.is_rolling_out && application.current < number;
                 if !std::mem::replace(&mut is_rollback_shown, true) {
                     explain(client, &mut display, &application, failure, &logged).await;
-                    if is_rolling_back {
+                    // Ticks for the other services would look like a success.
+                    display.clear();
+                    if application.current < number {
                         display.print(&format!(
                             "Release {number} has failed. Returning to release {}.",
                             application.current
@@ -139,7 +141,6 @@ async fn explain(
             display.print_failure(short, error);
             title = None;
         }
-        display.show(short, "failed");
     }
     if let Some(task) = failure.task.filter(|_| !is_logged) {
         display.print_log(client, &task.to_string(), title).await;
@@ -173,9 +174,11 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
     } else {
         "There is no earlier release to return to. Fix the cause, and run 'skep up' again.".to_owned()
     };
-    let mut lines = vec![format!("release {number} of {name} failed: {}", failure.cause)];
+    let mut lines = vec![format!("release {number} of {name} failed: {}", escape_controls(&failure.cause))];
     if let Some(problem) = &failure.problem {
-        lines.push(format!("{}.", capitalize(&escape_controls(&problem.cause))));
+        if problem.cause != failure.cause {
+            lines.push(format!("At that time: {}.", escape_controls(&problem.cause)));
+        }
         lines.extend(crate::output::problems::details(problem));
     }
     format!("{}\n{state}", lines.join("\n"))

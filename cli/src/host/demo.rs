@@ -1,162 +1,119 @@
-//! `skep demo`: runs a cluster of three simulated hosts on the local machine.
+//! `skep demo`: three simulated hosts on the local machine, for a tour or for the user's own commands.
 
 mod hosts;
+mod tour;
+mod visitor;
 
-use std::io::{IsTerminal as _, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::io::IsTerminal as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::hosts::{DemoCluster, DemoHost};
-use crate::output::print_line;
+use crate::output::{print_line, print_prose};
 
-const PORT: u16 = 8080;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time to wait until a node is ready, or until lost tasks are replaced.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+#[derive(clap::Args)]
+pub(crate) struct DemoArgs {
+    #[command(subcommand)]
+    command: Option<DemoCommand>,
+}
 
-/// Runs the demo and removes everything that it created, even if it fails or is interrupted.
-pub(crate) fn run() -> anyhow::Result<()> {
+#[derive(clap::Subcommand)]
+enum DemoCommand {
+    /// Create the hosts, and open a shell on demo1. They are removed when you leave it
+    Shell,
+    /// Add hosts to the cluster of demo1, as 'skep node add' does with real ones
+    Join {
+        #[arg(required = true, value_name = "HOST")]
+        hosts: Vec<DemoHost>,
+    },
+    /// Cut a host off the network
+    Disconnect { host: DemoHost },
+    /// Connect a host to the network again
+    Connect { host: DemoHost },
+    /// Open the dashboard of the simulated cluster for a browser on this machine
+    Dashboard,
+}
+
+pub(crate) fn run(args: DemoArgs) -> anyhow::Result<()> {
     ensure!(
         nix::unistd::geteuid().is_root(),
         "the demo creates networks and containers, which requires root: use sudo"
     );
+    match args.command {
+        None => with_hosts(tour::run),
+        Some(DemoCommand::Shell) => with_hosts(run_shell),
+        Some(DemoCommand::Join { hosts }) => hosts.into_iter().try_for_each(|host| {
+            host.join()?;
+            print_line(&format!("{host} has joined the cluster as a manager."))
+        }),
+        Some(DemoCommand::Disconnect { host }) => {
+            host.set_connected(false)?;
+            print_line(&format!("{host} is cut off. 'skep demo connect {host}' brings it back."))
+        }
+        Some(DemoCommand::Connect { host }) => {
+            host.set_connected(true)?;
+            print_line(&format!("{host} is connected again."))
+        }
+        Some(DemoCommand::Dashboard) => {
+            hosts::machine_network()?.enter().context("cannot enter the network of this machine")?;
+            Err(DemoHost::Demo1.command()?.arg("dashboard").exec()).context("cannot run 'skep dashboard'")
+        }
+    }
+}
+
+/// Creates the hosts and runs `work`. Removes everything afterwards, even after a failure or a signal.
+fn with_hosts(work: fn(&DemoCluster) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    print_line("Starting three hosts on this machine, each with a network and a Skep daemon of its own.")?;
-    let hosts = Arc::new(runtime.block_on(DemoCluster::create())?);
+    let [mut interrupt, mut hangup, mut terminate] = runtime.block_on(async {
+        anyhow::Ok([signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?, signal(SignalKind::terminate())?])
+    })?;
+    print_prose("Starting three hosts on this machine, each with its own network and Skep daemon.")?;
+    let cluster = Arc::new(runtime.block_on(DemoCluster::create())?);
     let result = runtime.block_on(async {
-        let shared_hosts = Arc::clone(&hosts);
+        let cluster = Arc::clone(&cluster);
         tokio::select! {
-            result = tokio::task::spawn_blocking(move || run_steps(&shared_hosts)) => result?,
-            interrupt = tokio::signal::ctrl_c() => interrupt.map_err(Into::into),
+            result = tokio::task::spawn_blocking(move || work(&cluster)) => result?,
+            _ = interrupt.recv() => Ok(()),
+            _ = hangup.recv() => Ok(()),
+            _ = terminate.recv() => Ok(()),
         }
     });
-    print_line("\nRemoving the three hosts.")?;
-    let removed = hosts.remove();
-    // Do not wait for blocking tasks: after an interrupt, a demo step may still be running.
+    // Ignore errors: the terminal may be gone.
+    drop(print_line("\nRemoving the three hosts."));
+    let removed = cluster.remove();
+    // Do not wait for blocking tasks: after a signal, `work` may still be running.
     runtime.shutdown_background();
     result.and(removed)
 }
 
-fn run_steps(hosts: &DemoCluster) -> anyhow::Result<()> {
-    form_cluster(hosts)?;
-    let first = hosts.get(1);
+/// Runs a shell on the first host, in which `skep` is this program.
+fn run_shell(cluster: &DemoCluster) -> anyhow::Result<()> {
+    ensure!(std::io::stdin().is_terminal(), "the shell needs a terminal");
+    let programs = Path::new(hosts::DIR).join("bin");
+    std::fs::create_dir(&programs)?;
+    std::os::unix::fs::symlink(std::env::current_exe()?, programs.join("skep"))?;
 
-    print_line("\nA service with six containers, which answers at port 8080 of every host:")?;
-    first.skep("service create --name web --replicas 6 --publish 8080:8000 --update-monitor 1s skep/whoami")?;
-    print_line("\nScaling the service to nine containers:")?;
-    first.skep("service scale web=9")?;
-
-    print_line("\nA rolling update, while a client sends requests to all hosts:")?;
-    let load = LoadGenerator::start(hosts)?;
-    first.skep("service update --env VERSION=2 --update-parallelism 3 web")?;
-    let (requests, failed) = load.stop()?;
-    print_line(&format!("The client sent {requests} requests; {failed} of them failed."))?;
-
-    disconnect_leader(hosts)?;
-    // A script has nobody to look at the dashboard.
-    if std::io::stdin().is_terminal() && std::io::stdout().is_terminal() {
-        print_line("\nThe dashboard shows the lost host, the tasks and their logs:")?;
-        // Ctrl-C ends both this command and the demo.
-        drop(hosts.get(2).skep("dashboard"));
-    }
+    print_prose(
+        "\nYou are on demo1 now, in a temporary directory. The hosts have no access to the internet, but they have the \
+         image skep/whoami. They share all other files with this machine, so take care: you are root. 'exit' removes \
+         the hosts, with their data and this directory.\n",
+    )?;
+    let mut shell = Command::new("bash");
+    shell
+        .arg("--norc")
+        .current_dir(hosts::project_dir())
+        .env("PS1", r"\h# ")
+        .env("HISTFILE", "")
+        .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default()))
+        .env("SKEP_HOST", DemoHost::Demo1.socket())
+        .env("DOCKER_HOST", DemoHost::Demo1.socket())
+        .env("no_proxy", "*");
+    // The exit code is that of the user's last command.
+    cluster.spawn_on_first_host(shell).context("cannot start bash")?.wait()?;
     Ok(())
-}
-
-fn form_cluster(hosts: &DemoCluster) -> anyhow::Result<()> {
-    let first = hosts.get(1);
-    first.skep_output(&["init"])?;
-    let token = first.skep_output(&["swarm", "join-token", "--quiet", "manager"])?;
-    for number in [2, 3] {
-        hosts.get(number).skep_output(&["join", token.trim(), &first.address().to_string()])?;
-    }
-    wait_until("all hosts are ready", || {
-        Ok(first.skep_output(&["node", "ls", "--format", "{{.Status}}"])?.matches("Ready").count() == 3)
-    })?;
-    first.skep("node ls")
-}
-
-/// Disconnects the Raft leader from the network, and waits until its tasks are rescheduled.
-fn disconnect_leader(hosts: &DemoCluster) -> anyhow::Result<()> {
-    let second = hosts.get(2);
-    print_line("\nNow demo1, the leading manager, loses its network. The next command has to wait for a new leader:")?;
-    hosts.disconnect(1)?;
-    let start = Instant::now();
-    second.skep("service update --detach --label-add note=changed web")?;
-    print_line(&format!(
-        "The leader election took {:.1} s. The containers of demo1 are now rescheduled on the other hosts:",
-        start.elapsed().as_secs_f64()
-    ))?;
-    wait_until("the containers of demo1 are replaced", || {
-        let tasks = second.skep_output(&[
-            "service",
-            "ps",
-            "--filter",
-            "desired-state=running",
-            "--format",
-            "{{.Node}} {{.CurrentState}}",
-            "web",
-        ])?;
-        Ok(tasks.lines().filter(|task| !task.starts_with("demo1") && task.contains("Running")).count() == 9)
-    })?;
-    print_line(&format!(
-        "All nine replicas of the service are running again after {:.0} s.",
-        start.elapsed().as_secs_f64()
-    ))?;
-    second.skep("status")
-}
-
-fn wait_until(what: &str, mut is_done: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
-    let start = Instant::now();
-    while !is_done()? {
-        ensure!(start.elapsed() < WAIT_TIMEOUT, "timed out waiting until {what}");
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
-}
-
-/// An HTTP client that sends requests to the demo hosts in round-robin order.
-struct LoadGenerator {
-    should_stop: Arc<AtomicBool>,
-    /// The client thread. Its result is the number of requests sent and the number that failed.
-    client: std::thread::JoinHandle<(u32, u32)>,
-}
-
-impl LoadGenerator {
-    fn start(hosts: &DemoCluster) -> anyhow::Result<Self> {
-        let should_stop = Arc::new(AtomicBool::new(false));
-        let stop_flag = Arc::clone(&should_stop);
-        let addresses: Vec<Ipv4Addr> = hosts.iter().map(DemoHost::address).collect();
-        let client = hosts.spawn_client(move || {
-            let mut requests = 0;
-            let mut failed = 0;
-            for address in addresses.iter().cycle() {
-                if stop_flag.load(Ordering::Relaxed) {
-                    break;
-                }
-                requests += 1;
-                failed += u32::from(!request(*address).is_ok_and(|response| response.contains("200 OK")));
-            }
-            (requests, failed)
-        })?;
-        Ok(Self { should_stop, client })
-    }
-
-    fn stop(self) -> anyhow::Result<(u32, u32)> {
-        self.should_stop.store(true, Ordering::Relaxed);
-        self.client.join().ok().context("the load generator thread panicked")
-    }
-}
-
-fn request(address: Ipv4Addr) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::from((address, PORT)), REQUEST_TIMEOUT)?;
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: demo\r\nConnection: close\r\n\r\n")?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    Ok(response)
 }

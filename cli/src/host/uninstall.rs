@@ -4,7 +4,7 @@ use anyhow::Context as _;
 
 use super::shutdown::RootsArgs;
 use crate::commands::prune::confirm;
-use crate::output::print_line;
+use crate::output::{print_line, print_prose};
 
 #[derive(clap::Args)]
 pub(crate) struct UninstallArgs {
@@ -24,7 +24,7 @@ pub(crate) struct UninstallArgs {
 pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
     let roots = args.roots.find()?;
     if roots.has_cluster_data() {
-        print_line(
+        print_prose(
             "This host is a node of a cluster. If the cluster has other managers, remove the node there with 'skep node \
              remove'. If this is the only manager, the workers keep running but can no longer be managed.",
         )?;
@@ -54,6 +54,6 @@ pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
             "Deleted the program."
         })
     } else {
-        print_line("Kept the program itself, its configuration in /etc/skep, and its service file.")
+        print_prose("Kept the program itself, its configuration in /etc/skep, and its service file.")
     }
 }

@@ -19,6 +19,18 @@ const STATE_TITLES: [&str; 8] =
 /// The titles of the columns that explain a state. Their texts can be long, and often repeat.
 const REASON_TITLES: [&str; 3] = ["DESCRIPTION", "ERROR", "PROBLEM"];
 
+/// The title of a column that names the rows, and the columns that such a table can do without, most important first.
+const OPTIONAL_TITLES: [(&str, &[&str]); 5] = [
+    ("HOSTNAME", &["ID", "ENGINE VERSION"]),
+    (
+        "NAME",
+        &["IMAGE", "DESIRED STATE", "CREATED", "ID", "CONTAINER ID", "MODE", "NET I/O", "BLOCK I/O", "PIDS", "UPDATED"],
+    ),
+    ("NAMES", &["CONTAINER ID", "IMAGE", "CREATED", "COMMAND"]),
+    ("VOLUME", &["CLUSTER", "ADDED", "PAUSE"]),
+    ("VOLUME NAME", &["SERVICES", "DRIVER"]),
+];
+
 /// Rows of text in aligned columns.
 pub(super) struct Table {
     /// The title of each column. It selects the column's colours.
@@ -27,12 +39,19 @@ pub(super) struct Table {
     rows: Vec<Vec<String>>,
     /// Whether the first row shows the titles.
     has_header: bool,
+    /// Whether the user has asked for exactly these columns.
+    is_custom: bool,
 }
 
 impl Table {
     /// Creates a table whose first row has the titles.
     pub(super) fn with_header(rows: &[Vec<String>]) -> Self {
         Self::new(rows.first().cloned().unwrap_or_default(), rows, true)
+    }
+
+    /// Like [`with_header`](Self::with_header), for columns that the user has chosen. The table keeps all of them.
+    pub(super) fn custom(rows: &[Vec<String>]) -> Self {
+        Self { is_custom: true, ..Self::with_header(rows) }
     }
 
     /// Creates a table without a header, whose first column is a state.
@@ -44,20 +63,21 @@ impl Table {
         let count = rows.iter().map(Vec::len).max().unwrap_or(0);
         let mut rows = rows.to_vec();
         rows.iter_mut().chain([&mut titles]).for_each(|row| row.resize(count, String::new()));
-        Self { titles, rows, has_header }
+        Self { titles, rows, has_header, is_custom: false }
     }
 
     /// Returns the lines of the table. Without a `width`, each row is one line.
     ///
     /// If the table is wider than `width`, it loses its empty columns, and its reasons become notes
-    /// below it. Then cells wrap between words. If that is not enough, each row continues on a
-    /// further line. No text is ever cut off.
+    /// below it. Then it loses optional columns, and then cells wrap between words. If that is not
+    /// enough, each row continues on a further line. No cell is ever cut off.
     pub(super) fn render(mut self, width: Option<usize>) -> Vec<String> {
         let Some(width) = width.filter(|width| total(&self.widths(), GAP) > *width) else {
             return self.lines(&self.widths(), GAP, usize::MAX);
         };
         self.remove_empty_columns();
         let notes = if total(&self.widths(), NARROW_GAP) > width { self.extract_reasons() } else { Vec::new() };
+        self.remove_optional_columns(width);
         let capped = || self.widths().iter().map(|&own| own.min(width.saturating_sub(INDENT))).collect();
         let mut lines = self.lines(&self.narrowed_widths(width).unwrap_or_else(capped), NARROW_GAP, width);
         for (index, note) in notes.iter().enumerate() {
@@ -76,7 +96,29 @@ impl Table {
         let first = usize::from(self.has_header);
         for column in (0..self.titles.len()).rev() {
             if self.rows.len() > first && self.rows[first..].iter().all(|row| row[column].is_empty()) {
-                self.rows.iter_mut().chain([&mut self.titles]).for_each(|row| drop(row.remove(column)));
+                self.remove_column(column);
+            }
+        }
+    }
+
+    fn remove_column(&mut self, column: usize) {
+        self.rows.iter_mut().chain([&mut self.titles]).for_each(|row| drop(row.remove(column)));
+    }
+
+    /// Removes the optional columns that do not fit next to the more important ones.
+    fn remove_optional_columns(&mut self, width: usize) {
+        let found = OPTIONAL_TITLES.iter().find(|(name, _)| self.titles.iter().any(|title| title == name));
+        let Some((_, optionals)) = found.filter(|_| !self.is_custom) else { return };
+        let columns = self.titles.iter().zip(self.widths());
+        let required = columns.filter(|(title, _)| !optionals.contains(&title.as_str()));
+        let mut used = total(&required.map(|(_, own)| own).collect::<Vec<_>>(), NARROW_GAP);
+        for optional in *optionals {
+            let Some(column) = self.titles.iter().position(|title| title == optional) else { continue };
+            let needed = NARROW_GAP + self.widths()[column];
+            if used + needed <= width {
+                used += needed;
+            } else {
+                self.remove_column(column);
             }
         }
     }
@@ -211,8 +253,17 @@ mod tests {
     }
 
     #[test]
-    fn row_continues_on_the_next_line_if_its_words_do_not_fit() {
-        let want = ["ID        IMAGE", "    NAMES", "f7a9f8db  nginx", "    shop_web.5.49hc6w2w9"];
-        check(&["ID|IMAGE|NAMES", "f7a9f8db|nginx|shop_web.5.49hc6w2w9"], Some(30), &want);
+    fn least_important_columns_are_dropped_before_a_row_is_folded() {
+        let rows = ["ID|HOSTNAME|STATUS|ENGINE VERSION", "dqw2en21xzsgp4495eap33isx|n1|Ready|0.1.0"];
+        let with_id = ["ID                         HOSTNAME  STATUS", "dqw2en21xzsgp4495eap33isx  n1        Ready"];
+        check(&rows, Some(45), &with_id);
+        check(&rows, Some(20), &["HOSTNAME  STATUS", "n1        Ready"]);
+    }
+
+    #[test]
+    fn row_continues_on_the_next_line_if_the_chosen_columns_do_not_fit() {
+        let rows = [["ID", "IMAGE", "NAMES"], ["f7a9f8db", "nginx", "shop_web.5.49hc6w2w9"]];
+        let lines = Table::custom(&rows.map(|row| row.map(str::to_owned).to_vec())).render(Some(30));
+        assert_eq!(lines, ["ID        IMAGE", "    NAMES", "f7a9f8db  nginx", "    shop_web.5.49hc6w2w9"]);
     }
 }

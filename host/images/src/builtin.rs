@@ -32,10 +32,12 @@ pub fn ensure(store: &ImageStore) -> io::Result<()> {
         return Ok(());
     }
     let dir = store.create_staging_dir()?;
-    for sub in ["tmp", "etc", "run", "proc", "sys", "dev"] {
+    for sub in ["tmp", "data", "etc", "run", "proc", "sys", "dev"] {
         std::fs::create_dir(dir.join(sub))?;
     }
-    std::fs::set_permissions(dir.join("tmp"), std::fs::Permissions::from_mode(0o1777))?;
+    for sub in ["tmp", "data"] {
+        std::fs::set_permissions(dir.join(sub), std::fs::Permissions::from_mode(0o1777))?;
+    }
     std::fs::write(dir.join("etc/passwd"), "root:x:0:0:root:/:/whoami\nwhoami:x:1000:1000::/:/whoami\n")?;
     std::fs::write(dir.join("etc/group"), "root:x:0:\nwhoami:x:1000:\n")?;
     install(&dir.join("whoami"))?;

@@ -4,6 +4,8 @@
 //! - `whoami [PORT]` serves HTTP. Responses contain the host name and information about the
 //!   request. After SIGTERM or SIGINT, it finishes current requests and closes idle connections, so
 //!   that no client gets an error.
+//! - `notes FILE` is the same server with data, for the demo and the tutorial. `GET` returns the file, `POST` adds
+//!   the request's body as a line, and `DELETE` empties it.
 //! - `check [PORT]` sends a request to `whoami`. It is the image's health check.
 //! - `init -- COMMAND…` runs a command as a container's first process: it forwards signals and
 //!   reaps orphaned processes.
@@ -27,11 +29,12 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let port = || args.get(1).and_then(|port| port.parse().ok()).unwrap_or(PORT);
     match args.first().map(String::as_str) {
-        None | Some("whoami") => serve(port()),
+        None | Some("whoami") => serve(port(), None),
+        Some("notes") if args.len() == 2 => serve(PORT, Some(&args[1])),
         Some("check") => check(port()),
         Some("init") => init(args.iter().skip(1).skip_while(|arg| *arg == "--").cloned().collect()),
         Some(other) => {
-            eprintln!("unknown command {other:?}: use whoami [PORT], check [PORT] or init -- COMMAND");
+            eprintln!("unknown command {other:?}: use whoami, notes, check or init");
             ExitCode::from(2)
         }
     }
@@ -125,7 +128,7 @@ fn init(command: Vec<String>) -> ExitCode {
     }
 }
 
-fn serve(port: u16) -> ExitCode {
+fn serve(port: u16, notes: Option<&String>) -> ExitCode {
     for number in [SIGINT, SIGTERM] {
         // SAFETY: the handler only stores a flag.
         unsafe { signal(number, request_stop as *const () as usize) };
@@ -144,16 +147,17 @@ fn serve(port: u16) -> ExitCode {
     std::thread::spawn(move || exit_when_idle(listener_fd));
     for stream in listener.incoming().flatten() {
         CONNECTIONS.fetch_add(1, Ordering::Relaxed);
+        let notes = notes.cloned();
         std::thread::spawn(move || {
             // Ignore I/O errors, which only mean that the client has disconnected.
-            drop(handle_connection(stream));
+            drop(handle_connection(stream, notes.as_deref()));
             CONNECTIONS.fetch_sub(1, Ordering::Relaxed);
         });
     }
     ExitCode::SUCCESS
 }
 
-fn handle_connection(stream: TcpStream) -> std::io::Result<()> {
+fn handle_connection(stream: TcpStream, notes: Option<&str>) -> std::io::Result<()> {
     stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
     stream.set_nodelay(true)?;
     let mut reader = BufReader::new(stream.try_clone()?);
@@ -167,16 +171,28 @@ fn handle_connection(stream: TcpStream) -> std::io::Result<()> {
             return Ok(());
         }
         let mut keep_alive = request.trim_end().ends_with("HTTP/1.1");
+        let mut body_len = 0;
         let mut header = String::new();
         while limited.read_line(&mut header)? > 2 {
             let lower = header.to_ascii_lowercase();
             if let Some(value) = lower.strip_prefix("connection:") {
                 keep_alive = value.contains("keep-alive") || (keep_alive && !value.contains("close"));
+            } else if let Some(value) = lower.strip_prefix("content-length:") {
+                body_len = value.trim().parse().unwrap_or(0);
             }
             header.clear();
         }
         keep_alive &= !STOPPING.load(Ordering::Relaxed);
-        respond(&stream, &request, keep_alive)?;
+        let page = match notes {
+            Some(path) => {
+                let mut body = String::new();
+                // The rest of a body that exceeds the limit is not a request.
+                keep_alive &= u64::try_from(limited.take(body_len).read_to_string(&mut body)?) == Ok(body_len);
+                edit_notes(path, &request, &body)
+            }
+            None => describe(&stream, &request),
+        };
+        respond(&stream, page, keep_alive)?;
         if !keep_alive {
             return Ok(());
         }
@@ -203,7 +219,20 @@ fn await_request(stream: &TcpStream) -> std::io::Result<()> {
     }
 }
 
-fn respond(mut stream: &TcpStream, request: &str, keep_alive: bool) -> std::io::Result<()> {
+/// Applies a request to the file with the notes, and returns its new content.
+fn edit_notes(path: &str, request: &str, body: &str) -> std::io::Result<String> {
+    let mut file = std::fs::OpenOptions::new().create(true).append(true).open(path)?;
+    if request.starts_with("POST ") {
+        file.write_all(format!("{}\n", body.trim_end()).as_bytes())?;
+    } else if request.starts_with("DELETE ") {
+        file.set_len(0)?;
+    }
+    file.sync_all()?;
+    std::fs::read_to_string(path)
+}
+
+/// Describes the container and a request.
+fn describe(stream: &TcpStream, request: &str) -> std::io::Result<String> {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let mut body = format!("Hostname: {}", read("/proc/sys/kernel/hostname"));
     let peer = stream.peer_addr()?;
@@ -212,9 +241,17 @@ fn respond(mut stream: &TcpStream, request: &str, keep_alive: bool) -> std::io::
     for (name, value) in std::env::vars().filter(|(name, _)| name != "PATH" && name != "HOME") {
         body += &format!("Env: {name}={value}\n");
     }
+    Ok(body)
+}
+
+fn respond(mut stream: &TcpStream, page: std::io::Result<String>, keep_alive: bool) -> std::io::Result<()> {
+    let (status, body) = match page {
+        Ok(body) => ("200 OK", body),
+        Err(error) => ("500 Internal Server Error", format!("{error}\n")),
+    };
     let connection = if keep_alive { "keep-alive" } else { "close" };
     let head = format!(
-        "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {}\r\nConnection: {connection}\r\n\r\n",
+        "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {}\r\nConnection: {connection}\r\n\r\n",
         body.len()
     );
     stream.write_all((head + &body).as_bytes())

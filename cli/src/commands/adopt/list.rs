@@ -9,7 +9,7 @@ use super::docker::Survey;
 use super::report::print_section;
 use super::watch;
 use crate::client::Client;
-use crate::output::{print_aligned, print_line, print_warning};
+use crate::output::{print_aligned, print_prose, print_warning};
 
 pub(super) async fn print(client: &Client) -> anyhow::Result<()> {
     let survey = Survey::take(client).await?;
@@ -43,7 +43,7 @@ pub(super) async fn print(client: &Client) -> anyhow::Result<()> {
         rows.push(vec![workload.name.clone(), workload.kind.as_str().to_owned(), hosts.join(", "), state, needs]);
     }
     if rows.len() == 1 {
-        print_line("Docker has no containers or services on the nodes of this cluster.")?;
+        print_prose("Docker has no containers or services on the nodes of this cluster.")?;
     } else {
         print_aligned(&rows)?;
     }
@@ -56,7 +56,7 @@ pub(super) async fn print(client: &Client) -> anyhow::Result<()> {
     };
     print_section("Problems of earlier moves:", adoptions.iter().filter_map(describe))?;
     if rows.len() > 1 {
-        print_line("\n'skep adopt NAME' shows the plan, and asks before it changes anything.")
+        print_prose("\n'skep adopt NAME' shows the plan, and asks before it changes anything.")
     } else {
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::commands::deployment;
 use crate::confirmation::confirm;
 use crate::converge::release::{self, application_path};
 use crate::operations::{format_duration, get_with_retries, print_escaped, until_interrupted};
-use crate::output::{ago, bytes, escape_controls, print_line};
+use crate::output::{ago, bytes, escape_controls, print_line, print_prose};
 
 const PATH: &str = "/skep/v1/adoptions";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -107,7 +107,7 @@ pub(super) async fn resume(client: &Client, name: &str) -> anyhow::Result<bool> 
     match find(client, name).await? {
         Some(adoption) if !adoption.phase.has_ended() => until_adopted(client, name).await?,
         Some(adoption) if adoption.phase == AdoptionPhase::Adopted && adoption.has_services => {
-            print_line(&format!("Skep already runs {name}. 'skep adopt --undo {name}' gives it back to Docker."))?;
+            print_prose(&format!("Skep already runs {name}. 'skep adopt --undo {name}' gives it back to Docker."))?;
         }
         Some(_) | None => return Ok(false),
     }
@@ -183,7 +183,7 @@ pub(super) async fn undo(client: &Client, name: &str, is_confirmed: bool, is_dry
         }
         (_, Some(error)) => bail!("{}", escape_controls(&error)),
         (_, None) if ended.parts.is_empty() => {
-            print_line(&format!("Skep has stopped {name}. Start it with 'docker compose up'."))
+            print_prose(&format!("Skep has stopped {name}. Start it with 'docker compose up'."))
         }
         (_, None) => print_line(&format!("Docker runs {name} again.")),
     }

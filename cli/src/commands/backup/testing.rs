@@ -13,7 +13,7 @@ use crate::client::{Client, escape};
 use crate::commands::service::schedule::format_time;
 use crate::commands::values::duration;
 use crate::operations::{DetachArg, POLL_INTERVAL, get_with_retries, print_escaped, until_interrupted};
-use crate::output::{escape_controls, print_line, print_note, print_warning};
+use crate::output::{escape_controls, print_line, print_note, print_prose, print_warning};
 
 const TESTS_PATH: &str = "/skep/v1/backups/tests";
 /// How long the client waits until the temporary application is gone. That takes longer while a node is down.
@@ -50,7 +50,7 @@ pub(super) async fn run(client: &Client, args: TestArgs) -> anyhow::Result<()> {
     let path = format!("{TESTS_PATH}/{}", escape(name));
     if args.no_schedule {
         client.send(Method::DELETE, &format!("{path}/schedule")).await?;
-        return print_line(&format!("The backups of {name} are no longer tested on a schedule."));
+        return print_prose(&format!("The backups of {name} are no longer tested on a schedule."));
     }
 
     let timeout = args.timeout.as_deref().map(duration).transpose()?.map(Nanos);
@@ -63,7 +63,7 @@ pub(super) async fn run(client: &Client, args: TestArgs) -> anyhow::Result<()> {
     if request.schedule.is_some() {
         return match fetch(client, name).await?.next_run {
             Some(time) => print_line(&format!("The backups of {name} are next tested at {}.", format_time(time))),
-            None => print_line("The schedule is stored. It begins once the cluster is no longer a drill."),
+            None => print_prose("The schedule is stored. It begins once the cluster is no longer a drill."),
         };
     } else if args.wait.detach {
         return print_line(&id);
@@ -72,7 +72,7 @@ pub(super) async fn run(client: &Client, args: TestArgs) -> anyhow::Result<()> {
     let result = until_interrupted(watch(client, name, &id), CANCEL_COMMAND).await?;
     match result.error {
         Some(error) => anyhow::bail!("the test of the backups of {name} has failed: {}", escape_controls(&error)),
-        None => print_line(&format!(
+        None => print_prose(&format!(
             "The test has passed: {name} works with its backup of {}.",
             format_time(result.backup_time)
         )),

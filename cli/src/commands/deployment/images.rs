@@ -63,7 +63,7 @@ pub(super) async fn prepare(
             && image.as_ref().is_some_and(|image| !has_health_check(service, image))
         {
             print_warning(format!(
-                "service {} has no health check: service_healthy only waits until it runs",
+                "service {} has no health check: service_healthy only waits until it runs. Add a healthcheck, or use the condition service_started",
                 service.name()
             ));
         }

@@ -13,7 +13,7 @@ use crate::client::{Client, escape};
 use crate::commands::values::duration;
 use crate::commands::volume::bind_mounts;
 use crate::commands::volume::copies::managed_volumes;
-use crate::output::{CollectedErrors, escape_controls, print_line, print_note, print_warning};
+use crate::output::{CollectedErrors, escape_controls, print_line, print_note, print_prose, print_warning};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the steps that follow the drain.
@@ -70,7 +70,7 @@ async fn remove(client: &Client, node: &str, request: &RemovalRequest) -> anyhow
         print_line(&format!("{name} is now a worker."))?;
     }
     let kept = if request.move_volumes { "other volumes" } else { "named volumes" };
-    print_line(&format!("Removed {name} from the cluster. Its {kept} and its images stay on the host."))?;
+    print_prose(&format!("Removed {name} from the cluster. Its {kept} and its images stay on the host."))?;
     if node.is_manager() {
         print_note(super::FORMER_MANAGER_HINT);
     }

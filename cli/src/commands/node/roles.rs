@@ -7,7 +7,7 @@ use skep_api_types::node::Node;
 use skep_model::{Availability, NodeRole};
 
 use crate::client::Client;
-use crate::output::{print_line, print_note};
+use crate::output::{print_line, print_note, print_prose};
 
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,14 +46,14 @@ pub(super) async fn show_changes(client: &Client, before: &[Node]) -> anyhow::Re
         ));
     }
     match total.saturating_sub(1) / 2 {
-        _ if total.is_multiple_of(2) => print_line(&format!(
+        _ if total.is_multiple_of(2) => print_prose(&format!(
             "The cluster has {total} managers. Add a host, so that the cluster can tolerate another manager failure."
         )),
         _ if changed.is_empty() => Ok(()),
-        0 => print_line("The cluster has one manager: add hosts, so that the cluster can tolerate a manager failure."),
-        1 => print_line(&format!("The cluster has {total} managers: it keeps working if one of them fails.")),
+        0 => print_prose("The cluster has one manager: add hosts, so that the cluster can tolerate a manager failure."),
+        1 => print_prose(&format!("The cluster has {total} managers: it keeps working if one of them fails.")),
         failures => {
-            print_line(&format!("The cluster has {total} managers: it keeps working if {failures} of them fail."))
+            print_prose(&format!("The cluster has {total} managers: it keeps working if {failures} of them fail."))
         }
     }
 }

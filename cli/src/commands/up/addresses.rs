@@ -30,7 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// routes, until the user presses Ctrl-C.
 pub(in crate::commands) async fn print(client: &Client, stack: &str, interrupts: &mut Signal) -> anyhow::Result<()> {
     let info: Info = client.get("/info").await?;
-    let services = services(client, stack).await?;
+    let mut services = services(client, stack).await?;
+    services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
     let routed = services.iter().filter(|service| !service.spec.routes.is_empty());
     let routed: Vec<&str> = routed.map(|service| service.spec.name.as_str()).collect();
     if !routed.is_empty() {

@@ -6,9 +6,10 @@ use std::fs::{self, File};
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -20,11 +21,13 @@ use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkBridge, LinkUnspec, LinkVeth};
 use skep_host_net::{LOOPBACK_INDEX, Netlink, Netns, link_index};
 
-use crate::output::print_line;
-
 /// Directory for everything that the demo creates.
-const DIR: &str = "/run/skep-demo";
-const COUNT: u8 = 3;
+pub(super) const DIR: &str = "/run/skep-demo";
+/// The domain of the application in the tour and the tutorial.
+pub(super) const DOMAIN: &str = "shop.localhost";
+/// Links in [`DIR`] to the network namespaces of the bridge, and of the machine.
+const SWITCH_LINK: &str = "switch";
+const MACHINE_LINK: &str = "machine";
 const PREFIX_LEN: u8 = 24;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -32,6 +35,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Returns the IP address in the demo subnet whose last octet is `number`.
 const fn address(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(192, 168, 77, number)
+}
+
+/// Returns the directory in which the demo's commands run.
+pub(super) fn project_dir() -> PathBuf {
+    Path::new(DIR).join("shop")
+}
+
+/// Returns the network namespace in which the running demo was started.
+pub(super) fn machine_network() -> anyhow::Result<Netns> {
+    linked_network(MACHINE_LINK)
+}
+
+fn linked_network(link: &str) -> anyhow::Result<Netns> {
+    // After a crash, the link may lead to another process with the same ID. The lock ends with the demo.
+    let is_running = File::open(Path::new(DIR).join("lock")).is_ok_and(|lock| lock.try_lock_shared().is_err());
+    ensure!(is_running, "the demo's hosts do not exist: start them with 'skep demo shell'");
+    Ok(Netns::open(&Path::new(DIR).join(link))?)
+}
+
+/// Creates a link to the network namespace of the calling thread, with which other processes can enter it.
+fn link_own_network(link: &str) -> io::Result<()> {
+    symlink(Path::new("/proc").join(fs::read_link("/proc/thread-self")?).join("ns/net"), Path::new(DIR).join(link))
 }
 
 type NamespaceJob = Box<dyn FnOnce() + Send>;
@@ -76,16 +101,23 @@ fn enter_new_namespaces(hostname: &str) -> io::Result<Netns> {
 }
 
 /// A simulated host.
-pub(super) struct DemoHost {
-    number: u8,
-    dir: PathBuf,
-    namespaces: NamespaceThread,
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum DemoHost {
+    Demo1 = 1,
+    Demo2,
+    Demo3,
+}
+
+impl std::fmt::Display for DemoHost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "demo{}", *self as u8)
+    }
 }
 
 /// All simulated hosts and their network.
 pub(super) struct DemoCluster {
     switch: NamespaceThread,
-    hosts: Vec<DemoHost>,
+    hosts: Vec<(DemoHost, NamespaceThread)>,
     /// A file lock that prevents a second demo from running.
     _lock: File,
 }
@@ -93,33 +125,27 @@ pub(super) struct DemoCluster {
 impl DemoCluster {
     /// Creates the hosts and starts their daemons.
     pub(super) async fn create() -> anyhow::Result<Self> {
-        // Non-root container users must be able to traverse the demo's directory.
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o711)
-            .create(DIR)
-            .with_context(|| format!("cannot create {DIR}"))?;
+        create_dir(Path::new(DIR))?;
         let lock = File::create(Path::new(DIR).join("lock"))?;
         ensure!(lock.try_lock().is_ok(), "the demo is already running on this machine");
-        let hosts: anyhow::Result<_> = (1..=COUNT).map(DemoHost::create).collect();
-        let hosts = Self { switch: NamespaceThread::create("demo".into())?, hosts: hosts?, _lock: lock };
-        let started = match hosts.connect().await {
-            Ok(()) => hosts.iter().try_for_each(DemoHost::start_daemon),
-            Err(error) => Err(error.into()),
-        };
+        let hosts = DemoHost::ALL.into_iter().map(|host| Ok((host, NamespaceThread::create(host.to_string())?)));
+        let hosts = hosts.collect::<anyhow::Result<_>>()?;
+        let cluster = Self { switch: NamespaceThread::create("demo".into())?, hosts, _lock: lock };
+        // A demo that was killed has left its hosts behind.
+        cluster.remove_content()?;
+        let started = cluster.start().await;
         if started.is_err() {
-            hosts.remove()?;
+            cluster.remove()?;
         }
-        started.map(|()| hosts)
+        started.map(|()| cluster)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &DemoHost> {
-        self.hosts.iter()
-    }
-
-    /// Returns a host by its number, starting at 1.
-    pub(super) fn get(&self, number: usize) -> &DemoHost {
-        &self.hosts[number - 1]
+    async fn start(&self) -> anyhow::Result<()> {
+        create_dir(&project_dir())?;
+        link_own_network(MACHINE_LINK)?;
+        self.switch.run(|| link_own_network(SWITCH_LINK))??;
+        self.connect().await?;
+        self.hosts.iter().try_for_each(|(host, namespaces)| host.start_daemon(namespaces))
     }
 
     /// Connects all hosts with a bridge.
@@ -133,26 +159,26 @@ impl DemoCluster {
             .execute()
             .await
             .map_err(io::Error::other)?;
-        for host in &self.hosts {
-            let port = port(host.number);
-            let peer = LinkUnspec::new_with_name("eth0").setns_by_fd(host.namespaces.network.as_raw_fd()).build();
+        for (host, namespaces) in &self.hosts {
+            let port = host.to_string();
+            let peer = LinkUnspec::new_with_name("eth0").setns_by_fd(namespaces.network.as_raw_fd()).build();
             let pair = LinkVeth::new(&port, "eth0").set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
             add_link(&switch, pair.controller(bridge).up().build(), &port).await?;
-            host.set_up_network().await?;
+            host.set_up_network(&namespaces.network).await?;
         }
         Ok(())
     }
 
-    /// Disconnects a host from the network.
-    pub(super) fn disconnect(&self, number: u8) -> anyhow::Result<()> {
-        let network = self.switch.network.clone();
-        // Netlink calls are async but the caller is not, so create a temporary runtime.
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async {
-            let switch = Netlink::open_in(&network).await?;
-            let link = LinkUnspec::new_with_name(&port(number)).down().build();
-            switch.handle().link().set(link).execute().await.context("cannot disconnect the host")
-        })
+    /// Starts a program on the first host, for which [`DOMAIN`] leads to that host.
+    pub(super) fn spawn_on_first_host(&self, mut command: Command) -> anyhow::Result<Child> {
+        // Older versions of curl do not know that names below `localhost` are local.
+        let names = Path::new(DIR).join("hosts");
+        fs::write(&names, format!("127.0.0.1 localhost {DOMAIN} {}\n", DemoHost::Demo1))?;
+        let (_, namespaces) = &self.hosts[0];
+        namespaces.run(move || {
+            mount(Some(&names), "/etc/hosts", None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+            Ok(command.spawn()?)
+        })?
     }
 
     /// Runs `work` on a new thread in a network namespace that can reach all demo hosts.
@@ -165,14 +191,31 @@ impl DemoCluster {
 
     /// Removes all hosts with their containers and files.
     pub(super) fn remove(&self) -> anyhow::Result<()> {
-        self.iter().try_for_each(DemoHost::uninstall)?;
+        self.remove_content()?;
         fs::remove_dir_all(DIR).with_context(|| format!("cannot delete {DIR}"))
+    }
+
+    /// Removes everything except for the lock.
+    fn remove_content(&self) -> anyhow::Result<()> {
+        for (host, namespaces) in self.hosts.iter().filter(|(host, _)| host.dir().exists()) {
+            host.uninstall(namespaces)?;
+        }
+        for entry in fs::read_dir(DIR)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir_all(entry.path())?;
+            } else if entry.file_name() != "lock" {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
     }
 }
 
-/// Returns the name of the bridge port that connects host `number`.
-fn port(number: u8) -> String {
-    format!("port{number}")
+/// Creates a directory that the users of containers can traverse.
+fn create_dir(path: &Path) -> anyhow::Result<()> {
+    let created = fs::DirBuilder::new().recursive(true).mode(0o711).create(path);
+    created.with_context(|| format!("cannot create {}", path.display()))
 }
 
 /// Adds a network interface and returns its index.
@@ -182,27 +225,54 @@ async fn add_link(netlink: &Netlink, link: rtnetlink::packet_route::link::LinkMe
 }
 
 impl DemoHost {
-    /// Creates the host's namespaces, and removes any leftovers of a demo that was killed.
-    fn create(number: u8) -> anyhow::Result<Self> {
-        let dir = Path::new(DIR).join(number.to_string());
-        let host = Self { number, dir, namespaces: NamespaceThread::create(format!("demo{number}"))? };
-        if host.dir.exists() {
-            host.uninstall()?;
+    pub(super) const ALL: [Self; 3] = [Self::Demo1, Self::Demo2, Self::Demo3];
+
+    pub(super) const fn address(self) -> Ipv4Addr {
+        address(self as u8)
+    }
+
+    fn dir(self) -> PathBuf {
+        Path::new(DIR).join((self as u8).to_string())
+    }
+
+    pub(super) fn socket(self) -> String {
+        format!("unix://{}/skep.sock", self.dir().display())
+    }
+
+    /// Connects this host to the network, or cuts it off.
+    pub(super) fn set_connected(self, is_connected: bool) -> anyhow::Result<()> {
+        let network = linked_network(SWITCH_LINK)?;
+        let port = LinkUnspec::new_with_name(&self.to_string());
+        let link = if is_connected { port.up() } else { port.down() };
+        // Netlink calls are async but the caller is not, so create a temporary runtime.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async {
+            let switch = Netlink::open_in(&network).await?;
+            switch.handle().link().set(link.build()).execute().await.context("cannot change the link of the host")
+        })
+    }
+
+    /// Adds this host to the cluster of the first one, and waits until it is ready.
+    pub(super) fn join(self) -> anyhow::Result<()> {
+        linked_network(SWITCH_LINK)?;
+        let first = Self::Demo1;
+        first.output(&["init"])?;
+        let token = first.output(&["swarm", "join-token", "--quiet", "manager"])?;
+        self.output(&["join", token.trim(), &first.address().to_string()])?;
+        let start = Instant::now();
+        let ready = format!("{self} Ready Reachable");
+        while !first
+            .output(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"])?
+            .contains(&ready)
+        {
+            ensure!(start.elapsed() < START_TIMEOUT, "{self} has joined, but is not ready");
+            std::thread::sleep(POLL_INTERVAL);
         }
-        fs::DirBuilder::new().recursive(true).mode(0o711).create(&host.dir)?;
-        Ok(host)
+        Ok(())
     }
 
-    pub(super) const fn address(&self) -> Ipv4Addr {
-        address(self.number)
-    }
-
-    fn socket(&self) -> String {
-        format!("unix://{}/skep.sock", self.dir.display())
-    }
-
-    async fn set_up_network(&self) -> io::Result<()> {
-        let netlink = Netlink::open_in(&self.namespaces.network).await?;
+    async fn set_up_network(self, network: &Netns) -> io::Result<()> {
+        let netlink = Netlink::open_in(network).await?;
         let index = link_index(netlink.handle(), "eth0")
             .await
             .ok_or_else(|| io::Error::other("the simulated host has no eth0 interface"))?;
@@ -216,17 +286,19 @@ impl DemoHost {
     }
 
     /// Starts the daemon and waits until it responds.
-    fn start_daemon(&self) -> anyhow::Result<()> {
-        let config = self.dir.join("daemon.json");
+    fn start_daemon(self, namespaces: &NamespaceThread) -> anyhow::Result<()> {
+        create_dir(&self.dir())?;
+        let config = self.dir().join("daemon.json");
         fs::write(&config, "{}")?;
-        let path = self.dir.join("log");
+        let path = self.dir().join("log");
         let log = File::create(&path)?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["daemon", "--host", &self.socket(), "--config-file"]).arg(config).args(self.roots());
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let mut daemon = self.namespaces.run(move || command.spawn())?.context("cannot start the daemon")?;
+        // Ctrl-C must not stop the daemon before its containers are removed.
+        command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let mut daemon = namespaces.run(move || command.spawn())?.context("cannot start the daemon")?;
         let start = Instant::now();
-        while self.skep_output(&["version"]).is_err() {
+        while self.output(&["version"]).is_err() {
             let has_ended = daemon.try_wait()?.is_some() || start.elapsed() > START_TIMEOUT;
             ensure!(!has_ended, "the daemon failed to start:\n{}", fs::read_to_string(&path)?.trim_end());
             std::thread::sleep(POLL_INTERVAL);
@@ -235,37 +307,34 @@ impl DemoHost {
     }
 
     /// Returns the daemon options that set this host's data root and exec root.
-    fn roots(&self) -> [String; 4] {
-        let path = |name: &str| self.dir.join(name).display().to_string();
+    fn roots(self) -> [String; 4] {
+        let path = |name: &str| self.dir().join(name).display().to_string();
         ["--data-root".into(), path("data"), "--exec-root".into(), path("exec")]
     }
 
     /// Stops the daemon and deletes the host's data.
-    fn uninstall(&self) -> anyhow::Result<()> {
+    fn uninstall(self, namespaces: &NamespaceThread) -> anyhow::Result<()> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["uninstall", "--force", "--delete-data"]).args(self.roots());
-        let output = self.namespaces.run(move || command.output())??;
+        let output = namespaces.run(move || command.output())??;
         ensure!(
             output.status.success(),
-            "cannot remove the host demo{}: {}",
-            self.number,
+            "cannot remove the host {self}: {}",
             String::from_utf8_lossy(&output.stderr).trim()
         );
         Ok(())
     }
 
-    /// Prints a `skep` command line and runs it on this demo host.
-    pub(super) fn skep(&self, command: &str) -> anyhow::Result<()> {
-        print_line(&format!("$ skep {command}"))?;
-        let status =
-            Command::new(std::env::current_exe()?).args(["-H", &self.socket()]).args(command.split(' ')).status()?;
-        ensure!(status.success(), "a skep command of the demo failed");
-        Ok(())
+    /// Returns `skep` as a client of this host, in the project's directory.
+    pub(super) fn command(self) -> anyhow::Result<Command> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["-H", &self.socket()]).current_dir(project_dir());
+        Ok(command)
     }
 
-    /// Runs a command on the host and returns its output.
-    pub(super) fn skep_output(&self, command: &[&str]) -> anyhow::Result<String> {
-        let output = Command::new(std::env::current_exe()?).args(["-H", &self.socket()]).args(command).output()?;
+    /// Runs a `skep` command for this host, and returns its output.
+    pub(super) fn output(self, command: &[&str]) -> anyhow::Result<String> {
+        let output = self.command()?.args(command).output()?;
         ensure!(
             output.status.success(),
             "'skep {}' failed: {}",

@@ -107,9 +107,7 @@ impl InstallLayout {
             write(&self.path(self.units_dir).join(name), unit.as_bytes(), 0o644)?;
         }
         for (shell, path) in self.completions() {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut command.clone(), "skep", &mut script);
-            write(&path, &script, 0o644)?;
+            write(&path, crate::completion::script(shell)?.as_bytes(), 0o644)?;
         }
         let manual = self.manual();
         fs::create_dir_all(&manual).with_context(|| format!("cannot create {}", manual.display()))?;

@@ -15,7 +15,7 @@ use nix::unistd::{Pid, setsid};
 use skep_config::Roots;
 use skep_daemon::daemon_pid;
 
-use crate::output::print_line;
+use crate::output::print_prose;
 
 const SOCKET: &str = "/run/skep/skep.sock";
 /// Log of a daemon that was started without systemd.
@@ -45,7 +45,7 @@ pub(super) fn start(program: &Path, restart: bool) -> anyhow::Result<()> {
         }
     }
     start_in_background(program)?;
-    print_line(&format!(
+    print_prose(&format!(
         "This host does not use systemd: configure its init system to run '{} daemon' at boot. The daemon's log is {LOG}.",
         program.display()
     ))
