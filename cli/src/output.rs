@@ -403,6 +403,7 @@ pub(crate) fn print_aligned(rows: &[Vec<String>]) -> anyhow::Result<()> {
 }
 
 /// Prints a table without titles, whose rows begin with a result such as `ok` or `warning`.
+#[cfg(feature = "daemon")]
 pub(crate) fn print_findings(rows: &[Vec<String>]) -> anyhow::Result<()> {
     lines(Table::of_states(rows).render(terminal_width()).into_iter())
 }
