@@ -27,7 +27,7 @@ SECONDS ?= 60
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
-build: ## Build a static binary: target/quick/skep. PROFILE=release is what is shipped, ARCH=aarch64 is for ARM64
+build: ## Build a static binary: target/quick/skep (also PROFILE=release, ARCH=aarch64)
 	@scripts/bootstrap build
 	$(STATIC) $(if $(IS_CROSS),scripts/cross $(TARGET)) \
 		cargo build --profile $(PROFILE) --locked --target $(TARGET) --package skep --features '$(FEATURES)'
