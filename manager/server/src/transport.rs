@@ -294,17 +294,21 @@ impl Channels {
 ///
 /// The kernel resends a lost SYN packet only after a second. That is too slow when a worker looks
 /// for a new leader.
-async fn dial(addr: &str) -> io::Result<TcpStream> {
+async fn dial<T, F: Future<Output = io::Result<T>>>(connect: impl Fn() -> F) -> io::Result<T> {
     let mut attempts = FuturesUnordered::new();
+    let mut ticks = tokio::time::interval(ATTEMPT_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    ticks.reset();
+    attempts.push(connect());
     loop {
-        attempts.push(TcpStream::connect(addr));
         tokio::select! {
             Some(connected) = attempts.next() => match connected {
                 Ok(stream) => return Ok(stream),
                 Err(error) if attempts.is_empty() => return Err(error),
+                // The next attempt waits for its time: without a route, each would fail at once.
                 Err(_) => {}
             },
-            () = tokio::time::sleep(ATTEMPT_INTERVAL) => {}
+            _ = ticks.tick() => attempts.push(connect()),
         }
     }
 }
@@ -317,7 +321,7 @@ pub async fn session_connection(config: Arc<ClientConfig>, addr: &str) -> io::Re
 /// Connects to a manager. Fails if the peer's certificate is not a manager's.
 async fn connect(addr: &str, config: Arc<ClientConfig>) -> io::Result<client::TlsStream<TcpStream>> {
     let start = Instant::now();
-    let stream = timeout(CONNECT_TIMEOUT, dial(addr)).await??;
+    let stream = timeout(CONNECT_TIMEOUT, dial(|| TcpStream::connect(addr))).await??;
     let limit = CONNECT_TIMEOUT + start.elapsed() * HANDSHAKE_ROUND_TRIPS;
     stream.set_nodelay(true)?;
     let name = ServerName::try_from("swarm-manager").expect("a valid name");
@@ -369,6 +373,19 @@ mod tests {
         let request = pending.request_pem().unwrap();
         let certificate = root.sign(&request, subject, 0, Duration::from_secs(3600), now).unwrap();
         TlsIdentity::new(pending.certified(&certificate, root.certificate_pem()).unwrap()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn dialing_does_not_spin_if_the_network_goes_down_during_an_attempt() {
+        let count = std::cell::Cell::new(0);
+        let connect = || async {
+            match count.replace(count.get() + 1) {
+                0 => std::future::pending::<io::Result<()>>().await,
+                1..=10 => Err(io::ErrorKind::NetworkUnreachable.into()),
+                _ => panic!("the attempts do not wait"),
+            }
+        };
+        assert!(timeout(ATTEMPT_INTERVAL * 3, dial(connect)).await.is_err());
     }
 
     #[tokio::test]
