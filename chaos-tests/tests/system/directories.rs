@@ -108,8 +108,9 @@ fn deleted_directory_waits_for_a_choice_and_does_not_overwrite_its_standby_copy(
 
     // The user wants to start over.
     await_standby();
-    recreate();
+    fs::remove_dir_all(dir.join("data")).unwrap();
     await_status("was deleted, moved or replaced");
+    fs::create_dir(dir.join("data")).unwrap();
     ok("volume accept --yes shop_dir.data");
     await_rows("");
     assert!(ok("volume trash").contains("shop_dir.data"));

@@ -51,7 +51,7 @@ pub use group::policies;
 pub(crate) use problems::problems;
 pub use problems::{backup_note, empty_start_warnings};
 pub use readings::pause_note;
-pub use reverted::reverted_to;
+pub use reverted::{lacks_directory, reverted_to};
 use skep_model::{Timestamp, with_causes};
 use skep_tables::{Tables, Transaction};
 pub use steps::{needed_nodes, unfinished};

@@ -1,6 +1,7 @@
 //! Endpoints for the local volumes of all nodes.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::Path;
@@ -205,8 +206,20 @@ pub(super) async fn recover(state: State, caller: Caller, body: JsonBody) -> Res
     start(&state, &caller, VolumeCommand::Recover { volumes, id }).await
 }
 
+/// How long `accept` waits for a missing directory. A node looks for it every two seconds.
+const DIRECTORY_WAIT: Duration = Duration::from_secs(6);
+
 pub(super) async fn accept(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
     let api::AcceptRequest { volumes } = parse(&body)?;
+    // The user may have created a missing directory a moment ago, and its node has not noticed that yet.
+    let deadline = Instant::now() + DIRECTORY_WAIT;
+    while Instant::now() < deadline {
+        let tables = state.swarm.manager().await?.read().await?;
+        if !volumes.iter().any(|name| skep_manager_core::managed_volumes::lacks_directory(&tables, name)) {
+            break;
+        }
+        tokio::time::sleep(DIRECTORY_WAIT / 50).await;
+    }
     start(&state, &caller, VolumeCommand::Accept { volumes }).await.map(drop)
 }
 

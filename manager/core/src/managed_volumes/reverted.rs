@@ -84,6 +84,14 @@ fn lost_directory<'a>(tables: &Tables, volume: &'a ManagedVolume, copy: &VolumeC
     (place.inode.is_some() && report(tables, copy)?.inode != place.inode).then_some(&place.path)
 }
 
+/// Returns whether the user's directory of a volume was missing when its node last looked.
+#[must_use]
+pub fn lacks_directory(tables: &Tables, name: &str) -> bool {
+    held_copies(tables).filter(|(volume, _)| volume.name == name).any(|(volume, copy)| {
+        lost_directory(tables, volume, copy).is_some() && report(tables, copy).is_some_and(|it| it.inode.is_none())
+    })
+}
+
 /// Returns whether all services of a copy have declared that their data does not matter.
 fn may_start_empty(tables: &Tables, copy: &VolumeCopy) -> bool {
     let has_declared = |name: &str| tables.services.by_name(name).is_some_and(|service| service.spec.fresh_volumes);
