@@ -137,7 +137,9 @@ impl Swarm {
     async fn open_repository(&self, source: &RestoreSource, key: &SecretBytes) -> Result<Reader, SwarmError> {
         self.require_not_member().await.map_err(|error| match error {
             SwarmError::AlreadyMember => SwarmError::Invalid(
-                "--from needs a host that is in no cluster: to restore this cluster's volumes, use --all".to_owned(),
+                "--from needs a host that is in no cluster: to restore this cluster's volumes, use --all. If the \
+                 cluster is new and empty, run 'skep swarm leave --force' first"
+                    .to_owned(),
             ),
             other => other,
         })?;

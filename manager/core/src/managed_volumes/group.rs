@@ -123,7 +123,8 @@ impl Group {
             }
             let is_recorded = |id| record.is_some_and(|volume| volume.copy(id).is_some());
             if current.is_none() && node.description.volume(name).is_some_and(|it| !it.copy.is_some_and(is_recorded)) {
-                return Err(format!("it has another volume named {name}: remove that first"));
+                let command = format!("skep volume rm --on {} {name}", node.display_name());
+                return Err(format!("it has another volume named {name}: remove that first, with '{command}'"));
             }
         }
         Ok(())

@@ -1,12 +1,13 @@
 //! Adds, updates and removes nodes.
 
+use skep_model::backup::Location;
 use skep_model::cluster::{LostVolume, describe_volume};
 use skep_model::node::{NodeRemoval, RemovalRequest};
 use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::bind_mounts;
-use crate::managed_volumes::{Catalog, choice, evacuation, trash};
+use crate::managed_volumes::{Catalog, choice, evacuation, target, trash};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::quorum::Quorum;
 
@@ -96,6 +97,16 @@ pub(crate) fn start_removal(
              them with 'skep volume rm --trash {}'",
             node.display_name(),
             trash.join(" ")
+        )));
+    }
+    if let Some(Location::Directory { node: holder, path }) = target(tables).map(|target| &target.location)
+        && *holder == id
+        && !request.force
+    {
+        return Err(ControlError::invalid(format!(
+            "node {} has the backups, in {path}: copy that directory elsewhere, and choose the copy with \
+             'skep backup init --force --key-file FILE TARGET'. With --force, the cluster loses them",
+            node.display_name()
         )));
     }
     if let Some(batch) = moves {

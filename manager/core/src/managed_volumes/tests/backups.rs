@@ -46,6 +46,20 @@ impl Lab {
 }
 
 #[test]
+fn node_with_the_backups_is_only_removed_by_force() {
+    let mut lab = with_backups();
+    let remove = |force| Command::StartNodeRemoval {
+        id: node(3),
+        force,
+        timeout: skep_model::units::Nanos::from_secs(1),
+        requested_on: node(1),
+        move_volumes: false,
+    };
+    assert!(lab.execute(remove(false)).unwrap_err().contains("has the backups, in /backups"));
+    lab.execute(remove(true)).unwrap();
+}
+
+#[test]
 fn backups_follow_their_schedule_and_expire() {
     let mut lab = with_backups();
     lab.pass_in(22 * HOUR, HOUR / 2);
