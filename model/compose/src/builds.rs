@@ -181,6 +181,11 @@ fn secret(scope: &ComposeContext<'_>, field: &YamlField<'_>) -> anyhow::Result<B
 impl BuildSection {
     /// Builds for the `platform` of the service, unless the section has its own `platforms`.
     pub(crate) fn set_default_platform(&mut self, platform: String) {
+        // Nodes do not know their level, such as amd64/v2, so they would not accept an image for one.
+        let platform = match platform.rsplit_once('/') {
+            Some((base, _)) if base.ends_with("/amd64") || base.ends_with("/arm64") => base.to_owned(),
+            _ => platform,
+        };
         if self.platforms.is_empty() && !platform.is_empty() {
             self.options.extend(["--platform".to_owned(), platform.clone()]);
             self.platforms = platform;

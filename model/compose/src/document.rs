@@ -474,6 +474,11 @@ impl<'a> YamlMapReader<'a> {
         self.take(key).map_or(Ok(BTreeMap::new()), |field| field.labels())
     }
 
+    /// Returns the field of a key that is written without a value.
+    pub(crate) fn without_value(&self, key: &str) -> Option<&YamlField<'a>> {
+        self.remaining.get(key).filter(|field| field.node.is_null())
+    }
+
     /// Skips a key. Returns whether it was present.
     pub(crate) fn ignore(&mut self, key: &str) -> bool {
         self.known.push(key.to_owned());

@@ -61,6 +61,9 @@ pub(crate) fn convert(scope: &ComposeContext<'_>, entry: &Located<Form<String, R
 }
 
 fn address_ranges(texts: &Located<Texts>) -> anyhow::Result<Vec<AddressRange>> {
+    if texts.value.0.is_empty() {
+        return Err(texts.error("lists no address: add one, or remove the key to allow everybody"));
+    }
     texts.value.0.iter().map(|text| text.parse().map_err(|error: String| texts.error(error))).collect()
 }
 

@@ -112,11 +112,11 @@ impl Schema {
     fn of_shape(shape: &Shape) -> Self {
         match shape {
             Shape::Text => Self::of_types(&["string", "number"]),
-            Shape::Flag => {
-                Self::with_text_form(&["boolean"], "^(true|false|yes|no|on|off)$").with_hint("Write true or false.")
-            }
+            Shape::Flag => Self::with_text_form(&["boolean"], "^([Tt]rue|[Ff]alse|yes|no|on|off)$")
+                .with_hint("Write true or false."),
             &Shape::Integer(min, max) => {
                 Self { minimum: Some(min), maximum: Some(max), ..Self::with_text_form(&["integer"], "^[0-9]+$") }
+                    .with_hint("Write a whole number.")
             }
             Shape::Duration => Self::with_text_form(&[], DURATION).with_hint("Write a duration such as 30s or 1h30m."),
             Shape::Size => Self::with_text_form(&["integer"], SIZE).with_hint("Write a size such as 512k or 2g."),

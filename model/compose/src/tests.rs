@@ -94,6 +94,8 @@ fn invalid_routes_are_refused_with_their_line() {
         ("{host: a.test, port: 80, basic_aut: users}", "unknown key \"basic_aut\""),
         ("{host: a.test, port: 80, basic_auth: ''}", "undefined secret"),
         ("{host: a.test, port: 80, allow: [office]}", "invalid address"),
+        ("{host: a.test, port: 80, allow: []}", "lists no address"),
+        ("{host: a.test, port: 80, allow: }", "allow: has no value"),
         ("{host: a.test, path: api, port: 80}", "must start with /"),
         ("{host: a.test, port: 80, forward_auth: {service: web}}", "port is missing"),
         ("a.test:80, a.test:81", "listed twice"),
@@ -461,7 +463,7 @@ fn missing_source_of_a_bind_mount_is_only_created_on_request() {
 fn image_is_built_for_the_platform_of_its_service() {
     for (build, want) in [(".", "linux/arm64"), ("{platforms: [linux/arm64, linux/amd64]}", "linux/arm64,linux/amd64")]
     {
-        let project = read(&format!("services: {{web: {{platform: linux/arm64, build: {build}}}}}"), &[]).unwrap();
+        let project = read(&format!("services: {{web: {{platform: linux/arm64/v8, build: {build}}}}}"), &[]).unwrap();
         assert_eq!(project.services[0].build.as_ref().unwrap().options, ["--platform", want]);
     }
 }

@@ -56,7 +56,12 @@ impl Key {
 
     /// Takes this key from `keys`, the keys of the map `parent`.
     pub(crate) fn take<T: Parse>(&self, parent: &YamlField<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::Result<T> {
+        // After its last entry was removed, `allow:` must not open a route to everybody.
+        let blank = keys.without_value(self.name).filter(|_| !self.name.starts_with("x-")).map(YamlField::key_location);
         let found = keys.take(self.name).or_else(|| keys.take(&self.alias()?));
+        if let Some(location) = blank {
+            anyhow::bail!("{location}: has no value: add one, or remove the key");
+        }
         // An unset variable becomes an empty text.
         let is_empty = |field: &YamlField<'_>| field.text().is_ok_and(|text| text.is_empty());
         if let Some(field) = found.filter(|field| !(self.is_required && is_empty(field))) {
