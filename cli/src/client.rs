@@ -88,11 +88,15 @@ impl ConnectionArgs {
             (None, Some(_)) => return Ok(DEFAULT_CONTEXT.to_owned()),
             (None, None) => {}
         }
+        // Skep's own variables win, because DOCKER_HOST is often set for other tools.
+        if let Some(name) = from_environment(&["SKEP_CONTEXT"]).filter(|_| from_environment(&["SKEP_HOST"]).is_none()) {
+            return Ok(name);
+        }
         if host_from_environment().is_some() {
             return Ok(DEFAULT_CONTEXT.to_owned());
         }
         let configured = || DockerCliConfig::load().ok()?.context().map(str::to_owned);
-        let named = from_environment(&["SKEP_CONTEXT", "DOCKER_CONTEXT"]).or_else(configured);
+        let named = from_environment(&["DOCKER_CONTEXT"]).or_else(configured);
         Ok(named.unwrap_or_else(|| DEFAULT_CONTEXT.to_owned()))
     }
 
@@ -242,6 +246,9 @@ impl Client {
         let remedy = match host {
             DEFAULT_HOST if cfg!(not(target_os = "linux")) => {
                 "select a cluster with SKEP_CONTEXT, or create one with 'skep init root@HOST'"
+            }
+            DEFAULT_HOST => {
+                "check that it is running and that you may access its socket. For a cluster on other machines, set SKEP_CONTEXT"
             }
             _ => "check that it is running and that you may access its socket",
         };

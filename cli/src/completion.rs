@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use clap::{Args as _, CommandFactory as _, FromArgMatches as _};
+use clap::{Args as _, CommandFactory as _, FromArgMatches as _, ValueHint};
 use clap_complete::env::Shells;
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate, Shell};
 use serde::Deserialize;
@@ -21,8 +21,21 @@ use crate::names::current_application;
 const VARIABLE: &str = "SKEP_COMPLETE";
 /// After this time without an answer from the daemon, the shell gets no names.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The placeholders of the arguments that can be a local path.
+const PATH_PLACEHOLDERS: [&str; 5] = ["CONTEXT", "DIR", "FILE", "SOURCE", "TARGET"];
 /// zsh loads the script at the first Tab, and expects it to complete at once.
 const ZSH_AUTOLOAD: &str = "if [ \"$funcstack[1]\" = _skep ]; then _clap_dynamic_completer_skep \"$@\"; fi\n";
+
+/// bash splits words at `:` and `=`, as in `-H ssh://HOST`. It also completes and quotes file names best by itself.
+const BASH_WRAPPER: &str = r#"_skep() {
+    local before=${COMP_LINE:0:COMP_POINT} COMP_WORDS COMP_CWORD
+    before=${before%"$2"}
+    read -ra COMP_WORDS <<<"${before%=}"
+    COMP_CWORD=${#COMP_WORDS[@]}
+    _clap_complete_skep "$@"
+}
+complete -o nospace -o bashdefault -o default -F _skep skep
+"#;
 
 /// A kind of object that an argument names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,30 +56,44 @@ pub(crate) fn script(shell: Shell) -> anyhow::Result<String> {
     let completer = shells.completer(&shell.to_string()).ok_or_else(|| anyhow::anyhow!("{shell} is not supported"))?;
     let mut script = Vec::new();
     completer.write_registration(VARIABLE, "skep", "skep", "skep", &mut script)?;
-    Ok(String::from_utf8(script)? + if shell == Shell::Zsh { ZSH_AUTOLOAD } else { "" })
+    let addition = match shell {
+        Shell::Bash => BASH_WRAPPER,
+        Shell::Zsh => ZSH_AUTOLOAD,
+        _ => "",
+    };
+    Ok(String::from_utf8(script)? + addition)
 }
 
 /// Prints completions and exits, if a script has called this program for them.
 pub(crate) fn answer_if_asked() {
-    CompleteEnv::with_factory(|| with_names(Cli::command(), "")).var(VARIABLE).complete();
+    let is_bash = std::env::var_os(VARIABLE).is_some_and(|shell| shell == "bash");
+    CompleteEnv::with_factory(|| with_names(Cli::command(), "", is_bash)).var(VARIABLE).complete();
 }
 
 /// Lets the arguments of `command` and its subcommands complete names. `path` is a text such as `app update`.
-fn with_names(command: clap::Command, path: &str) -> clap::Command {
+fn with_names(command: clap::Command, path: &str, is_bash: bool) -> clap::Command {
     let complete = |arg: clap::Arg| match kinds_of(path, &arg) {
+        [] if !arg.get_action().takes_values() => arg,
+        [] if is_bash => arg.value_hint(ValueHint::Other),
+        [] if PATH_PLACEHOLDERS.contains(&placeholder(&arg)) => arg.value_hint(ValueHint::AnyPath),
         [] => arg,
         kinds => arg.add(ArgValueCandidates::new(move || candidates(kinds))),
     };
     command.mut_args(complete).mut_subcommands(|child| {
         let path = format!("{path} {}", child.get_name());
-        with_names(child, path.trim_start())
+        with_names(child, path.trim_start(), is_bash)
     })
+}
+
+/// Returns the first word that stands for the argument in the help, such as `FILE`.
+fn placeholder(arg: &clap::Arg) -> &str {
+    let name = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
+    name.split([' ', '=']).next().unwrap_or_default()
 }
 
 /// Returns the kinds of objects that an argument of the command at `path` can name.
 fn kinds_of(path: &str, arg: &clap::Arg) -> &'static [Kind] {
-    let placeholder = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
-    let placeholder = placeholder.split([' ', '=']).next().unwrap_or_default();
+    let placeholder = placeholder(arg);
     if let Some(option) = arg.get_long() {
         return match (option, placeholder) {
             ("app" | "project-name", _) => &[Kind::Application],

@@ -309,6 +309,7 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
         _ => Err(error),
     })?;
     content_trust::refuse(&matches, &std::env::var("DOCKER_CONTENT_TRUST").unwrap_or_default())?;
+    output::apply_no_trunc(&matches);
     Cli::from_arg_matches(&matches)
 }
 

@@ -68,14 +68,18 @@ impl<'a> Names<'a> {
 
     /// Replaces the short name of one of the application's services with its full name. Leaves any
     /// other name or ID as it is.
-    pub(crate) async fn expand(&self, name: &mut String) {
-        // The request that uses the name reports any error.
-        if self.application.is_some()
-            && let Ok(service @ ResolvedService { replica: None, .. }) = self.service(name).await
+    pub(crate) async fn expand(&self, name: &mut String) -> anyhow::Result<()> {
+        if self.application.is_none() {
+            return Ok(());
+        }
+        // The request that uses the name reports that it is unknown.
+        let found: Option<Resolution> = self.client.find(&format!("{}&servicesOnly=1", self.path(name))).await?;
+        if let Some(service @ ResolvedService { replica: None, .. }) = found.and_then(|found| found.service)
             && service.id != *name
         {
             *name = service.name;
         }
+        Ok(())
     }
 
     /// Returns the name of the container in which a command for `name` runs.

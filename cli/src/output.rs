@@ -20,6 +20,9 @@ use crate::client::escape;
 /// Whether the command continues after its standard output was closed.
 static CONTINUES_WITHOUT_READER: AtomicBool = AtomicBool::new(false);
 
+/// Whether the user has asked for everything, with `--no-trunc`.
+static KEEPS_ALL_COLUMNS: AtomicBool = AtomicBool::new(false);
+
 /// Options of all commands that list objects.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct ListArgs {
@@ -399,7 +402,16 @@ fn print_table(columns: &[(&str, &str)], rows: &[Value]) -> anyhow::Result<()> {
 
 /// Prints a table with aligned columns. Its first row has the titles.
 pub(crate) fn print_aligned(rows: &[Vec<String>]) -> anyhow::Result<()> {
-    lines(Table::with_header(rows).render(terminal_width()).into_iter())
+    let table = if KEEPS_ALL_COLUMNS.load(Ordering::Relaxed) { Table::custom(rows) } else { Table::with_header(rows) };
+    lines(table.render(terminal_width()).into_iter())
+}
+
+/// Makes tables keep all of their columns in a narrow terminal, if the command line has `--no-trunc`.
+pub(crate) fn apply_no_trunc(mut matches: &clap::ArgMatches) {
+    while let Some((_, inner)) = matches.subcommand() {
+        matches = inner;
+    }
+    KEEPS_ALL_COLUMNS.store(matches!(matches.try_get_one("no_trunc"), Ok(Some(true))), Ordering::Relaxed);
 }
 
 /// Prints a table without titles, whose rows begin with a result such as `ok` or `warning`.

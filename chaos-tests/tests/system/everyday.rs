@@ -64,6 +64,11 @@ fn team_works_with_an_application_by_name() {
     assert!(host.ok(&["top", "shop_web.2"]).contains("sleep 999"));
     assert!(host.fails(&["stop", "db"]).contains("use the full name of a service: shop_db"));
     assert!(shell(host, "$skep service ps web && $skep service scale -d web=2").contains("shop_web scaled to 2"));
+    host.ok(&["service", "create", "-d", "--name", "web", "--replicas", "0", "busybox"]);
+    assert!(shell(host, "! $skep service rm web 2>&1").contains("web could mean two services: write shop_web"));
+    host.ok(&["service", "rm", "web"]);
+    let context = "SKEP_CONTEXT=missing DOCKER_HOST=unix:///none";
+    assert_eq!(shell(host, &format!("set -- $skep; {context} $1 context show")), "missing\n");
     let logs = shell(host, "$skep logs");
     assert!(logs.lines().count() == 3 && logs.contains("shop_db.1@n2"), "{logs}");
     assert_eq!(shell(host, "$skep logs -n 2").lines().count(), 2);
@@ -109,4 +114,19 @@ fn team_works_with_an_application_by_name() {
     assert!(host.fails(&["service", "update", "--restart-condition", "any", "tick"]).contains("each run must end"));
     host.ok(&["service", "update", "--detach", "--schedule-rm", "tick"]);
     assert!(host.fails(&["service", "history", "tick"]).contains("has no schedule"));
+}
+
+#[test]
+fn up_fails_if_a_route_leads_to_the_wrong_port() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    let file = "name: shop\nservices: {web: {image: skep/whoami, x-routes: [shop.test:80]}}";
+    std::fs::write(host.dir().join("compose.yaml"), file).unwrap();
+    shell(host, "$skep up --detach");
+    wait_until("the node has reported the port", LIMIT, || {
+        let problems = host.run(&["why"]).stdout;
+        (problems.contains("its route leads to port 80"), problems)
+    });
+    assert!(shell(host, "! $skep up 2>&1").contains("visitors cannot reach it"));
 }

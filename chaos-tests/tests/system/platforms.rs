@@ -35,6 +35,8 @@ fn service_has_the_platforms_of_its_image_before_a_different_node_joins() {
     // The plan knows where an image cannot run before it is built.
     let planned = run(&["plan"], "build: {context: ., platforms: [linux/s390x]}");
     assert!(planned.contains("Service shop_web cannot run on n1"), "{planned}");
+    let planned = run(&["plan"], "build: {context: ., platforms: [linux/386, linux/arm/v7]}");
+    assert!(planned.contains("image") && !planned.contains("cannot run"), "{planned}");
     let refused = run(&["up"], "image: shop-web, platform: linux/s390x");
     assert!(refused.contains(&format!("its image is for linux/{OWN}")), "{refused}");
 

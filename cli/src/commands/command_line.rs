@@ -27,8 +27,8 @@ impl clap::FromArgMatches for CommandLine {
 
 impl clap::Args for CommandLine {
     fn augment_args(command: Command) -> Command {
-        let words = Arg::new(ID).value_name("NAME [COMMAND] [ARG]").required(true).num_args(1..);
-        let help = "Name of the image or container, followed by the command to run and its arguments";
+        let words = Arg::new(ID).value_name("IMAGE [COMMAND] [ARG]").required(true).num_args(1..);
+        let help = "Name of the image, followed by the command to run and its arguments";
         command.arg(words.trailing_var_arg(true).help(help))
     }
 

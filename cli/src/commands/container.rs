@@ -82,7 +82,7 @@ pub(crate) enum ContainerCommand {
         /// Only show the mappings of this container port, as PORT[/PROTOCOL]
         port: Option<String>,
     },
-    /// Show the logs of an application, a service or a container
+    /// Show the logs of this application, a service or a container
     Logs(LogsArgs),
     /// Display a live stream of the resource usage of containers, and of tasks on all nodes
     Stats(StatsArgs),

@@ -13,6 +13,7 @@ use crate::streams::{AttachedStreams, exit_code, has_terminal};
 
 #[derive(clap::Args)]
 #[command(mut_arg("command_line", |arg| arg
+    .value_name("NAME [COMMAND] [ARG]")
     .help("Name of a container, a service or a replica such as web.2, followed by the command and its arguments")))]
 pub(crate) struct ExecArgs {
     /// Detached mode: run command in the background

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
 use anyhow::bail;
+use clap::CommandFactory as _;
+use skep_model::suggestion::suggest;
 
 use crate::client::{ConnectionArgs, DEFAULT_HOST, host_from_environment};
 use crate::credentials::{DEFAULT_CONTEXT, DockerCliConfig};
@@ -27,7 +29,8 @@ pub(crate) fn run(target: &ConnectionArgs, command: &[OsString], line: &[OsStrin
         if name == "compose" {
             bail!("the plugin docker-compose is not installed: use 'skep up' and 'skep down' instead");
         }
-        bail!("unknown command {name:?}, and no plugin docker-{name} is installed: see 'skep --help'");
+        let hint = suggest(name, crate::Cli::command().get_subcommands().map(clap::Command::get_name));
+        bail!("unknown command {name:?}{hint}, and no plugin docker-{name} is installed: see 'skep --help'");
     };
     let mut plugin = Command::new(program);
     plugin.args(&line[1..]).env("DOCKER_CLI_PLUGIN_ORIGINAL_CLI_COMMAND", &line[0]);

@@ -117,7 +117,7 @@ pub(crate) struct LogPrefixArgs {
 
 impl ServiceCommand {
     /// Lets `web` mean `shop_web` in the directory of the application `shop`.
-    async fn expand_names(&mut self, client: &Client) {
+    async fn expand_names(&mut self, client: &Client) -> anyhow::Result<()> {
         let names = Names::new(client);
         let arguments = match self {
             Self::Ps { services, .. } | Self::Inspect { services, .. } | Self::Rm { services } => &mut services[..],
@@ -129,14 +129,15 @@ impl ServiceCommand {
         };
         for argument in arguments {
             let replicas = argument.split_off(argument.find('=').unwrap_or(argument.len()));
-            names.expand(argument).await;
+            names.expand(argument).await?;
             argument.push_str(&replicas);
         }
+        Ok(())
     }
 }
 
 pub(crate) async fn run(client: &Client, mut command: ServiceCommand) -> anyhow::Result<ExitCode> {
-    command.expand_names(client).await;
+    command.expand_names(client).await?;
     let done = match command {
         ServiceCommand::Run(args) => return one_off::run(client, args).await,
         ServiceCommand::Trigger(args) => return schedule::trigger(client, args).await,

@@ -5,6 +5,7 @@ mod watch;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use skep_api_types::application::{Application, RolloutOptions};
 use skep_api_types::managed_volume::RemoveRequest;
@@ -13,7 +14,7 @@ use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use skep_compose::service::{ComposeService, PullPolicy};
 use skep_model::anonymous_volumes::without_replica;
-use skep_model::problem::ProblemKind;
+use skep_model::problem::{Problem, ProblemKind};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
@@ -33,6 +34,8 @@ use crate::local_files::{LocalFiles, open_sources};
 use crate::operations::print_escaped;
 use crate::output::{print_error, print_line, print_prose};
 
+/// The time that a program gets to open the port of its route, after it has opened another.
+const PORT_WAIT: Duration = Duration::from_secs(15);
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
 
 /// The options of `skep up` that `skep plan` has, too.
@@ -217,12 +220,35 @@ async fn run(
     let outcome = release::wait(client, &name, number, &args.rollout, interrupts).await?;
     if outcome == WaitOutcome::Succeeded {
         addresses::print(client, &name, interrupts).await?;
-        // The release has succeeded, even if the cluster cannot answer now.
-        let mut problems = super::why::fetch(client, &name).await.unwrap_or_default();
-        problems.retain(|problem| problem.key.kind == ProblemKind::Ports);
-        crate::output::problems::print_list(&problems)?;
+        check_ports(client, &project).await?;
     }
     Ok(outcome)
+}
+
+/// Prints the services that do not listen where they should. Fails if one of them has a domain, because visitors get
+/// errors there.
+async fn check_ports(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
+    let name = &project.name;
+    let has_route = |problem: &Problem| {
+        project.services.iter().any(|it| !it.spec.routes.is_empty() && problem.services.contains(&it.spec.name))
+    };
+    let deadline = Instant::now() + PORT_WAIT;
+    loop {
+        // The release has succeeded, even if the cluster cannot answer now.
+        let mut problems = super::why::fetch(client, name).await.unwrap_or_default();
+        problems.retain(|problem| problem.key.kind == ProblemKind::Ports);
+        let is_unreachable = problems.iter().any(has_route);
+        if !is_unreachable || Instant::now() >= deadline {
+            crate::output::problems::print_list(&problems)?;
+            anyhow::ensure!(
+                !is_unreachable,
+                "{name} is deployed, but visitors cannot reach it. If it is only slow to start, give it a healthcheck. \
+                 Otherwise, correct the port, or run 'skep rollback -p {name}'"
+            );
+            return Ok(());
+        }
+        tokio::time::sleep(PORT_WAIT / 30).await;
+    }
 }
 
 /// Prints what `skep up` would change. Fails if a task would not get a node.

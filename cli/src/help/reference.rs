@@ -14,7 +14,7 @@ const NOTICE: &str = "<!-- Generated from --help by: SKEP_UPDATE_DOCS=1 cargo te
 const INTRODUCTION: &str = "# Commands
 
 `skep COMMAND --help` shows the same texts in a terminal. There, lists leave out their least important columns if the
-window is too narrow. Output to a pipe or a file always has all columns.
+window is too narrow. With `--no-trunc`, and in a pipe or a file, they keep all columns.
 
 After `skep setup`, the Tab key completes commands and options, and the names of applications, services, nodes and
 volumes. On other machines, see [`skep completion`](setup.md#skep-completion).

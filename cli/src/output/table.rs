@@ -20,13 +20,15 @@ const STATE_TITLES: [&str; 8] =
 const REASON_TITLES: [&str; 3] = ["DESCRIPTION", "ERROR", "PROBLEM"];
 
 /// The title of a column that names the rows, and the columns that such a table can do without, most important first.
-const OPTIONAL_TITLES: [(&str, &[&str]); 5] = [
+const OPTIONAL_TITLES: [(&str, &[&str]); 7] = [
+    ("ACTION", &["FROM", "NODE"]),
     ("HOSTNAME", &["ID", "ENGINE VERSION"]),
     (
         "NAME",
         &["IMAGE", "DESIRED STATE", "CREATED", "ID", "CONTAINER ID", "MODE", "NET I/O", "BLOCK I/O", "PIDS", "UPDATED"],
     ),
     ("NAMES", &["CONTAINER ID", "IMAGE", "CREATED", "COMMAND"]),
+    ("REPOSITORY", &["IMAGE ID", "CREATED"]),
     ("VOLUME", &["CLUSTER", "ADDED", "PAUSE"]),
     ("VOLUME NAME", &["SERVICES", "DRIVER"]),
 ];
@@ -111,8 +113,11 @@ impl Table {
         let found = OPTIONAL_TITLES.iter().find(|(name, _)| self.titles.iter().any(|title| title == name));
         let Some((_, optionals)) = found.filter(|_| !self.is_custom) else { return };
         let columns = self.titles.iter().zip(self.widths());
-        let required = columns.filter(|(title, _)| !optionals.contains(&title.as_str()));
-        let mut used = total(&required.map(|(_, own)| own).collect::<Vec<_>>(), NARROW_GAP);
+        let required = columns.enumerate().filter(|(_, (title, _))| !optionals.contains(&title.as_str()));
+        // A long list of ports should wrap, instead of pushing out other columns.
+        let needed = required
+            .map(|(column, (title, own))| if title == "PORTS" { own.min(self.wrapped_width(column)) } else { own });
+        let mut used = total(&needed.collect::<Vec<_>>(), NARROW_GAP);
         for optional in *optionals {
             let Some(column) = self.titles.iter().position(|title| title == optional) else { continue };
             let needed = NARROW_GAP + self.widths()[column];
@@ -140,14 +145,16 @@ impl Table {
         notes
     }
 
+    /// Returns the smallest width to which a column can be wrapped.
+    fn wrapped_width(&self, column: usize) -> usize {
+        let words = self.rows.iter().flat_map(|row| row[column].split_whitespace());
+        words.map(|word| word.chars().count()).fold(WRAPPED_WIDTH_MIN, usize::max)
+    }
+
     /// Narrows the widest columns until all fit side by side. Returns `None` if their words are too
     /// long for that.
     fn narrowed_widths(&self, width: usize) -> Option<Vec<usize>> {
-        let minimum = |column: usize| {
-            let words = self.rows.iter().flat_map(|row| row[column].split_whitespace());
-            words.map(|word| word.chars().count()).fold(WRAPPED_WIDTH_MIN, usize::max)
-        };
-        let minimums: Vec<usize> = (0..self.titles.len()).map(minimum).collect();
+        let minimums: Vec<usize> = (0..self.titles.len()).map(|column| self.wrapped_width(column)).collect();
         let mut widths = self.widths();
         while total(&widths, NARROW_GAP) > width {
             let narrowable = widths.iter_mut().zip(&minimums).filter(|(own, minimum)| **own > **minimum);

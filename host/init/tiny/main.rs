@@ -10,6 +10,7 @@
 //! - `init -- COMMAND…` runs a command as a container's first process: it forwards signals and
 //!   reaps orphaned processes.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd as _;
@@ -238,7 +239,8 @@ fn describe(stream: &TcpStream, request: &str) -> std::io::Result<String> {
     let peer = stream.peer_addr()?;
     body += &format!("RemoteAddr: {}\n", SocketAddr::new(peer.ip().to_canonical(), peer.port()));
     body += &format!("Request: {}\n", request.trim_end());
-    for (name, value) in std::env::vars().filter(|(name, _)| name != "PATH" && name != "HOME") {
+    let variables: BTreeMap<String, String> = std::env::vars().collect();
+    for (name, value) in variables.iter().filter(|(name, _)| *name != "PATH" && *name != "HOME") {
         body += &format!("Env: {name}={value}\n");
     }
     Ok(body)

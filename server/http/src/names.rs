@@ -31,6 +31,7 @@ pub(super) async fn resolve(state: State, Query(query): Query<ResolveQuery>) -> 
     if is_on(services_only) {
         let tables = state.swarm.manager().await?.read().await?;
         let (name, replica) = split_replica(name);
+        refuse_ambiguous(&tables, application, name)?;
         let service =
             find(&tables, application, name).map_or_else(|| crate::lookup::find_service(&tables, name), Ok)?;
         return Ok(Json(Resolution { service: Some(describe(&tables, service, replica)), similar: Vec::new() }));
@@ -43,6 +44,7 @@ pub(super) async fn resolve(state: State, Query(query): Query<ResolveQuery>) -> 
     };
     let tables = manager.stale_view();
     let (short, replica) = split_replica(name);
+    refuse_ambiguous(&tables, application, short)?;
     let service = find(&tables, application, short).map(|service| describe(&tables, service, replica));
     let is_unknown = service.is_none() && container.is_none();
     let similar = tables.services.iter().filter(|service| is_unknown && short_name(&tables, service) == Some(short));
@@ -77,6 +79,17 @@ pub(crate) fn find<'a>(tables: &'a Tables, application: &str, name: &str) -> Opt
     let owner = tables.applications.by_name(application).map(|application| application.owner());
     let own = owner.and_then(|owner| tables.service_of(owner, &scoped_service_name(application, name)));
     own.or_else(|| tables.services.by_name(name))
+}
+
+/// Fails if `name` is both the short name of one service and the full name of another.
+fn refuse_ambiguous(tables: &Tables, application: &str, name: &str) -> Result<(), ApiError> {
+    match (find(tables, application, name), tables.services.by_name(name)) {
+        (Some(own), Some(other)) if own.id != other.id => Err(ApiError::conflict(format!(
+            "{name} could mean two services: write {}, or leave the project's directory to use the one named {name}",
+            own.spec.name
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn describe(tables: &Tables, service: &Service, replica: Option<u64>) -> ResolvedService {

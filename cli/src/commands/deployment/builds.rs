@@ -92,8 +92,12 @@ pub(super) fn predict_platforms(
     if !spec.task_template.placement.platforms.is_empty() {
         return Ok(());
     }
-    let built =
+    let mut built =
         ImagePlatform::parse_list(if section.platforms.is_empty() { architecture } else { &section.platforms })?;
+    // 64-bit nodes also run the 32-bit images of their family.
+    let mut wider = ImagePlatform::parse_list("linux/amd64,linux/arm64")?;
+    wider.retain(|node| built.iter().any(|image| node.accepts(image)));
+    built.extend(wider);
     let names: BTreeSet<_> = built.into_iter().map(|platform| (platform.os, platform.architecture)).collect();
     let platforms = names.into_iter().map(|(os, architecture)| Platform { os, architecture });
     Arc::make_mut(&mut spec.task_template).placement.platforms = platforms.collect();

@@ -12,11 +12,16 @@ use crate::install::{self, BinaryArgs};
 use crate::output::print_line;
 use crate::remote::RootShell;
 
-/// Adds the user of `sudo`, if there is one, to the group that gets the daemon's socket. Prints that group.
+/// Adds the user of `sudo`, if there is one, to the group that gets the daemon's socket. Prints the group if that is
+/// new for the user. A daemon that runs may have started before the group existed.
 const JOIN_GROUP: &str = r#"set -e; [ "${SUDO_USER:-root}" != root ] || exit 0
-    group=skep; getent group skep >/dev/null || ! getent group docker >/dev/null || group=docker
-    getent group $group >/dev/null || groupadd --system $group
-    usermod --append --groups $group "$SUDO_USER"; echo $group"#;
+    socket=/run/skep/skep.sock; group=$(stat -c %G $socket 2>/dev/null || echo root)
+    if [ "$group" = root ]; then
+        group=skep; getent group skep >/dev/null || ! getent group docker >/dev/null || group=docker
+        getent group $group >/dev/null || groupadd --system $group
+        [ ! -S $socket ] || chgrp $group $socket
+    fi
+    id -nG "$SUDO_USER" | tr ' ' '\n' | grep -qx "$group" || { usermod --append --groups "$group" "$SUDO_USER"; echo "$group"; }"#;
 
 #[derive(clap::Args)]
 #[command(mut_arg("program", |arg| arg.requires("server")))]
@@ -68,12 +73,12 @@ pub(super) async fn set_up(args: &ServerArgs) -> anyhow::Result<Option<Server>> 
     let shell = RootShell::connect(target, args.port)?;
     // The cluster may run a later version than this client, so only `skep upgrade` replaces a node's binary.
     let is_member = install::reported(&shell, ".Swarm.LocalNodeState")?.is_some_and(|state| state != "inactive");
-    if !is_member {
-        let binary = install::prepare(&shell, host, &args.binary)?;
-        let group = shell.run(JOIN_GROUP, None).with_context(|| format!("cannot give {target} access to Skep"))?;
-        if !group.is_empty() {
-            print_line(&format!("Added {target} to the group {}, which may use Skep without sudo.", group.trim()))?;
-        }
+    let binary = if is_member { None } else { Some(install::prepare(&shell, host, &args.binary)?) };
+    let group = shell.run(JOIN_GROUP, None).with_context(|| format!("cannot give {target} access to Skep"))?;
+    if !group.is_empty() {
+        print_line(&format!("Added {target} to the group {}, which may use Skep without sudo.", group.trim()))?;
+    }
+    if let Some(binary) = binary {
         binary.install().with_context(|| format!("cannot install Skep on {host}"))?;
         print_line(&format!("Installed Skep on {host}."))?;
     }

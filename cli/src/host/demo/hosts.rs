@@ -257,6 +257,8 @@ impl DemoHost {
         linked_network(SWITCH_LINK)?;
         let first = Self::Demo1;
         first.output(&["init"])?;
+        let state = self.output(&["info", "--format", "{{.Swarm.LocalNodeState}}"])?;
+        ensure!(state.trim() == "inactive", "{self} is already in the cluster");
         let token = first.output(&["swarm", "join-token", "--quiet", "manager"])?;
         self.output(&["join", token.trim(), &first.address().to_string()])?;
         let start = Instant::now();
@@ -314,7 +316,8 @@ impl DemoHost {
 
     /// Stops the daemon and deletes the host's data.
     fn uninstall(self, namespaces: &NamespaceThread) -> anyhow::Result<()> {
-        let mut command = Command::new(std::env::current_exe()?);
+        // This path also works after a new build has replaced the program's file.
+        let mut command = Command::new("/proc/self/exe");
         command.args(["uninstall", "--force", "--delete-data"]).args(self.roots());
         let output = namespaces.run(move || command.output())??;
         ensure!(
