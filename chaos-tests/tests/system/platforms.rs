@@ -40,6 +40,10 @@ fn service_has_the_platforms_of_its_image_before_a_different_node_joins() {
     let refused = run(&["up"], "image: shop-web, platform: linux/s390x");
     assert!(refused.contains(&format!("its image is for linux/{OWN}")), "{refused}");
 
+    // Another platform is added, although the image for this node stays the same.
+    run(&["up"], &format!("build: {{context: ., platforms: [linux/{OWN}, linux/riscv64]}}"));
+    assert_eq!(platforms(host, "shop_web"), format!("{OWN} riscv64"));
+
     // The platforms follow the image.
     host.ok(&["build", "--platform", &format!("linux/{OWN},linux/s390x"), "-t", "both", dir.to_str().unwrap()]);
     host.ok(&["service", "update", "-d", "--image", "both", "shop_web"]);

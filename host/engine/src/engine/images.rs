@@ -796,7 +796,12 @@ impl Images {
     async fn resolve_as(&self, images: Vec<Image>, name: &str) -> Result<ResolvedImage, EngineError> {
         // Keep the digest from the registry, if there is one: services may already use it.
         let prefix = format!("{}@", repository(name));
-        let known = images[0].digests.iter().filter_map(|known| known.strip_prefix(&prefix)?.parse().ok());
+        // A digest that this host gave to an earlier build does not include the platforms that were added since.
+        let is_current = |known: &&String| {
+            !images[0].unpublished.contains(*known) || images.iter().all(|image| image.digests.contains(*known))
+        };
+        let known =
+            images[0].digests.iter().filter(is_current).filter_map(|known| known.strip_prefix(&prefix)?.parse().ok());
         if let Some(resolved) = known.into_iter().find_map(|digest| self.describe(&digest, &images)) {
             return Ok(resolved);
         }
