@@ -130,7 +130,7 @@ macos-check: ## Compile the client for macOS, without linking it
 lint: format dependencies client-check ## Check format and lints, warnings as errors
 	cargo clippy $(WORKSPACE) --all-targets -- -D warnings
 
-bench: ## Run the benchmarks for two hours, and write their figures into docs/PERFORMANCE.md
+bench: ## Run all benchmarks, and write their figures into docs/PERFORMANCE.md
 	@scripts/bootstrap bench
 	cargo bench --locked --package skep-scheduler --package skep-overlay-net --bench place --bench many_services
 	$(MAKE) build PROFILE=release
