@@ -28,8 +28,13 @@ const VARYING: [&str; 7] = [
     r"\b(leader|manager)\b",
 ];
 
-/// The lines that only a slow machine prints.
-const OPTIONAL: &str = "Waiting for the certificate .*|its last .* failures were within .*";
+/// The parts of the output that not every run has.
+const OPTIONAL: [&str; 2] = [
+    // Only a slow machine prints these lines.
+    "Waiting for the certificate .*|its last .* failures were within .*",
+    // A node measures a new volume in the background, and its size is only shown after that.
+    r"\s\([\d.]+[KM]iB\)",
+];
 
 /// Only one demo can run on a machine.
 fn lock_demo() -> MutexGuard<'static, ()> {
@@ -113,7 +118,7 @@ impl Drop for Shell {
 
 /// Returns the words of an output, without those that vary.
 fn stable_words(text: &str) -> Vec<String> {
-    let text = Regex::new(OPTIONAL).unwrap().replace_all(text, "");
+    let text = Regex::new(&OPTIONAL.join("|")).unwrap().replace_all(text, "");
     let stable = Regex::new(&VARYING.join("|")).unwrap().replace_all(&text, "#");
     stable.split_whitespace().map(str::to_owned).collect()
 }
