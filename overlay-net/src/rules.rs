@@ -180,7 +180,7 @@ pub(crate) fn overlay_table(family: Family) -> Table {
     use Expression::{
         Accept, ClampSegmentSize, Drop, GotoByMap, HasConnectionMark, In, Is, IsKnownConnection, IsNeighborDiscovery,
         IsNewConnection, IsNot, IsReply, IsTranslated, IsUnknownConnection, Jump, Masquerade, NotIn, Reject,
-        ResetTcpConnection, RestoreMark, SetConnectionMark, SourceNatByMap,
+        ResetTcpConnection, RestoreMark, SetConnectionMark, SetZoneBySourceMac, SourceNatByMap,
     };
     use Field::{Destination, DestinationPort, InputDevice, OutputDevice, Source};
     let mut table = declare_overlay_sets(family);
@@ -198,6 +198,10 @@ pub(crate) fn overlay_table(family: Family) -> Table {
         anti_spoofing.insert(0, vec![from(CONTAINERS), IsNeighborDiscovery, Accept]);
     }
     table.hook("anti_spoofing", Hook::filter(HookPoint::Prerouting, -300), anti_spoofing);
+    // Connections through different nodes can have the same client address and port, and reach the same task. A zone
+    // for each node keeps them apart, and the kernel gives the later one another source port (ADR 8).
+    let separate = |device| vec![from(device), In(destination(), "ingress_subnets"), SetZoneBySourceMac];
+    table.hook("zones", Hook::filter(HookPoint::Prerouting, -250), vec![separate(DEVICE), separate(VXLAN_DEVICE)]);
     let mark_ingress = |device| {
         vec![from(device), In(destination(), "ingress_subnets"), IsNewConnection, SetConnectionMark("peer_of")]
     };

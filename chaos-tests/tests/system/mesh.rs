@@ -70,6 +70,35 @@ fn every_node_serves_a_published_port_and_preserves_the_client_address() {
 }
 
 #[test]
+fn connections_from_one_client_port_through_different_nodes_stay_apart() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 1);
+    let client = cluster.host(1);
+    client.ok(&["service", "create", "-q", "--constraint", "node.hostname==n3", "-p", "8080:8000", "skep/whoami"]);
+    for node in cluster.hosts() {
+        await_response("Hostname:", || client.curl(&format!("http://{}:8080/", node.addr())));
+    }
+
+    let connect = |node: &Host| {
+        let address = |host: &Host, port| SockAddr::from(SocketAddr::new(host.addr().parse().unwrap(), port));
+        let socket = client.within_network(|| Socket::new(Domain::IPV4, Type::STREAM, None).unwrap());
+        socket.set_reuse_address(true).unwrap();
+        socket.set_read_timeout(Some(LIMIT)).unwrap();
+        socket.bind(&address(client, 20_000)).unwrap();
+        socket.connect_timeout(&address(node, 8080), LIMIT).unwrap();
+        socket
+    };
+    // All three connections are open before the first one is used.
+    let sockets: Vec<Socket> = cluster.hosts().map(connect).collect();
+    for mut socket in sockets {
+        socket.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+        let mut answer = String::new();
+        socket.read_to_string(&mut answer).unwrap();
+        assert!(answer.contains(&format!("RemoteAddr: {}:", client.addr())), "{answer}");
+    }
+}
+
+#[test]
 fn published_port_uses_the_requested_address_and_belongs_to_one_service() {
     require_root!();
     let cluster = TestCluster::swarm(2, 1);

@@ -97,6 +97,7 @@ fn full_table(family: Family) -> Table {
             one(&[Reject]),
         ],
     );
+    table.hook("zones", Hook::filter(HookPoint::Prerouting, -250), vec![one(&[SetZoneBySourceMac])]);
     if family == Family::V6 {
         table.chain("neighbors", vec![one(&[IsNeighborDiscovery, Accept])]);
     }

@@ -414,6 +414,7 @@ impl Expression {
                 let mark = look_up(&[Field::SourceMac], family, map, &[into_register(NFT_REG32_00)]);
                 [mark, vec![set]].concat()
             }
+            Self::SetZoneBySourceMac => set_zone_by_source_mac(),
             Self::RestoreMark => vec![load_conntrack(MARK), expression("meta", &[number(2, 3), number(3, NFT_REG_1)])],
             Self::SetPort(protocol, field, port) => set_port(*protocol, *field, *port),
             Self::Accept => verdict_expression(NF_ACCEPT, None),
@@ -484,6 +485,17 @@ fn translate_destination((family, table): (Family, &str), targets: &[DnatTarget]
         expression("numgen", &counter),
         expression("lookup", &lookup),
         translate(family, DESTINATION, NFT_REG_1, &more),
+    ]
+}
+
+fn set_zone_by_source_mac() -> Vec<Vec<u8>> {
+    const LINK_HEADER: u32 = 0;
+    const NFT_CT_ZONE: u32 = 17;
+    const ORIGINAL_DIRECTION: u8 = 0;
+    let (offset, len) = (10, 2);
+    vec![
+        expression("payload", &[number(1, NFT_REG_1), number(2, LINK_HEADER), number(3, offset), number(4, len)]),
+        expression("ct", &[number(2, NFT_CT_ZONE), attribute(3, &[ORIGINAL_DIRECTION]), number(4, NFT_REG_1)]),
     ]
 }
 

@@ -91,6 +91,9 @@ pub enum Expression {
     /// Looks up the source MAC address in the named map, and uses the result as the connection's
     /// mark.
     SetConnectionMark(&'static str),
+    /// Uses the last two bytes of the source MAC address as the conntrack zone of the connection's original direction.
+    /// Only works before conntrack sees the packet, at a priority below -200.
+    SetZoneBySourceMac,
     /// Sets the packet's mark to the connection's mark.
     RestoreMark,
     /// Changes a port (`SourcePort` or `DestinationPort`) in packets of a protocol.
@@ -183,6 +186,7 @@ impl Expression {
             Self::HasConnectionMark => "ct mark != 0".into(),
             Self::ClampSegmentSize => "tcp flags syn tcp option maxseg size set rt mtu".into(),
             Self::SetConnectionMark(map) => format!("ct mark set ether saddr map @{map}"),
+            Self::SetZoneBySourceMac => "ct original zone set @ll,80,16".into(),
             Self::RestoreMark => "meta mark set ct mark".into(),
             Self::SetPort(protocol, field, port) => {
                 let side = if *field == Field::SourcePort { "sport" } else { "dport" };
