@@ -132,7 +132,6 @@ lint: format dependencies client-check ## Check format and lints, warnings as er
 
 bench: ## Run all benchmarks, and write their figures into docs/PERFORMANCE.md
 	@scripts/bootstrap bench
-	cargo bench --locked --package skep-scheduler --package skep-overlay-net --bench place --bench many_services
 	$(MAKE) build PROFILE=release
 	$(MAKE) build PROFILE=quick
 	cargo build --locked --release --package skep-chaos-tests --bin bench

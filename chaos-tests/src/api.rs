@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::schema;
-
 /// Read timeout for API responses. It exceeds the time for which the daemon waits for a leader.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -28,7 +26,7 @@ pub struct ApiResponse {
 
 impl ApiClient {
     /// Connects to a daemon's socket and validates each response against the Engine API's schema. A
-    /// request panics if its response does not match.
+    /// request panics if its response does not match. Without the feature `validation`, nothing is checked.
     pub fn connect_validating(socket: &Path) -> io::Result<Self> {
         Ok(Self { validates: true, ..Self::connect(socket)? })
     }
@@ -54,17 +52,10 @@ impl ApiClient {
 
     fn call(&mut self, method: &str, path: &str, body: &str) -> io::Result<ApiResponse> {
         let response = self.exchange(method, path, body)?;
-        if !self.validates {
-            return Ok(response);
+        if self.validates {
+            #[cfg(feature = "validation")]
+            crate::schema::assert_valid(method, path, response.status, &response.body);
         }
-        let violations = schema::violations(method, path, response.status, &response.body);
-        assert!(
-            violations.is_empty(),
-            "{method} {path} returned {} with {}, which does not match the schema:\n{}",
-            response.status,
-            response.body,
-            violations.join("\n")
-        );
         Ok(response)
     }
 

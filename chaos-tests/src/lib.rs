@@ -16,6 +16,7 @@ mod namespaces;
 mod processes;
 mod registry;
 mod requirements;
+#[cfg(feature = "validation")]
 mod schema;
 mod security_fixture;
 mod shared_host;

@@ -12,8 +12,17 @@ const API_SPEC: &str = include_str!("../schema/engine-api-1.56.json");
 /// clients use `ID`.
 const UPPERCASE_ID_PATHS: [&str; 2] = ["/secrets/create", "/configs/create"];
 
+/// Panics if a response does not match the schema.
+pub(crate) fn assert_valid(method: &str, path: &str, status: u16, body: &Value) {
+    let violations = violations(method, path, status, body).join("\n");
+    assert!(
+        violations.is_empty(),
+        "{method} {path} returned {status} with {body}, which does not match the schema:\n{violations}"
+    );
+}
+
 /// Returns all schema violations in a response, or an empty list if the request has no schema.
-pub(crate) fn violations(method: &str, path: &str, status: u16, body: &Value) -> Vec<String> {
+fn violations(method: &str, path: &str, status: u16, body: &Value) -> Vec<String> {
     let api_spec = api_spec();
     let path = path.split('?').next().unwrap_or_default();
     // Responses in older API versions may have fields that the current schema does not contain.

@@ -103,6 +103,8 @@ fn run(name: &str, build: Build) -> bool {
     fs::write(&unfinished, "").expect("target/ is writable");
     let mut command = Command::new(std::env::current_exe().expect("the path of this program is known"));
     command.arg(name).env("SKEP_BIN", binary).env(results::FILE_VARIABLE, &unfinished);
+    // With this variable, the first error that a process handles sorts all unwind tables, which takes up to 0.15 s.
+    command.env_remove("RUST_BACKTRACE");
     if build == Install {
         command.env(daemon::ONLY_SKEP_VARIABLE, "1");
     }
