@@ -22,7 +22,7 @@ WORKSPACE = --locked --workspace --all-features
 SEED ?= 1
 SECONDS ?= 60
 
-.PHONY: help build install packages dist try-readme try-examples try-arm64 client-check macos-check demo demo-shell docs check test soak fuzz compare-compose grpc format dependencies lint bench clean
+.PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test soak fuzz compare-compose grpc format dependencies lint bench clean
 
 help: ## List the targets
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -60,6 +60,9 @@ try-arm64: $(if $(SKEP_BIN),,build) ## Run Skep on emulated ARM64, in a cluster 
 	$(MAKE) build ARCH=aarch64
 	@scripts/bootstrap try-arm64
 	@scripts/as-root scripts/try-arm64 $(abspath $(or $(SKEP_BIN),$(BINARY))) target/$(PROFILE)/skep-aarch64
+
+try-reboots: $(if $(SKEP_BIN),,build) ## Run skep node reboot --all on three virtual machines
+	@scripts/as-root scripts/try-reboots $(abspath $(or $(SKEP_BIN),$(BINARY)))
 
 # Cargo only enables the features that tests need if it builds a test. `remove` is the smallest one.
 demo: ## Show a deployment, a bad release and a lost host, on three simulated hosts

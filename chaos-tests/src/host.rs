@@ -1,5 +1,7 @@
 //! A simulated host in a [`TestCluster`](crate::TestCluster).
 
+mod power;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,6 +13,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
+pub use self::power::PowerSwitch;
+use self::power::REBOOT_REQUEST;
 use crate::namespaces::{run_in_namespaces, within_namespace, within_network_of};
 use crate::{ApiClient, LIMIT, processes, wait_until};
 
@@ -176,6 +180,9 @@ impl Host {
             .arg("--exec-root")
             .arg(dir.join("run"))
             .args(["--config-file", "/dev/stdin"])
+            // The default would reboot this machine.
+            .args(["--reboot-command", "touch \"$REBOOT_REQUEST\""])
+            .env("REBOOT_REQUEST", self.settings.dir.join(REBOOT_REQUEST))
             .args(flags)
             .args(std::env::var("SKEP_DAEMON_FLAGS").unwrap_or_default().split_whitespace())
             .env("SKEP_SNAPSHOT_INTERVAL", std::env::var("SKEP_SNAPSHOT_INTERVAL").unwrap_or_else(|_| "200".into()))
@@ -233,15 +240,9 @@ impl Host {
         }
     }
 
-    /// Ends everything that a reboot ends: processes, mounts, runtime files and the overlay networks.
-    /// The daemon must have stopped.
-    pub fn power_off(&self) {
-        processes::kill_by_path(self.dir());
-        processes::clear_cgroups(self.cgroup());
-        let dir = self.dir().display();
-        let unmount = format!("grep -o ' {dir}/[^ ]*' /proc/mounts | sort -r | xargs -r umount -l");
-        let ran = self.exec("sh", &["-ec", &format!("{unmount}; rm -r {dir}/run; ip link del skep-mesh || true")]);
-        assert!(ran.success, "cannot power off {}: {}", self.name(), ran.stderr);
+    #[must_use]
+    pub const fn power(&self) -> PowerSwitch<'_> {
+        PowerSwitch(self)
     }
 
     /// Waits until a daemon that cannot start has exited.

@@ -147,18 +147,23 @@ impl TestCluster {
 
     /// Creates a swarm of all hosts, whose daemons must be running.
     pub fn form_swarm(&self, managers: usize) {
+        self.form_swarm_of(self.hosts.len(), managers);
+    }
+
+    /// Creates a swarm of the first `nodes` hosts, whose daemons must be running.
+    pub fn form_swarm_of(&self, nodes: usize, managers: usize) {
         let first = self.host(1);
         first.ok(&["swarm", "init", "--advertise-addr", first.addr()]);
         let token = |role: &str| first.ok(&["swarm", "join-token", "-q", role]).trim().to_owned();
         let (manager, worker) = (token("manager"), token("worker"));
         let target = format!("{}:2377", first.addr());
-        for (index, host) in self.hosts.iter().enumerate().skip(1) {
+        for (index, host) in self.hosts.iter().enumerate().take(nodes).skip(1) {
             let token = if index < managers { &manager } else { &worker };
             host.ok(&["swarm", "join", "--token", token, "--advertise-addr", host.addr(), &target]);
         }
         crate::wait_until("every node is ready", std::time::Duration::from_secs(20), || {
             let list = first.ok(&["node", "ls", "--format", "{{.Status}}"]);
-            (list.lines().filter(|line| *line == "Ready").count() == self.hosts.len(), list)
+            (list.lines().filter(|line| *line == "Ready").count() == nodes, list)
         });
     }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use skep_compose::files::ComposeSources;
 use skep_compose::host::{ComposeHost, FileKind, FileMetadata, FileReader};
 
@@ -56,4 +57,15 @@ pub(crate) fn local_host() -> anyhow::Result<ComposeHost> {
         variables: variables.collect(),
         current_dir: std::env::current_dir()?,
     })
+}
+
+/// Returns the text of a file, or reads standard input for `-`. An empty path has no text.
+pub(crate) fn read_text(path: &str) -> anyhow::Result<String> {
+    let mut text = String::new();
+    let read = match path {
+        "" => Ok(0),
+        "-" => io::stdin().read_to_string(&mut text),
+        path => fs::File::open(path).and_then(|mut file| file.read_to_string(&mut text)),
+    };
+    read.map(|_| text).with_context(|| format!("cannot read {path}"))
 }

@@ -109,8 +109,11 @@ enum Command {
     Service(commands::service::ServiceCommand),
     /// Build and deploy the application of a Compose file
     Up(commands::up::UpArgs),
-    /// Show what 'skep up' would change, and whether the tasks fit
-    Plan(commands::up::DeployArgs),
+    /// Show what 'skep up' would change, or what the loss of a node would do
+    Plan(commands::plan::PlanArgs),
+    /// Let the cluster manage the DNS records of its domains
+    #[command(subcommand)]
+    Dns(commands::dns::DnsCommand),
     /// Move an application from Docker to Skep with its data, or back
     Adopt(commands::adopt::AdoptArgs),
     /// List the releases of an application, or compare two
@@ -372,7 +375,8 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Node(command) => commands::node::run(client, command).await,
         Command::PortForward(args) => commands::port_forward::run(client, args).await,
         Command::Up(args) => commands::up::up(client, args).await,
-        Command::Plan(args) => commands::up::plan(client, args).await,
+        Command::Plan(args) => commands::plan::run(client, args).await,
+        Command::Dns(command) => commands::dns::run(client, command).await,
         Command::Adopt(args) => commands::adopt::run(client, args).await,
         Command::Releases(args) => commands::releases::list(client, args).await,
         Command::Rollback(args) => commands::releases::roll_back(client, args).await,

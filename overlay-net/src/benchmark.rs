@@ -87,6 +87,7 @@ impl BenchmarkCluster {
                     private_hostname: None,
                     owner: skep_model::Owner::Cluster,
                     own_targets: skep_model::target::Targets::new(),
+                    readiness: None,
                 }));
             }
             many.add(NetworkObject::Service(OverlayService {

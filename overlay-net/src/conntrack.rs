@@ -1,8 +1,9 @@
-//! Removes stale connections from the conntrack table: those of deleted containers, and UDP flows
-//! to a task that no longer receives connections. Otherwise, the kernel would still send packets of
-//! these connections to the old addresses.
+//! Removes stale connections from the conntrack table: those of deleted containers, those that a service has passed to
+//! a task that is no longer ready, and UDP flows to a task that no longer receives connections. Otherwise, the kernel
+//! would still send packets of these connections to the old addresses.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use skep_model::with_causes;
 use tokio::sync::Notify;
 
 use crate::kernel::uplink::{OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6};
+use crate::path::tickle;
 
 /// The internal addresses to which the host forwards traffic for published ports.
 ///
@@ -44,6 +46,8 @@ struct RemovalQueueState {
     in_progress: BTreeSet<IpAddr>,
     /// The current backends of VIPs and published UDP ports.
     forwards: Arc<UdpForwards>,
+    /// See [`DataPlaneConfig::cut_off`](crate::plan::DataPlaneConfig::cut_off).
+    cut_off: BTreeSet<IpAddr>,
     /// Whether the [`ConntrackCleaner`] was dropped.
     closed: bool,
 }
@@ -80,7 +84,8 @@ impl ConntrackCleaner {
         tokio::spawn(async move {
             while let Some(in_progress) = own.next().await {
                 let forwards = own.addresses().forwards.clone();
-                let delete = move || delete_connections(|connection| is_stale(connection, &in_progress, &forwards));
+                let cut_off = own.addresses().cut_off.clone();
+                let delete = move || end_connections(&in_progress, &cut_off, &forwards);
                 if let Err(error) = netns.run(delete).await {
                     tracing::warn!(
                         error = with_causes(&error),
@@ -97,10 +102,11 @@ impl ConntrackCleaner {
         Self(queue)
     }
 
-    /// Schedules the removal of all conntrack entries of the `removed` addresses, and of the UDP
-    /// flows that do not follow `forwards`. The removal starts within a second.
-    pub(crate) fn schedule(&self, removed: BTreeSet<IpAddr>, forwards: UdpForwards) {
+    /// Schedules the removal of all conntrack entries of the `removed` addresses, of those that were forwarded to
+    /// the addresses `cut_off`, and of the UDP flows that do not follow `forwards`. The removal starts within a second.
+    pub(crate) fn schedule(&self, removed: BTreeSet<IpAddr>, cut_off: &BTreeSet<IpAddr>, forwards: UdpForwards) {
         let mut queue = self.0.addresses();
+        queue.cut_off.clone_from(cut_off);
         queue.pending.extend(removed.into_iter().chain(UNASSIGNED));
         queue.forwards = Arc::new(forwards);
         drop(queue);
@@ -130,6 +136,28 @@ impl Drop for ConntrackCleaner {
         self.0.added.notify_one();
         self.0.urgent.notify_one();
     }
+}
+
+/// Deletes the stale entries in the calling thread's namespace, and resets the forwarded TCP connections among them.
+fn end_connections(removed: &BTreeSet<IpAddr>, cut_off: &BTreeSet<IpAddr>, forwards: &UdpForwards) -> io::Result<()> {
+    let is_cut_off = |connection: &Connection| {
+        let task = connection.translated_destination.ip();
+        // While a service has no backends, its tasks reach themselves through its VIP.
+        is_forwarded(connection) && cut_off.contains(&task) && connection.source.ip() != task
+    };
+    let ended = delete_connections(|connection| is_stale(connection, removed, forwards) || is_cut_off(connection))?;
+    let is_gone = |address: IpAddr| removed.contains(&address) && !UNASSIGNED.contains(&address);
+    for connection in ended.iter().filter(|it| is_forwarded(it) && !is_gone(it.source.ip())) {
+        if let Err(error) = tickle::send(connection.destination, connection.source) {
+            tracing::debug!(client = %connection.source, %error, "cannot reset a connection");
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a connection came through a VIP or a published port.
+fn is_forwarded(connection: &Connection) -> bool {
+    connection.destination.ip() != connection.translated_destination.ip()
 }
 
 /// Returns whether a connection uses one of the `removed` addresses, or is a UDP flow that does not

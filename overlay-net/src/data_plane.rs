@@ -118,7 +118,8 @@ impl DataPlane {
         self.kernel.set_fast_path(&self.applied.fast_path).await;
         // Delete the conntrack entries of deleted containers. Stale entries would direct packets to
         // an unused address, or to a new container with the same address.
-        self.conntrack.schedule(std::mem::take(&mut self.removed), self.applied.overlay_rules.overlay_udp_forwards());
+        let forwards = self.applied.overlay_rules.overlay_udp_forwards();
+        self.conntrack.schedule(std::mem::take(&mut self.removed), &self.applied.cut_off, forwards);
         let now = self.applied.host_rules.host_udp_forwards();
         if now != self.forwarded {
             let before = std::mem::replace(&mut self.forwarded, now.clone());

@@ -671,7 +671,7 @@ pub async fn remove(run_dir: &Path) -> io::Result<()> {
     KernelNetwork::remove(&run_dir.join("netns")).await?;
     tokio::task::spawn_blocking(|| nfnetlink::commit(delete_host_tables())).await.map_err(io::Error::other)??;
     let is_forwarded = |connection: &Connection| UNASSIGNED.contains(&connection.translated_destination.ip());
-    delete_host_connections(move || delete_connections(is_forwarded)).await;
+    delete_host_connections(move || delete_connections(is_forwarded).map(drop)).await;
     for file in [socket, run_dir.join("peers.json")] {
         // Ignore errors: the file may never have been created.
         drop(fs::remove_file(file));

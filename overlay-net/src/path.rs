@@ -12,6 +12,7 @@ pub(crate) mod message;
 pub(crate) mod mtu;
 pub(crate) mod peers;
 mod queue;
+pub(crate) mod tickle;
 pub(crate) mod traffic;
 mod tunnels;
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use skep_host_net::nftables::{Chain, DnatTarget, Family, Table, Value};
 use skep_model::overlay::{
     NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService, OverlayTask, Peer,
-    ServiceNetwork, best_ranked,
+    ServiceNetwork, best_ranked, cut_off,
 };
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::target::{Frontend, Targets};
@@ -55,6 +55,8 @@ pub(crate) struct DataPlaneConfig {
     /// Addresses of all existing tasks and containers. When an address disappears, its connections
     /// are removed from the conntrack table.
     pub(crate) live_addresses: BTreeSet<IpAddr>,
+    /// Addresses of the tasks that are not ready. They lose the connections that came through their service.
+    pub(crate) cut_off: BTreeSet<IpAddr>,
 }
 
 impl DataPlaneConfig {
@@ -68,6 +70,8 @@ impl DataPlaneConfig {
         self.host_rules.replace_parts(&before.host_rules, &after.host_rules);
         before.live_addresses.iter().for_each(|address| _ = self.live_addresses.remove(address));
         self.live_addresses.extend(&after.live_addresses);
+        self.cut_off.retain(|address| !before.cut_off.contains(address));
+        self.cut_off.extend(&after.cut_off);
     }
 }
 
@@ -121,11 +125,24 @@ impl DataPlaneInputs<'_> {
     }
 
     fn best_tasks<R: Ord + Copy>(&self, rank: impl Fn(&OverlayTask) -> R) -> Backends {
-        let addresses = self.tasks().filter(|task| task.serving).flat_map(|task| {
+        let cut_off = cut_off(self.tasks(), self.avoided);
+        let addresses = self.tasks().filter(|task| task.serving && !cut_off.contains(&task.id)).flat_map(|task| {
             let rank = rank(task);
             task.addresses.iter().map(move |&(network, address)| ((task.service, network), rank, address))
         });
         best_ranked(addresses).into_iter().map(|(key, all)| (key, all.into_iter().collect())).collect()
+    }
+
+    fn cut_off_addresses(&self) -> BTreeSet<IpAddr> {
+        let cut_off = cut_off(self.tasks(), self.avoided);
+        let mut addresses = BTreeSet::new();
+        for &(network, address) in
+            self.tasks().filter(|task| cut_off.contains(&task.id)).flat_map(|task| &task.addresses)
+        {
+            let Some(network) = self.network(network) else { continue };
+            addresses.extend(for_each_family(network, |family, network| address_in(family, network, address)));
+        }
+        addresses
     }
 
     fn own_targets(&self, ingress: NetworkId) -> OwnTargets<'_> {
@@ -311,6 +328,7 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
             v6: v6.then(|| host_rules(input, Family::V6)),
         },
         live_addresses,
+        cut_off: input.cut_off_addresses(),
     }
 }
 

@@ -263,6 +263,7 @@ mod tests {
             private_hostname: None,
             owner: Owner::Cluster,
             own_targets: Targets::new(),
+            readiness: None,
         })
     }
 
@@ -381,6 +382,7 @@ mod tests {
                     other_names,
                     private_hostname,
                     own_targets: Targets::new(),
+                    readiness: None,
                 })
             });
         let attachment = (id(), node(), any_address(), vec(any_name(), 0..2));

@@ -72,6 +72,7 @@ mod tests {
                 private_hostname: None,
                 owner: skep_model::Owner::Cluster,
                 own_targets: skep_model::target::Targets::new(),
+                readiness: None,
             })
         };
         let objects = [task(1, true), task(2, false), task(3, true)].map(|object| (object.key(), object)).into();

@@ -1,7 +1,6 @@
 //! Serves a request whose route is known: checks access, forwards it, and adapts the response.
 
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use http::header::{
     CONTENT_LENGTH, COOKIE, EXPECT, HOST, LOCATION, RETRY_AFTER, SET_COOKIE, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
@@ -23,10 +22,11 @@ use crate::origin::{self, Origin, Peer};
 use crate::request_body::RequestBody;
 use crate::response_body::{ResponseBody, status_response};
 use crate::routing::{ActiveRoute, AuthService, RouteOptions};
+use crate::state::SharedState;
 use crate::targets::RouteTargets;
 use crate::tasks::{Lease, Preference, TaskSet};
 use crate::upstream::Upstream;
-use crate::{headers, tunnel};
+use crate::{error_page, headers, tunnel};
 
 const FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
@@ -51,7 +51,7 @@ pub(crate) struct Exchange<'a> {
     pub(crate) target: &'a Target<'a>,
     pub(crate) peer: &'a Peer,
     pub(crate) origin: Origin,
-    pub(crate) task_timeout: Duration,
+    pub(crate) state: &'a SharedState,
     pub(crate) thread: usize,
 }
 
@@ -91,6 +91,9 @@ impl Exchange<'_> {
         let route = self.route();
         if !route.allow.is_empty() && !origin::is_in(&route.allow, self.origin.address) {
             return Err(StatusCode::FORBIDDEN);
+        }
+        if let Some(pause) = self.active.pause().filter(|pause| !origin::is_in(&pause.allow, self.origin.address)) {
+            return Ok(error_page::maintenance(pause));
         }
         let upgrade = headers::upgrade(&head.headers).filter(|_| body.as_ref().is_none_or(Incoming::is_end_stream));
         let upgrade = upgrade.and_then(|protocol| Some((protocol, head.extensions.remove::<OnUpgrade>()?)));
@@ -220,7 +223,8 @@ impl Exchange<'_> {
             is_http2,
             preference: Preference { sticky, failed: None },
             timeouts: self.active.timeouts,
-            task_timeout: self.task_timeout,
+            task_timeout: self.state.timeouts.task,
+            routing: &self.state.routing,
             thread: self.thread,
         }
     }

@@ -24,6 +24,7 @@ mod compression;
 mod config;
 mod confinement;
 mod connection;
+mod error_page;
 mod exchange;
 mod framing;
 #[cfg(test)]

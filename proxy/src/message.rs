@@ -23,6 +23,7 @@ pub(crate) const REPLY_LEN_MAX: usize = 4 << 20;
 
 /// A message from the daemon.
 #[derive(Extensible)]
+#[expect(clippy::large_enum_variant, reason = "nearly all commands are the large one")]
 pub(crate) enum Command {
     /// Replaces the parts that are given.
     Apply {

@@ -19,12 +19,12 @@ use tokio::time::Instant;
 use crate::activity::Activity;
 use crate::exchange::{Exchange, Outcome, Target};
 use crate::origin::{Origin, Peer};
-use crate::path;
 use crate::request_feed::{RequestRecord, printable};
 use crate::response_body::{ResponseBody, status_response, text_response};
 use crate::route_table::{Match, host_name};
 use crate::routing::{ActiveRoute, Routing};
 use crate::state::SharedState;
+use crate::{error_page, path};
 
 /// The time for which an HTTP/2 client may continue an upload that has already been answered.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,6 +55,7 @@ impl Client {
         let origin = Origin::new(&head.headers, &self.peer, self.tls_name.is_some(), &routing.trusted_proxies);
         let authority = authority(&head);
         let host = authority.as_ref().and_then(|authority| host_name(authority.to_str().ok()?));
+        let is_browser = error_page::accepts_html(&head.headers);
         let mut route = None;
         let mut body = Some(body);
         let uri = head.uri.clone();
@@ -70,8 +71,7 @@ impl Client {
                     let target = Target { authority, host, path_and_query };
                     let peer = &self.peer;
                     let thread = self.thread;
-                    let task_timeout = self.state.timeouts.task;
-                    let exchange = Exchange { active, target: &target, peer, origin, task_timeout, thread };
+                    let exchange = Exchange { active, target: &target, peer, origin, state: &self.state, thread };
                     exchange.respond(&mut head, &mut body).await
                 }
                 Err(status) => Err(status),
@@ -82,6 +82,9 @@ impl Client {
             tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, discard(body)));
         }
         let mut response = outcome.unwrap_or_else(status_response);
+        if is_browser {
+            routing.error_pages.replace_text(&mut response);
+        }
         let status = response.status();
         let latency = started.elapsed();
         if let Some(route) = route {

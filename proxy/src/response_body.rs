@@ -72,6 +72,11 @@ impl ResponseBody {
         }
     }
 
+    /// Replaces the proxy's own text.
+    pub(crate) fn set_text(&mut self, text: String) {
+        self.last_frame = Some(Frame::data(text.into()));
+    }
+
     pub(crate) fn is_from_task(&self) -> bool {
         self.download.is_some()
     }

@@ -1,13 +1,13 @@
 //! The configuration, prepared for serving requests.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use http::{HeaderName, Uri};
 use rustls::sign::CertifiedKey;
 use skep_model::proxy::{ServedRoute, ServiceRoutes};
-use skep_model::route::{AddressRange, CHECK_TOKEN, ForwardAuth, Route, drain_timeout};
+use skep_model::route::{AddressRange, CHECK_TOKEN, ForwardAuth, Route, RoutePause, drain_timeout};
 use skep_model::target::{Target, Targets};
 use skep_model::units::Nanos;
 use skep_model::{ServiceId, with_causes};
@@ -15,6 +15,7 @@ use skep_model::{ServiceId, with_causes};
 use crate::basic_auth::Users;
 use crate::client_limits::ClientLimits;
 use crate::config::{Backends, ProxyConfig};
+use crate::error_page::ErrorPages;
 use crate::headers::HeaderChanges;
 use crate::metrics::Counters;
 use crate::route_table::RouteTable;
@@ -31,14 +32,24 @@ pub(crate) struct Routing {
     /// The answers to HTTP-01 challenges, by token.
     pub(crate) challenges: HashMap<String, String>,
     pub(crate) ticket_keys: TicketKeys,
+    pub(crate) error_pages: ErrorPages,
+    /// See [`ProxyConfig::lost`].
+    pub(crate) lost: BTreeSet<Ipv4Addr>,
     /// The certificates by the host of their routes, which may be a wildcard.
     certificates: HashMap<String, Arc<CertifiedKey>>,
 }
 
 impl Routing {
     pub(crate) fn empty() -> Self {
-        let (trusted_proxies, challenges, ticket_keys, certificates) = Default::default();
-        Self { routes: RouteTable::new([]), trusted_proxies, challenges, ticket_keys, certificates }
+        Self {
+            routes: RouteTable::new([]),
+            trusted_proxies: Vec::new(),
+            challenges: HashMap::new(),
+            ticket_keys: TicketKeys::default(),
+            error_pages: ErrorPages::new(String::new()),
+            lost: BTreeSet::new(),
+            certificates: HashMap::new(),
+        }
     }
 
     /// Returns the certificate for a name in lower case, if the name has a route for HTTPS.
@@ -59,6 +70,12 @@ pub(crate) struct ActiveRoute {
     pub(crate) counters: Arc<Counters>,
     /// The error is the reason why the route is disabled. Its requests then get status 503.
     pub(crate) options: Result<Arc<RouteOptions>, String>,
+}
+
+impl ActiveRoute {
+    pub(crate) const fn pause(&self) -> Option<&RoutePause> {
+        self.served.pause.as_ref()
+    }
 }
 
 impl AsRef<Route> for ActiveRoute {
@@ -140,9 +157,17 @@ impl RoutingBuilder {
             }
         }
         self.certificates.forget_unused();
-        let ticket_keys = TicketKeys::new(&config.settings.ticket_keys);
-        let trusted_proxies = config.settings.trusted_proxies;
-        (Routing { routes: RouteTable::new(routes), trusted_proxies, challenges, ticket_keys, certificates }, problems)
+        self.services.values().for_each(|tasks| tasks.end_streams(&config.cut_off));
+        let routing = Routing {
+            routes: RouteTable::new(routes),
+            trusted_proxies: config.settings.trusted_proxies,
+            challenges,
+            ticket_keys: TicketKeys::new(&config.settings.ticket_keys),
+            error_pages: ErrorPages::new(config.settings.error_page),
+            lost: config.lost,
+            certificates,
+        };
+        (routing, problems)
     }
 
     fn activate(

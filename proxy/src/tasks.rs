@@ -64,6 +64,13 @@ impl TaskSet {
         }
     }
 
+    /// Ends the WebSockets and event streams of the tasks with these addresses.
+    pub(crate) fn end_streams(&self, addresses: &BTreeSet<Ipv4Addr>) {
+        for task in self.tasks.load().iter().filter(|task| addresses.contains(&task.address)) {
+            task.end_streams.cancel();
+        }
+    }
+
     /// Removes all tasks of a service that has none that could start or stop, either.
     pub(crate) fn clear(&self) {
         self.replace(&BTreeSet::new());
@@ -128,8 +135,8 @@ pub(crate) struct Task {
     avoided_until_millis: AtomicU64,
     open_requests: AtomicUsize,
     is_withdrawn: AtomicBool,
-    /// Cancelled if the task is withdrawn, and no other serves. WebSockets and event streams never end by
-    /// themselves, and would keep all new requests waiting for the replacement.
+    /// Cancelled if the task is no longer ready, or if it is withdrawn and no other serves. WebSockets and event streams
+    /// never end by themselves, and would keep all new requests waiting for the replacement.
     pub(crate) end_streams: CancellationToken,
     sticky_value: OnceLock<String>,
     pools: [Mutex<Pool>; THREADS_MAX],

@@ -1,9 +1,11 @@
 //! Sends a request to a task: waits for one, connects, and retries if that is safe.
 
 use std::io::ErrorKind;
+use std::net::Ipv4Addr;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use http::{Request, Response, StatusCode};
 use hyper::body::{Body as _, Incoming};
 use skep_model::target::Target;
@@ -14,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use crate::log;
 use crate::pool::{self, Endpoint, TaskConnection};
 use crate::request_body::{Progress, RequestBody};
+use crate::routing::Routing;
 use crate::targets::RouteTargets;
 use crate::tasks::{Lease, Preference, TaskSet};
 use crate::timeout::RouteTimeouts;
@@ -22,6 +25,8 @@ use crate::timeout::RouteTimeouts;
 const ATTEMPTS_MAX: usize = 3;
 /// The delay between attempts to connect while no task accepts connections.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// The interval at which a waiting request checks whether its task was lost. A dead node closes no connection.
+const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A request that cannot be repeated only uses a connection that was used this recently. Servers
 /// close idle connections after as little as 2 s, and a request that is sent at that moment fails.
 const RECENT_USE: Duration = Duration::from_secs(1);
@@ -37,6 +42,8 @@ pub(crate) struct Upstream<'a> {
     pub(crate) timeouts: RouteTimeouts,
     /// The time for which the request waits for a task, once the last one is drained. Then it gets status 503.
     pub(crate) task_timeout: Duration,
+    /// The latest configuration, which says whether a task was lost while the request waited for it.
+    pub(crate) routing: &'a ArcSwap<Routing>,
     /// The index of the current thread.
     pub(crate) thread: usize,
 }
@@ -59,7 +66,12 @@ impl Upstream<'_> {
             };
             adapt(&mut request, self.targets.of(lease.task.address))?;
             let copy = is_repeatable.then(|| copy_head(&request));
-            let result = self.await_response(pin!(connection.send(request)), progress.as_mut()).await?;
+            let task = lease.task.address;
+            let Some(result) = self.await_response(task, pin!(connection.send(request)), progress.as_mut()).await?
+            else {
+                request = copy.ok_or(StatusCode::BAD_GATEWAY)?;
+                continue;
+            };
             let mut error = match result {
                 Ok(response) => {
                     lease.reuse_later(connection);
@@ -139,12 +151,14 @@ impl Upstream<'_> {
         }
     }
 
-    /// Waits for the headers of a response. Its time-out only starts when the upload has ended.
+    /// Waits for the headers of a response. Its time-out only starts when the upload has ended. Returns `None` if the
+    /// task was lost in the meantime.
     async fn await_response<F: Future>(
         &self,
+        task: Ipv4Addr,
         mut response: Pin<&mut F>,
         mut progress: Option<&mut watch::Receiver<Progress>>,
-    ) -> Result<F::Output, StatusCode> {
+    ) -> Result<Option<F::Output>, StatusCode> {
         while let Some(upload) = &mut progress {
             let state = *upload.borrow_and_update();
             match state {
@@ -156,7 +170,7 @@ impl Upstream<'_> {
             let stalled = self.timeouts.stream_idle + Duration::from_secs(1);
             tokio::select! {
                 biased;
-                output = &mut response => return Ok(output),
+                output = &mut response => return Ok(Some(output)),
                 changed = timeout(stalled, upload.changed()) => match changed {
                     Ok(Ok(())) => {}
                     Ok(Err(_)) => break,
@@ -164,7 +178,16 @@ impl Upstream<'_> {
                 },
             }
         }
-        timeout(self.timeouts.response, response).await.map_err(|_| StatusCode::GATEWAY_TIMEOUT)
+        let mut time_left = self.timeouts.response;
+        while !time_left.is_zero() {
+            let wait = time_left.min(LOSS_CHECK_INTERVAL);
+            match timeout(wait, &mut response).await {
+                Ok(output) => return Ok(Some(output)),
+                Err(_) if self.routing.load().lost.contains(&task) => return Ok(None),
+                Err(_) => time_left -= wait,
+            }
+        }
+        Err(StatusCode::GATEWAY_TIMEOUT)
     }
 }
 

@@ -25,7 +25,6 @@ use crate::assignments::{AssignmentsAssembler, AssignmentsUpdate, SecretAndConfi
 use crate::attachments::NetworkAttachments;
 use crate::conversion::TASK_ID_LABEL;
 use crate::exits::TaskExits;
-use crate::host_state;
 use crate::images::{ImagePeerFinder, ImagePuller};
 use crate::leases::Leases;
 use crate::networks::NetworkUpdateAssembler;
@@ -36,6 +35,7 @@ use crate::shutdown::ShutdownNotice;
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
 use crate::work::VolumeWork;
+use crate::{floating_ip, host_state};
 
 /// The initial and maximum delay between connection attempts.
 ///
@@ -120,6 +120,7 @@ pub struct Agent {
     tasks: TaskTracker,
     stopping: StoppingContainers,
     leases: Leases,
+    floating_ip_problem: watch::Sender<Option<String>>,
     /// The heartbeat period of the current or the last session.
     period: Duration,
     events: mpsc::Sender<AgentEvent>,
@@ -145,6 +146,7 @@ impl Agent {
             tasks: TaskTracker::new(),
             stopping: StoppingContainers::default(),
             leases: Leases::default(),
+            floating_ip_problem: watch::Sender::default(),
             period: Duration::ZERO,
             events,
         }
@@ -155,6 +157,9 @@ impl Agent {
     pub async fn run(mut self, stop: CancellationToken) {
         let volumes = self.config.volumes.clone();
         let _watcher = AbortOnDropHandle::new(tokio::spawn(async move { volumes.watch_drivers().await }));
+        let wanted = self.config.proxy.floating_ip.clone();
+        let holder = floating_ip::keep(wanted, self.leases.clone(), self.floating_ip_problem.clone());
+        let _holder = AbortOnDropHandle::new(tokio::spawn(holder));
         let mut delay = BACKOFF.0;
         let mut next: Option<String> = None;
         let mut attempt = 0;
@@ -185,7 +190,11 @@ impl Agent {
                     delay = BACKOFF.0;
                     spread = Duration::ZERO;
                 }
-                SessionEndReason::Lost { welcomed: true } => delay = BACKOFF.0,
+                SessionEndReason::Lost { welcomed: true } => {
+                    delay = BACKOFF.0;
+                    // The leader may be dead, and connecting to it would take until a time-out. So it comes last.
+                    attempt = self.config.managers.iter().position(|addr| *addr == target).map_or(attempt, |at| at + 1);
+                }
                 SessionEndReason::Redirect(_) | SessionEndReason::Lost { welcomed: false } => {}
                 SessionEndReason::Refused(reason) => {
                     // Sending fails only if the daemon is shutting down.
@@ -231,7 +240,7 @@ impl Agent {
         // The writer task is aborted when the session ends. If the writer fails before that, the
         // next `send` returns an error.
         let _writer = AbortOnDropHandle::new(tokio::spawn(write(writing, messages)));
-        let mut updates = NodeUpdates::new(&self.config, self.reporter.clone());
+        let mut updates = NodeUpdates::new(&self.config, self.reporter.clone(), self.floating_ip_problem.subscribe());
         let hello = Hello { description: updates.description(), bulk_port: u32::from(self.config.bulk_port) };
         send(&to_manager, worker_message::Kind::Hello(hello))?;
         let mut inbox = AssignmentsAssembler::default();
@@ -447,6 +456,7 @@ struct NodeUpdates {
     unreachable: watch::Receiver<BTreeSet<NodeId>>,
     firewall_problems: watch::Receiver<Vec<String>>,
     proxy_problem: watch::Receiver<Option<String>>,
+    floating_ip_problem: watch::Receiver<Option<String>>,
     is_shutting_down: watch::Receiver<bool>,
     held: watch::Receiver<u64>,
     compare: tokio::time::Interval,
@@ -457,12 +467,16 @@ struct NodeUpdates {
 }
 
 impl NodeUpdates {
-    fn new(config: &AgentConfig, reporter: TaskStatusReporter) -> Self {
+    fn new(
+        config: &AgentConfig,
+        reporter: TaskStatusReporter,
+        floating_ip_problem: watch::Receiver<Option<String>>,
+    ) -> Self {
         let overlay = config.overlay.clone();
         let attachments = config.attachments.clone();
         let keys = overlay.public_keys();
         let compare = interval(Duration::ZERO);
-        let ProxyStatus { applied_revision: mut held, problem: proxy_problem } = config.proxy.clone();
+        let ProxyStatus { applied_revision: mut held, problem: proxy_problem, .. } = config.proxy.clone();
         held.mark_unchanged();
         let description = config.description.clone();
         let tls = config.tls.clone();
@@ -486,6 +500,7 @@ impl NodeUpdates {
             unreachable,
             firewall_problems,
             proxy_problem,
+            floating_ip_problem,
             is_shutting_down: config.shutdown.is_given(),
             held,
             compare,
@@ -504,6 +519,9 @@ impl NodeUpdates {
         self.description.unreachable.clone_from(&self.unreachable.borrow_and_update());
         self.description.firewall_problems.clone_from(&self.firewall_problems.borrow_and_update());
         self.description.proxy_problem.clone_from(&self.proxy_problem.borrow_and_update());
+        self.description.floating_ip_problem.clone_from(&self.floating_ip_problem.borrow_and_update());
+        self.description.boot = Some(self.work.boot());
+        self.description.needs_reboot = host_state::needs_reboot();
         self.description.addresses = (self.host_addresses)();
         self.description.is_shutting_down = *self.is_shutting_down.borrow_and_update();
         self.update_disk();
@@ -554,6 +572,7 @@ impl NodeUpdates {
             || self.update_subnets()
             || self.update_exited_tasks()
             || before != self.description.port_conflicts
+            || host_state::needs_reboot() != self.description.needs_reboot
             || (self.host_addresses)() != self.description.addresses
     }
 
@@ -576,6 +595,7 @@ impl NodeUpdates {
                 Ok(()) = self.copy_sizes.changed() => return worker_message::Kind::Description(self.description()),
                 // Report a problem of the proxy before the revision, which ends a rollout.
                 Ok(()) = self.proxy_problem.changed() => return worker_message::Kind::Description(self.description()),
+                Ok(()) = self.floating_ip_problem.changed() => return worker_message::Kind::Description(self.description()),
                 Ok(()) = self.held.changed() => {
                     let revision = *self.held.borrow_and_update();
                     return worker_message::Kind::NetworkObjectsApplied(NetworkObjectsApplied { revision, digests: Vec::new() });

@@ -100,9 +100,11 @@ impl Backups {
                 run_in(context, &repository, Job::Verify { share, may_repair }).await
             }
             Action::TestCommand(hook) => hooks::run_test(context, &hook).await.map(|()| WorkOutput::default()),
-            Action::Send { .. } | Action::Receive { .. } | Action::Adopt(_) => {
-                Err(permanent("this work does not use a repository"))
-            }
+            Action::Send { .. }
+            | Action::Receive { .. }
+            | Action::Adopt(_)
+            | Action::RunOnHost(_)
+            | Action::Reboot(_) => Err(permanent("this work does not use a repository")),
         }
     }
 

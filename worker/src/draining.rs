@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use skep_host_net::tcp_sockets::TcpConnection;
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
+use skep_model::readiness::TaskReadiness;
 use skep_model::{NodeId, Task};
 use skep_overlay_net::Overlay;
 
@@ -77,7 +78,8 @@ impl Peers {
                     peers.proxies.insert(proxy.address.into());
                 }
                 NetworkObject::Task(other) if other.service == task.service_id && other.id != task.id => {
-                    peers.has_other_task |= other.serving;
+                    // A standby only takes over once this task has stopped.
+                    peers.has_other_task |= other.serving && other.readiness != Some(TaskReadiness::NotReady);
                 }
                 _ => {}
             }
@@ -126,10 +128,37 @@ fn has_next_request(earlier: &TcpConnection, later: &TcpConnection) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::overlay::OverlayTask;
+    use skep_model::{Owner, TaskId};
+
     use super::*;
 
     const PROXY: [u8; 4] = [10, 0, 0, 2];
     const CLIENT: [u8; 4] = [10, 0, 1, 7];
+
+    #[test]
+    fn standby_does_not_count_as_a_task_that_takes_new_connections() {
+        let task = skep_model::fixtures::task(1, 1, 1);
+        for (readiness, expected) in
+            [(None, true), (Some(TaskReadiness::Ready), true), (Some(TaskReadiness::NotReady), false)]
+        {
+            let other = NetworkObject::Task(OverlayTask {
+                id: TaskId::from_u128(2),
+                service: task.service_id,
+                owner: Owner::Cluster,
+                name: "db.2".into(),
+                node: NodeId::from_u128(2),
+                addresses: Vec::new(),
+                serving: true,
+                other_names: Vec::new(),
+                private_hostname: None,
+                own_targets: BTreeMap::new(),
+                readiness,
+            });
+            let objects = [(other.key(), other)].into();
+            assert_eq!(Peers::new(&task, &objects, &BTreeSet::new()).has_other_task, expected);
+        }
+    }
 
     /// Returns the numbers of open requests for a series of states of one connection. Each has the received,
     /// the delivered and the queued bytes, and whether the peer has sent last.

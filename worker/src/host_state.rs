@@ -1,7 +1,10 @@
-//! Observes the properties of the host that change without an event: its disk and its ports.
+//! Observes the properties of the host that change without an event: its disk, its ports and its updates.
 
 use std::collections::BTreeSet;
+use std::fs::DirEntry;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use skep_host_net::port_use::port_owner;
 use skep_model::node::{DiskUsage, PortConflict};
@@ -60,4 +63,20 @@ pub(crate) fn port_conflicts(overlay: &Overlay, known: &[PortConflict]) -> Vec<P
         known.or_else(|| Some(PortConflict { protocol, port, program: port_owner(protocol.as_str(), port)? }))
     };
     used.into_iter().take(CONFLICTS_MAX).filter_map(conflict).collect()
+}
+
+/// Returns whether the host has installed updates that only a reboot applies.
+///
+/// Ubuntu's packages create a file for that. Debian's only do so with `unattended-upgrades`, so a kernel that was
+/// installed after the boot counts, too.
+pub(crate) fn needs_reboot() -> bool {
+    let booted_at = SystemTime::now().checked_sub(skep_engine::lease_clock());
+    let is_new_kernel = |entry: DirEntry| {
+        // Packages keep the modification time of their build.
+        let changed = entry.metadata().ok().and_then(|metadata| u64::try_from(metadata.ctime()).ok());
+        let installed_at = changed.map(|seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+        entry.file_name().as_encoded_bytes().starts_with(b"vmlinuz-") && installed_at > booted_at
+    };
+    Path::new("/run/reboot-required").exists()
+        || std::fs::read_dir("/boot").into_iter().flatten().flatten().any(is_new_kernel)
 }

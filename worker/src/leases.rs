@@ -1,7 +1,7 @@
 //! Obtains the leases of exclusive tasks from the leader, and passes them to their containers (ADR 53).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skep_engine::{Engine, EngineError, lease_clock};
@@ -19,6 +19,8 @@ pub(crate) struct Leases(Arc<Shared>);
 struct Shared {
     /// The end of each lease in the latest grant. Each exclusive task has a receiver.
     ends: watch::Sender<BTreeMap<TaskId, Duration>>,
+    /// The time of the request that the latest grant has answered.
+    confirmed_at: Mutex<Duration>,
     wanted: Notify,
 }
 
@@ -41,11 +43,19 @@ impl Leases {
     }
 
     pub(crate) fn handle_grant(&self, grant: &LeaseGrant) {
-        let end = Duration::from_nanos(grant.number).min(lease_clock()) + LEASE_PERIOD;
+        let requested_at = Duration::from_nanos(grant.number).min(lease_clock());
+        *self.0.confirmed_at.lock().expect("no thread panics while holding the lock") = requested_at;
+        let end = requested_at + LEASE_PERIOD;
         self.0.ends.send_replace(grant.tasks.iter().filter_map(|id| Some((TaskId::from_bytes(id)?, end))).collect());
     }
 
-    fn subscribe(&self) -> watch::Receiver<BTreeMap<TaskId, Duration>> {
+    /// Returns whether a leader with a quorum has answered a request of the last `period`.
+    pub(crate) fn is_confirmed_within(&self, period: Duration) -> bool {
+        lease_clock() < *self.0.confirmed_at.lock().expect("no thread panics while holding the lock") + period
+    }
+
+    /// Returns a receiver for the grants. The node asks for them as long as one exists.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<TaskId, Duration>> {
         let ends = self.0.ends.subscribe();
         self.0.wanted.notify_one();
         ends

@@ -7,6 +7,7 @@
 mod dashboard;
 mod state;
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +58,8 @@ pub struct ProxyStatus {
     pub(crate) applied_revision: watch::Receiver<u64>,
     /// The reason why the proxy does not run although it should.
     pub(crate) problem: watch::Receiver<Option<String>>,
+    /// The floating address, if this node should hold it.
+    pub(crate) floating_ip: watch::Receiver<Option<Ipv4Addr>>,
 }
 
 /// Starts, configures and stops the proxy of this node.
@@ -73,6 +76,7 @@ pub struct ProxySupervisor {
     retry_at: Instant,
     applied_revision: watch::Sender<u64>,
     problem: watch::Sender<Option<String>>,
+    floating_ip: watch::Sender<Option<Ipv4Addr>>,
 }
 
 impl ProxySupervisor {
@@ -97,7 +101,7 @@ impl ProxySupervisor {
             }
             (None, _) => {}
         }
-        let (applied_revision, problem) = Default::default();
+        let (applied_revision, problem, floating_ip) = Default::default();
         Self {
             config,
             client: None,
@@ -107,12 +111,17 @@ impl ProxySupervisor {
             retry_at: Instant::now(),
             applied_revision,
             problem,
+            floating_ip,
         }
     }
 
     #[must_use]
     pub fn status(&self) -> ProxyStatus {
-        ProxyStatus { applied_revision: self.applied_revision.subscribe(), problem: self.problem.subscribe() }
+        ProxyStatus {
+            applied_revision: self.applied_revision.subscribe(),
+            problem: self.problem.subscribe(),
+            floating_ip: self.floating_ip.subscribe(),
+        }
     }
 
     /// Keeps the proxy up to date until `stop` is cancelled. The proxy keeps running afterwards.
@@ -146,6 +155,10 @@ impl ProxySupervisor {
                     if !is_known && self.saved.is_some() && !skep_proxy::is_running(&self.config.run_dir).await {
                         state.clone_from(&self.saved);
                     }
+                    // A daemon that restarts without a manager keeps the floating address.
+                    if !is_known && state.is_none() {
+                        self.hold_floating_ip(self.saved.as_ref());
+                    }
                     if state.is_some() && self.client.is_none() {
                         stop.run_until_cancelled(self.reconcile(state.as_ref())).await;
                     }
@@ -160,7 +173,14 @@ impl ProxySupervisor {
         }
     }
 
+    fn hold_floating_ip(&self, state: Option<&ProxyState>) {
+        let chosen = state.and_then(|state| state.config.settings.floating_ip);
+        let address = chosen.filter(|&(_, holder)| holder == self.config.node).map(|(address, _)| address);
+        self.floating_ip.send_if_modified(|before| std::mem::replace(before, address) != address);
+    }
+
     async fn reconcile(&mut self, state: Option<&ProxyState>) {
+        self.hold_floating_ip(state);
         let result = match state {
             Some(_) if self.client.is_none() && Instant::now() < self.retry_at => return,
             Some(state) => self.serve(state).await,

@@ -46,6 +46,17 @@ impl TaskStatusReporter {
         self.0.updates.notify_one();
     }
 
+    /// Changes the task's last status, and reports the result.
+    pub(crate) fn amend(&self, id: TaskId, change: impl FnOnce(&mut TaskStatus)) {
+        let mut queue = self.lock();
+        let Some(status) = queue.newest.get_mut(&id) else { return };
+        change(status);
+        let status = status.clone();
+        queue.unsent.insert(id, status);
+        drop(queue);
+        self.0.updates.notify_one();
+    }
+
     pub fn forget(&self, id: TaskId) {
         let mut queue = self.lock();
         queue.newest.remove(&id);

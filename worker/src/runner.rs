@@ -27,7 +27,7 @@ use crate::shutdown::{self, ShutdownNotice};
 use crate::step::{TaskStep, next_step};
 use crate::stopping::StoppingContainers;
 use crate::volumes::ClusterVolumeMounter;
-use crate::{draining, listening, network_provider};
+use crate::{draining, listening, network_provider, readiness};
 
 /// Maximum length of a task's error message in bytes. The limit is needed because the message may
 /// include text of any length from an image or a container.
@@ -467,8 +467,19 @@ impl TaskRunner {
             if !(is_same || ports.is_empty() && loopback_ports.is_empty()) {
                 status.listening_ports = ports;
                 status.loopback_ports = loopback_ports;
-                self.reporter.report(self.task.id, status.clone());
+                self.reporter.amend(self.task.id, |reported| {
+                    reported.listening_ports.clone_from(&status.listening_ports);
+                    reported.loopback_ports.clone_from(&status.loopback_ports);
+                });
             }
+        }
+        std::future::pending().await
+    }
+
+    /// Reports whether the task passes its readiness check. Never returns.
+    async fn report_readiness(&self) -> ContainerWaitOutcome {
+        if let (Some(check), Some(container)) = (&self.task.spec.ready, self.container_status()) {
+            readiness::watch(&self.engine, &self.reporter, &self.task, check, container.pid).await;
         }
         std::future::pending().await
     }
@@ -477,6 +488,7 @@ impl TaskRunner {
         let outcome = tokio::select! {
             outcome = self.await_state(has_ended) => outcome,
             never = self.report_listening_ports() => never,
+            never = self.report_readiness() => never,
             never = self.drain_before_shutdown() => never,
         };
         match outcome {

@@ -1,8 +1,9 @@
-//! Carries out the leader's orders about volumes and backups. The work continues when the session or
+//! Carries out the leader's orders about volumes, backups and reboots. The work continues when the session or
 //! the leader changes, and ends when the orders no longer list it.
 
 mod adoption;
 mod context;
+mod reboot;
 mod streams;
 mod transfer;
 mod writers;
@@ -16,9 +17,11 @@ use std::time::Duration;
 pub use context::WorkContext;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+pub use reboot::Rebooter;
 use skep_engine::Engine;
 use skep_model::id::OperationId;
 use skep_model::managed_volume::CopyId;
+use skep_model::reboot::BootId;
 use skep_model::work::{Action, Progress, VolumeOrders, Work, WorkError, WorkId, WorkOutput, WorkResult};
 use skep_model::{NodeId, encoding};
 pub use streams::{PeerConnector, PeerStream};
@@ -56,6 +59,7 @@ struct Shared {
     receiver: CopyReceiver,
     backups: Arc<dyn BackupRunner>,
     adopter: adoption::Adopter,
+    rebooter: Rebooter,
     listed: Mutex<BTreeMap<WorkId, ListedWork>>,
     new_orders: watch::Sender<()>,
     new_result: Notify,
@@ -86,6 +90,7 @@ impl VolumeWork {
         peers: Arc<dyn PeerConnector>,
         image_peers: Arc<dyn ImagePeerFinder>,
         backups: Arc<dyn BackupRunner>,
+        rebooter: Rebooter,
     ) -> Self {
         let images = ImagePuller::new(image_peers);
         Self(Arc::new(Shared {
@@ -96,6 +101,7 @@ impl VolumeWork {
             images,
             backups,
             adopter: adoption::Adopter::default(),
+            rebooter,
             listed: Mutex::default(),
             new_orders: watch::Sender::default(),
             new_result: Notify::new(),
@@ -137,6 +143,10 @@ impl VolumeWork {
         drop(tokio::time::timeout(ORDER_TIMEOUT, client).await);
         let client = self.listed().get(&id).and_then(|work| work.client.clone());
         client.is_some_and(|(node, queue)| node == peer && queue.try_send(stream).is_ok())
+    }
+
+    pub(crate) fn boot(&self) -> BootId {
+        self.0.rebooter.boot
     }
 
     pub(crate) fn copies(&self) -> &Arc<CopyKeeper> {
@@ -228,6 +238,11 @@ impl VolumeWork {
             }
             Action::Receive { from, copies, images } => self.0.receiver.receive(context, &from, &copies, &images).await,
             Action::Adopt(work) => self.0.adopter.run(context, &work).await.map(|()| WorkOutput::default()),
+            Action::RunOnHost(command) => self.0.rebooter.run(context, &command).await.map(|()| WorkOutput::default()),
+            Action::Reboot(boot) => {
+                let ordered = context.cancelled.run_until_cancelled(self.0.rebooter.reboot(boot)).await;
+                ordered.unwrap_or(Ok(())).map(|()| WorkOutput::default())
+            }
             other => self.0.backups.run(other, context.clone()).await,
         }
     }

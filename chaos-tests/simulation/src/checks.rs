@@ -114,9 +114,12 @@ impl InvariantChecker {
     }
 }
 
-/// Returns whether an update of the service starts a new task before it stops the old one.
+/// Returns whether an update of the service, or a reboot, starts a new task before it stops the old one.
 fn starts_first(tables: &Tables, service: ServiceId) -> bool {
     let Some(service) = tables.services.get(service) else { return false };
+    if tables.nodes.iter().any(|node| node.is_rebooting()) {
+        return true;
+    }
     let specs = std::iter::once(&service.spec).chain(&service.previous_spec);
     let configs = specs.flat_map(|spec| [&spec.update_config, &spec.rollback_config]);
     configs.flatten().any(|config| config.order == UpdateOrder::StartFirst)

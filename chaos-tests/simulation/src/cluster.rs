@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use crate::checks::{InvariantChecker, lost_exit_code, unmet_condition};
 use crate::fake_ca::FakeCa;
+use crate::fake_dns::FakeDns;
 use crate::host::Host;
 use crate::network::Network;
 
@@ -34,6 +35,7 @@ pub(crate) struct Cluster {
     pub(crate) network: Network,
     pub(crate) checks: InvariantChecker,
     pub(crate) ca: Arc<FakeCa>,
+    pub(crate) dns: Arc<FakeDns>,
 }
 
 impl Cluster {
@@ -48,17 +50,18 @@ impl Cluster {
         let id = ClusterId::random();
         let checks = InvariantChecker::default();
         let ca = Arc::new(FakeCa::new(checks.clone()));
+        let dns = Arc::new(FakeDns::default());
         let host = |number: u8| {
             let role = if number <= managers { NodeRole::Manager } else { NodeRole::Worker };
             let subject = Subject { node: NodeId::from_u128(number.into()), role, cluster: id };
             let addr = SocketAddr::from((Ipv4Addr::new(192, 168, 0, number), PORT));
-            Arc::new(Host::new(addr, number.into(), identity(&root, subject, now), ca.clone()))
+            Arc::new(Host::new(addr, number.into(), identity(&root, subject, now), ca.clone(), dns.clone()))
         };
         let hosts: Vec<_> = (1..=managers + workers).map(host).collect();
         for host in &hosts {
             host.clock.jump(Duration::from_millis(rand::random_range(0..SKEW_MILLIS_MAX)), rand::random());
         }
-        let cluster = Self { hosts, network: Network::default(), checks, ca };
+        let cluster = Self { hosts, network: Network::default(), checks, ca, dns };
         cluster.network.set_delay(Duration::from_millis(5));
         cluster.network.set_round_trip(round_trip);
         cluster.start_daemons();

@@ -2,9 +2,11 @@
 //! cut.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use skep_model::TaskId;
+use skep_model::reboot::BootId;
 use tokio::sync::watch;
 
 use crate::leases::{LEASE_ENDED, Leases};
@@ -18,15 +20,38 @@ pub(crate) enum Container {
 /// Exit code of a container whose host lost power.
 const POWER_LOSS_EXIT_CODE: i32 = 255;
 
+/// The current boot of a host.
+#[derive(Default)]
+pub(crate) struct Boot {
+    count: AtomicU32,
+    is_reboot_requested: AtomicBool,
+}
+
+impl Boot {
+    pub(crate) fn id(&self) -> BootId {
+        BootId::from_u128(u128::from(self.count.load(Ordering::Relaxed)) + 1)
+    }
+
+    /// Asks for a reboot, unless the order is for an earlier boot.
+    pub(crate) fn request_reboot(&self, boot: BootId) {
+        self.is_reboot_requested.fetch_or(boot == self.id(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_reboot_requested(&self) -> bool {
+        self.is_reboot_requested.load(Ordering::Relaxed)
+    }
+}
+
 #[derive(Clone)]
 pub(crate) struct Containers {
     all: Arc<Mutex<BTreeMap<TaskId, watch::Sender<Container>>>>,
     pub(crate) leases: Leases,
+    pub(crate) boot: Arc<Boot>,
 }
 
 impl Containers {
     pub(crate) fn new() -> Self {
-        Self { all: Arc::default(), leases: Leases::new() }
+        Self { all: Arc::default(), leases: Leases::new(), boot: Arc::default() }
     }
 
     fn all(&self) -> MutexGuard<'_, BTreeMap<TaskId, watch::Sender<Container>>> {
@@ -65,6 +90,8 @@ impl Containers {
     }
 
     pub(crate) fn cut_power(&self) {
+        self.boot.count.fetch_add(1, Ordering::Relaxed);
+        self.boot.is_reboot_requested.store(false, Ordering::Relaxed);
         for task in self.running() {
             self.exit(task, POWER_LOSS_EXIT_CODE);
         }

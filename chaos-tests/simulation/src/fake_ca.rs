@@ -92,7 +92,7 @@ impl FakeCa {
                     .orders
                     .insert(url.clone(), FakeOrder { host: host.clone(), index: tables.index, is_validated: false });
                 let challenge = Some(Challenge { token: url.clone(), key_authorization: url.clone() });
-                Reply::Ordered { url, key_pem: SecretBytes::default(), challenge }
+                Reply::Ordered { url, key_pem: SecretBytes::default(), challenge, dns_value: None }
             }
             Request::Complete { order, .. } => {
                 self.validate(&mut state, &tables, &order.url);

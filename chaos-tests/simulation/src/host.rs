@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use skep_csi::Drivers;
-use skep_manager::{Manager, ManagerConfig, ManagerError};
+use skep_manager::{ExternalClients, Manager, ManagerConfig, ManagerError};
 use skep_model::NodeRole;
 use skep_pki::TlsIdentity;
 use skep_raft_store::{DataKey, Leadership, OpenError};
@@ -17,6 +17,7 @@ use crate::checks::InvariantChecker;
 use crate::containers::Containers;
 use crate::disk::Disk;
 use crate::fake_ca::FakeCa;
+use crate::fake_dns::FakeDns;
 use crate::network::{Endpoint, Network};
 use crate::thread::WallClock;
 use crate::worker::Worker;
@@ -35,6 +36,7 @@ pub(crate) struct Host {
     pub(crate) tls: Arc<TlsIdentity>,
     key: DataKey,
     ca: Arc<FakeCa>,
+    dns: Arc<FakeDns>,
     pub(crate) disk: Disk,
     pub(crate) containers: Containers,
     pub(crate) clock: WallClock,
@@ -51,7 +53,13 @@ struct Daemon {
 }
 
 impl Host {
-    pub(crate) fn new(addr: SocketAddr, raft_id: u64, tls: Arc<TlsIdentity>, ca: Arc<FakeCa>) -> Self {
+    pub(crate) fn new(
+        addr: SocketAddr,
+        raft_id: u64,
+        tls: Arc<TlsIdentity>,
+        ca: Arc<FakeCa>,
+        dns: Arc<FakeDns>,
+    ) -> Self {
         let key = DataKey::generate();
         Self {
             addr,
@@ -60,6 +68,7 @@ impl Host {
             tls,
             key,
             ca,
+            dns,
             disk: Disk::default(),
             containers: Containers::new(),
             clock: WallClock(usize::try_from(raft_id).expect("a cluster has few hosts")),
@@ -138,7 +147,8 @@ impl Host {
         while !daemon.killed.is_cancelled() {
             let network = Arc::new(endpoint.clone());
             let config = self.config(network.clone());
-            match Manager::simulate(config, self.key.clone(), self.disk.open(), network, self.ca.clone()).await {
+            let clients = ExternalClients { acme: self.ca.clone(), dns: self.dns.clone() };
+            match Manager::simulate(config, self.key.clone(), self.disk.open(), network, clients).await {
                 Ok(manager) => {
                     endpoint.network.listen(self.addr, manager.clone(), daemon.killed.clone());
                     tokio::spawn(checks.clone().follow(manager.store().clone()));

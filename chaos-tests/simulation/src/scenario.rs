@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::{
-    Summary, alerts, allocations, applications, certificates, data, distance, faults, removal, schedule, services,
+    Summary, alerts, allocations, applications, certificates, data, distance, faults, reboots, removal, schedule,
+    services,
 };
 
 const CLIENTS: usize = 4;
@@ -37,6 +38,8 @@ const RUNS_PER_CERTIFICATES: u32 = 16;
 const RUNS_PER_CRASHING_RELEASE: u32 = 40;
 /// One in this many runs sends alerts.
 const RUNS_PER_ALERTS: u32 = 12;
+/// One in this many runs with three managers or more reboots all nodes. It needs clocks that agree, too.
+const RUNS_PER_REBOOTS: u32 = 12;
 const ROUND_TRIP_MILLIS: Range<u64> = 40..301;
 /// Duration of the phase in which distant managers must work without any error.
 const DISTANCE_DURATION: Duration = Duration::from_secs(8);
@@ -59,6 +62,9 @@ pub(crate) async fn run() -> Result<Summary, String> {
     }
     let created = services::create(&cluster.first_manager().await?).await;
     created.map_err(|error| format!("cannot create the services: {error}"))?;
+    if cluster.hosts.iter().filter(|host| host.is_manager()).count() >= 3 && rand::random_ratio(1, RUNS_PER_REBOOTS) {
+        faults += reboots::run(&cluster).await?;
+    }
     if rand::random_ratio(1, RUNS_PER_SCHEDULED_JOB) {
         let created = schedule::create(&cluster.first_manager().await?).await;
         created.map_err(|error| format!("cannot create the scheduled job: {error}"))?;

@@ -215,7 +215,7 @@ impl Storage {
             }
             Action::BackUp { copies, .. } => output.backups.push(self.store(self.read(node, copies[0].0))),
             Action::BackUpCluster { .. } => output.backups.push(self.store(0)),
-            Action::TestCommand(_) | Action::Adopt(_) => {}
+            Action::TestCommand(_) | Action::Adopt(_) | Action::RunOnHost(_) | Action::Reboot(_) => {}
             Action::Restore { copies, .. } => {
                 take_time().await;
                 let content = self.state().snapshots[&copies[0].1];

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_model::node::testing;
 use skep_model::task::ContainerStatus;
-use skep_model::work::{VolumeOrders, WorkId, WorkResult};
+use skep_model::work::{Action, VolumeOrders, WorkId, WorkOutput, WorkResult};
 use skep_model::{
     Config, ConfigId, NodeDescription, ObjectKey, Secret, SecretId, Task, TaskId, TaskState, TaskStatus, Timestamp,
     encoding,
@@ -100,6 +100,7 @@ impl Worker {
     fn description(&self) -> NodeDescription {
         let node = self.endpoint.identity.node();
         let mut description = testing::node(u128::from_be_bytes(node.to_bytes())).description;
+        description.boot = Some(self.containers.boot.id());
         self.checks.storage.describe(node, &mut description);
         description
     }
@@ -151,8 +152,20 @@ impl Worker {
         self.results.send_modify(|results| results.retain(|id, _| self.work.contains_key(id)));
         for work in orders.work {
             let (id, storage, results) = (work.id, storage.clone(), self.results.clone());
+            let boot = self.containers.boot.clone();
             let run = async move {
-                let result = WorkResult { id, outcome: storage.work(node, work).await };
+                let outcome = match work.action {
+                    Action::RunOnHost(_) => {
+                        simulate_work().await;
+                        Ok(WorkOutput::default())
+                    }
+                    Action::Reboot(id) => {
+                        boot.request_reboot(id);
+                        Ok(WorkOutput::default())
+                    }
+                    _ => storage.work(node, work).await,
+                };
+                let result = WorkResult { id, outcome };
                 results.send_modify(|results| drop(results.insert(id, encoding::encode(&result))));
             };
             self.work.entry(id).or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(run)));

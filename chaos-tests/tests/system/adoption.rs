@@ -254,7 +254,7 @@ fn swarm_moves_one_stack_at_a_time_and_docker_is_uninstalled() {
     dockers.iter().for_each(Dockerd::uninstall);
     for host in cluster.hosts() {
         host.stop_daemon();
-        host.power_off();
+        host.power().off();
     }
     cluster.hosts().for_each(Host::spawn_daemon);
     sites.into_iter().for_each(check);

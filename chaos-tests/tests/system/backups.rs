@@ -110,7 +110,7 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
 
     let id = first.ok(&["backup", "ls", "--format", "{{.Cluster}}"]).lines().next().unwrap().to_owned();
     first.kill_daemon();
-    first.power_off();
+    first.power().off();
     let refused = restore(spare, &["--take-over"]);
     assert!(!refused.success && refused.stderr.contains("--cluster") && refused.stderr.contains(&id), "{refused:?}");
     let restored = restore(spare, &["--take-over", "--cluster", &id]);

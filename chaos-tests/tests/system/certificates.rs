@@ -13,8 +13,8 @@ const EAB_KEY_ID: &str = "ann";
 /// An HMAC key in base64url, as a CA shows it.
 const EAB_KEY: &str = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ_-W";
 
-/// A CA that requires external account binding. It resolves names with its host's `/etc/hosts`.
-struct Pebble<'a> {
+/// A CA that requires external account binding.
+pub(crate) struct Pebble<'a> {
     host: &'a Host,
     /// The common start of the paths of its files.
     files: String,
@@ -22,7 +22,17 @@ struct Pebble<'a> {
 }
 
 impl<'a> Pebble<'a> {
+    /// Starts a CA that resolves names with its host's `/etc/hosts`.
     fn start(host: &'a Host, port: u16, lifetime_seconds: u32) -> Self {
+        Self::start_with(host, port, lifetime_seconds, "")
+    }
+
+    /// Starts a CA that asks the name server on its own host.
+    pub(crate) fn next_to_name_server(host: &'a Host) -> Self {
+        Self::start_with(host, 14000, LONG_LIFETIME_SECONDS, &format!("-dnsserver {}:53", host.addr()))
+    }
+
+    fn start_with(host: &'a Host, port: u16, lifetime_seconds: u32, options: &str) -> Self {
         let files = host.dir().join(format!("pebble-{port}")).display().to_string();
         let own = rcgen::generate_simple_self_signed([host.addr().to_owned()]).unwrap();
         fs::write(format!("{files}.crt"), own.cert.pem()).unwrap();
@@ -39,15 +49,14 @@ impl<'a> Pebble<'a> {
             "externalAccountMACKeys": { EAB_KEY_ID: EAB_KEY },
         }});
         fs::write(format!("{files}.json"), config.to_string()).unwrap();
-        let start = format!("exec env PEBBLE_VA_NOSLEEP=1 pebble -config {files}.json >{files}.log 2>&1");
+        let start = format!("exec env PEBBLE_VA_NOSLEEP=1 pebble {options} -config {files}.json >{files}.log 2>&1");
         host.spawn("sh", &["-c", &start]);
         Self { host, files, port }
     }
 
     /// Waits until the CA runs, and makes the cluster use it.
-    fn select(&self, manager: &Host) {
-        let (root, url) =
-            (format!("{}.root", self.files), format!("https://{}:{}/roots/0", self.host.addr(), self.port + 1));
+    pub(crate) fn select(&self, manager: &Host) {
+        let (root, url) = (self.root_file(), format!("https://{}:{}/roots/0", self.host.addr(), self.port + 1));
         wait_until("pebble runs", LIMIT, || (self.host.exec("curl", &["-skf", "-o", &root, &url]).success, self.log()));
         let (directory, ca) =
             (format!("https://{}:{}/dir", self.host.addr(), self.port), format!("{}.crt", self.files));
@@ -69,7 +78,7 @@ impl<'a> Pebble<'a> {
         ]);
     }
 
-    fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(format!("{}.log", self.files)).unwrap_or_default()
     }
 
@@ -78,8 +87,13 @@ impl<'a> Pebble<'a> {
     }
 
     /// Waits until `node` serves `name` with a certificate of this CA. Returns the certificate's end.
-    fn await_served(&self, node: &Host, name: &str) -> String {
-        await_served(node, name, &format!("{}.root", self.files))
+    pub(crate) fn await_served(&self, node: &Host, name: &str) -> String {
+        await_served(node, name, &self.root_file())
+    }
+
+    /// Returns the path of the certificate that clients must trust. [`Self::select`] creates it.
+    pub(crate) fn root_file(&self) -> String {
+        format!("{}.root", self.files)
     }
 }
 

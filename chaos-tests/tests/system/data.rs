@@ -122,7 +122,7 @@ fn database_moves_fails_over_and_is_restored_on_a_new_host() {
     let root = first.ok(&["route", "ca"]);
     for host in [first, cluster.host(other)] {
         host.kill_daemon();
-        host.power_off();
+        host.power().off();
     }
     restore(spare, &target, &key);
     check_database(spare, &saved);
@@ -147,7 +147,7 @@ fn fail_over(cluster: &TestCluster, home: usize, other: usize) -> BTreeSet<u32> 
         wait_until("the standby copy is updated", LIMIT, || (standby_time() != before, first.run(&["status"]).stdout));
     }
     cluster.host(home).kill_daemon();
-    cluster.host(home).power_off();
+    cluster.host(home).power().off();
     wait_until("the database fails over", LIMIT, || (database_node(first) == other, first.run(&["status"]).stdout));
     let lost = &acknowledged(first) - &rows(first);
     check_database(first, &safe);

@@ -126,7 +126,7 @@ fn server_that_returns_from_a_snapshot_waits_for_a_choice() {
         wait_until("the standby copy is updated", LIMIT, || (standby_time() != before, status(manager)));
     }
     home.kill_daemon();
-    home.power_off();
+    home.power().off();
     fs::remove_dir_all(&volumes).unwrap();
     fs::rename(&snapshot, &volumes).unwrap();
     home.start_daemon();

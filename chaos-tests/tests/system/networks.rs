@@ -159,7 +159,7 @@ fn requests_succeed_during_updates_scaling_and_drains() {
     let [data, run] = [third.data(), third.dir().join("run")].map(|dir| dir.display().to_string());
     third.ok(&["shutdown", "--data-root", &data, "--exec-root", &run]);
     third.stop_daemon();
-    third.power_off();
+    third.power().off();
     wait_until("the cluster knows why n3 is down", LIMIT, || {
         let message = manager.ok(&["node", "inspect", "--format", "{{json .Status}}", "n3"]);
         (message.contains("shut down"), message)

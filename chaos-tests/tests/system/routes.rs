@@ -126,7 +126,7 @@ fn domain_is_served_on_every_node_through_updates_upgrades_and_reboots() {
     // A daemon saves its routes when it stops, at the latest.
     worker.stop_daemon();
     manager.stop_daemon();
-    worker.power_off();
+    worker.power().off();
     worker.start_daemon();
     wait_until("the node serves after a reboot without a manager", LIMIT, || {
         let response = shop.get(worker, &["https://shop.test/"]);

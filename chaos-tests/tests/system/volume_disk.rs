@@ -77,7 +77,7 @@ fn volumes_move_to_their_own_disk_where_a_standby_copy_needs_its_size_once() {
 
     // Without the disk, services would start with empty volumes.
     home.kill_daemon();
-    home.power_off();
+    home.power().off();
     home.spawn_daemon();
     home.wait_daemon_failed();
     assert!(home.log().contains("the disk with the volumes is not mounted"), "{}", home.log());

@@ -127,7 +127,7 @@ fn mistakes_and_outages_get_true_causes_and_remedies_that_work() {
     assert!(skep(manager, &format!("plan -f {file} --show-values")).contains("sk_live_1 → sk_live_2"));
 
     worker.kill_daemon();
-    worker.power_off();
+    worker.power().off();
     worker.start_daemon();
     follow("shop_db", "was interrupted: the host lost power");
     manager.await_replicas("shop_db", "1/1");

@@ -2,12 +2,14 @@
 
 mod add;
 mod drain;
+mod reboot;
 mod remove;
 mod roles;
 
+use anyhow::Context as _;
 use serde::Serialize;
 use skep_api_types::managed_volume::StandbyNodeRequest;
-use skep_api_types::node::Node;
+use skep_api_types::node::{Node, PublicAddressesRequest};
 use skep_api_types::system::Info;
 use skep_model::{Availability, NodeRole, NodeSpec, escape};
 
@@ -28,6 +30,11 @@ pub(crate) enum NodeCommand {
         #[arg(required = true)]
         nodes: Vec<String>,
     },
+    /// Reboot nodes one at a time, while the applications keep running
+    ///
+    /// The leader takes each node out of DNS, hands over its duties, replaces its tasks on other nodes, reboots it, and
+    /// waits until everything is healthy. It stops at the first failure. The command first shows what will be away.
+    Reboot(reboot::NodeRebootArgs),
     /// List nodes in the cluster
     Ls(ListArgs),
     /// Display detailed information on one or more nodes
@@ -65,6 +72,10 @@ pub(crate) enum NodeCommand {
         /// Whether this worker may get standby copies of volumes. Managers always may
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         standby_copies: Option<bool>,
+        /// Address at which visitors reach the node, for DNS records; replaces the previous list, and '' lets the cluster
+        /// choose (repeatable)
+        #[arg(long, value_name = "ADDRESS")]
+        public_address: Vec<String>,
         /// Name or ID of the node
         node: String,
     },
@@ -97,6 +108,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
         NodeCommand::Add(args) => add::run(client, args).await,
         NodeCommand::Drain(args) => drain::run(client, args).await,
         NodeCommand::Activate { nodes } => activate(client, &nodes).await,
+        NodeCommand::Reboot(args) => reboot::run(client, args).await,
         NodeCommand::Ls(args) => list(client, &args).await,
         NodeCommand::Inspect { nodes, pretty, format } => {
             let mut values = Vec::new();
@@ -114,7 +126,10 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             }
             Ok(())
         }
-        NodeCommand::Update { availability, role, label_add, label_rm, standby_copies, node } => {
+        NodeCommand::Update { availability, role, label_add, label_rm, standby_copies, public_address, node } => {
+            let parse = |text: &String| text.parse().with_context(|| format!("invalid public address {text:?}"));
+            let addresses =
+                public_address.iter().filter(|text| !text.is_empty()).map(parse).collect::<Result<_, _>>()?;
             let role = role.map(|role| parse_enum("role", &role)).transpose()?;
             let availability = availability.map(|availability| availability.parse()).transpose()?;
             update_spec(client, &node, |spec| {
@@ -127,6 +142,10 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             if let Some(allowed) = standby_copies {
                 let path = format!("/skep/v1/nodes/{}/standby-copies", escape(&node));
                 client.update(&path, &StandbyNodeRequest { allowed }).await?;
+            }
+            if !public_address.is_empty() {
+                let path = format!("/skep/v1/nodes/{}/public-addresses", resolve(client, &node).await?);
+                client.update(&path, &PublicAddressesRequest { addresses }).await?;
             }
             if role == Some(NodeRole::Worker) {
                 print_note(FORMER_MANAGER_HINT);

@@ -6,10 +6,13 @@ use std::collections::BTreeSet;
 
 use hyper::Method;
 use serde::Serialize;
-use skep_api_types::route::{LoggedRequest, RouteCa, RouteCertificateState, RouteList, RouteLogLine, RouteStatus};
+use skep_api_types::route::{
+    LoggedRequest, PauseRequest, RouteCa, RouteCertificateState, RouteList, RouteLogLine, RouteStatus,
+};
 
 use super::service::schedule::format_time;
 use crate::client::{Client, escape};
+use crate::local_files::read_text;
 use crate::output::{ListArgs, escape_controls, print_line, print_note, print_prose, print_warning};
 use crate::progress::for_each_object;
 
@@ -36,7 +39,23 @@ pub(crate) enum RouteCommand {
         /// Host name of a route
         host: String,
     },
-    /// Show or change the CA, the nodes that serve routes, and the trusted proxies
+    /// Show a maintenance page instead of the service, until 'skep route resume'
+    Pause {
+        /// HTML file with your own page
+        #[arg(long, value_name = "FILE")]
+        page: Option<String>,
+        /// Let this address or subnet still reach the service (repeatable)
+        #[arg(long, value_name = "SUBNET")]
+        allow: Vec<String>,
+        /// HOST for all routes of a domain, or HOST/PATH for one
+        route: String,
+    },
+    /// End the maintenance page of a route
+    Resume {
+        /// HOST for all routes of a domain, or HOST/PATH for one
+        route: String,
+    },
+    /// Show or change the CA, the nodes that serve routes, the floating address and more
     Settings(Box<settings::RouteSettingsArgs>),
 }
 
@@ -50,6 +69,18 @@ pub(crate) async fn run(client: &Client, command: RouteCommand) -> anyhow::Resul
         RouteCommand::Retry { host } => {
             client.post(&format!("{ROUTES_PATH}/certificates/{}/retry", escape(&host))).await?;
             print_prose(&format!("Ordering the certificate of {host} again. 'skep route ls' shows the result."))
+        }
+        RouteCommand::Pause { page, allow, route } => {
+            let page = read_text(&page.unwrap_or_default())?;
+            client.update(&format!("{ROUTES_PATH}/pause"), &PauseRequest { name: route.clone(), page, allow }).await?;
+            print_prose(&format!(
+                "Visitors of {route} get a maintenance page. To end that, run 'skep route resume {route}'."
+            ))
+        }
+        RouteCommand::Resume { route } => {
+            let request = PauseRequest { name: route.clone(), ..PauseRequest::default() };
+            client.update(&format!("{ROUTES_PATH}/resume"), &request).await?;
+            print_prose(&format!("Visitors of {route} reach the service again."))
         }
         RouteCommand::Settings(args) => settings::run(client, &args).await,
     }
@@ -72,7 +103,12 @@ impl From<RouteStatus> for RouteRow {
         Self {
             route: format!("{}{}", route.host, route.path),
             service: route.service.unwrap_or_else(|| "(dashboard)".to_owned()),
-            tasks: format!("{}/{}", route.healthy_tasks, route.desired_tasks),
+            tasks: format!(
+                "{}/{}{}",
+                route.healthy_tasks,
+                route.desired_tasks,
+                if route.is_paused { " (paused)" } else { "" }
+            ),
             certificate: route.certificate,
             expires: route.expires.map(format_time).unwrap_or_default(),
             problem: escape_controls(if route.problem.is_empty() { &route.port_problem } else { &route.problem }),

@@ -46,13 +46,18 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
             ));
         }
     }
-    let Explanation { mut problems, notes, totals, .. } = match client.get("/skep/v1/problems").await {
-        Ok(explanation) => explanation,
-        Err(error) => return print_without_quorum(&info, &error),
-    };
+    let Explanation { mut problems, notes, totals, survival, .. } =
+        match client.get("/skep/v1/problems?survival=1").await {
+            Ok(explanation) => explanation,
+            Err(error) => return print_without_quorum(&info, &error),
+        };
     match totals.filter(|it| it.nodes > NODES_MAX || it.services > SERVICES_MAX || it.desired_tasks > TASKS_MAX) {
         Some(totals) => print_totals(totals)?,
         None => print_tables(client, &info.swarm.node_id).await?,
+    }
+    if let Some(survival) = survival {
+        print_line("")?;
+        print_prose(&escape_controls(&survival))?;
     }
     let rest = problems.split_off(problems.len().min(PROBLEMS_MAX)).len();
     crate::output::problems::print_list(&problems)?;
@@ -79,7 +84,7 @@ async fn print_tables(client: &Client, local_id: &str) -> anyhow::Result<()> {
     print_nodes(&nodes, &services, &tasks, local_id)?;
     if !services.is_empty() {
         print_line("")?;
-        print_services(&services)?;
+        print_services(&services, &nodes, &tasks)?;
     }
     let volumes: ManagedVolumeList = client.find(VOLUMES_PATH).await?.unwrap_or_default();
     print_standby_copies(&volumes.volumes)
@@ -113,6 +118,7 @@ fn print_nodes(nodes: &[Node], services: &[Service], tasks: &[Task], local_id: &
             .map(|(name, count)| if *count == 1 { (*name).to_owned() } else { format!("{count}× {name}") });
         let runs = if node.is_ready() { runs.collect::<Vec<_>>().join(", ") } else { "unknown".to_owned() };
         let availability = match node.spec.availability {
+            _ if node.is_rebooting => " (rebooting)".to_owned(),
             Availability::Active => String::new(),
             other => format!(" ({})", other.as_str()),
         };
@@ -128,7 +134,7 @@ fn print_nodes(nodes: &[Node], services: &[Service], tasks: &[Task], local_id: &
     print_aligned(&table)
 }
 
-fn print_services(services: &[Service]) -> anyhow::Result<()> {
+fn print_services(services: &[Service], nodes: &[Node], tasks: &[Task]) -> anyhow::Result<()> {
     let mut table = vec![["SERVICE", "RUNNING", "DOMAINS AND PORTS"].map(str::to_owned).to_vec()];
     for service in services {
         let status = service.service_status.unwrap_or_default();
@@ -146,12 +152,29 @@ fn print_services(services: &[Service]) -> anyhow::Result<()> {
         } else if service.job_status.is_some() {
             format!("{} completed", status.completed_tasks)
         } else {
-            format!("{}/{}", status.running_tasks, status.desired_tasks)
+            let serving = describe_serving(service, nodes, tasks).map(|text| format!(" ({text})")).unwrap_or_default();
+            format!("{}/{}{serving}", status.running_tasks, status.desired_tasks)
         };
         let addresses: Vec<String> = service.spec.routes.iter().map(Route::url).chain(ports).collect();
         table.push(vec![service.spec.name.clone(), running, addresses.join(", ")]);
     }
     print_aligned(&table)
+}
+
+/// Says which tasks of a service serve, if some fail their readiness check.
+fn describe_serving(service: &Service, nodes: &[Node], tasks: &[Task]) -> Option<String> {
+    let own = tasks.iter().filter(|task| task.service_id == service.id && task.desired_state == TaskState::Running);
+    let running = own
+        .filter(|task| task.status.state == TaskState::Running)
+        .filter_map(|task| Some((task, nodes.iter().find(|node| node.id == task.node_id && node.is_ready())?)));
+    running.clone().find(|(task, _)| task.status.ready == Some(false))?;
+    let ready: Vec<_> = running.filter(|(task, _)| task.status.ready == Some(true)).collect();
+    Some(match ready[..] {
+        [] => "none is ready".to_owned(),
+        [(task, node)] if task.slot == 0 => format!("{} serves", node.description.hostname),
+        [(task, node)] => format!("replica {} on {} serves", task.slot, node.description.hostname),
+        _ => format!("{} are ready", ready.len()),
+    })
 }
 
 /// Prints the age of each standby copy. Prints nothing if no volume has or needs one.

@@ -9,16 +9,18 @@ from stores import query, queue
 def handle(request):
     match request["REQUEST_METHOD"], request["PATH_INFO"]:
         case "GET", "/":
-            return "200 OK", {"shop": os.environ["SHOP_NAME"], "visits": queue.incr("visits")}
+            visits = {"visits": queue.incr("visits")} if queue else {}
+            return "200 OK", {"shop": os.environ["SHOP_NAME"], **visits}
         case "GET", "/health":
             return "200 OK", {}
         case "GET", "/orders":
-            rows = query("SELECT id, item, status FROM orders ORDER BY id")
+            rows = query("SELECT id, item, status FROM orders ORDER BY id", repeatable=True)
             return "200 OK", [dict(zip(["id", "item", "status"], row)) for row in rows]
         case "POST", "/orders":
             item = request["wsgi.input"].read(200).decode()
             [(order,)] = query("INSERT INTO orders (item) VALUES (%s) RETURNING id", item)
-            queue.lpush("orders", order)
+            if queue:
+                queue.lpush("orders", order)
             return "201 Created", {"id": order}
     return "404 Not Found", {"error": "not found"}
 

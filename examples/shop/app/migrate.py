@@ -8,5 +8,5 @@ query("""
         item text NOT NULL,
         status text NOT NULL DEFAULT 'new'
     )
-""")
+""", repeatable=True)
 print("the database is up to date")

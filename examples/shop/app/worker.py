@@ -1,4 +1,4 @@
-"""Ships the orders in the queue. After SIGTERM, it completes the current order and exits."""
+"""Ships new orders. After SIGTERM, it completes the current order and exits."""
 
 import signal
 import threading
@@ -9,7 +9,12 @@ stopping = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stopping.set())
 
 while not stopping.is_set():
-    if entry := queue.brpop("orders", timeout=1):
+    if not queue:
+        # Without Redis, the table itself is the queue.
+        for (order,) in query("UPDATE orders SET status = 'shipped' WHERE status = 'new' RETURNING id", repeatable=True):
+            print(f"shipped order {order}")
+        stopping.wait(2)
+    elif entry := queue.brpop("orders", timeout=1):
         order = int(entry[1])
-        query("UPDATE orders SET status = 'shipped' WHERE id = %s", order)
+        query("UPDATE orders SET status = 'shipped' WHERE id = %s", order, repeatable=True)
         print(f"shipped order {order}")

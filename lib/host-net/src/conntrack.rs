@@ -23,6 +23,10 @@ const GET: u16 = SUBSYSTEM | 1;
 const DELETE: u16 = SUBSYSTEM | 2;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const PROTOCOL_INFO: u16 = 4;
+const INFO_TCP: u16 = 1;
+const TCP_STATE: u16 = 1;
+const TCP_ESTABLISHED: u8 = 3;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const IP_SOURCE: u16 = 1;
@@ -89,7 +93,7 @@ impl UdpForwards {
             return Ok(());
         }
         let own = own_addresses()?;
-        delete_connections(|connection| self.is_stale(before, connection, &own))
+        delete_connections(|connection| self.is_stale(before, connection, &own)).map(drop)
     }
 
     fn is_stale(&self, before: &Self, connection: &Connection, own: &BTreeSet<IpAddr>) -> bool {
@@ -116,11 +120,15 @@ fn own_addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(addresses.collect())
 }
 
-/// Deletes the connections in the calling thread's namespace for which `is_stale` returns true.
-pub fn delete_connections(is_stale: impl Fn(&Connection) -> bool) -> io::Result<()> {
+/// Deletes the connections in the calling thread's namespace for which `is_stale` returns true. Returns those of
+/// them that were established TCP connections.
+pub fn delete_connections(is_stale: impl Fn(&Connection) -> bool) -> io::Result<Vec<Connection>> {
     let socket = open()?;
     setsockopt(&socket, sockopt::RcvBuf, &(4 << 20))?;
-    let deleted = list(&socket, is_stale).and_then(|stale| stale.iter().try_for_each(|entry| delete(&socket, entry)));
+    let deleted = list(&socket, is_stale).and_then(|stale| {
+        stale.iter().try_for_each(|entry| delete(&socket, entry))?;
+        Ok(stale.iter().filter(|entry| entry.is_established).map(|entry| entry.connection).collect())
+    });
     close_in_background(socket);
     deleted
 }
@@ -133,6 +141,7 @@ struct Entry {
     reply_tuple: Vec<u8>,
     /// The address family: `AF_INET` or `AF_INET6`.
     family: u8,
+    is_established: bool,
 }
 
 fn list(socket: &OwnedFd, is_wanted: impl Fn(&Connection) -> bool) -> io::Result<Vec<Entry>> {
@@ -167,7 +176,9 @@ fn parse_entry(body: &[u8]) -> Option<Entry> {
     let (protocol, source, destination) = parse_tuple(original)?;
     let (_, translated_destination, translated_source) = parse_tuple(reply)?;
     let connection = Connection { protocol, source, destination, translated_source, translated_destination };
-    Some(Entry { connection, reply_tuple: reply_tuple.to_vec(), family: *body.first()? })
+    let tcp_state = find(PROTOCOL_INFO).and_then(|(_, _, info)| value(value(info, INFO_TCP)?, TCP_STATE));
+    let is_established = tcp_state == Some(&[TCP_ESTABLISHED]);
+    Some(Entry { connection, reply_tuple: reply_tuple.to_vec(), family: *body.first()?, is_established })
 }
 
 /// Returns the protocol, the source and the destination of one direction of a connection.

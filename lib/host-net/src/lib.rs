@@ -7,6 +7,7 @@
 pub mod conntrack;
 mod features;
 pub mod firewall;
+pub mod floating;
 mod ipv6;
 pub mod metadata;
 mod netlink;

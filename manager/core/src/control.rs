@@ -7,6 +7,7 @@ mod request;
 mod tests;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 pub use request::{RequestId, outcome_after_retry};
 use skep_model::application::Origin;
@@ -14,7 +15,7 @@ use skep_model::certificate::RouteSettingsSpec;
 use skep_model::node::RemovalRequest;
 use skep_model::one_off::OneOffSpec;
 use skep_model::owner::Author;
-use skep_model::route::Route;
+use skep_model::route::{Route, RoutePause};
 use skep_model::units::Nanos;
 use skep_model::user::{Principal, TokenDigest};
 use skep_model::{
@@ -30,6 +31,7 @@ use crate::alerts::{self, AlertCommand};
 use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal, rotation};
 use crate::autoscaling::{self, ServiceLoad};
 use crate::backup_tests::{self, TestCommand};
+use crate::dns::{self, DnsCommand};
 use crate::draft::Draft;
 use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
 pub use crate::objects::service::ServiceChange;
@@ -37,7 +39,8 @@ use crate::objects::{cluster, csi_volume, managers, network, node, one_off, payl
 use crate::orchestrator::rebalance;
 use crate::outcome::{ControlError, Outcome};
 use crate::quorum::Quorum;
-use crate::{certificates, routes};
+use crate::reboots::{self, RebootCommand};
+use crate::{certificates, floating_ip, public_addresses, routes};
 
 /// A change that a client requests. Any manager accepts it, and the leader executes it.
 ///
@@ -244,6 +247,22 @@ pub enum Command {
     UndoAdoption {
         application: String,
     },
+    Dns {
+        command: DnsCommand,
+    },
+    /// Sets the addresses at which visitors reach a node.
+    SetPublicAddresses {
+        id: NodeId,
+        addresses: BTreeSet<IpAddr>,
+    },
+    /// Pauses the route `HOST/PATH` or all routes of `HOST`, or resumes them.
+    PauseRoutes {
+        address: String,
+        pause: Option<RoutePause>,
+    },
+    Reboot {
+        command: RebootCommand,
+    },
 }
 
 impl Command {
@@ -271,6 +290,10 @@ impl Command {
             | Self::BackupTarget { .. }
             | Self::BackupTest { .. }
             | Self::UndoAdoption { .. }
+            | Self::Dns { .. }
+            | Self::SetPublicAddresses { .. }
+            | Self::PauseRoutes { .. }
+            | Self::Reboot { .. }
             | Self::Access { .. }
             | Self::UpdateAccess { .. }
             | Self::ClaimImage { .. }
@@ -341,6 +364,7 @@ fn authorize(tables: &Tables, rights: &Rights, command: &Command) -> Result<(), 
         | Command::CreateSecret { .. }
         | Command::CreateConfig { .. }
         | Command::Deploy { .. }
+        | Command::PauseRoutes { .. }
         | Command::ClaimImage { .. } => None,
         _ => return Err(ControlError::forbidden("only admins may use this command")),
     };
@@ -482,7 +506,14 @@ fn fill(
         Command::RemoveNetwork { id } => network::remove(tables, tx, id),
         Command::UpdateVolume { id, version, spec } => csi_volume::update(tables, tx, id, version, spec),
         Command::RemoveVolume { id, force } => csi_volume::remove(tables, tx, id, force),
-        Command::UpdateRouteSettings { version, spec } => routes::update_settings(tables, tx, version, *spec),
+        Command::UpdateRouteSettings { version, spec } => {
+            floating_ip::check_settings(tables, &spec)?;
+            routes::update_settings(tables, tx, version, *spec)
+        }
+        Command::PauseRoutes { address, pause } => routes::set_pause(tables, tx, &address, pause.as_ref()),
+        Command::SetPublicAddresses { id, addresses } => public_addresses::set(tables, tx, id, addresses),
+        Command::Dns { command } => dns::execute(tables, tx, command),
+        Command::Reboot { command } => reboots::execute(tables, tx, quorum, new, command),
         Command::SetDashboardRoute { route } => routes::set_dashboard(tables, tx, route.map(|route| *route)),
         Command::RetryCertificate { host } => certificates::retry(tables, tx, &host),
         Command::Alerts { command } => alerts::execute(tables, tx, new, command),

@@ -15,13 +15,17 @@ pub mod applications;
 pub mod autoscaling;
 pub mod backup_tests;
 pub mod node_removal;
+pub mod reboots;
 
 // Single objects, and what is wrong with them.
 pub mod objects;
 pub mod problems;
+pub mod survival;
 
 // Tasks, and what they need.
 pub mod certificates;
+pub mod dns;
+pub mod floating_ip;
 pub mod images;
 pub mod managed_volumes;
 pub mod orchestrator;
@@ -35,6 +39,7 @@ pub mod confinement;
 pub mod leases;
 pub mod ownership;
 pub mod platforms;
+pub mod public_addresses;
 pub mod quorum;
 mod references;
 mod releases;

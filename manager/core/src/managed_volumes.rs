@@ -44,7 +44,7 @@ pub(crate) mod trash;
 
 pub use backup_plans::{backup_plan, plan_warnings, requested_plan};
 pub use catalog::{Catalog, history, target};
-pub(crate) use catalog::{edit, new_copy, stored};
+pub(crate) use catalog::{derive_id, edit, new_copy, stored};
 pub use commands::{CopySelection, RecoveredCopy, RestoreScope, VolumeCommand, recovered_copies, restored_backups};
 pub use evacuation::DrainMode;
 pub use group::policies;
@@ -52,6 +52,7 @@ pub(crate) use problems::problems;
 pub use problems::{backup_note, empty_start_warnings};
 pub use readings::pause_note;
 pub use reverted::{lacks_directory, reverted_to};
+pub(crate) use schedule::failover_after_loss;
 use skep_model::{Timestamp, with_causes};
 use skep_tables::{Tables, Transaction};
 pub use steps::{needed_nodes, unfinished};

@@ -26,6 +26,7 @@ mod room;
 mod schedule;
 mod scope;
 mod service_plan;
+mod standbys;
 mod update_config;
 mod updater;
 mod usage;

@@ -23,26 +23,37 @@ pub use failures::interruption_note;
 pub(crate) use failures::of_failed_task;
 pub use nodes::{network_problems, single_point_of_failure};
 pub use services::{TaskCounts, of_service, task_counts, waiting_reason};
-use skep_model::Timestamp;
 use skep_model::list::shortened;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
-use skep_tables::Tables;
+use skep_model::{NodeState, Timestamp};
+use skep_tables::{Key, Tables};
 pub use sockets::socket_warning;
 pub use undecided::Undecided;
 
-use crate::{certificates, managed_volumes, routes};
+use crate::{certificates, dns, floating_ip, managed_volumes, routes};
 
 /// Returns all problems, those of nodes first. `reachable` has the Raft IDs of the managers that answer
 /// the leader.
 #[must_use]
 pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
-    let mut problems = lasting(tables, reachable, now);
+    let mut problems = current(tables, reachable, now);
     problems.extend(releases::late_rollbacks(tables, now));
     problems
 }
 
-/// Like [`find`], but without rollbacks, about which receivers of alerts have heard at once.
+/// Like [`find`], for alerts. Leaves out rollbacks, about which receivers have heard at once, and the effects of a planned
+/// reboot, which fails if it takes too long.
 pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
+    let mut problems = current(tables, reachable, now);
+    for node in
+        tables.nodes.find(Key::Reboot).filter(|node| node.is_rebooting() && node.status.state == NodeState::Down)
+    {
+        problems.retain(|problem| problem.node != node.display_name());
+    }
+    problems
+}
+
+fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = nodes::find(tables, reachable);
     let mut all: Vec<_> = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none()).collect();
     all.retain(|service| !tables.is_temporary(service.owner));
@@ -52,6 +63,8 @@ pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Ve
     problems.extend(managed_volumes::problems(tables, now));
     problems.extend(backups::find(tables, now));
     problems.extend(of_certificates(tables, now));
+    problems.extend(dns::problems(tables));
+    problems.extend(floating_ip::problem(tables));
     for receiver in tables.alert_receivers.iter() {
         let Some(error) = &receiver.error else { continue };
         let name = &receiver.spec.name;

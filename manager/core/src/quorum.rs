@@ -1,4 +1,4 @@
-//! Keeps demotions from costing the cluster its quorum.
+//! Keeps demotions and reboots from costing the cluster its quorum.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,13 +16,35 @@ pub struct Quorum {
     pub voters: BTreeSet<u64>,
     /// The members that answer the leader.
     pub reachable: BTreeSet<u64>,
-    /// Whether [`Self::check_demotion`] has failed. It may succeed once more members have answered.
+    /// Whether a check of the answering members has failed. It may succeed once more members have answered.
     pub has_refused: AtomicBool,
 }
 
 impl Quorum {
-    pub(crate) fn is_leader(&self, node: &Node) -> bool {
+    #[must_use]
+    pub fn is_leader(&self, node: &Node) -> bool {
         node.raft.as_ref().is_some_and(|raft| raft.raft_id == self.leader)
+    }
+
+    /// Returns whether a node is a manager that votes.
+    pub(crate) fn votes(&self, node: &Node) -> bool {
+        node.raft.as_ref().is_some_and(|raft| self.voters.contains(&raft.raft_id))
+    }
+
+    /// Returns whether the cluster has enough managers to do without one of them.
+    pub(crate) fn can_spare_a_manager(&self) -> bool {
+        self.voters.len() >= 3
+    }
+
+    /// Returns the number of voters that answer, apart from `node`.
+    pub(crate) fn answering_without(&self, node: &Node) -> usize {
+        let own = node.raft.as_ref().map(|raft| raft.raft_id);
+        self.voters.intersection(&self.reachable).filter(|&&id| Some(id) != own).count()
+    }
+
+    /// Returns whether a majority of the managers would still answer without a node.
+    pub(crate) fn survives_loss_of(&self, node: &Node) -> bool {
+        self.answering_without(node) > self.voters.len() / 2
     }
 
     /// Fails if demoting node `id` would leave the swarm without a manager or without a quorum.

@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_model::certificate::{DashboardRoute, RouteSettings, RouteSettingsSpec};
+use skep_model::certificate::{DashboardRoute, HookState, RouteSettings, RouteSettingsSpec};
 use skep_model::constraint::Constraint;
+use skep_model::dns::DnsConnection;
 use skep_model::port::{Protocol, PublishMode};
-use skep_model::route::{self, PROXY_PORTS, Route, parse_users};
-use skep_model::{NetworkAttachment, Node, NodeId, Object, ObjectKey, Service, ServiceSpec, TaskState, Timestamp};
+use skep_model::route::{self, PAGE_LEN_MAX, PROXY_PORTS, Route, RoutePause, parse_users};
+use skep_model::{
+    NetworkAttachment, Node, NodeId, Object, ObjectKey, Service, ServiceId, ServiceSpec, TaskState, Timestamp,
+};
 use skep_pki::server_certificate;
 use skep_tables::{Action, Key, Tables, Transaction};
 
@@ -20,6 +23,20 @@ const REPORTED_PORTS_END: u16 = 32768;
 #[must_use]
 pub fn settings(tables: &Tables) -> RouteSettingsSpec {
     tables.route_settings.iter().next().map(|stored| stored.spec.clone()).unwrap_or_default()
+}
+
+/// Changes the stored settings, and creates them if there are none yet.
+pub(crate) fn edit_settings(tables: &Tables, tx: &mut Transaction, change: impl FnOnce(&mut RouteSettings)) {
+    let stored = tables.route_settings.iter().next();
+    let mut settings = stored.map(|stored| RouteSettings::clone(stored)).unwrap_or_default();
+    change(&mut settings);
+    if stored.is_some() { tx.update(settings) } else { tx.create(settings) }
+}
+
+/// Returns the cluster's DNS provider, if it has one.
+#[must_use]
+pub fn dns_connection(tables: &Tables) -> Option<&DnsConnection> {
+    tables.route_settings.iter().next()?.dns.as_ref()
 }
 
 /// Returns the routes of all services, each with its service.
@@ -114,17 +131,67 @@ pub(crate) fn update_settings(
     if acme.eab_key_id.is_empty() != acme.eab_key.is_empty() {
         return Err(ControlError::invalid("external account binding needs both the key ID and the key"));
     }
-    match tables.route_settings.iter().next() {
-        Some(stored) => {
-            // The leader may have created the object for an account or a CA since the client's read.
-            if version != 0 || stored.spec != RouteSettingsSpec::default() {
-                ControlError::check_version("route settings", version, &stored.meta)?;
-            }
-            tx.update(RouteSettings { spec, ..RouteSettings::clone(stored) });
-        }
-        None => tx.create(RouteSettings { spec, ..RouteSettings::default() }),
+    check_page_len(&spec.error_page)?;
+    // The leader may have created the object for an account or a CA since the client's read.
+    if let Some(stored) = tables.route_settings.iter().next()
+        && (version != 0 || stored.spec != RouteSettingsSpec::default())
+    {
+        ControlError::check_version("route settings", version, &stored.meta)?;
     }
+    edit_settings(tables, tx, |settings| {
+        // A new hook has not announced the holder yet.
+        if let Some(holder) =
+            settings.floating_ip_holder.as_mut().filter(|_| settings.spec.floating_ip_hook != spec.floating_ip_hook)
+        {
+            holder.hook = if spec.floating_ip_hook.is_empty() { HookState::Done } else { HookState::Due };
+        }
+        settings.spec = spec;
+    });
     Ok(Outcome::Done)
+}
+
+fn check_page_len(page: &str) -> Result<(), ControlError> {
+    if page.len() > PAGE_LEN_MAX {
+        let (len, len_max) = (page.len().div_ceil(1024), PAGE_LEN_MAX / 1024);
+        return Err(ControlError::invalid(format!("the page has {len} KiB, and at most {len_max} KiB are allowed")));
+    }
+    Ok(())
+}
+
+/// Pauses or resumes the route `HOST/PATH`, or all routes of `HOST`.
+pub(crate) fn set_pause(
+    tables: &Tables,
+    tx: &mut Transaction,
+    address: &str,
+    pause: Option<&RoutePause>,
+) -> Result<Outcome, ControlError> {
+    pause.map_or(Ok(()), |pause| check_page_len(&pause.page))?;
+    let wanted = Route::at(address);
+    let is_selected =
+        |route: &Route| route.host == wanted.host && (wanted.path.is_empty() || route.path == wanted.path);
+    let mut changed: BTreeMap<ServiceId, Service> = BTreeMap::new();
+    for (service, route) in all(tables).filter(|(_, route)| is_selected(route)) {
+        let Service { paused_routes, spec, .. } = changed.entry(service.id).or_insert_with(|| Service::clone(service));
+        paused_routes
+            .retain(|paused, _| *paused != route.address() && spec.routes.iter().any(|it| it.address() == *paused));
+        paused_routes.extend(pause.map(|pause| (route.address(), pause.clone())));
+    }
+    if changed.is_empty() {
+        let message = format!("no service has the route {}: see 'skep route ls'", wanted.address());
+        return Err(ControlError::new(ControlErrorKind::NotFound, message));
+    }
+    changed.into_values().for_each(|service| tx.update(service));
+    Ok(Outcome::Done)
+}
+
+/// Returns a note for users if routes show their maintenance page.
+pub fn pause_note<'a>(services: impl Iterator<Item = &'a Arc<Service>>) -> Option<String> {
+    let paused = services.filter(|service| !service.removed).flat_map(|service| {
+        service.spec.routes.iter().map(Route::address).filter(|address| service.paused_routes.contains_key(address))
+    });
+    let paused = skep_model::list::shortened(paused);
+    let first = paused.first()?;
+    Some(format!("visitors of {} get a maintenance page: end that with 'skep route resume {first}'", paused.join(", ")))
 }
 
 /// Replaces the route of the dashboard, or removes it.
@@ -135,10 +202,7 @@ pub(crate) fn set_dashboard(
 ) -> Result<Outcome, ControlError> {
     let route = route.map(|route| prepare_dashboard(tables, route, tx.at)).transpose()?;
     let dashboard = route.map(|route| DashboardRoute { route, set_at: tx.at });
-    match tables.route_settings.iter().next() {
-        Some(stored) => tx.update(RouteSettings { dashboard, ..RouteSettings::clone(stored) }),
-        None => tx.create(RouteSettings { dashboard, ..RouteSettings::default() }),
-    }
+    edit_settings(tables, tx, |settings| settings.dashboard = dashboard);
     Ok(Outcome::Done)
 }
 
@@ -281,6 +345,11 @@ fn check_unique(tables: &Tables, service: &Service, route: &Route) -> Result<(),
 /// Checks the content of a route's secrets, and the service that authenticates its requests.
 fn check_references(tables: &Tables, route: &Route, now: Timestamp) -> Result<(), ControlError> {
     let invalid = |reason: String| ControlError::invalid(format!("invalid route {}: {reason}", route.address()));
+    if route.needs_dns_challenge() && dns_connection(tables).is_none() {
+        let reason = "a CA only issues a wildcard's certificate through DNS: run 'skep dns connect' first, or give the \
+                      route a certificate of your own";
+        return Err(invalid(reason.to_owned()));
+    }
     if let Some(secret) = &route.basic_auth
         && let Some(stored) = secret.id.and_then(|id| tables.secrets.get(id))
     {

@@ -65,8 +65,12 @@ pub(crate) async fn reconcile(store: &Store, dispatcher: &Dispatcher, acme: Arc<
 
 /// Waits for a commit that may change the plan. Returns false if the store is closed.
 async fn next_relevant_commit(commits: &mut broadcast::Receiver<Arc<Commit>>) -> bool {
-    let is_relevant =
-        |key| matches!(key, ObjectKey::Service(_) | ObjectKey::Certificate(_) | ObjectKey::RouteSettings(_));
+    let is_relevant = |key| {
+        matches!(
+            key,
+            ObjectKey::Service(_) | ObjectKey::Certificate(_) | ObjectKey::RouteSettings(_) | ObjectKey::DnsName(_)
+        )
+    };
     loop {
         match commits.recv().await {
             Ok(commit) if !commit.changes.iter().any(|change| is_relevant(change.key)) => {}
@@ -114,6 +118,10 @@ impl RunningRequests {
 
 /// Sends a request and stores its result.
 async fn execute(store: Store, acme: Arc<dyn Acme>, request: Request) {
+    // Only a leader with a quorum may change DNS records. The next plan repeats the request.
+    if matches!(request, Request::Complete { dns: Some(_), .. }) && store.read_index().await.is_err() {
+        return tokio::time::sleep(RETRY_DELAY).await;
+    }
     // instant-acme panics if the server's directory contains an invalid URL.
     let sent = AssertUnwindSafe(acme.send(&request)).catch_unwind();
     let result = match tokio::time::timeout(REQUEST_TIMEOUT, sent).await {

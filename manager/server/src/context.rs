@@ -21,9 +21,9 @@ use tokio_util::task::TaskTracker;
 use tonic::{Code, Status};
 
 use crate::authorization::{self, ManagerList, Permission};
-use crate::certificates::Acme;
 use crate::dispatcher::Dispatcher;
 use crate::leader;
+use crate::leader::ExternalClients;
 use crate::no_leader::Contacts;
 use crate::raft_transport::RaftTransport;
 use crate::transport::{Channels, PeerInfo};
@@ -49,7 +49,7 @@ pub(crate) struct ManagerContext {
     pub(crate) channels: Channels,
     pub(crate) raft_transport: RaftTransport,
     drivers: Drivers,
-    acme: Arc<dyn Acme>,
+    clients: ExternalClients,
     /// The address of a manager that has run a disaster recovery without this one.
     recovered: OnceLock<String>,
     dispatcher: Mutex<Option<Dispatcher>>,
@@ -66,14 +66,14 @@ impl ManagerContext {
         channels: Channels,
         raft_transport: RaftTransport,
         drivers: Drivers,
-        acme: Arc<dyn Acme>,
+        clients: ExternalClients,
     ) -> Self {
         Self {
             store,
             tls,
             channels,
             drivers,
-            acme,
+            clients,
             raft_transport,
             recovered: OnceLock::new(),
             dispatcher: Mutex::default(),
@@ -314,12 +314,12 @@ impl ManagerContext {
                 *self.dispatcher.lock().expect("no thread panics while holding the lock") = Some(dispatcher.clone());
                 tracing::info!(term = term.term, "this manager became the leader");
                 let drivers = self.drivers.clone();
-                let acme = self.acme.clone();
+                let clients = self.clients.clone();
                 let work = tokio::spawn(leader::lead(
                     self.store.clone(),
                     dispatcher,
                     drivers,
-                    acme,
+                    clients,
                     self.verifies_plans,
                     stop.clone(),
                 ));

@@ -24,7 +24,8 @@ use assignments::SentAssignments;
 use inboxes::Inboxes;
 use network_objects::{NetworkObjectChanges, SentObjects};
 use node_description::{check_keys, read_description};
-use skep_manager_core::{adoptions, leases, managed_volumes};
+use skep_manager_core::floating_ip::Contact;
+use skep_manager_core::{adoptions, leases, managed_volumes, reboots};
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
 use skep_model::work::WorkResult;
@@ -108,13 +109,15 @@ pub(crate) struct Dispatcher {
 struct Deadline {
     at: Instant,
     session: u64,
+    /// The time of the node's last message, or else of the election.
+    heard_at: Instant,
     /// Whether an attempt to mark the node as down has failed since the node missed its deadline.
     has_failed: bool,
 }
 
 impl Deadline {
-    const fn new(at: Instant, session: u64) -> Self {
-        Self { at, session, has_failed: false }
+    fn new(at: Instant, session: u64) -> Self {
+        Self { at, session, heard_at: Instant::now(), has_failed: false }
     }
 
     /// Records a failed attempt to mark the node as down. Returns true only for the first failure,
@@ -151,6 +154,16 @@ impl Dispatcher {
         self.inboxes.applied_revision(node)
     }
 
+    /// Returns what this leader knows about the session of a node.
+    pub(crate) fn contact(&self, node: &Node) -> Contact {
+        let deadline = self.deadlines().get(&node.id).copied();
+        Contact {
+            silence: deadline.map_or(Duration::MAX, |deadline| deadline.heard_at.elapsed()),
+            has_session: deadline.is_some_and(|deadline| deadline.session != 0),
+            is_leader: node.raft.as_ref().is_some_and(|raft| raft.raft_id == self.store.raft_id()),
+        }
+    }
+
     fn deadlines(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Deadline>> {
         self.deadlines.lock().expect("no thread panics while holding the lock")
     }
@@ -174,7 +187,10 @@ impl Dispatcher {
             if slept > Duration::from_millis(500) {
                 // This process was suspended or overloaded and may have missed heartbeats: give all
                 // nodes more time.
-                self.deadlines().values_mut().for_each(|deadline| deadline.at += slept);
+                for deadline in self.deadlines().values_mut() {
+                    deadline.at += slept;
+                    deadline.heard_at += slept;
+                }
                 continue;
             }
             let overdue: BTreeMap<NodeId, Deadline> = {
@@ -488,6 +504,7 @@ impl Dispatcher {
             let now = Timestamp::from_system(SystemTime::now());
             Ok::<_, std::convert::Infallible>((
                 adoptions::record_result(tables, node, &result, now)
+                    .or_else(|| reboots::record_result(tables, node, &result, now))
                     .unwrap_or_else(|| managed_volumes::orders::record_result(tables, node, result.clone(), now)),
                 (),
             ))

@@ -11,16 +11,17 @@ use skep_manager_core::objects::managers;
 use skep_manager_core::orchestrator::{Planner, rebalance};
 use skep_manager_core::outcome::ControlError;
 use skep_manager_core::wakeup::NextWakeup;
-use skep_manager_core::{adoptions, backup_tests, cluster_version, node_removal, ownership};
+use skep_manager_core::{adoptions, backup_tests, cluster_version, node_removal, ownership, reboots};
 use skep_model::{TaskId, Timestamp, encoding};
 use skep_raft_store::{Key, Store, Tables, Transaction};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::certificates::{self, Acme};
+use crate::certificates::{self, Acme, AcmeClient};
 use crate::dispatcher::Dispatcher;
-use crate::{csi_volumes, roles, trust, writes};
+use crate::dns::{self, Dns, DnsClient};
+use crate::{csi_volumes, floating_ip, roles, trust, writes};
 
 /// Delay before the orchestrator runs again after the store rejected its plan.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -33,15 +34,37 @@ const DEBOUNCE: Duration = Duration::from_millis(10);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay between two checks of the leases, which cover all changes of the store in between.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between the steps of a reboot. Some conditions, such as the answers of managers, do not change the store.
+const REBOOT_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between plans while nothing changes and nothing is due.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// The leader's clients for services outside of the cluster.
+#[derive(Clone)]
+pub struct ExternalClients {
+    pub acme: Arc<dyn Acme>,
+    pub dns: Arc<dyn Dns>,
+}
+
+impl ExternalClients {
+    pub(crate) fn real() -> Self {
+        let dns = Arc::new(DnsClient::default());
+        Self { acme: Arc::new(AcmeClient::new(dns.clone())), dns }
+    }
+}
+
+impl std::fmt::Debug for ExternalClients {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ExternalClients").finish_non_exhaustive()
+    }
+}
 
 /// Runs the leader's background work until the `stop` token is cancelled.
 pub(crate) async fn lead(
     store: Store,
     dispatcher: Dispatcher,
     drivers: Drivers,
-    acme: Arc<dyn Acme>,
+    clients: ExternalClients,
     verifies_plans: bool,
     stop: CancellationToken,
 ) {
@@ -59,7 +82,10 @@ pub(crate) async fn lead(
         () = follow(&store, backup_tests::plan) => {}
         () = follow(&store, adoptions::plan) => {}
         () = csi_volumes::reconcile(&store, &drivers) => {}
-        () = certificates::reconcile(&store, &dispatcher, acme) => {}
+        () = certificates::reconcile(&store, &dispatcher, clients.acme) => {}
+        () = dns::reconcile(&store, &*clients.dns) => {}
+        () = floating_ip::reconcile(&store, &dispatcher) => {}
+        () = reboot_nodes(&store) => {}
     }
 }
 
@@ -98,6 +124,32 @@ async fn update_nodes(store: &Store) -> Result<Duration, ControlError> {
     let wakeup =
         writes::update_with_quorum(store, |tables, quorum| Ok(node_removal::plan(tables, quorum, now))).await?;
     Ok(wakeup.time().map_or(IDLE_INTERVAL, |at| at.since(now)))
+}
+
+/// Takes the steps of `skep node reboot`, and hands over the leadership before this manager's own.
+async fn reboot_nodes(store: &Store) {
+    let mut applied = store.applied();
+    loop {
+        applied.mark_unchanged();
+        if reboots::current(&store.view()).is_none() {
+            if applied.changed().await.is_err() {
+                return;
+            }
+            tokio::time::sleep(DEBOUNCE).await;
+            continue;
+        }
+        let now = Timestamp::from_system(SystemTime::now());
+        let planned = writes::update_with_quorum(store, |tables, quorum| {
+            let transaction = skep_raft_store::compute(|| reboots::plan(tables, quorum, now));
+            Ok((transaction, reboots::should_hand_over(tables, quorum)))
+        });
+        // If the store rejects the step, the next round makes a new one.
+        if planned.await.unwrap_or(false) {
+            tracing::info!("handing over the leadership, because this node is about to reboot");
+            store.transfer_leadership(roles::LEADERSHIP_TRANSFER_TIMEOUT).await;
+        }
+        tokio::time::sleep(REBOOT_INTERVAL).await;
+    }
 }
 
 /// Ends the rollouts of applications once they have succeeded or failed.

@@ -9,6 +9,7 @@
 pub mod alerts;
 pub mod authorization;
 pub mod certificates;
+pub mod dns;
 pub mod recovery;
 pub mod transport;
 
@@ -18,6 +19,7 @@ mod context;
 mod csi_volumes;
 mod disk_space;
 mod dispatcher;
+mod floating_ip;
 mod forwarding;
 mod leader;
 mod manager;
@@ -31,5 +33,6 @@ mod trust;
 mod writes;
 
 pub use context::ReadError;
+pub use leader::ExternalClients;
 pub use manager::{Manager, ManagerConfig, ManagerError};
 pub use raft_transport::{BulkReply, BulkTransport, Envelope};

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use skep_csi::Drivers;
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::{ControlError, Outcome};
+use skep_manager_core::quorum::Quorum;
 use skep_model::node::RaftMember;
 use skep_model::user::Principal;
 use skep_model::version::NodeTooOld;
@@ -30,9 +31,9 @@ use tonic::transport::Server;
 use tonic::{Code, Status};
 
 use crate::authorization::Permission;
-use crate::certificates::{Acme, AcmeClient};
 use crate::context::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, ManagerContext, ReadError};
 use crate::forwarding::FORWARD_TIMEOUT;
+use crate::leader::ExternalClients;
 use crate::raft_transport::{BulkTransport, MESSAGE_LEN_MAX, RaftTransport};
 use crate::rpc::GrpcServices;
 use crate::transport::{AcceptedConnections, Channels, Network, PeerInfo, accept, bind};
@@ -222,7 +223,7 @@ impl Manager {
             store.shutdown().await;
             return Err(error.into());
         }
-        let manager = Self::run(config, store, channels, raft_transport, Arc::new(AcmeClient::default()), false);
+        let manager = Self::run(config, store, channels, raft_transport, ExternalClients::real(), false);
         manager.listen(listener)?;
         Ok(manager)
     }
@@ -233,12 +234,12 @@ impl Manager {
         key: DataKey,
         disk: Arc<dyn Disk>,
         network: Arc<dyn Network>,
-        acme: Arc<dyn Acme>,
+        clients: ExternalClients,
     ) -> Result<Self, ManagerError> {
         let channels = Channels::on(network, config.tls.clone());
         let raft_transport = RaftTransport::new(channels.clone(), config.bulk.clone());
         let store = Store::open_on(config.store(key), disk, Arc::new(raft_transport.clone())).await?;
-        Ok(Self::run(config, store, channels, raft_transport, acme, true))
+        Ok(Self::run(config, store, channels, raft_transport, clients, true))
     }
 
     fn run(
@@ -246,10 +247,10 @@ impl Manager {
         store: Store,
         channels: Channels,
         raft_transport: RaftTransport,
-        acme: Arc<dyn Acme>,
+        clients: ExternalClients,
         verifies_plans: bool,
     ) -> Self {
-        let mut context = ManagerContext::new(store, config.tls, channels, raft_transport, config.drivers, acme);
+        let mut context = ManagerContext::new(store, config.tls, channels, raft_transport, config.drivers, clients);
         context.verifies_plans = verifies_plans;
         let context = Arc::new(context);
         context.tasks.spawn(context.clone().follow_leadership());
@@ -417,6 +418,13 @@ impl Manager {
     /// if the leader is unknown or does not answer.
     pub async fn reachable(&self) -> BTreeSet<u64> {
         self.context.reachable().await
+    }
+
+    /// Returns the members of the Raft group, as the leader sees them.
+    pub async fn quorum(&self) -> Quorum {
+        let store = &self.context.store;
+        let leader = store.leadership().borrow().leader.unwrap_or_default();
+        Quorum { leader, voters: store.voters(), reachable: self.reachable().await, ..Quorum::default() }
     }
 
     /// Returns this manager's copy of the cluster state, which may be out of date.

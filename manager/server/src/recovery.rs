@@ -67,7 +67,8 @@ pub fn backed_up_objects(tables: &Tables) -> impl Iterator<Item = Object> {
         | Object::NetworkAttachment(_)
         | Object::BackupTarget(_)
         | Object::Operation(_)
-        | Object::Adoption(_) => false,
+        | Object::Adoption(_)
+        | Object::DnsName(_) => false,
     })
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use skep_model::{NodeId, NodeRole, Timestamp, with_causes};
 use skep_raft_store::{Key, ProposeError, Store, Tables, Transaction, UpdateError};
 
-const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Removes one member that should not be in the Raft group. Returns whether there was one.
 pub(crate) async fn remove_next_member(store: &Store) -> Result<bool, ProposeError> {

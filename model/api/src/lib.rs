@@ -10,6 +10,7 @@ pub mod backup;
 pub mod build;
 pub mod commands;
 pub mod container;
+pub mod dns;
 pub mod docker;
 pub mod event;
 pub mod exec;

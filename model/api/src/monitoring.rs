@@ -20,6 +20,10 @@ pub struct Explanation {
     /// Only present for the whole cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub totals: Option<ClusterTotals>,
+    /// A sentence that says whether the cluster would survive the loss of a node. Only present on request, and not for a
+    /// single node or a large cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub survival: Option<String>,
 }
 
 /// The numbers of a cluster's objects.

@@ -1,10 +1,13 @@
 //! The nodes of a cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use skep_model::node::{Evacuation as StoredEvacuation, NodeCsiInfo, NodeRemoval, NodeRole, TlsInfo};
+use skep_model::reboot::{RebootOptions, RebootPhase};
 use skep_model::resources::{Platform, Resources};
+use skep_model::survival::Consequence;
 use skep_model::units::Nanos;
 use skep_model::{NodeSpec, Timestamp};
 
@@ -34,6 +37,12 @@ pub struct Node {
     /// Whether an admin has chosen the node for standby copies. Not part of Docker's API.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub takes_standby_copies: bool,
+    /// The addresses at which visitors reach the node, if an admin has set them. Not part of Docker's API.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub public_addresses: BTreeSet<IpAddr>,
+    /// Whether `skep node reboot` has taken the node out of service. Not part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rebooting: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,6 +197,8 @@ impl From<&skep_model::Node> for Node {
                 NodeRemoval::Failed(reason) => Removal::Failed { reason: reason.clone() },
             }),
             takes_standby_copies: node.takes_standby_copies,
+            public_addresses: node.public_addresses.clone(),
+            is_rebooting: node.is_rebooting(),
             evacuation: node.evacuation.as_ref().map(|evacuation| match evacuation {
                 StoredEvacuation::InProgress { batch, .. } => Evacuation::InProgress { batch: batch.to_string() },
                 StoredEvacuation::Failed(reason) => Evacuation::Failed { reason: reason.clone() },
@@ -229,4 +240,67 @@ pub struct TaskMove {
 pub struct ReconnectRequest {
     /// The current addresses of the other nodes, as `HOST` or, for a manager with another port, `HOST:PORT`.
     pub addresses: Vec<String>,
+}
+
+/// The request to set the addresses at which visitors reach a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PublicAddressesRequest {
+    /// Without any, the cluster chooses one of the node's own.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+/// The request to reboot nodes, one at a time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RebootRequest {
+    /// The names or IDs of the nodes, in their order. Ignored with `all`.
+    pub nodes: Vec<String>,
+    pub all: bool,
+    pub options: RebootOptions,
+}
+
+/// What a series of reboots would interrupt.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RebootPlan {
+    pub nodes: Vec<PlannedReboot>,
+    pub warnings: Vec<String>,
+}
+
+/// One node of a [`RebootPlan`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PlannedReboot {
+    pub node: String,
+    /// Whether the node is the one that has answered the request.
+    pub is_local: bool,
+    /// One sentence without a full stop for each interruption.
+    pub effects: Vec<String>,
+}
+
+/// One node of the current or the last series of reboots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RebootStatus {
+    /// The ID of the series.
+    pub batch: String,
+    pub node: String,
+    pub phase: RebootPhase,
+    /// What the phase waits for, or why the reboot has failed. It can contain text from the node.
+    pub message: String,
+}
+
+/// What the loss of a node would do.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct LossForecast {
+    pub node: String,
+    pub consequences: Vec<Consequence>,
 }

@@ -1,6 +1,6 @@
 //! Routes and their certificates, below `/skep/v1/routes`. Not part of Docker's API.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
 use skep_model::units::Nanos;
@@ -37,6 +37,8 @@ pub struct RouteStatus {
     pub problem: String,
     /// A hint that the tasks do not seem to listen on the route's port. Usually empty.
     pub port_problem: String,
+    /// Whether the route shows its maintenance page.
+    pub is_paused: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +81,30 @@ pub struct RouteSettingsBody {
     pub eab_key: SecretBytes,
     /// Whether to order certificates without checking that their names lead to this cluster.
     pub skip_dns_check: bool,
+    /// An address that one of the nodes holds.
+    pub floating_ip: Option<Ipv4Addr>,
+    /// The name of that node. An update ignores it.
+    pub floating_ip_holder: String,
+    /// Whether the leader runs a script when the holder changes. False removes the script.
+    pub has_floating_ip_hook: bool,
+    /// That script. Responses never contain it. An update without it keeps the stored one.
+    #[serde(skip_serializing_if = "SecretBytes::is_empty")]
+    pub floating_ip_hook: SecretBytes,
+    /// The HTML of the proxy's error pages. Empty for the default.
+    pub error_page: String,
+}
+
+/// The request to pause or resume routes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PauseRequest {
+    /// `HOST/PATH`, or `HOST` for all of its routes.
+    pub name: String,
+    /// The maintenance page in HTML. Empty for the default.
+    pub page: String,
+    /// The addresses or subnets of the clients that still reach the service.
+    pub allow: Vec<String>,
 }
 
 /// The root certificate of the CA that the cluster uses for private names.

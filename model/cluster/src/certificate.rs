@@ -2,10 +2,13 @@
 //!
 //! A certificate belongs to a host name, not to a service. It therefore survives `skep down`.
 
+use std::net::Ipv4Addr;
+
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
-use crate::id::ids;
+use crate::dns::DnsConnection;
+use crate::id::{NodeId, ids};
 use crate::meta::Meta;
 use crate::route::{AddressRange, Route};
 use crate::units::Nanos;
@@ -58,6 +61,9 @@ pub struct Order {
     pub created_at: Timestamp,
     /// The last time at which the CA was still working on the order.
     pub polled_at: Timestamp,
+    /// The text of the TXT record, if the CA validates the name by DNS-01 (RFC 8555, section 8.4).
+    #[added]
+    pub dns_value: Option<String>,
 }
 
 /// A failure to obtain a certificate, and the back-off that follows it.
@@ -120,6 +126,33 @@ pub struct RouteSettings {
     /// The current key and the previous one. The API never returns them.
     pub ticket_keys: Vec<TicketKey>,
     pub dashboard: Option<DashboardRoute>,
+    /// The API never returns its credential.
+    #[added]
+    pub dns: Option<DnsConnection>,
+    #[added]
+    pub floating_ip_holder: Option<FloatingIpHolder>,
+}
+
+/// The time for which a node may hold the floating address after it has asked the leader for a lease. The leader
+/// chooses another node once the holder has been silent for this long (ADR 71).
+pub const FLOATING_IP_LEASE: std::time::Duration = std::time::Duration::from_millis(2500);
+
+/// The node that the leader has chosen for the floating address.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct FloatingIpHolder {
+    pub address: Ipv4Addr,
+    pub node: NodeId,
+    pub hook: HookState,
+}
+
+/// Whether [`RouteSettingsSpec::floating_ip_hook`] has announced the current holder.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum HookState {
+    Due,
+    /// The hook has succeeded, or there is none.
+    Done,
+    /// The hook has failed for this reason, and the leader repeats it.
+    Failed(String),
 }
 
 /// The route that leads to the managers instead of a service: to the dashboard, and to the API for users with
@@ -144,10 +177,17 @@ impl TicketKey {
 
 impl Default for RouteSettings {
     fn default() -> Self {
-        let id = RouteSettingsId::from_u128(1);
-        let meta = Meta::default();
-        let spec = RouteSettingsSpec::default();
-        Self { id, meta, spec, accounts: Vec::new(), private_ca: None, ticket_keys: Vec::new(), dashboard: None }
+        Self {
+            id: RouteSettingsId::from_u128(1),
+            meta: Meta::default(),
+            spec: RouteSettingsSpec::default(),
+            accounts: Vec::new(),
+            private_ca: None,
+            ticket_keys: Vec::new(),
+            dashboard: None,
+            dns: None,
+            floating_ip_holder: None,
+        }
     }
 }
 
@@ -180,6 +220,16 @@ pub struct RouteSettingsSpec {
     /// The load balancers whose `X-Forwarded-*` headers and PROXY protocol are accepted.
     pub trusted_proxies: Vec<AddressRange>,
     pub acme: AcmeSettings,
+    /// An address that one of the nodes with a working proxy holds.
+    #[added]
+    pub floating_ip: Option<Ipv4Addr>,
+    /// A script that the leader runs when `floating_ip` has a new holder. May be empty. The API never returns it.
+    #[added]
+    pub floating_ip_hook: SecretBytes,
+    /// The HTML of the proxy's own error pages, in which `{{status}}`, `{{title}}` and `{{message}}` are replaced. Empty
+    /// for the default.
+    #[added]
+    pub error_page: String,
 }
 
 /// The CA that issues certificates for public names.

@@ -11,6 +11,7 @@ use crate::Timestamp;
 use crate::id::{NodeId, TaskId};
 use crate::managed_volume::{CopyId, CopyReport, CopyState, VolumeCopy};
 use crate::meta::Meta;
+use crate::reboot::{BootId, NodeReboot};
 use crate::resources::{Platform, Resources};
 use crate::subnet::Subnet;
 use crate::units::{ByteSize, Nanos, is_zero};
@@ -164,6 +165,17 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub has_docker: bool,
+    #[serde(skip)]
+    #[added]
+    pub boot: Option<BootId>,
+    /// Whether the host has installed updates that only a reboot applies.
+    #[serde(skip)]
+    #[added]
+    pub needs_reboot: bool,
+    /// The reason why the node has recently failed to hold the floating address.
+    #[serde(skip)]
+    #[added]
+    pub floating_ip_problem: Option<String>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.
@@ -367,6 +379,13 @@ pub struct Node {
     #[serde(skip)]
     #[added]
     pub takes_standby_copies: bool,
+    /// The addresses at which visitors reach the node, if an admin has set them.
+    #[serde(skip)]
+    #[added]
+    pub public_addresses: BTreeSet<IpAddr>,
+    #[serde(skip)]
+    #[added]
+    pub reboot: Option<Box<NodeReboot>>,
 }
 
 impl Node {
@@ -384,6 +403,8 @@ impl Node {
             removal: None,
             evacuation: None,
             takes_standby_copies: false,
+            public_addresses: BTreeSet::new(),
+            reboot: None,
         }
     }
 
@@ -415,6 +436,13 @@ impl Node {
         self.status.state == NodeState::Ready
             && self.spec.availability == Availability::Active
             && !self.description.is_shutting_down
+            && !self.is_rebooting()
+    }
+
+    /// Returns whether `skep node reboot` has taken the node out of service.
+    #[must_use]
+    pub fn is_rebooting(&self) -> bool {
+        self.reboot.as_ref().is_some_and(|reboot| reboot.phase.is_out_of_service())
     }
 }
 

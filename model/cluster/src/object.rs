@@ -97,6 +97,9 @@ macro_rules! with_object_kinds {
                 name: |adoption| Some(&adoption.application),
                 spec: |adoption| &adoption.phase,
             }
+            DnsName($crate::DnsName, $crate::DnsNameId) {
+                table: dns_names, since: 1, name: |name| Some(&name.host), spec: |name| &name.may_adopt,
+            }
         }
     };
 }
@@ -225,7 +228,8 @@ impl Object {
             | Self::Operation(_)
             | Self::User(_)
             | Self::AlertReceiver(_)
-            | Self::Adoption(_) => None,
+            | Self::Adoption(_)
+            | Self::DnsName(_) => None,
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::ipv6::OverlayIpv6;
 use crate::owner::Owner;
 use crate::port::PortConfig;
 use crate::proxy::{ProxySettings, ServedCertificate, ServiceRoutes};
+use crate::readiness::TaskReadiness;
 use crate::scaling::Locality;
 use crate::subnet::Subnet;
 use crate::target::Targets;
@@ -227,7 +228,7 @@ pub struct OverlayTask {
     pub name: String,
     pub node: NodeId,
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
-    /// Whether the task gets new connections. Existing connections continue in any case.
+    /// Whether the task gets new connections, unless it is [`cut_off`]. Otherwise, its open connections continue.
     pub serving: bool,
     /// The container's short ID if it is known, and its host name unless that is private.
     pub other_names: Vec<String>,
@@ -235,6 +236,26 @@ pub struct OverlayTask {
     pub private_hostname: Option<String>,
     /// The targets in which the task differs from the current spec of its service. Usually empty.
     pub own_targets: Targets,
+    /// `None` if the task has no readiness check.
+    #[added]
+    pub readiness: Option<TaskReadiness>,
+}
+
+/// Returns the tasks that get no connections through their service because of their readiness, and lose the open ones.
+/// `avoided` are the nodes that do not answer.
+///
+/// A task whose node is down only keeps them if it can still be reached, and no other task is known to be ready. It
+/// may be the primary of a database, and only its daemon may be away.
+pub fn cut_off<'a>(tasks: impl Iterator<Item = &'a OverlayTask>, avoided: &BTreeSet<NodeId>) -> BTreeSet<TaskId> {
+    let checked: Vec<&OverlayTask> = tasks.filter(|task| task.readiness.is_some()).collect();
+    let ready = checked.iter().filter(|task| task.serving && task.readiness == Some(TaskReadiness::Ready));
+    let served: BTreeSet<ServiceId> = ready.map(|task| task.service).collect();
+    let is_cut_off = |task: &&&OverlayTask| match task.readiness {
+        Some(TaskReadiness::NotReady) => true,
+        Some(TaskReadiness::Unconfirmed) => avoided.contains(&task.node) || served.contains(&task.service),
+        Some(TaskReadiness::Ready) | None => false,
+    };
+    checked.iter().filter(is_cut_off).map(|task| task.id).collect()
 }
 
 impl OverlayTask {
@@ -288,7 +309,26 @@ mod tests {
             private_hostname: None,
             owner: Owner::Cluster,
             own_targets: Targets::new(),
+            readiness: None,
         })
+    }
+
+    #[test]
+    fn task_of_a_down_node_only_keeps_its_connections_while_it_answers_and_has_no_successor() {
+        use TaskReadiness::{NotReady, Ready, Unconfirmed};
+        let is_first_cut_off = |first, second, is_avoided: bool| {
+            let tasks = [(1, first), (2, second)].map(|(id, readiness)| {
+                let NetworkObject::Task(task) = task(id, &[1], true) else { unreachable!("`task` returns one") };
+                OverlayTask { readiness: Some(readiness), ..task }
+            });
+            let avoided = is_avoided.then_some(tasks[0].node).into_iter().collect();
+            cut_off(tasks.iter(), &avoided).contains(&tasks[0].id)
+        };
+        assert!(is_first_cut_off(NotReady, NotReady, false));
+        assert!(!is_first_cut_off(Ready, Ready, false));
+        assert!(!is_first_cut_off(Unconfirmed, NotReady, false));
+        assert!(is_first_cut_off(Unconfirmed, NotReady, true));
+        assert!(is_first_cut_off(Unconfirmed, Ready, false));
     }
 
     #[test]

@@ -110,6 +110,10 @@ pub enum ProblemKind {
     Difference,
     /// The move of the application with this name from or to Docker.
     Adoption(String),
+    /// The records of a host cannot be changed.
+    Dns,
+    FloatingIp,
+    Reboot,
 }
 
 impl ProblemKey {

@@ -1,12 +1,14 @@
 //! The objects that managers send to the nodes that serve routes. They are part of the stream of
 //! [network objects](crate::overlay), so a node confirms them with the same revision.
 
+use std::net::Ipv4Addr;
+
 use skep_encoding::Extensible;
 
 use crate::SecretBytes;
 use crate::certificate::{CertificateId, Challenge};
-use crate::id::{ClusterId, ServiceId};
-use crate::route::{AddressRange, Route};
+use crate::id::{ClusterId, NodeId, ServiceId};
+use crate::route::{AddressRange, Route, RoutePause};
 use crate::work::Peer;
 
 /// The name of the proxy in the attachment that gives it an address in the ingress network. No
@@ -22,6 +24,12 @@ pub struct ProxySettings {
     /// The secrets of the cluster's [`TicketKey`](crate::certificate::TicketKey)s, the newest first.
     pub ticket_keys: Vec<SecretBytes>,
     pub dashboard: Option<Box<ServedDashboard>>,
+    /// See [`RouteSettingsSpec::error_page`](crate::certificate::RouteSettingsSpec::error_page).
+    #[added]
+    pub error_page: String,
+    /// The floating address, and the node that should hold it.
+    #[added]
+    pub floating_ip: Option<(Ipv4Addr, NodeId)>,
 }
 
 /// The dashboard's route, and the managers that can answer its requests.
@@ -48,6 +56,8 @@ pub struct ServedRoute {
     pub users: SecretBytes,
     /// The content of [`Route::certificate`].
     pub certificate_pem: SecretBytes,
+    #[added]
+    pub pause: Option<RoutePause>,
 }
 
 /// The part of a [`Certificate`](crate::certificate::Certificate) that proxies need.

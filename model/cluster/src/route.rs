@@ -29,6 +29,8 @@ pub const CHECK_TOKEN: &str = "skep-check";
 pub const HEALTH_PATH: &str = "/.well-known/skep-health";
 /// The default for [`Route::drain_timeout`].
 pub const DRAIN_TIMEOUT_DEFAULT: Nanos = Nanos::from_secs(30);
+/// Maximum size of a maintenance page or an error page, in bytes.
+pub const PAGE_LEN_MAX: usize = 64 << 10;
 
 const HOST_LEN_MAX: usize = 253;
 const LABEL_LEN_MAX: usize = 63;
@@ -117,6 +119,15 @@ pub struct Route {
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
+}
+
+/// The settings of a route that shows a maintenance page, with status 503.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct RoutePause {
+    /// The page in HTML, of at most [`PAGE_LEN_MAX`] bytes. Empty for the default one.
+    pub page: String,
+    /// The clients that still reach the service.
+    pub allow: Vec<AddressRange>,
 }
 
 /// A secret that the proxies need for a route. Tasks do not get it.
@@ -297,6 +308,12 @@ impl Route {
         format!("{}://{}", if self.http_only { "http" } else { "https" }, self.address())
     }
 
+    /// Returns whether the route needs a certificate that a CA only issues after a DNS-01 challenge.
+    #[must_use]
+    pub fn needs_dns_challenge(&self) -> bool {
+        self.host.starts_with("*.") && !self.http_only && self.certificate.is_none() && !is_private_name(&self.host)
+    }
+
     /// Returns whether the route refuses some clients or some of their requests.
     #[must_use]
     pub fn is_restricted(&self) -> bool {
@@ -326,13 +343,9 @@ impl Route {
     }
 
     fn check_address(&self) -> Result<(), String> {
-        let is_wildcard = self.host.starts_with("*.");
         check_host(self.host.strip_prefix("*.").unwrap_or(&self.host))?;
         if self.host.parse::<IpAddr>().is_ok() && !self.http_only {
             return Err("an IP address can only be served with http_only: use a DNS name for HTTPS".into());
-        }
-        if is_wildcard && !self.http_only && self.certificate.is_none() && !is_private_name(&self.host) {
-            return Err("a wildcard needs a certificate of your own, because HTTP-01 cannot validate it".into());
         }
         // The cluster's CA is restricted to the private domains, so that trusting it is safe.
         if !self.host.contains('.') && !self.http_only && self.certificate.is_none() && !is_private_name(&self.host) {
@@ -498,7 +511,7 @@ mod tests {
             ("bücher.example.com:80", Err("Punycode")),
             ("203.0.113.7:80", Err("http_only")),
             ("shop:80", Err("shop.internal")),
-            ("*.example.com:80", Err("certificate of your own")),
+            ("*.example.com:80", Ok("https://*.example.com 80")),
             ("example.com/api/*:80", Err("without wildcards")),
             ("example.com/a/../b:80", Err("without wildcards")),
         ] {

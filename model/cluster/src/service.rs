@@ -17,8 +17,9 @@ use crate::name::check_service_name;
 use crate::one_off::OneOff;
 use crate::owner::{Author, Owner};
 use crate::port::{PortConfig, Protocol, PublishMode};
+use crate::readiness::ReadyTasks;
 use crate::resources::Resources;
-use crate::route::Route;
+use crate::route::{Route, RoutePause};
 use crate::scaling::{Autoscale, Locality};
 use crate::schedule::{JobRun, RunState, Schedule, ScheduleStatus};
 use crate::service::limits::check_size;
@@ -291,6 +292,15 @@ pub struct Service {
     pub moving: BTreeSet<crate::TaskId>,
     #[serde(skip)]
     pub scaling: crate::scaling::ScalingStatus,
+    /// Present from the start of an update until one completes, if the service has a readiness check.
+    #[added]
+    #[serde(skip)]
+    pub ready_before: Option<ReadyTasks>,
+    /// The routes that show a maintenance page, by `HOST[/PATH]`. They are not part of the spec, so that a deployment
+    /// does not resume them.
+    #[added]
+    #[serde(skip)]
+    pub paused_routes: BTreeMap<String, RoutePause>,
 }
 
 /// The ports and virtual IPs of a service.
@@ -347,6 +357,8 @@ impl Service {
             one_off: None,
             moving: BTreeSet::new(),
             scaling: crate::scaling::ScalingStatus::default(),
+            ready_before: None,
+            paused_routes: BTreeMap::new(),
             spec,
         }
     }
@@ -412,6 +424,8 @@ impl ServiceSpec {
         self.validate_addresses()?;
         self.validate_providers()?;
         self.validate_routes()?;
+        self.validate_readiness()
+            .map_err(|reason| ServiceSpecError::Invalid(format!("invalid readiness check: {reason}")))?;
         self.validate_autoscale()
             .map_err(|reason| ServiceSpecError::Invalid(format!("invalid autoscaling: {reason}")))?;
         self.validate_ports()

@@ -13,6 +13,7 @@ use crate::id::{CsiVolumeId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::meta::Meta;
 use crate::owner::Owner;
 use crate::port::{PortConfig, Protocol};
+use crate::readiness::ReadinessCheck;
 use crate::resources::{Platform, Resources};
 use crate::target::Targets;
 use crate::units::{ByteSize, NanoCpus, Nanos, is_zero};
@@ -105,6 +106,11 @@ pub struct TaskStatus {
     /// Set if the task has ended for a reason other than its program or its spec.
     #[serde(skip)]
     pub interruption: Option<Interruption>,
+    /// The result of [`TaskSpec::ready`], once it has run. If the task is not ready, `message` has the reason. Not part
+    /// of Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ready: Option<bool>,
 }
 
 /// An event outside of a task that has ended it.
@@ -199,6 +205,10 @@ pub struct TaskSpec {
     #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files_node: Option<NodeId>,
+    /// The check that decides whether a running task gets connections. Not part of Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ready: Option<Box<ReadinessCheck>>,
 }
 
 impl TaskSpec {
@@ -480,6 +490,12 @@ impl Task {
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.desired_state == TaskState::Complete && self.status.state == TaskState::Complete
+    }
+
+    /// Returns whether the task runs, and passes its readiness check if it has one.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.status.state == TaskState::Running && (self.spec.ready.is_none() || self.status.ready == Some(true))
     }
 
     /// Returns whether the task should run and has not ended.

@@ -15,6 +15,7 @@ use crate::backup::{Backup, S3Location, Share};
 use crate::id::{NodeId, OperationId, TaskId};
 use crate::managed_volume::{CopyId, CopyState, Generation};
 use crate::node_path::InodeId;
+use crate::reboot::BootId;
 use crate::units::{ByteSize, Nanos};
 
 /// All orders for one node.
@@ -112,6 +113,10 @@ pub enum Action {
     TestCommand(Hook),
     /// Takes one step in moving an application from or to Docker.
     Adopt(AdoptionWork),
+    /// Runs a shell command on the host, as root, before a reboot.
+    RunOnHost(String),
+    /// Reboots the host, unless it has booted since it reported this ID.
+    Reboot(BootId),
 }
 
 /// The only snapshots that the client of [`Action::ServeRepository`] may add, each of them once.

@@ -101,6 +101,9 @@ fn node() -> Node {
             subnet_conflicts: Vec::new(),
             is_shutting_down: false,
             has_docker: false,
+            boot: None,
+            needs_reboot: false,
+            floating_ip_problem: None,
             exited_tasks: BTreeSet::new(),
             addresses: Vec::new(),
             data_path: Some(DataPath { keys: vec![[7; 32]], addr: "10.99.0.1".into(), port: 4789 }),
@@ -111,6 +114,8 @@ fn node() -> Node {
         removal: None,
         evacuation: None,
         takes_standby_copies: false,
+        public_addresses: BTreeSet::new(),
+        reboot: None,
     }
 }
 
@@ -138,6 +143,8 @@ fn service() -> Service {
         job_status: Some(JobStatus { iteration: 2, last_execution: Timestamp::from_nanos(5) }),
         removed: true,
         awaits_dependencies: false,
+        paused_routes: BTreeMap::new(),
+        ready_before: None,
         stopped: false,
         schedule_status: skep_model::schedule::ScheduleStatus::default(),
         one_off: None,

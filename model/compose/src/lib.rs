@@ -35,6 +35,7 @@ mod dependencies;
 mod mounts;
 mod networks;
 mod ports;
+mod readiness;
 pub mod routes;
 mod schedule;
 mod scheduling;

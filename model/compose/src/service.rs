@@ -168,6 +168,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     let endpoint = spec.endpoint_spec.get_or_insert_with(EndpointSpec::default);
     endpoint.ports = ports::read(scope, &mut keys, mode.as_ref())?;
     spec.routes = extensions.routes.iter().map(|route| routes::convert(scope, route)).collect::<Result<_, _>>()?;
+    task.ready = extensions.ready.as_ref().map(|keys| crate::readiness::convert(keys, &spec)).transpose()?;
     task.networks = networks::attachments(scope, key, &task.container.hostname, &mut keys, mode.as_ref())?;
     task.log_driver = keys.take("logging").map(|field| log_driver(&field)).transpose()?;
     let (local_binds, mounts) = crate::mounts::read(scope, &mut keys)?;

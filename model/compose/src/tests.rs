@@ -534,6 +534,27 @@ fn invalid_volume_policies_are_refused() {
 }
 
 #[test]
+fn readiness_checks_are_read_and_checked() {
+    let with = |keys: &str| read(&format!("services: {{web: {{image: a, {keys}}}}}"), &[]);
+    for (keys, probe) in [
+        ("ports: ['80:8000'], x-ready: {path: /up}", json!({"Http": {"Port": 8000, "Path": "/up"}})),
+        ("x-ready: {test: [CMD, is-up, now]}", json!({"Command": ["is-up", "now"]})),
+        ("x-ready: {test: is-up now}", json!({"Command": ["/bin/sh", "-c", "is-up now"]})),
+    ] {
+        assert_eq!(spec(&with(keys).unwrap(), "web")["TaskTemplate"]["Ready"]["Probe"], probe);
+    }
+    for (keys, reason) in [
+        ("x-ready: {path: /up}", "set the port"),
+        ("x-ready: {path: up, port: 80}", "must start with /"),
+        ("x-ready: {path: /up, test: is-up}", "either path or test"),
+        ("x-ready: {test: is-up, interval: 1ms}", "at least 100ms"),
+    ] {
+        let refused = with(keys).unwrap_err();
+        assert!(refused.contains(reason), "{refused}");
+    }
+}
+
+#[test]
 fn autoscaling_is_read_and_checked() {
     let project = read("services: {web: {image: a, x-autoscale: {min: 2, max: 10, cpu: 70%}}}", &[]).unwrap();
     assert_eq!(spec(&project, "web")["Autoscale"], json!({"Min": 2, "Max": 10, "CpuPercent": 70.0}));

@@ -36,6 +36,8 @@ pub enum Key {
     Unconnected,
     /// The nodes that are being removed or evacuated, and the services that are being removed.
     Leaving,
+    /// The nodes that belong to the current or the last series of reboots.
+    Reboot,
     /// The nodes that report local volumes, and the tasks that mount volumes.
     Volumes,
     /// The exclusive tasks that may be running.
@@ -124,6 +126,7 @@ impl Indexed for Node {
             (self.role() == NodeRole::Manager, Key::Manager),
             (!self.has_connected(), Key::Unconnected),
             (is_leaving, Key::Leaving),
+            (self.reboot.is_some(), Key::Reboot),
             (has_volumes, Key::Volumes),
         ]);
         tunnel_keys.chain(others).collect()
@@ -193,5 +196,6 @@ impl Indexed for skep_model::Adoption {}
 impl Indexed for skep_model::BackupTarget {}
 impl Indexed for skep_model::Certificate {}
 impl Indexed for skep_model::Cluster {}
+impl Indexed for skep_model::DnsName {}
 impl Indexed for skep_model::Operation {}
 impl Indexed for skep_model::RouteSettings {}

@@ -1,5 +1,6 @@
 //! A proxy without its confinement, tasks for it, and clients. All use real loopback sockets.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -78,10 +79,14 @@ impl TestProxy {
                 trusted_proxies: Vec::new(),
                 ticket_keys: Vec::new(),
                 dashboard: None,
+                error_page: String::new(),
+                floating_ip: None,
             },
             services: vec![ServiceRoutes { id: ServiceId::from_u128(1), name: "web".into(), routes }],
             certificates: Vec::new(),
-            own_targets: std::collections::BTreeMap::new(),
+            own_targets: BTreeMap::new(),
+            cut_off: BTreeSet::new(),
+            lost: BTreeSet::new(),
         };
         let (backends, roots) = (Backends::new(), RootCertStore::empty());
         let mut proxy = Self { dir, config, backends, client, server, ports, timeouts, roots };

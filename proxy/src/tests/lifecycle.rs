@@ -61,6 +61,36 @@ async fn endless_streams_only_end_when_their_service_has_no_other_task() {
 }
 
 #[tokio::test]
+async fn task_that_is_not_ready_loses_its_streams() {
+    let upgrade = "Connection: upgrade|Upgrade: websocket|";
+    let task = ManualTask::new().await;
+    let mut proxy = TestProxy::start([plain("a.test", task.port)]).await;
+    let mut client = proxy.send(&format!("GET / HTTP/1.1|Host: a.test|{upgrade}|")).await;
+    let (mut stream, _) = task.accept().await;
+    write(&mut stream, &format!("HTTP/1.1 101 Switching|{upgrade}|data")).await;
+    read_until(&mut client, "data").await;
+    proxy.config.cut_off.insert(TASK_1);
+    proxy.set_tasks([TASK_2]).await;
+    assert_eq!(read_to_end(&mut client).await, "");
+}
+
+#[tokio::test]
+async fn requests_do_not_wait_for_a_lost_task() {
+    for (request, expected) in
+        [("GET / HTTP/1.1|Host: a.test|Connection: close||", "200 OK"), (POST, "502 Bad Gateway")]
+    {
+        let task = ManualTask::new().await;
+        start_echo((TASK_2, task.port)).await;
+        let mut proxy = TestProxy::start([plain("a.test", task.port)]).await;
+        let mut client = proxy.send(request).await;
+        let _silent = task.accept().await;
+        proxy.config.lost.insert(TASK_1);
+        proxy.set_tasks([TASK_2]).await;
+        check(&read_to_end(&mut client).await, &[expected]);
+    }
+}
+
+#[tokio::test]
 async fn request_waits_while_the_last_task_is_drained_but_not_after_it_has_stopped() {
     let route = Route { drain_timeout: Some(Nanos::from_secs(600)), ..plain("a.test", 1) };
     let mut proxy = TestProxy::with_timeouts([route], ServerTimeouts { task: SHORT, ..ServerTimeouts::DEFAULT }).await;

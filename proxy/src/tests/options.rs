@@ -7,7 +7,7 @@ use base64::prelude::BASE64_STANDARD;
 use http::Request;
 use http_body_util::BodyExt as _;
 use skep_model::SecretBytes;
-use skep_model::route::{ForwardAuth, Route, RouteSecret};
+use skep_model::route::{ForwardAuth, Route, RoutePause, RouteSecret};
 use skep_model::units::{ByteSize, Nanos};
 use tokio::io::AsyncWriteExt as _;
 
@@ -154,4 +154,25 @@ async fn compressed_response_arrives_piece_by_piece() {
     write(&mut server, "3|two|0||").await;
     decoder.write_all(&soon(response.collect()).await.unwrap().to_bytes()).unwrap();
     assert_eq!(decoder.finish().unwrap(), b"onetwo");
+}
+
+#[tokio::test]
+async fn browsers_get_pages_for_errors_and_paused_routes() {
+    const BROWSER: &str = "Accept: text/html,*/*|";
+    let mut proxy = TestProxy::start([plain("a.test", start_echo((TASK_1, 0)).await)]).await;
+    check(&proxy.get("b.test/", BROWSER).await, &["404 Not Found", "text/html", "Page not found", "!{{"]);
+    check(&proxy.get("b.test/", "").await, &["404 Not Found", "text/plain", "!<html"]);
+
+    proxy.config.settings.error_page = "<p>{{status}}: {{title}}".into();
+    let own = RoutePause { page: "<p>Back at noon".into(), ..RoutePause::default() };
+    let allowed = RoutePause { allow: vec!["127.0.0.0/8".parse().unwrap()], ..RoutePause::default() };
+    for (pause, expected) in [
+        (RoutePause::default(), ["503 Service Unavailable", "<p>503: Down for maintenance"]),
+        (own, ["503 Service Unavailable", "<p>Back at noon"]),
+        (allowed, ["200 OK", ">GET /"]),
+    ] {
+        proxy.route(0).pause = Some(pause);
+        proxy.apply().await;
+        check(&proxy.get("a.test/", BROWSER).await, &expected);
+    }
 }

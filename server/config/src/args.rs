@@ -194,6 +194,9 @@ pub struct DaemonArgs {
     /// to 8) [default: half the number of CPUs]
     #[arg(long, value_name = "NUMBER")]
     pub data_path_queues: Option<u8>,
+    /// Shell command with which 'skep node reboot' reboots this host [default: systemctl reboot]
+    #[arg(long, value_name = "COMMAND")]
+    pub reboot_command: Option<String>,
     /// Use TLS on TCP sockets and verify client certificates
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     pub tlsverify: Option<bool>,
@@ -343,6 +346,7 @@ pub(super) struct ConfigFile {
     pub(super) overlay_key_period: Option<String>,
     pub(super) raft_heartbeat: Option<String>,
     pub(super) data_path_queues: Option<u8>,
+    pub(super) reboot_command: Option<String>,
     pub(super) tlsverify: bool,
     pub(super) tlscacert: Option<PathBuf>,
     pub(super) tlscert: Option<PathBuf>,

@@ -75,6 +75,7 @@ pub struct DaemonConfig {
     pub overlay_key_period: Duration,
     pub raft_heartbeat: Duration,
     pub data_path_queues: Option<NonZeroU8>,
+    pub reboot_command: String,
     /// The command-line flags, which [`DaemonConfig::reload`] combines with the changed file.
     args: Box<DaemonArgs>,
 }
@@ -201,6 +202,10 @@ impl DaemonConfig {
             metrics_addr: args.metrics_addr.or(file.metrics_addr),
             overlay_key_period: key_period(args.overlay_key_period.or(file.overlay_key_period), &mut problems),
             raft_heartbeat: raft_heartbeat(args.raft_heartbeat.or(file.raft_heartbeat), &mut problems),
+            reboot_command: args
+                .reboot_command
+                .or(file.reboot_command)
+                .unwrap_or_else(|| "systemctl reboot".to_owned()),
             data_path_queues: data_path_queues(args.data_path_queues.or(file.data_path_queues), &mut problems),
             args: given,
         };
@@ -262,6 +267,7 @@ impl DaemonConfig {
             ("metrics-addr", self.metrics_addr != next.metrics_addr),
             ("overlay-key-period", self.overlay_key_period != next.overlay_key_period),
             ("raft-heartbeat", self.raft_heartbeat != next.raft_heartbeat),
+            ("reboot-command", self.reboot_command != next.reboot_command),
             ("data-path-queues", self.data_path_queues != next.data_path_queues),
         ];
         settings.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect()

@@ -62,6 +62,7 @@ fn swarm_config(config: &DaemonConfig, engine: &Engine, calls: CallSender, visit
         key_period: config.overlay_key_period,
         heartbeat: config.raft_heartbeat,
         queues: config.data_path_queues,
+        reboot_command: config.reboot_command.clone(),
         calls,
         visits,
     }

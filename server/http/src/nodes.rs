@@ -10,6 +10,7 @@ use skep_api_types::operation::Started;
 use skep_manager_core::control::Command;
 use skep_manager_core::managed_volumes::{DrainMode, VolumeCommand};
 use skep_manager_core::orchestrator::rebalance;
+use skep_manager_core::survival;
 use skep_model::{Node, NodeSpec};
 use skep_raft_store::Tables;
 
@@ -175,6 +176,28 @@ pub(super) async fn update(
     }
     setting_labels::apply_to_node(&mut spec)?;
     manager.execute(caller.principal(), Command::UpdateNode { id: before.id, version: query.version, spec }).await?;
+    Ok(())
+}
+
+pub(super) async fn forecast_loss(state: State, Path(id): Path<String>) -> Result<Json<api::LossForecast>, ApiError> {
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let quorum = manager.quorum().await;
+    let node = find_node(&tables, &id)?;
+    let consequences = skep_raft_store::compute(|| survival::forecast(&tables, &quorum, node, crate::caller::now()));
+    Ok(Json(api::LossForecast { node: node.display_name(), consequences }))
+}
+
+pub(super) async fn set_public_addresses(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<(), ApiError> {
+    let api::PublicAddressesRequest { addresses } = parse(&body)?;
+    let manager = state.swarm.manager().await?;
+    let id = find_node(&*manager.read().await?, &id)?.id;
+    manager.execute(caller.principal(), Command::SetPublicAddresses { id, addresses }).await?;
     Ok(())
 }
 

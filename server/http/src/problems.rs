@@ -9,7 +9,7 @@ use skep_api_types::monitoring::{ClusterTotals, Explanation};
 use skep_manager_core::applications::services_of;
 use skep_manager_core::orchestrator::rebalance;
 use skep_manager_core::problems::{TaskCounts, task_counts};
-use skep_manager_core::{applications, autoscaling, problems};
+use skep_manager_core::{applications, autoscaling, problems, reboots, routes, survival};
 use skep_model::application::ReleaseState;
 use skep_model::problem::{Problem, ProblemKind};
 use skep_model::suggestion::suggest;
@@ -37,6 +37,8 @@ pub(super) struct ProblemQuery {
     application: String,
     /// Whether to add the last lines of the logs of failed tasks.
     logs: String,
+    /// Whether to say if the cluster would survive the loss of a node.
+    survival: String,
 }
 
 pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> Result<Json<Explanation>, ApiError> {
@@ -47,10 +49,16 @@ pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> 
     if query.subject.is_empty() {
         explanation.notes.extend(problems::single_point_of_failure(&tables, &reachable));
         explanation.notes.extend(skep_manager_core::managed_volumes::backup_note(&tables));
+        explanation.notes.extend(reboots::note(&tables));
+        explanation.notes.extend(routes::pause_note(tables.services.iter()));
         explanation.notes.extend(rebalance::describe(tables.services.iter()));
         explanation.notes.extend(compute(|| service_notes(&tables, tables.services.iter())));
         explanation.notes.extend(problems::backup_notes(&tables, now()));
         explanation.totals = Some(compute(|| totals(&tables)));
+    }
+    if is_on(&query.survival) {
+        let quorum = manager.quorum().await;
+        explanation.survival = compute(|| survival::summary(&tables, &quorum, now()));
     }
     if is_on(&query.logs) {
         let with_task = explanation.problems.iter_mut().filter(|problem| !problem.task.is_empty()).take(LOGS_MAX);
@@ -133,9 +141,10 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
             notes: autoscaling::explain(service, now())
                 .into_iter()
                 .chain(rebalance::describe([service].into_iter()))
+                .chain(routes::pause_note([service].into_iter()))
                 .chain(service_notes(tables, [service].into_iter()))
                 .collect(),
-            totals: None,
+            ..Explanation::default()
         });
     } else if let Some(application) = application {
         return Ok(of_application(tables, &all, application));
@@ -198,5 +207,6 @@ fn of_application(tables: &Tables, all: &[Problem], application: &skep_model::Ap
     }
     let mut notes = service_notes(tables, services_of(tables, application));
     notes.extend(services_of(tables, application).flat_map(|service| autoscaling::explain(service, now())));
-    Explanation { summary, problems, notes, totals: None }
+    notes.extend(routes::pause_note(services_of(tables, application)));
+    Explanation { summary, problems, notes, ..Explanation::default() }
 }

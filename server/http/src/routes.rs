@@ -8,14 +8,16 @@ use std::time::SystemTime;
 use axum::Json;
 use axum::extract::Path;
 use skep_api_types::route as api;
+use skep_host_net::Netlink;
+use skep_host_net::floating::Uplink;
 use skep_host_net::port_use::{is_in_use, port_owner};
 use skep_manager_core::certificates::{self, CertificateState};
 use skep_manager_core::control::Command;
-use skep_manager_core::routes;
+use skep_manager_core::{floating_ip, routes};
 use skep_model::application::ApplicationSpec;
 use skep_model::certificate::{AcmeSettings, RouteSettingsSpec};
 use skep_model::constraint::Constraint;
-use skep_model::route::{PROXY_PORTS, Route};
+use skep_model::route::{PROXY_PORTS, Route, RoutePause};
 use skep_model::{NodeId, NodeState, SecretBytes, Timestamp};
 use skep_raft_store::{Key, Tables};
 
@@ -41,6 +43,7 @@ pub fn describe_routes(tables: &Tables) -> api::RouteList {
                 service: Some(service.spec.name.clone()),
                 healthy_tasks: tasks.running_tasks,
                 desired_tasks: tasks.desired_tasks,
+                is_paused: service.paused_routes.contains_key(&route.address()),
                 port_problem: routes::port_problem(tables, service, route).unwrap_or_default(),
                 ..describe_route(tables, route, now)
             });
@@ -112,7 +115,10 @@ pub(crate) async fn retry(state: State, caller: Caller, Path(host): Path<String>
 
 pub(crate) async fn settings(state: State) -> Result<Json<api::RouteSettingsBody>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    let RouteSettingsSpec { constraints, trusted_proxies, acme } = routes::settings(&tables);
+    let RouteSettingsSpec { constraints, trusted_proxies, acme, floating_ip, floating_ip_hook, error_page } =
+        routes::settings(&tables);
+    let holder = floating_ip::holder(&tables).filter(|holder| Some(holder.address) == floating_ip);
+    let holder = holder.and_then(|holder| tables.nodes.get(holder.node));
     Ok(Json(api::RouteSettingsBody {
         version: tables.route_settings.iter().next().map_or(0, |stored| stored.meta.version),
         constraints,
@@ -123,6 +129,11 @@ pub(crate) async fn settings(state: State) -> Result<Json<api::RouteSettingsBody
         eab_key_id: acme.eab_key_id,
         eab_key: SecretBytes::default(),
         skip_dns_check: acme.skip_check,
+        floating_ip,
+        floating_ip_holder: holder.map(|node| node.display_name()).unwrap_or_default(),
+        has_floating_ip_hook: !floating_ip_hook.is_empty(),
+        floating_ip_hook: SecretBytes::default(),
+        error_page,
     }))
 }
 
@@ -132,7 +143,18 @@ pub(crate) async fn update_settings(state: State, caller: Caller, body: JsonBody
     let stored = routes::settings(&*manager.read().await?);
     let keeps_key = request.eab_key.is_empty() && !request.eab_key_id.is_empty();
     let trusted_proxies: Result<_, String> = request.trusted_proxies.iter().map(|text| text.parse()).collect();
+    let keeps_hook = request.floating_ip_hook.is_empty() && request.has_floating_ip_hook;
+    if !request.floating_ip_hook.is_empty() {
+        let validated = skep_script::validate(request.floating_ip_hook.expose());
+        validated.map_err(|error| ApiError::bad_request(format!("invalid hook: {error}")))?;
+    }
+    if let Some(address) = request.floating_ip.filter(|_| request.floating_ip != stored.floating_ip) {
+        require_unused(address).await?;
+    }
     let spec = RouteSettingsSpec {
+        floating_ip: request.floating_ip,
+        floating_ip_hook: if keeps_hook { stored.floating_ip_hook } else { request.floating_ip_hook },
+        error_page: request.error_page,
         constraints: request.constraints,
         trusted_proxies: trusted_proxies.map_err(ApiError::bad_request)?,
         acme: AcmeSettings {
@@ -146,6 +168,36 @@ pub(crate) async fn update_settings(state: State, caller: Caller, body: JsonBody
     };
     manager
         .execute(caller.principal(), Command::UpdateRouteSettings { version: request.version, spec: Box::new(spec) })
+        .await?;
+    Ok(())
+}
+
+/// Fails if a host in this node's LAN answers for an address. The holder would take its traffic.
+async fn require_unused(address: Ipv4Addr) -> Result<(), ApiError> {
+    let asked = async { Uplink::find(Netlink::open()?.handle(), address).await?.find_user(address).await };
+    // This node may be in another LAN, so a failure says nothing.
+    let Ok(Some(mac)) = asked.await else { return Ok(()) };
+    let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
+    Err(ApiError::bad_request(format!(
+        "cannot use {address} as the floating address: the host {mac} in the LAN has it"
+    )))
+}
+
+pub(crate) async fn pause(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
+    let api::PauseRequest { name, page, allow } = parse(&body)?;
+    let allow: Result<_, String> = allow.iter().map(|text| text.parse()).collect();
+    let pause = Some(RoutePause { page, allow: allow.map_err(ApiError::bad_request)? });
+    state.swarm.manager().await?.execute(caller.principal(), Command::PauseRoutes { address: name, pause }).await?;
+    Ok(())
+}
+
+pub(crate) async fn resume(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
+    let api::PauseRequest { name, .. } = parse(&body)?;
+    state
+        .swarm
+        .manager()
+        .await?
+        .execute(caller.principal(), Command::PauseRoutes { address: name, pause: None })
         .await?;
     Ok(())
 }

@@ -298,7 +298,8 @@ pub(super) struct UpdateQuery {
     /// Which spec to take the credentials from if the request has none: `spec` or `previous-spec`.
     registry_auth_from: String,
     /// The fields that are removed if the spec does not have them, separated by commas: `Routes`,
-    /// `Schedule`, `VolumePolicies`, `Exclusive`, `FreshVolumes`, `Autoscale` and `Prefer`. Not part of Docker's API.
+    /// `Schedule`, `VolumePolicies`, `Exclusive`, `FreshVolumes`, `Autoscale`, `Prefer` and `Ready`. Not part of
+    /// Docker's API.
     remove: String,
     /// Whether a forced update only restarts the tasks, without looking for new local images. Not
     /// part of Docker's API.
@@ -332,6 +333,9 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     let has_files = spec.task_template.container.mounts.iter().any(Mount::binds_host_files);
     if spec.task_template.files_node.is_none() && has_files && is_kept("FilesNode") {
         Arc::make_mut(&mut spec.task_template).files_node = before.task_template.files_node;
+    }
+    if spec.task_template.ready.is_none() && before.task_template.ready.is_some() && is_kept("Ready") {
+        Arc::make_mut(&mut spec.task_template).ready.clone_from(&before.task_template.ready);
     }
     if before.task_template.exclusive && is_kept("Exclusive") {
         Arc::make_mut(&mut spec.task_template).exclusive = true;

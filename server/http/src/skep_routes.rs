@@ -14,8 +14,9 @@ use skep_api_types as api;
 
 use crate::access::{audit, connections, sessions, users};
 use crate::{
-    DaemonState, adoptions, alerts, applications, backups, build, cleanup, containers, docker, images, managed_volumes,
-    metrics, names, networks, node_calls, nodes, operations, payloads, problems, routes, services, task_logs,
+    DaemonState, adoptions, alerts, applications, backups, build, cleanup, containers, dns, docker, images,
+    managed_volumes, metrics, names, networks, node_calls, nodes, operations, payloads, problems, reboots, routes,
+    services, task_logs,
 };
 
 const PREFIX: &str = "/skep/v1";
@@ -134,6 +135,14 @@ routes! {
     post "/dashboard/links" => sessions::create_link [body: api::team::LinkRequest, returns: api::team::Credential];
     /// Uses up a code that this manager has created.
     post "/dashboard/links/{code}/redemption" => sessions::redeem_local [internal];
+    /// Returns the DNS provider, and the records of all routes.
+    get "/dns" => dns::status [returns: api::dns::DnsStatus];
+    /// Lets the cluster replace the address records of a host, although it has not created them.
+    post "/dns/adopt/{host}" => dns::adopt [];
+    /// Checks the credential of a DNS provider, and lets the leader manage the records of routes with it.
+    post "/dns/connect" => dns::connect [body: api::dns::ConnectRequest, returns: api::dns::Connected];
+    /// Forgets the DNS provider. The records stay.
+    post "/dns/disconnect" => dns::disconnect [];
     /// Returns the objects of the Docker Engine on this node's host.
     get "/docker" => docker::inventory [internal];
     /// Streams the things of Docker on this host that a deployment could collide with.
@@ -168,6 +177,10 @@ routes! {
         [query: networks::diagnose::DiagnoseQuery, returns: Vec<api::network::Finding>];
     /// Drains a node, optionally after moving its volumes.
     post "/nodes/{id}/drain" => nodes::drain [body: api::node::DrainRequest, returns: api::operation::Started];
+    /// Predicts what the loss of a node would do.
+    get "/nodes/{id}/loss" => nodes::forecast_loss [returns: api::node::LossForecast];
+    /// Sets the addresses at which visitors reach a node.
+    post "/nodes/{id}/public-addresses" => nodes::set_public_addresses [body: api::node::PublicAddressesRequest];
     /// Sends the request to `/{path}` on another node, and returns that node's response.
     any "/nodes/{id}/proxy/{*path}" => node_calls::proxy [];
     /// Sets whether a worker may get standby copies of volumes.
@@ -187,6 +200,14 @@ routes! {
     get "/rebalancing" => nodes::plan_rebalancing [returns: api::node::RebalancingPlan];
     /// Starts to move tasks away from the nodes that have more than their share.
     post "/rebalancing" => nodes::rebalance [];
+    /// Lists the nodes of the current or the last series of reboots.
+    get "/reboots" => reboots::list [returns: Vec<api::node::RebootStatus>];
+    /// Starts to reboot nodes, one at a time.
+    post "/reboots" => reboots::start [body: api::node::RebootRequest, returns: api::operation::Started];
+    /// Ends the series of reboots, or forgets one that has failed.
+    post "/reboots/cancel" => reboots::cancel [];
+    /// Returns what a series of reboots would interrupt.
+    post "/reboots/plan" => reboots::plan [body: api::node::RebootRequest, returns: api::node::RebootPlan];
     /// Tells nodes the address of this manager, and returns a message for each that has not answered.
     post "/reconnect" => nodes::reconnect [body: api::node::ReconnectRequest, returns: Vec<String>];
     /// Finds the service and the containers for a name such as `web` or `web.2`.
@@ -205,6 +226,10 @@ routes! {
     get "/routes/logs" => routes::logs::follow [query: routes::logs::HostQuery, streams: api::route::RouteLogLine];
     /// Streams the requests that this node answers from now on.
     get "/routes/node-log" => routes::logs::read_local [internal];
+    /// Lets routes show a maintenance page.
+    post "/routes/pause" => routes::pause [body: api::route::PauseRequest];
+    /// Lets paused routes reach their services again.
+    post "/routes/resume" => routes::resume [body: api::route::PauseRequest];
     /// Returns the cluster's settings for routes.
     get "/routes/settings" => routes::settings [returns: api::route::RouteSettingsBody];
     /// Replaces the cluster's settings for routes.

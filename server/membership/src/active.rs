@@ -21,7 +21,7 @@ use skep_rpc::session::Connection;
 use skep_transport::BulkEndpoint;
 use skep_worker::{
     Agent, AgentConfig, AgentEvent, Backups, ClusterVolumeMounter, ConnectFuture, ManagerConnector, NetworkAttachments,
-    ProxySupervisor, ProxySupervisorConfig, SwarmNetworks, VolumeWork,
+    ProxySupervisor, ProxySupervisorConfig, Rebooter, SwarmNetworks, VolumeWork,
 };
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -145,7 +145,9 @@ impl ActiveNode {
         let engine = swarm.engine();
         let peers = Arc::new(bulk.clone());
         let exporter = Exporter { manager: manager.subscribe(), engine: engine.clone(), bulk: bulk.clone() };
-        let work = VolumeWork::new(engine.clone(), peers.clone(), peers, Arc::new(Backups::new(Arc::new(exporter))));
+        let rebooter = Rebooter::new(swarm.config.run_dir.join("reboot"), swarm.config.reboot_command.clone())?;
+        let work =
+            VolumeWork::new(engine.clone(), peers.clone(), peers, Arc::new(Backups::new(Arc::new(exporter))), rebooter);
         Ok(Arc::new(Self {
             dir: swarm.config.dir.clone(),
             proxy_dir: swarm.proxy_dir(),

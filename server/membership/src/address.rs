@@ -172,12 +172,15 @@ fn addrs_by_family(wanted: impl Fn(&InterfaceAddress) -> bool) -> (Vec<IpAddr>, 
 
 /// Returns the addresses of the interfaces that match `wanted`, each after the interface's name.
 pub(super) fn named_addrs(wanted: impl Fn(&InterfaceAddress) -> bool) -> Vec<(String, IpAddr)> {
-    let addrs = nix::ifaddrs::getifaddrs().into_iter().flatten().filter(wanted).filter_map(|interface| {
-        let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-        let v6 = || address.as_sockaddr_in6().map(|v6| v6.ip()).filter(|ip| !ip.is_unicast_link_local());
-        Some((interface.interface_name, v4.or_else(|| v6().map(IpAddr::V6))?))
-    });
+    // The floating address may belong to another node at any moment.
+    let is_own = |interface: &InterfaceAddress| interface.interface_name != skep_host_net::floating::LABEL;
+    let addrs =
+        nix::ifaddrs::getifaddrs().into_iter().flatten().filter(is_own).filter(wanted).filter_map(|interface| {
+            let address = interface.address?;
+            let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+            let v6 = || address.as_sockaddr_in6().map(|v6| v6.ip()).filter(|ip| !ip.is_unicast_link_local());
+            Some((interface.interface_name, v4.or_else(|| v6().map(IpAddr::V6))?))
+        });
     addrs.collect()
 }
 

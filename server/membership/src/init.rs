@@ -110,6 +110,8 @@ impl Swarm {
             removal: None,
             evacuation: None,
             takes_standby_copies: false,
+            public_addresses: BTreeSet::new(),
+            reboot: None,
         };
         Ok(NewCluster { identity, state, cluster, first, restored: None })
     }

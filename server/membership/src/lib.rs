@@ -143,6 +143,8 @@ pub struct SwarmConfig {
     /// The number of threads for overlay traffic in each direction (sending and receiving). `None`
     /// selects the default.
     pub queues: Option<NonZeroU8>,
+    /// The shell command with which `skep node reboot` reboots this host.
+    pub reboot_command: String,
     /// Receives the calls of managers to this node's API.
     pub calls: skep_transport::CallSender,
     /// Receives the connections that come through the route of the dashboard.
@@ -562,6 +564,9 @@ impl Swarm {
             subnet_conflicts: Vec::new(),
             is_shutting_down: false,
             exited_tasks: BTreeSet::new(),
+            boot: None,
+            needs_reboot: false,
+            floating_ip_problem: None,
         }
     }
 

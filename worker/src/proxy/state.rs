@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::overlay::{
-    NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayService, OverlayTask, best_ranked,
+    NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayService, OverlayTask, best_ranked, cut_off,
 };
 use skep_model::{Extensible, NetworkId, NodeId};
 use skep_proxy::{Backends, ProxyConfig};
@@ -38,7 +38,18 @@ impl ProxyState {
             NetworkObject::Attachment(attachment) if attachment.node == node => Some(attachment.clone()),
             _ => None,
         })?;
+        let tasks = || {
+            network.iter().filter_map(|object| if let NetworkObject::Task(task) = object { Some(task) } else { None })
+        };
+        let address = |task: &OverlayTask| task.addresses.first().map(|&(_, address)| address);
+        let cut_off = cut_off(tasks(), avoided);
+        let is_serving = |task: &OverlayTask| task.serving && !cut_off.contains(&task.id);
         let mut config = ProxyConfig {
+            cut_off: tasks().filter(|task| cut_off.contains(&task.id)).filter_map(address).collect(),
+            lost: tasks()
+                .filter(|task| !is_serving(task) && avoided.contains(&task.node))
+                .filter_map(address)
+                .collect(),
             settings: settings.clone(),
             services: Vec::new(),
             certificates: Vec::new(),
@@ -51,17 +62,10 @@ impl ProxyState {
                 _ => {}
             }
         }
-        for object in &network {
-            if let NetworkObject::Task(task) = object
-                && !task.own_targets.is_empty()
-            {
-                config
-                    .own_targets
-                    .extend(task.addresses.first().map(|&(_, address)| (address, task.own_targets.clone())));
-            }
+        for task in tasks().filter(|task| !task.own_targets.is_empty()) {
+            config.own_targets.extend(address(task).map(|address| (address, task.own_targets.clone())));
         }
-        let serving = network.iter().filter_map(|object| {
-            let NetworkObject::Task(task @ OverlayTask { serving: true, .. }) = object else { return None };
+        let serving = tasks().filter(|task| is_serving(task)).filter_map(|task| {
             let NetworkObject::Service(service) = objects.get(&NetworkObjectKey::Service(task.service))? else {
                 return None;
             };
@@ -81,7 +85,7 @@ impl ProxyState {
 
     /// Returns the network objects with which `node` can serve after a reboot. Its own tasks have ended.
     pub(super) fn after_reboot(&self, node: NodeId) -> Vec<NetworkObject> {
-        let ProxyConfig { settings, services, certificates, own_targets: _ } = self.config.clone();
+        let ProxyConfig { settings, services, certificates, .. } = self.config.clone();
         let is_own_task = |object: &NetworkObject| matches!(object, NetworkObject::Task(task) if task.node == node);
         let mut objects: Vec<_> = self.network.iter().filter(|object| !is_own_task(object)).cloned().collect();
         objects.push(NetworkObject::ProxySettings(settings));

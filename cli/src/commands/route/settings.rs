@@ -1,6 +1,6 @@
 //! `skep route settings`
 
-use std::io::Read as _;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use skep_api_types::route::RouteSettingsBody;
@@ -8,9 +8,13 @@ use skep_model::SecretBytes;
 
 use crate::client::Client;
 use crate::commands::values::replace;
-use crate::output::print_line;
+use crate::local_files::read_text;
+use crate::operations::POLL_INTERVAL;
+use crate::output::{escape_controls, print_line};
 
 const SETTINGS_PATH: &str = "/skep/v1/routes/settings";
+/// Without routes, no node gets the floating address.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Default, PartialEq, clap::Args)]
 #[command(after_help = "Without options, prints the settings. An empty value, as in --email '', restores the default.")]
@@ -41,6 +45,15 @@ pub(crate) struct RouteSettingsArgs {
     /// Order certificates without checking that their names lead to this cluster
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     skip_dns_check: Option<bool>,
+    /// IPv4 address that one node with a working proxy holds, and that moves when the node fails
+    #[arg(long, value_name = "ADDRESS")]
+    floating_ip: Option<String>,
+    /// Script that the leader runs when the floating address moves, to tell a cloud provider
+    #[arg(long, value_name = "FILE")]
+    floating_ip_hook: Option<String>,
+    /// HTML file for the proxy's own errors, with {{status}}, {{title}} and {{message}}
+    #[arg(long, value_name = "FILE")]
+    error_page: Option<String>,
 }
 
 impl RouteSettingsArgs {
@@ -51,12 +64,21 @@ impl RouteSettingsArgs {
         replace(&mut settings.constraints, list(&self.constraint));
         replace(&mut settings.trusted_proxies, list(&self.trusted_proxy));
         replace(&mut settings.acme_directory, self.acme_directory.clone());
-        replace(&mut settings.acme_ca, self.acme_ca.as_deref().map(read_file).transpose()?);
+        replace(&mut settings.acme_ca, self.acme_ca.as_deref().map(read_text).transpose()?);
         replace(&mut settings.email, self.email.clone());
         replace(&mut settings.eab_key_id, self.eab_key_id.clone());
         replace(&mut settings.skip_dns_check, self.skip_dns_check);
+        replace(&mut settings.error_page, self.error_page.as_deref().map(read_text).transpose()?);
+        if let Some(text) = &self.floating_ip {
+            let invalid = || format!("invalid floating address {text:?}: use an IPv4 address, such as 192.0.2.10");
+            settings.floating_ip = (!text.is_empty()).then(|| text.parse()).transpose().ok().with_context(invalid)?;
+        }
+        if let Some(file) = &self.floating_ip_hook {
+            settings.floating_ip_hook = SecretBytes::new(read_text(file)?.into());
+            settings.has_floating_ip_hook = !settings.floating_ip_hook.is_empty();
+        }
         if let Some(file) = &self.eab_key_file {
-            settings.eab_key = SecretBytes::new(read_file(file)?.trim().into());
+            settings.eab_key = SecretBytes::new(read_text(file)?.trim().into());
             anyhow::ensure!(
                 !settings.eab_key.is_empty() || settings.eab_key_id.is_empty(),
                 "the key for external account binding is empty: to remove the binding, use --eab-key-id ''"
@@ -66,23 +88,20 @@ impl RouteSettingsArgs {
     }
 }
 
-/// Returns the text of a file, or reads standard input for `-`. An empty path has no text.
-fn read_file(path: &str) -> anyhow::Result<String> {
-    let mut text = String::new();
-    let read = match path {
-        "" => Ok(0),
-        "-" => std::io::stdin().read_to_string(&mut text),
-        path => std::fs::File::open(path).and_then(|mut file| file.read_to_string(&mut text)),
-    };
-    read.map(|_| text).with_context(|| format!("cannot read {path}"))
-}
-
 pub(super) async fn run(client: &Client, args: &RouteSettingsArgs) -> anyhow::Result<()> {
     let mut settings: RouteSettingsBody = client.get(SETTINGS_PATH).await?;
     if *args != RouteSettingsArgs::default() {
         args.apply(&mut settings)?;
         client.put(SETTINGS_PATH, &settings).await?;
+        settings = await_holder(client).await?;
     }
+    let floating_ip = settings.floating_ip.map(|address| {
+        let holder = match settings.floating_ip_holder.as_str() {
+            "" => "on no node yet".to_owned(),
+            node => format!("on {}", escape_controls(node)),
+        };
+        format!("{address}, {holder}{}", if settings.has_floating_ip_hook { ", with a hook" } else { "" })
+    });
     let has_roots = !settings.acme_ca.is_empty();
     for (title, value, default) in [
         ("Nodes:", settings.constraints.join(", "), "all"),
@@ -91,11 +110,26 @@ pub(super) async fn run(client: &Client, args: &RouteSettingsArgs) -> anyhow::Re
         ("ACME roots:", if has_roots { "the host's, and --acme-ca".into() } else { String::new() }, "the host's"),
         ("Email:", settings.email, "none"),
         ("EAB key ID:", settings.eab_key_id, "none"),
+        ("Floating IP:", floating_ip.unwrap_or_default(), "none"),
+        ("Error page:", if settings.error_page.is_empty() { String::new() } else { "your own".into() }, "built-in"),
         ("DNS check:", if settings.skip_dns_check { "off".into() } else { String::new() }, "on"),
     ] {
         print_line(&format!("{title:<17}{}", if value.is_empty() { default } else { &value }))?;
     }
     Ok(())
+}
+
+/// Returns the settings, after a moment for the leader to choose a node for the floating address.
+async fn await_holder(client: &Client) -> anyhow::Result<RouteSettingsBody> {
+    let start = Instant::now();
+    loop {
+        let settings: RouteSettingsBody = client.get(SETTINGS_PATH).await?;
+        if settings.floating_ip.is_none() || !settings.floating_ip_holder.is_empty() || start.elapsed() > HOLDER_TIMEOUT
+        {
+            return Ok(settings);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 #[cfg(test)]

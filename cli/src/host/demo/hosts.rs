@@ -296,6 +296,8 @@ impl DemoHost {
         let log = File::create(&path)?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["daemon", "--host", &self.socket(), "--config-file"]).arg(config).args(self.roots());
+        // The default would reboot the user's machine.
+        command.args(["--reboot-command", "echo 'the hosts of the demo cannot reboot' >&2; exit 1"]);
         // Ctrl-C must not stop the daemon before its containers are removed.
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut daemon = namespaces.run(move || command.spawn())?.context("cannot start the daemon")?;

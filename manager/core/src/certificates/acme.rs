@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use skep_model::certificate::{AcmeAccount, AcmeSettings, Challenge, Order};
+use skep_model::dns::DnsConnection;
 use skep_model::{ClusterId, SecretBytes, Timestamp};
 use skep_pki::server_certificate::Validity;
 
@@ -25,10 +26,11 @@ pub enum Request {
     /// Creates an account, or updates the contact address of the existing one.
     Register { settings: AcmeSettings, existing: Option<AcmeAccount> },
     /// Creates an order. `replaces` is the chain of the certificate that it renews.
-    Order { login: Login, host: String, replaces: Option<String> },
+    Order { login: Login, host: String, replaces: Option<String>, uses_dns: bool },
     /// Starts the validation, finalizes the order and fetches the certificate. Skips the parts that
-    /// are already done, so it can be repeated.
-    Complete { login: Login, host: String, order: Order },
+    /// are already done, so it can be repeated. `dns` is present for a DNS-01 challenge, whose record this request
+    /// publishes and removes.
+    Complete { login: Login, host: String, order: Order, dns: Option<Box<DnsConnection>> },
     /// Asks when a certificate should be renewed (RFC 9773).
     RenewalWindow { login: Login, host: String, chain_pem: String },
 }
@@ -56,6 +58,8 @@ pub enum Reply {
         url: String,
         key_pem: SecretBytes,
         challenge: Option<Challenge>,
+        /// See [`Order::dns_value`].
+        dns_value: Option<String>,
     },
     /// The CA is still working on the order.
     InProgress,

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use skep_model::certificate::{AcmeAccount, Attempt, Order, PrivateCa, TicketKey};
+use skep_model::dns::DnsControl;
 use skep_model::route::is_private_name;
 use skep_model::{
     Certificate, CertificateId, ClusterId, Meta, Node, NodeId, NodeState, ObjectKey, RouteSettings, SecretBytes,
@@ -217,8 +218,9 @@ impl Planner<'_> {
             certificate.failure = None;
             return self.ask_for_window(certificate);
         }
-        // New settings may have removed the cause of the failure.
-        if self.settings.meta.spec_version > certificate.meta.version {
+        // New settings or DNS records may have removed the cause of the failure.
+        let name = self.tables.dns_names.by_name(&certificate.host).filter(|_| self.uses_dns(&certificate.host));
+        if self.settings.meta.spec_version.max(name.map_or(0, |name| name.meta.version)) > certificate.meta.version {
             schedule::end_backoff(certificate);
         }
         if self.waits_until(schedule::blocked_until(certificate, self.now)) {
@@ -231,6 +233,13 @@ impl Planner<'_> {
                 return Some(self.order(certificate));
             }
             Some(Attempt::Checked(_)) => certificate.attempt = None,
+            None if self.uses_dns(&certificate.host) => certificate.attempt = Some(Attempt::Checked(self.now)),
+            None if self.awaits_dns(&certificate.host) && self.waits_for_confirmation(routed_at, ROUTE_TIMEOUT) => {}
+            None if certificate.host.starts_with("*.") => {
+                let reason =
+                    "a wildcard can only be validated through DNS, and no provider has its zone: see 'skep dns ls'";
+                schedule::fail(certificate, &AcmeError::Temporary(reason.to_owned()), self.now);
+            }
             None if !self.is_confirmed(certificate) && self.waits_for_confirmation(routed_at, ROUTE_TIMEOUT) => {}
             None if self.settings.spec.acme.skip_check => certificate.attempt = Some(Attempt::Checked(self.now)),
             None => {
@@ -241,6 +250,27 @@ impl Planner<'_> {
             }
         }
         None
+    }
+
+    /// Returns whether the CA should validate a name by DNS-01. A name that may work without the provider does not depend
+    /// on it.
+    fn uses_dns(&self, host: &str) -> bool {
+        let Some(name) = self.tables.dns_names.by_name(host).filter(|_| self.settings.dns.is_some()) else {
+            return false;
+        };
+        match name.control {
+            DnsControl::Unknown | DnsControl::NoZone => false,
+            DnsControl::Managed | DnsControl::Foreign | DnsControl::Alias(_) if host.starts_with("*.") => true,
+            DnsControl::Managed => name.error.is_none(),
+            DnsControl::Foreign | DnsControl::Alias(_) => false,
+        }
+    }
+
+    /// Returns whether the provider has yet to say who controls a name.
+    fn awaits_dns(&self, host: &str) -> bool {
+        let name = self.tables.dns_names.by_name(host);
+        self.settings.dns.is_some()
+            && name.is_none_or(|name| name.control == DnsControl::Unknown && name.error.is_none())
     }
 
     fn ask_for_window(&mut self, certificate: &Certificate) -> Option<Request> {
@@ -260,20 +290,24 @@ impl Planner<'_> {
         let replaced = certificate.issued.as_ref();
         let replaced =
             replaced.filter(|issued| issued.directory == certificate.directory && self.now < issued.not_after);
-        Request::Order { login, host: certificate.host.clone(), replaces: replaced.map(|old| old.chain_pem.clone()) }
+        let replaces = replaced.map(|old| old.chain_pem.clone());
+        Request::Order { login, host: certificate.host.clone(), replaces, uses_dns: self.uses_dns(&certificate.host) }
     }
 
     fn complete(&mut self, certificate: &mut Certificate, order: Order) -> Option<Request> {
-        let Some(login) = self.login().filter(|login| login.account.url == order.account) else {
+        let dns = self.settings.dns.clone().filter(|_| order.dns_value.is_some()).map(Box::new);
+        let can_go_on =
+            |login: &Login| login.account.url == order.account && dns.is_some() == order.dns_value.is_some();
+        let Some(login) = self.login().filter(can_go_on) else {
             schedule::end_attempt(certificate);
             return None;
         };
         let reason = if self.now.since(order.created_at) > ORDER_TIMEOUT {
             schedule::end_attempt(certificate);
             "the order was not completed within an hour".to_owned()
-        } else if self.is_confirmed(certificate) {
+        } else if dns.is_some() || self.is_confirmed(certificate) {
             let waits = self.waits_until(self.now.end_of_wait(order.polled_at, ORDER_POLL_INTERVAL));
-            return (!waits).then(|| Request::Complete { login, host: certificate.host.clone(), order });
+            return (!waits).then(|| Request::Complete { login, host: certificate.host.clone(), order, dns });
         } else if self.waits_for_confirmation(certificate.meta.updated_at, CHALLENGE_TIMEOUT) {
             return None;
         } else {

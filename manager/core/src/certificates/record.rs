@@ -77,9 +77,9 @@ fn record_account(tables: &Tables, tx: &mut Transaction, request: &Request, resu
 fn record_reply(certificate: &mut Certificate, request: &Request, reply: Reply, now: Timestamp) {
     match (request, reply) {
         (_, Reply::Checked) => certificate.attempt = Some(Attempt::Checked(now)),
-        (Request::Order { login, .. }, Reply::Ordered { url, key_pem, challenge }) => {
+        (Request::Order { login, .. }, Reply::Ordered { url, key_pem, challenge, dns_value }) => {
             let account = login.account.url.clone();
-            let order = Order { url, account, key_pem, created_at: now, polled_at: Timestamp::NEVER };
+            let order = Order { url, account, key_pem, created_at: now, polled_at: Timestamp::NEVER, dns_value };
             certificate.attempt = Some(Attempt::Ordered(order));
             certificate.challenge = challenge;
         }

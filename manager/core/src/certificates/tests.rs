@@ -135,7 +135,7 @@ impl World {
             }
             Request::Order { .. } => {
                 let challenge = Some(Challenge { token: unique.clone(), key_authorization: unique.clone() });
-                Reply::Ordered { url: unique, key_pem: SecretBytes::default(), challenge }
+                Reply::Ordered { url: unique, key_pem: SecretBytes::default(), challenge, dns_value: None }
             }
             Request::Complete { .. } => {
                 let validity = Validity { not_before: self.now, not_after: self.now.plus(90 * DAY) };

@@ -92,6 +92,7 @@ pub(super) fn check_task(tables: &Tables, own: Owner, task: &TaskSpec) -> Result
         colocated_with: _,
         exclusive: _,
         files_node: _,
+        ready: _,
     } = task;
     if let Some(driver) = log_driver {
         // Without a name, the options are for the node's default driver, which can be any.

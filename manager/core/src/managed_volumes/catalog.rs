@@ -51,7 +51,7 @@ pub fn history(tables: &Tables) -> History {
 
 /// Returns a new ID that workers cannot guess. The same state and label give the same ID, which
 /// keeps plans repeatable.
-pub(super) fn derive_id(tables: &Tables, label: std::fmt::Arguments<'_>) -> u128 {
+pub(crate) fn derive_id(tables: &Tables, label: std::fmt::Arguments<'_>) -> u128 {
     let secret = tables.cluster().map_or(&[][..], |cluster| cluster.root_ca.key_pem.expose());
     let digest = Sha256::new().chain_update(secret).chain_update(format!("{} {label}", tables.index)).finalize();
     digest.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))

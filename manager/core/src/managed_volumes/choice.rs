@@ -205,7 +205,8 @@ pub(crate) fn outage_hint(tables: &Tables, name: &str, node: NodeId) -> String {
     if volume.current_on(node).is_some_and(|copy| rejoined_host(tables, copy).is_some()) {
         return format!(". The host has joined again: remove its old entry with 'skep node rm {node}'");
     }
-    let is_down = tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Down);
+    let is_down =
+        tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Down && !node.is_rebooting());
     let remedy = remedy(tables, volume, volume.current_on(node)).filter(|_| is_down);
     remedy.map(|remedy| format!(". If the node is lost, {remedy}")).unwrap_or_default()
 }

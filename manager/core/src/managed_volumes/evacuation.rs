@@ -2,6 +2,8 @@
 //!
 //! The node stays active until then. If a move fails, its service can therefore start there again.
 
+use std::collections::BTreeMap;
+
 use skep_model::managed_volume::VolumeCopy;
 use skep_model::node::{Evacuation, NodeRemoval, RemovalRequest};
 use skep_model::operation::{Phase, Request};
@@ -45,6 +47,18 @@ fn move_away(tables: &Tables, name: &str, copy: &VolumeCopy) -> Result<Request, 
     let request = Request::Move { volume: name.to_owned(), from: copy.node, to, rate: ByteSize(0), is_return: false };
     start::prepare(tables, &request).map_err(|error| ControlError::invalid(error.message))?;
     Ok(request)
+}
+
+/// Returns the moves of the volumes on a node that have somewhere to go, by their names. The volume of one replica among
+/// several stays, because the others keep serving.
+pub(crate) fn possible_moves(tables: &Tables, node: &Node) -> BTreeMap<String, Result<Request, ControlError>> {
+    let is_only_replica = |copy: &VolumeCopy| {
+        let services = copy.services().into_iter().filter_map(|name| tables.services.by_name(&name));
+        let mut tasks = services.flat_map(|service| tables.tasks_of_service(service.id));
+        !copy.users.is_empty() && !tasks.any(|task| task.is_runnable() && task.node_id.is_some_and(|id| id != node.id))
+    };
+    let copies = in_the_way(tables, node).into_iter().filter(|(_, copy)| is_only_replica(copy));
+    copies.map(|(name, copy)| (name.clone(), move_away(tables, &name, copy))).collect()
 }
 
 /// Returns the node, marked for an evacuation. Fails if one of its volumes has nowhere to go.

@@ -1,7 +1,8 @@
 //! Keeps tasks from running while an operation replaces their copies, or while the user has to choose a copy.
 
-use skep_model::managed_volume::{CopyState, VolumeUser};
-use skep_model::operation::{Part, Request};
+use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
+use skep_model::operation::{Part, Request, RestoredVolume};
+use skep_model::task::Slot;
 use skep_model::{NodeId, Operation, Task, TaskState};
 use skep_tables::Tables;
 
@@ -52,7 +53,7 @@ impl<'a> Holds<'a> {
                 mounted.chain(volumes.first().filter(|_| is_user).map(|&name| name.to_owned())).next()?
             } else {
                 // The task would otherwise create an empty volume before the restore has ended.
-                mounted.into_iter().find(|name| !self.has_current_copy(name))?
+                mounted.into_iter().find(|name| !self.has_current_copy(name, task, operation))?
             };
             let verb = if matches!(operation.request, Request::Restore { .. }) { "restored" } else { "moved" };
             Some(format!("waits until volume {volume:?} is {verb}"))
@@ -60,9 +61,16 @@ impl<'a> Holds<'a> {
         of_operation.or_else(|| self.reverted_copy(task))
     }
 
-    fn has_current_copy(&self, name: &str) -> bool {
+    /// Returns whether a task has a copy that it can use during a restore. The copies of several replicas are restored one
+    /// after the other, so that of another replica does not count if the restore brings the task's own.
+    fn has_current_copy(&self, name: &str, task: &Task, restore: &Operation) -> bool {
+        let slot = VolumeUser::of(task).slot;
+        let is_for_task = |it: &RestoredVolume| it.volume == name && it.replica.parse().map(Slot::Replica) == Ok(slot);
+        let brings_own_copy =
+            matches!(&restore.request, Request::Restore { volumes, .. } if volumes.iter().any(is_for_task));
+        let is_own = |copy: &VolumeCopy| copy.users.is_empty() || copy.users.iter().any(|user| user.slot == slot);
         let mut copies = stored(self.tables, name).into_iter().flat_map(|it| it.copies_in(CopyState::Current));
-        copies.any(|copy| self.tables.nodes.get(copy.node).is_some())
+        copies.any(|copy| self.tables.nodes.get(copy.node).is_some() && (!brings_own_copy || is_own(copy)))
     }
 }
 

@@ -142,6 +142,10 @@ pub(super) fn failover(tables: &Tables, volume: &ManagedVolume, now: Timestamp) 
         return Ok(None);
     }
     let node = tables.nodes.get(copy.node).ok_or("its node was removed")?;
+    // The data is safe on a node that is rebooted on purpose, and a failover would lose its last writes.
+    if node.is_rebooting() {
+        return Ok(None);
+    }
     let standby = volume.copies_in(CopyState::Standby).next().ok_or("it has no standby copy")?;
     if standby.data_time > node.status.since.plus(LEASE_PERIOD) {
         return Err("the age of its standby copy is unknown, because the clock was set back".to_owned());
@@ -167,6 +171,25 @@ pub(super) fn failover(tables: &Tables, volume: &ManagedVolume, now: Timestamp) 
         Some(failed) => Err(failed.message.clone()),
         None => Ok(group.services(tables).any(|service| !service.stopped).then_some(request)),
     }
+}
+
+/// The copy that would take over by itself.
+pub(crate) struct Failover<'a> {
+    pub(crate) standby: &'a VolumeCopy,
+    /// The longest time for which the writes would be lost.
+    pub(crate) loss: Duration,
+}
+
+/// Predicts the failover of a volume. In `tables`, the node with its current copy was lost just now.
+pub(crate) fn failover_after_loss<'a>(tables: &'a Tables, name: &str, now: Timestamp) -> Option<Failover<'a>> {
+    let volume = standby_owner(tables, name)?;
+    let max_loss = standby_policy(tables, volume)?.failover_max_loss?;
+    let standby = volume.copies_in(CopyState::Standby).next()?;
+    let loss = now.plus(LEASE_PERIOD).since(standby.data_time);
+    let request = Request::Promote { volume: volume.name.clone(), copy: standby.id };
+    let is_possible = tables.nodes.get(standby.node).is_some_and(|node| node.accepts_tasks());
+    (is_possible && loss <= max_loss.duration() && start::prepare(tables, &request).is_ok())
+        .then_some(Failover { standby, loss })
 }
 
 /// Returns the first scheduled time of a volume's backup after `time`.

@@ -68,6 +68,7 @@ fn task_spec(template: &TaskSpec, request: OneOffSpec) -> TaskSpec {
         reserved.nano_cpus = NanoCpus(0);
         reserved.memory_bytes = ByteSize(0);
     }
+    task.ready = None;
     for network in &mut task.networks {
         network.aliases.clear();
         network.driver_opts.remove(ADDRESS_OPTION);

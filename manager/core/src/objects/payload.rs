@@ -248,6 +248,8 @@ mod tests {
                 one_off: None,
                 moving: std::collections::BTreeSet::new(),
                 scaling: skep_model::scaling::ScalingStatus::default(),
+                paused_routes: std::collections::BTreeMap::new(),
+                ready_before: None,
             });
             if has_old_task {
                 tx.create(task);

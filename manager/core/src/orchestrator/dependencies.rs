@@ -110,12 +110,13 @@ fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>
             // The name of a service answers once a task is running. If its health check never passes, the
             // check may need the waiting service, which Compose would have started.
             let was_never_healthy = task.status.failure == FailureKind::Unhealthy;
-            task.running_since.is_some() || task.status.state == TaskState::Complete || was_never_healthy
+            let has_answered = task.running_since.is_some() && (task.spec.ready.is_none() || task.is_ready());
+            has_answered || task.status.state == TaskState::Complete || was_never_healthy
         }),
         // A service also counts as healthy if one of its tasks was healthy and then completed.
         DependencyCondition::ServiceHealthy => tasks.iter().any(|task| {
             // Skip running tasks with an error: the error means that the task's node is down.
-            let runs = task.is_runnable() && task.status.state == TaskState::Running && task.status.error.is_empty();
+            let runs = task.is_runnable() && task.is_ready() && task.status.error.is_empty();
             runs || (task.status.state == TaskState::Complete && task.running_since.is_some())
         }),
         DependencyCondition::ServiceCompletedSuccessfully => {

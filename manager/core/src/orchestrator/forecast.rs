@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::container::MountKind;
-use skep_model::{Service, ServiceId, Task, TaskId, TaskState, Timestamp};
+use skep_model::node::NodeStatus;
+use skep_model::{Node, NodeState, Service, ServiceId, Task, TaskId, TaskState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::Planner;
@@ -26,8 +27,33 @@ pub struct ServiceForecast {
 pub(crate) fn forecast(
     before: &Tables,
     services: &BTreeSet<ServiceId>,
-    mut now: Timestamp,
+    now: Timestamp,
 ) -> BTreeMap<String, ServiceForecast> {
+    let (tables, is_complete) = settle(before, services, now);
+    let mut forecasts = BTreeMap::new();
+    for service in services.iter().filter_map(|&id| tables.services.get(id)) {
+        let mut forecast = compare(before, &tables, service);
+        if !is_complete && forecast.problem.is_empty() {
+            "the update has too many steps to predict all of them".clone_into(&mut forecast.problem);
+        }
+        forecasts.insert(service.spec.name.clone(), forecast);
+    }
+    forecasts
+}
+
+/// Returns the state that the orchestrator would reach if a node were lost.
+pub(crate) fn after_loss(before: &Tables, node: &Node, now: Timestamp) -> Tables {
+    let mut tables = before.clone();
+    let status = NodeStatus { state: NodeState::Down, since: now, keeps_tasks_until: now, ..node.status.clone() };
+    let mut transaction = Transaction::new(now);
+    transaction.update(Node { status, ..node.clone() });
+    tables.apply_to_copy(transaction).expect("the node is from these tables");
+    let services = before.tasks_of_node(node.id).filter(|task| task.is_runnable()).map(|task| task.service_id);
+    settle(&tables, &services.collect(), now).0
+}
+
+/// Runs the orchestrator on a copy of the state. Also returns whether it has come to an end.
+fn settle(before: &Tables, services: &BTreeSet<ServiceId>, mut now: Timestamp) -> (Tables, bool) {
     let mut tables = before.clone();
     let mut planner = Planner::default();
     let mut is_complete = false;
@@ -52,15 +78,7 @@ pub(crate) fn forecast(
             }
         }
     }
-    let mut forecasts = BTreeMap::new();
-    for service in services.iter().filter_map(|&id| tables.services.get(id)) {
-        let mut forecast = compare(before, &tables, service);
-        if !is_complete && forecast.problem.is_empty() {
-            "the update has too many steps to predict all of them".clone_into(&mut forecast.problem);
-        }
-        forecasts.insert(service.spec.name.clone(), forecast);
-    }
-    forecasts
+    (tables, is_complete)
 }
 
 /// Returns the states that workers would report for the tasks of `services`, and for stopping tasks.
@@ -78,6 +96,7 @@ fn report_states(tables: &Tables, services: &BTreeSet<ServiceId>, now: Timestamp
             let mut task = Task::clone(task);
             task.status.state = state;
             task.status.timestamp = now;
+            task.status.ready = task.spec.ready.as_ref().map(|_| true);
             if matches!(state, TaskState::Running | TaskState::Complete) {
                 task.running_since.get_or_insert(now);
             }

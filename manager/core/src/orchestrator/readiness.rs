@@ -71,6 +71,10 @@ struct SlotCounts {
     wanted: usize,
     running: usize,
     finished: usize,
+    /// Running slots whose task passes its readiness check, or has none.
+    ready: usize,
+    /// The reason why a running task is not ready.
+    not_ready: Option<String>,
     /// Slots in which a task of an older spec still runs.
     outdated: usize,
     /// The error of a failed task that is not restarted.
@@ -134,7 +138,14 @@ fn count_slots(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, may_finish: bo
             state if !state.is_terminal() && !task.status.error.is_empty() => {
                 counts.waiting = Some(task.status.error.clone());
             }
-            TaskState::Running if task.is_runnable() && !plan.is_job() => counts.running += 1,
+            TaskState::Running if task.is_runnable() && !plan.is_job() => {
+                counts.running += 1;
+                if task.is_ready() {
+                    counts.ready += 1;
+                } else {
+                    counts.not_ready = Some(not_ready_reason(task));
+                }
+            }
             TaskState::Running if task.is_runnable() => counts.waiting = Some("the job is running".to_owned()),
             TaskState::Assigned | TaskState::Accepted | TaskState::Ready if waits_for_old_task(task, &tasks) => {
                 counts.waiting = Some(WAITING_FOR_OLD_TASK.to_owned());
@@ -152,7 +163,7 @@ fn count_slots(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, may_finish: bo
 }
 
 fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (Readiness, String) {
-    let SlotCounts { wanted, running, finished, outdated, given_up, waiting } = counts;
+    let SlotCounts { wanted, running, finished, ready, not_ready, outdated, given_up, waiting } = counts;
     let last_error = failed.last().map(|task| match task.status.state {
         TaskState::Complete => "its command has exited with code 0".to_owned(),
         _ => task.status.error.clone(),
@@ -167,7 +178,13 @@ fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (R
     }
     // The update of a global service waits for paused nodes, which do not count here.
     let waits_for_paused = update.is_some_and(|update| update.obstacle == Some(UpdateObstacle::PausedNode));
-    if running + finished == *wanted && *outdated == 0 && (!is_updating || waits_for_paused) && !is_paused(service) {
+    let serves = *ready > 0 || *running == 0;
+    if running + finished == *wanted
+        && serves
+        && *outdated == 0
+        && (!is_updating || waits_for_paused)
+        && !is_paused(service)
+    {
         let is_finished = *running == 0 && (*finished > 0 || service.spec.mode.is_job());
         return (if is_finished { Readiness::Finished } else { Readiness::Running }, String::new());
     }
@@ -183,12 +200,27 @@ fn summarize(service: &Service, counts: &SlotCounts, failed: &[Arc<Task>]) -> (R
         (Some(failure), ..) => return (Readiness::Failed, failure),
         (_, Some(reason), _) => reason.clone(),
         (_, _, Some(update)) if service.awaits_dependencies && is_updating => update.message.clone(),
+        _ if let Some(reason) = not_ready.as_ref().filter(|_| awaits_readiness(service, *ready)) => reason.clone(),
         _ if *outdated > 0 => format!("updating, {running} of {wanted} tasks are up to date"),
         _ if running + finished == *wanted => "watching the new tasks".to_owned(),
         _ if *wanted > 1 => format!("starting, {running} of {wanted} tasks are running"),
         _ => last_error.map_or_else(|| "starting".to_owned(), |error| format!("restarting after {error}")),
     };
     (Readiness::Starting, detail)
+}
+
+/// Returns whether a service with `ready` ready tasks of its current spec may be waiting for more.
+fn awaits_readiness(service: &Service, ready: usize) -> bool {
+    let is_replacing_standbys = service.ready_before.is_some_and(|before| before.has_standbys && before.count > 0);
+    (ready as u64) < service.ready_before.map_or(0, |before| before.count).max(1) && !is_replacing_standbys
+}
+
+/// Returns the reason why a running task is not ready, such as "db.2 is not ready: GET /primary on port 8008: …".
+pub(crate) fn not_ready_reason(task: &Task) -> String {
+    match task.status.ready {
+        Some(_) => format!("{} is {}", task.slot_name(), task.status.message),
+        None => format!("{} has not answered its readiness check yet", task.slot_name()),
+    }
 }
 
 /// Returns whether a task may not start, because another of the tasks in its slot is still stopping.

@@ -11,14 +11,15 @@ use std::time::Duration;
 use skep_model::container::MountKind;
 use skep_model::service::{UpdateOrder, UpdateState};
 use skep_model::task::RestartCondition;
-use skep_model::{NodeId, Service, ServiceId, ServiceMode, Task, TaskId, TaskState, Timestamp};
+use skep_model::{Availability, Node, NodeId, Service, ServiceId, ServiceMode, Task, TaskId, TaskState, Timestamp};
 use skep_scheduler::{ClusterView, Group, place};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::placement::{group_of, requirements};
 use super::service_plan::is_dirty;
-use super::updater;
+use super::{update_config, updater};
 use crate::entry_limits::ACTIONS_PER_ENTRY_MAX;
+use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::{ControlError, Outcome};
 
 /// An automatic move needs a difference of at least one in this many tasks between the two nodes.
@@ -64,7 +65,55 @@ pub fn plan_automatic(tables: &Tables, now: Timestamp) -> Transaction {
     tx
 }
 
-fn is_moving(service: &Service) -> bool {
+/// Returns the moves that restore the balance after reboots. Like automatic ones, they interrupt no service.
+pub(crate) fn harmless_moves(tables: &Tables) -> Vec<Move> {
+    choose(tables, true)
+}
+
+/// Returns the moves that empty a node. The other tasks cannot run elsewhere, or do not fit there.
+pub(crate) fn moves_off(tables: &Tables, node: &Node) -> Vec<Move> {
+    let mut view = current_view(tables);
+    let mut closed = node.clone();
+    closed.spec.availability = Availability::Pause;
+    view.set_node(Arc::new(closed));
+    let mut moves = Vec::new();
+    for task in tables.tasks_of_node(node.id).filter(|task| task.is_runnable()) {
+        let Some(service) = tables.services.get(task.service_id).filter(|it| can_leave(tables, it, task)) else {
+            continue;
+        };
+        let group = Group { tasks: vec![task.id], ..group_of(task) };
+        if let Some((_, to)) = place(&mut view, std::slice::from_ref(&group)).placements.pop() {
+            let starts_first = update_config::overlaps_on_reboot(service) && !task.spec.exclusive;
+            let interrupts = !starts_first && (task.spec.exclusive || is_interrupted_by_a_move(service));
+            moves.push(Move { task: task.clone(), from: node.id, to, interrupts });
+        }
+    }
+    moves
+}
+
+/// Returns whether a task can be replaced on another node without leaving data or another service behind.
+fn can_leave(tables: &Tables, service: &Service, task: &Task) -> bool {
+    let spec = &service.spec.task_template;
+    has_replicas(service)
+        && service.one_off.is_none()
+        && !uses_local_volumes(task)
+        && !spec.container.mounts.iter().any(|mount| mount.kind == MountKind::Cluster)
+        && crate::bind_mounts::home(tables, service, task.slot).is_none()
+        && spec.providers().next().is_none()
+        && !tables.services.has(Key::Provider(service.spec.name.clone()))
+        && !service.update_status.as_ref().is_some_and(|update| update.state.is_paused())
+}
+
+fn current_view(tables: &Tables) -> ClusterView {
+    let mut view = ClusterView::default();
+    tables.nodes.iter().for_each(|node| view.set_node(node.clone()));
+    for task in tables.tasks.iter().filter(|task| task.is_runnable() && task.status.state >= TaskState::Assigned) {
+        task.node_id.into_iter().for_each(|node| view.add_task(node, &requirements(task)));
+    }
+    view
+}
+
+pub(crate) fn is_moving(service: &Service) -> bool {
     !service.moving.is_empty() && service.update_status.as_ref().is_some_and(|it| it.state.is_in_progress())
 }
 
@@ -74,7 +123,8 @@ pub fn describe<'a>(services: impl Iterator<Item = &'a Arc<Service>>) -> Option<
     (!names.is_empty()).then(|| format!("rebalancing is moving tasks of {} to other nodes", names.join(", ")))
 }
 
-fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
+/// Starts the updates that make the moves.
+pub(crate) fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
     let mut by_service: BTreeMap<ServiceId, BTreeSet<TaskId>> = BTreeMap::new();
     for Move { task, .. } in moves {
         by_service.entry(task.service_id).or_default().insert(task.id);
@@ -169,11 +219,7 @@ impl Forecast {
 
 /// Chooses the moves. Automatic ones never interrupt a service, and ignore small differences.
 fn choose(tables: &Tables, is_automatic: bool) -> Vec<Move> {
-    let mut view = ClusterView::default();
-    tables.nodes.iter().for_each(|node| view.set_node(node.clone()));
-    for task in tables.tasks.iter().filter(|task| task.is_runnable() && task.status.state >= TaskState::Assigned) {
-        task.node_id.into_iter().for_each(|node| view.add_task(node, &requirements(task)));
-    }
+    let view = current_view(tables);
     let mut forecast = Forecast { view, is_automatic, moves: Vec::new(), services: BTreeSet::new() };
     let mut staying: BTreeMap<NodeId, Vec<(&Service, &Arc<Task>)>> = BTreeMap::new();
     let movable = tables.services.iter().filter(|it| has_replicas(it) && reason_to_stay(tables, it).is_none());

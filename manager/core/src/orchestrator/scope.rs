@@ -162,6 +162,7 @@ impl Scope {
             | Object::Config(_)
             | Object::Release(_)
             | Object::Certificate(_)
+            | Object::DnsName(_)
             | Object::User(_)
             | Object::AlertReceiver(_) => {}
         }
@@ -216,6 +217,7 @@ fn affects_tasks(before: &Node, after: &Node) -> bool {
             &it.csi,
             &it.volumes,
             it.is_shutting_down,
+            node.is_rebooting(),
             node.role(),
         )
     });

@@ -293,8 +293,8 @@ impl ServicePlan {
         })
     }
 
-    /// Chooses the slots that remain after scaling down. Drops slots without a running task first,
-    /// then slots on the nodes with the most tasks, then slots with the highest numbers.
+    /// Chooses the slots that remain after scaling down. Drops slots without a running task first, then
+    /// those that are not ready, then slots on the nodes with the most tasks, then slots with the highest numbers.
     fn slots_to_keep(&self, replicas: usize) -> BTreeSet<Slot> {
         let mut running: BTreeMap<Slot, Option<NodeId>> = BTreeMap::new();
         for change in self.changes.iter().filter(|change| change.is_live()) {
@@ -303,19 +303,21 @@ impl ServicePlan {
             *entry = entry.or(node);
         }
         let mut on_node: BTreeMap<NodeId, u64> = BTreeMap::new();
-        let mut ranked: Vec<(bool, u64, Slot)> = Vec::new();
+        let ready = self.changes.iter().filter(|change| change.is_live() && change.task.is_ready());
+        let ready: BTreeSet<Slot> = ready.map(|change| change.task.slot).collect();
+        let mut ranked: Vec<(bool, bool, u64, Slot)> = Vec::new();
         for (&slot, node) in &running {
             let nth = node.map_or(0, |node| {
                 let count = on_node.entry(node).or_default();
                 *count += 1;
                 *count
             });
-            ranked.push((node.is_none(), nth, slot));
+            ranked.push((node.is_none(), !ready.contains(&slot), nth, slot));
         }
         // Keep one slot on each node, then a second one on each node, and so on. This spreads the
         // remaining slots evenly over the nodes.
         ranked.sort_unstable();
-        ranked.into_iter().take(replicas).map(|(_, _, slot)| slot).collect()
+        ranked.into_iter().take(replicas).map(|(.., slot)| slot).collect()
     }
 
     pub(super) fn remove_surplus_slots(&mut self, wanted: &BTreeSet<Slot>) {

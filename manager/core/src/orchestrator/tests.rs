@@ -6,12 +6,15 @@ mod incremental_plans;
 mod random_updates;
 mod rebalancing;
 mod service_commands;
+mod site;
+mod standbys;
 mod updates_without_room;
 mod world;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub(crate) use site::{HOST, Site};
 use skep_model::node::testing;
 use skep_model::port::{PortConfig, PublishMode};
 use skep_model::service::{EndpointSpec, FailureAction, UpdateConfig, UpdateOrder, UpdateState};

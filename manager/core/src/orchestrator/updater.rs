@@ -19,6 +19,7 @@ use super::readiness::has_health_check;
 use super::restart::{assign_global_task, may_restart};
 use super::room::Room;
 use super::service_plan::ServicePlan;
+use super::standbys::{self, ReadyCount};
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
 use crate::confinement;
 use crate::managed_volumes::mounts::uses_local_volumes;
@@ -69,6 +70,7 @@ pub(super) fn advance(
             start_update(Arc::make_mut(&mut plan.service), cluster.now);
         }
     }
+    standbys::count_before_update(plan, cluster);
     let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
     let rolling_back = state == Some(UpdateState::RollbackStarted);
     let config = update_config::effective(cluster, &plan.service, rolling_back);
@@ -81,15 +83,23 @@ pub(super) fn advance(
     if config.stop_first_if_full && config.order == UpdateOrder::StartFirst {
         make_room(plan, room);
     }
+    let ready = ReadyCount::new(plan, cluster, progress.slots, wakeup);
     if progress.dirty.is_empty() && progress.in_flight == 0 {
-        finish(plan, cluster, &progress, rolling_back, wakeup);
+        // Without enough ready tasks the update is not over, unless it has failed.
+        if ready.is_none_or(|ready| ready.missing == 0) || !progress.still_on_old_task.is_empty() {
+            finish(plan, cluster, &progress, rolling_back, wakeup);
+        }
         return;
     }
+    let (dirty, in_flight) = match ready {
+        Some(ready) => ready.next_slots(plan, &progress.dirty, progress.in_flight),
+        None => (progress.dirty, progress.in_flight),
+    };
     let free_capacity = match config.parallelism {
         0 => usize::MAX,
-        limit => usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(progress.in_flight),
+        limit => usize::try_from(limit).unwrap_or(usize::MAX).saturating_sub(in_flight),
     };
-    let batch = choose_batch(plan, room, &progress.dirty, free_capacity);
+    let batch = choose_batch(plan, room, &dirty, free_capacity);
     replace_tasks(plan, cluster, batch, config.order, ids);
 }
 
@@ -203,6 +213,8 @@ fn measure_progress(
                     displaced += usize::from(was_stopped_by_update(&tasks))
                 }
                 None => progress.in_flight += 1,
+                // The old task serves until the new one is ready.
+                Some(_) if !old.is_empty() => progress.in_flight += 1,
                 Some(since) => {
                     revived += usize::from(!was_stopped_by_update(&tasks));
                     if let Some(settled) = cluster.now.end_of_wait(since, config.delay.duration()) {
@@ -366,6 +378,7 @@ fn set_status_with(
         let service = Arc::make_mut(&mut plan.service);
         service.update_status = status;
         service.moving.retain(|_| state.is_in_progress());
+        service.ready_before.take_if(|_| matches!(state, UpdateState::Completed | UpdateState::RollbackCompleted));
     }
 }
 
@@ -504,7 +517,7 @@ fn replace_by_prepared_tasks(plan: &mut ServicePlan, room: &mut Room<'_>, order:
     let waits = |change: &TaskChange| {
         let waits = match order {
             UpdateOrder::StartFirst => change.task.desired_state == TaskState::Ready,
-            UpdateOrder::StopFirst => change.task.status.state < TaskState::Running,
+            UpdateOrder::StopFirst => !change.task.is_ready(),
         };
         waits && change.is_live() && !plan.is_dirty(&change.task)
     };
@@ -538,13 +551,16 @@ fn make_room(plan: &mut ServicePlan, room: &mut Room<'_>) {
     }
 }
 
-/// Stops the old task of each slot whose new task is running.
+/// Stops the old task of each slot whose new task is running, and ready if it has to be.
 fn finish_start_first(plan: &mut ServicePlan) {
     let runs = |change: &&TaskChange| change.is_live() && change.task.status.state == TaskState::Running;
     let current = plan.changes.iter().filter(runs).filter(|change| !plan.is_dirty(&change.task));
-    let renewed: BTreeSet<Slot> = current.map(|change| change.task.slot).collect();
-    let is_old =
-        |change: &TaskChange| change.is_live() && renewed.contains(&change.task.slot) && plan.is_dirty(&change.task);
+    let renewed: BTreeMap<Slot, &Task> = current.map(|change| (change.task.slot, &*change.task)).collect();
+    let is_old = |change: &TaskChange| {
+        let is_replaced =
+            renewed.get(&change.task.slot).is_some_and(|new| standbys::can_replace(plan, new, &change.task));
+        change.is_live() && is_replaced && plan.is_dirty(&change.task)
+    };
     let old: Vec<bool> = plan.changes.iter().map(is_old).collect();
     for (change, _) in plan.changes.iter_mut().zip(old).filter(|(_, old)| *old) {
         change.advance_desired_state(TaskState::Shutdown);

@@ -3,8 +3,10 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_model::dns::DnsControl;
 use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::reboot::RebootPhase;
 use skep_model::units::ByteSize;
 use skep_model::{Network, Node, NodeState};
 use skep_pki::IssuerInfo;
@@ -13,7 +15,7 @@ use skep_tables::{Key, Tables};
 use super::shortened;
 use crate::managed_volumes::{Catalog, choice, trash};
 use crate::objects::node::command_argument;
-use crate::routes;
+use crate::{dns, routes};
 
 /// A disk is a problem from this usage in percent, unless it has [`FREE_ENOUGH`].
 const DISK_WARNING: u8 = 90;
@@ -37,6 +39,12 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
         if let Some(NodeRemoval::Failed(reason)) = &node.removal {
             found.push(of_node(node, ProblemKind::Removal, format!("the removal of node {name} has failed: {reason}")));
         }
+        if let Some(reboot) = node.reboot.as_ref().filter(|reboot| reboot.phase == RebootPhase::Failed) {
+            let cause = format!("the reboot of node {name} has failed: {}", reboot.message);
+            found.push(of_node(node, ProblemKind::Reboot, cause).with_remedy(
+                "No further node was rebooted. Run 'skep node reboot' for the remaining nodes, or with --cancel to forget this.",
+            ));
+        }
         let proxy = proxies.get(&node.id).filter(|_| node.status.state == NodeState::Ready);
         found.extend(proxy.map(|reason| {
             of_node(node, ProblemKind::Proxy, format!("node {name} cannot serve routes: {reason:.500}"))
@@ -55,12 +63,25 @@ fn of_node(node: &Node, kind: ProblemKind, cause: String) -> Problem {
 /// Returns the problem for a node that is down. `is_alone` is true if only one node of the cluster is ready.
 fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -> Problem {
     let name = node.display_name();
+    if node.is_rebooting() {
+        let problem = of_node(node, ProblemKind::Down, format!("node {name} is rebooting"));
+        return problem.with_remedy("'skep node reboot' shows the progress.");
+    }
     let message = &node.status.message;
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
     let mut problem =
         of_node(node, ProblemKind::Down, format!("node {name} is {}{message}", node.status.state.as_str()));
     if node.has_connected() {
         problem.evidence.push(format!("its last address was {}", node.status.addr));
+    }
+    let domains = dns::leading_to(tables, node);
+    let mut redirect = String::new();
+    if !domains.is_empty() {
+        let hosts = shortened(domains.iter().map(|(host, _)| (*host).to_owned())).join(", ");
+        problem.evidence.push(format!("DNS still sends visitors of {hosts} to it"));
+    }
+    if let Some((_, name)) = domains.iter().find(|(_, name)| name.control != DnsControl::Managed) {
+        redirect = format!("Take its address out of those DNS records. {} ", dns::remedy(tables, name));
     }
     let moved = if is_alone {
         " If this manager has a new address, run 'skep swarm reconnect' with the nodes' addresses."
@@ -74,7 +95,7 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
         false => format!("'skep node rm --force {argument}': {}", shortened(consequences.into_iter()).join("; ")),
     };
     problem.with_remedy(format!(
-        "Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run {removal}."
+        "{redirect}Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run {removal}."
     ))
 }
 

@@ -118,6 +118,8 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         add(ProblemKind::Tasks, format!("service {name} runs {running} of {desired} tasks"), reason);
     } else if let Some(reason) = failures::crash_loop(tables, service, &tasks, now) {
         add(ProblemKind::Tasks, format!("service {name} keeps restarting"), reason);
+    } else if let Some(reason) = without_ready_task(tables, service, &tasks) {
+        add(ProblemKind::Tasks, format!("service {name} has no task that is ready"), reason);
     } else if update.is_some_and(|update| update.state.is_in_progress()) {
         let mut pending = tasks.iter().filter(|task| is_pending(task) && !task.status.error.is_empty());
         let plain = || pending.next().map(|task| Problem::new(&task.status.error));
@@ -143,6 +145,19 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         add(ProblemKind::Ports, format!("service {name} cannot be reached"), reason);
     }
     problems
+}
+
+/// Returns the reason if tasks run, but all of them fail their readiness check.
+fn without_ready_task(tables: &Tables, service: &Service, tasks: &[&Task]) -> Option<Problem> {
+    let is_up = |task: &Task| node_of(tables, task).is_some_and(|node| node.status.state != NodeState::Down);
+    let live = tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running && is_up(task));
+    if live.clone().any(|task| task.is_ready()) {
+        return None;
+    }
+    let mut reasons = skep_model::list::shortened(live.map(|task| readiness::not_ready_reason(task))).into_iter();
+    let remedy = format!("Read the log with 'skep logs {}', and check its x-ready.", service.spec.name);
+    Some(Problem { remedy, ..Problem::new(reasons.next()?) })
+        .map(|problem| Problem { evidence: reasons.collect(), ..problem })
 }
 
 fn is_pending(task: &Task) -> bool {

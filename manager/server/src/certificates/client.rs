@@ -4,7 +4,8 @@
 mod tests;
 mod transport;
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use instant_acme::{
@@ -15,6 +16,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use skep_manager_core::certificates::{AcmeError, Login, Reply, Request};
 use skep_model::certificate::{AcmeAccount, AcmeSettings, Challenge, Order};
+use skep_model::dns::DnsConnection;
 use skep_model::{SecretBytes, Timestamp, with_causes};
 use skep_pki::server_certificate;
 use tokio::sync::Mutex;
@@ -23,15 +25,18 @@ use transport::{RATE_LIMIT_DELAY, Transport};
 
 use super::acme::{Acme, AcmeFuture};
 use super::name_check;
+use crate::dns::DnsClient;
 
 /// The pauses between the requests for an order's status. After the last one, other orders get a turn.
 const POLL_DELAYS_MILLIS: [u64; 7] = [100, 200, 400, 800, 1500, 3000, 3000];
+/// Time after which a DNS-01 challenge is validated although the leader has not seen it. A firewall may keep it from asking.
+const PROPAGATION_TIME_MAX: Duration = Duration::from_secs(180);
 /// Time after which the directory and the host's root certificates are read again.
 const SESSION_LIFETIME: Duration = Duration::from_secs(600);
 
 /// The client of real ACME servers.
-#[derive(Default)]
 pub(crate) struct AcmeClient {
+    dns: Arc<DnsClient>,
     session: Mutex<Option<Session>>,
 }
 
@@ -54,10 +59,13 @@ impl Acme for AcmeClient {
                 Request::Register { settings, existing: Some(account) } => {
                     self.update_contact(Login { settings: settings.clone(), account: account.clone() }).await
                 }
-                Request::Order { login, host, replaces } => {
-                    create_order(&self.open(login).await?, host, replaces.as_deref()).await
+                Request::Order { login, host, replaces, uses_dns } => {
+                    create_order(&self.open(login).await?, host, replaces.as_deref(), *uses_dns).await
                 }
-                Request::Complete { login, host, order } => complete(&self.open(login).await?, host, order).await,
+                Request::Complete { login, host, order, dns } => match dns.as_ref().zip(order.dns_value.as_ref()) {
+                    Some((dns, value)) => self.complete_with_dns(login, host, order, dns, value).await,
+                    None => complete(&self.open(login).await?, host, order).await,
+                },
                 Request::RenewalWindow { login, chain_pem, .. } => {
                     renewal_window(&self.open(login).await?, chain_pem).await
                 }
@@ -67,6 +75,30 @@ impl Acme for AcmeClient {
 }
 
 impl AcmeClient {
+    pub(crate) fn new(dns: Arc<DnsClient>) -> Self {
+        Self { dns, session: Mutex::default() }
+    }
+
+    /// Completes an order while its challenge is in DNS.
+    async fn complete_with_dns(
+        &self,
+        login: &Login,
+        host: &str,
+        order: &Order,
+        dns: &DnsConnection,
+        value: &str,
+    ) -> Result<Reply, AcmeError> {
+        let is_served = self.dns.add_challenge(dns, host, value).await.map_err(AcmeError::Temporary)?;
+        if !is_served && Timestamp::from_system(SystemTime::now()).since(order.created_at) < PROPAGATION_TIME_MAX {
+            return Ok(Reply::InProgress);
+        }
+        let result = complete(&self.open(login).await?, host, order).await;
+        if matches!(result, Ok(Reply::Issued { .. }) | Err(AcmeError::Refused(_))) {
+            self.dns.remove_challenge(dns, host, value).await;
+        }
+        result
+    }
+
     async fn open(&self, login: &Login) -> Result<Account, AcmeError> {
         let mut session = self.session.lock().await;
         if let Some(open) = session.as_ref().filter(|it| it.login == *login && it.since.elapsed() < SESSION_LIFETIME) {
@@ -112,7 +144,12 @@ async fn register(settings: &AcmeSettings) -> Result<Reply, AcmeError> {
     }))
 }
 
-async fn create_order(account: &Account, host: &str, replaces: Option<&str>) -> Result<Reply, AcmeError> {
+async fn create_order(
+    account: &Account,
+    host: &str,
+    replaces: Option<&str>,
+    uses_dns: bool,
+) -> Result<Reply, AcmeError> {
     let key_pem = server_certificate::generate_key();
     let key_pem = key_pem.map_err(|error| AcmeError::Temporary(format!("cannot generate a key: {error}")))?;
     let names = [Identifier::Dns(host.to_owned())];
@@ -131,22 +168,33 @@ async fn create_order(account: &Account, host: &str, replaces: Option<&str>) -> 
     };
     let url = order.url().to_owned();
     let mut authorizations = order.authorizations();
-    let challenge = match authorizations.next().await.transpose().map_err(classify)? {
-        Some(mut authorization) if authorization.status == AuthorizationStatus::Pending => {
-            let missing = || AcmeError::Refused("the CA offers no HTTP-01 challenge".to_owned());
-            let offered = authorization.challenge(ChallengeType::Http01).ok_or_else(missing)?;
-            let key_authorization = offered.key_authorization().as_str().to_owned();
-            Some(Challenge { token: offered.token.clone(), key_authorization })
+    let mut challenge = None;
+    let mut dns_value = None;
+    if let Some(mut authorization) = authorizations.next().await.transpose().map_err(classify)?
+        && authorization.status == AuthorizationStatus::Pending
+    {
+        let missing = || {
+            AcmeError::Refused(format!("the CA offers no {} challenge", if uses_dns { "DNS-01" } else { "HTTP-01" }))
+        };
+        let offered = authorization.challenge(challenge_type(uses_dns)).ok_or_else(missing)?;
+        let answer = offered.key_authorization();
+        if uses_dns {
+            dns_value = Some(answer.dns_value());
+        } else {
+            challenge = Some(Challenge { token: offered.token.clone(), key_authorization: answer.as_str().to_owned() });
         }
-        Some(_) | None => None,
-    };
-    Ok(Reply::Ordered { url, key_pem, challenge })
+    }
+    Ok(Reply::Ordered { url, key_pem, challenge, dns_value })
+}
+
+const fn challenge_type(uses_dns: bool) -> ChallengeType {
+    if uses_dns { ChallengeType::Dns01 } else { ChallengeType::Http01 }
 }
 
 async fn complete(account: &Account, host: &str, stored: &Order) -> Result<Reply, AcmeError> {
     let mut order = account.order(stored.url.clone()).await.map_err(classify)?;
     if order.state().status == OrderStatus::Pending {
-        start_validation(&mut order).await?;
+        start_validation(&mut order, challenge_type(stored.dns_value.is_some())).await?;
     }
     for delay in POLL_DELAYS_MILLIS {
         if order.state().status == OrderStatus::Ready {
@@ -166,10 +214,10 @@ async fn complete(account: &Account, host: &str, stored: &Order) -> Result<Reply
     Ok(Reply::InProgress)
 }
 
-async fn start_validation(order: &mut instant_acme::Order) -> Result<(), AcmeError> {
+async fn start_validation(order: &mut instant_acme::Order, kind: ChallengeType) -> Result<(), AcmeError> {
     let mut authorizations = order.authorizations();
     let Some(mut authorization) = authorizations.next().await.transpose().map_err(classify)? else { return Ok(()) };
-    let Some(mut challenge) = authorization.challenge(ChallengeType::Http01) else { return Ok(()) };
+    let Some(mut challenge) = authorization.challenge(kind) else { return Ok(()) };
     if challenge.status != ChallengeStatus::Pending {
         return Ok(());
     }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_manager_core::{adoptions, managed_volumes};
+use skep_manager_core::{adoptions, managed_volumes, reboots};
 use skep_model::csi_volume::{PublishState, PublishStatus, VolumeAssignment, VolumeInfo};
 use skep_model::work::VolumeOrders;
 use skep_model::{ConfigId, CsiVolume, CsiVolumeId, NodeId, SecretId, Task, TaskId, TaskState, Timestamp, encoding};
@@ -62,6 +62,7 @@ impl SentAssignments {
         self.update_volumes(tables, node, &mut parts);
         let mut orders = managed_volumes::orders::of_node(tables, node);
         orders.work.extend(adoptions::work_of_node(tables, node));
+        orders.work.extend(reboots::work_of_node(tables, node));
         if self.orders.as_ref() != Some(&orders) {
             parts.open.volume_orders = encoding::encode(&orders);
             parts.len += parts.open.volume_orders.len();

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use skep_manager_core::{allocator, managed_volumes, routes};
 use skep_model::overlay::NetworkObjectKey;
+use skep_model::resources::Platform;
 use skep_model::scaling::ZONE_LABEL;
-use skep_model::{NetworkId, Node, NodeId, Object, Service, Task, TaskId};
+use skep_model::{NetworkId, Node, NodeId, NodeState, Object, Service, Task, TaskId};
 use skep_raft_store::{Change, Key, Tables};
 
-use super::network_objects::{NetworkObjectChanges, keeps_containers, network_object, peer};
+use super::network_objects::{NetworkObjectChanges, network_object, peer};
 use crate::dispatcher::announcement::{Announcement, is_mesh_in_use, members};
 
 impl Announcement {
@@ -140,6 +141,7 @@ impl Audience {
                 | Object::Application(_)
                 | Object::Release(_)
                 | Object::User(_)
+                | Object::DnsName(_)
                 | Object::AlertReceiver(_) => {}
             }
         }
@@ -220,10 +222,10 @@ impl Audience {
 }
 
 /// Returns the facts about a node that are part of the network objects of its tasks.
-fn for_tasks(node: &Node) -> (bool, Option<&String>, &String, &skep_model::resources::Platform, &BTreeSet<TaskId>) {
+fn for_tasks(node: &Node) -> ([bool; 2], Option<&String>, &String, &Platform, &BTreeSet<TaskId>) {
     let description = &node.description;
     (
-        keeps_containers(node),
+        [node.status.state == NodeState::Down, description.is_shutting_down],
         node.spec.labels.get(ZONE_LABEL),
         &description.hostname,
         &description.platform,

@@ -18,9 +18,10 @@ use skep_model::overlay::{
     OverlayTask, Peer, ServiceNetwork,
 };
 use skep_model::port::PortConfig;
+use skep_model::readiness::TaskReadiness;
 use skep_model::target::Targets;
 use skep_model::{
-    Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Owner, Service, Task, TaskId, TaskState, encoding,
+    Network, NetworkAttachment, NetworkId, Node, NodeId, NodeState, Owner, Service, Task, TaskId, encoding,
 };
 use skep_raft_store::{Key, Tables};
 use skep_rpc::grpc;
@@ -388,10 +389,7 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
     let joined =
         task.networks.iter().filter(|joined| networks.contains(&joined.network) && Some(joined.network) != closed);
     let addresses: Vec<_> = joined.map(|joined| (joined.network, joined.address)).collect();
-    let runs_there = |node: &Node| keeps_containers(node) && !node.description.exited_tasks.contains(&task.id);
-    let serving = tables.nodes.get(node).is_some_and(|node| runs_there(node))
-        && task.status.state == TaskState::Running
-        && task.desired_state.is_wanted();
+    let (serving, readiness) = service_state(task, tables.nodes.get(node).map(AsRef::as_ref));
     let service = tables.services.get(task.service_id);
     let mut other_names = Vec::new();
     let mut private_hostname = None;
@@ -411,12 +409,29 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
         other_names,
         private_hostname,
         own_targets: own_targets(tables, task),
+        readiness,
     };
     (!object.addresses.is_empty()).then_some(object)
 }
 
+/// Returns [`OverlayTask::serving`] and [`OverlayTask::readiness`] for a task and its node.
+fn service_state(task: &Task, node: Option<&Node>) -> (bool, Option<TaskReadiness>) {
+    let is_down = node.is_none_or(|node| node.status.state == NodeState::Down);
+    let readiness = task.spec.ready.as_ref().map(|_| match task.is_ready() {
+        true if is_down => TaskReadiness::Unconfirmed,
+        true => TaskReadiness::Ready,
+        false => TaskReadiness::NotReady,
+    });
+    let may_run = node
+        .map(|node| &node.description)
+        .is_some_and(|it| !it.is_shutting_down && !it.exited_tasks.contains(&task.id));
+    // If a ready task's node is down, each node decides by itself whether to use the task.
+    let is_reachable = !is_down || readiness.is_some();
+    (may_run && is_reachable && task.is_ready() && task.desired_state.is_wanted(), readiness)
+}
+
 /// Returns whether the containers of a node can be expected to answer.
-pub(super) fn keeps_containers(node: &Node) -> bool {
+fn keeps_containers(node: &Node) -> bool {
     node.status.state != NodeState::Down && !node.description.is_shutting_down
 }
 

@@ -108,7 +108,13 @@ fn truncate_lists(description: &mut NodeDescription) {
     description.routed_subnets.truncate(ADDRESSES_MAX);
     description.subnet_conflicts.truncate(PROBLEMS_MAX);
     let programs = description.port_conflicts.iter_mut().map(|conflict| &mut conflict.program);
-    for problem in description.firewall_problems.iter_mut().chain(&mut description.subnet_conflicts).chain(programs) {
+    for problem in description
+        .firewall_problems
+        .iter_mut()
+        .chain(&mut description.subnet_conflicts)
+        .chain(programs)
+        .chain(&mut description.floating_ip_problem)
+    {
         problem.truncate(problem.floor_char_boundary(PROBLEM_LEN_MAX));
     }
 }

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use skep_manager_core::routes;
-use skep_model::certificate::Certificate;
+use skep_manager_core::{floating_ip, routes};
+use skep_model::certificate::{Certificate, RouteSettingsSpec};
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
 use skep_model::proxy::{ProxySettings, ServedCertificate, ServedDashboard, ServedRoute, ServiceRoutes};
 use skep_model::route::{Route, RouteSecret};
@@ -23,7 +23,7 @@ pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObjec
     match key {
         NetworkObjectKey::ProxySettings => {
             let cluster = tables.cluster()?.id;
-            let trusted_proxies = routes::settings(tables).trusted_proxies;
+            let RouteSettingsSpec { trusted_proxies, error_page, .. } = routes::settings(tables);
             let keys = tables.route_settings.iter().flat_map(|stored| &stored.ticket_keys);
             let ticket_keys = keys.map(|key| key.secret.clone()).collect();
             Some(NetworkObject::ProxySettings(ProxySettings {
@@ -31,6 +31,8 @@ pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObjec
                 trusted_proxies,
                 ticket_keys,
                 dashboard: dashboard(tables).map(Box::new),
+                error_page,
+                floating_ip: floating_ip::holder(tables).map(|holder| (holder.address, holder.node)),
             }))
         }
         NetworkObjectKey::Routes(id) => service_routes(tables, tables.services.get(id)?).map(NetworkObject::Routes),
@@ -48,7 +50,11 @@ fn service_routes(tables: &Tables, service: &Service) -> Option<ServiceRoutes> {
     if service.removed || service.spec.routes.is_empty() {
         return None;
     }
-    let routes = service.spec.routes.iter().map(|route| with_secrets(tables, route)).collect();
+    let served = |route: &Route| ServedRoute {
+        pause: service.paused_routes.get(&route.address()).cloned(),
+        ..with_secrets(tables, route)
+    };
+    let routes = service.spec.routes.iter().map(served).collect();
     Some(ServiceRoutes { id: service.id, name: service.spec.name.clone(), routes })
 }
 
@@ -72,6 +78,7 @@ fn with_secrets(tables: &Tables, route: &Route) -> ServedRoute {
         route: route.clone(),
         users: content(&route.basic_auth),
         certificate_pem: content(&route.certificate),
+        pause: None,
     }
 }
 

@@ -45,6 +45,8 @@ fn service(name: &str, change: impl FnOnce(&mut ServiceSpec)) -> Object {
         one_off: None,
         moving: BTreeSet::new(),
         scaling: skep_model::scaling::ScalingStatus::default(),
+        paused_routes: BTreeMap::new(),
+        ready_before: None,
     })
 }
 

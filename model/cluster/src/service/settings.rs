@@ -1,9 +1,11 @@
-//! Validates the routes, the schedule, the scaling and the volume policies of a service against the rest of its spec.
+//! Validates the routes, the readiness check, the schedule, the scaling and the volume policies of a service against
+//! the rest of its spec.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::route::{Route, RouteSecret, drain_timeout};
+use crate::service::EndpointMode;
 use crate::spec_error::ServiceSpecError;
 use crate::units::Nanos;
 use crate::volume_policy::{Retention, VolumePolicy};
@@ -39,6 +41,21 @@ impl ServiceSpec {
             _ if self.mode.is_job() => invalid("a job cannot have routes".into()),
             Some(owner) => invalid(format!("the service uses the network of {owner}: add its routes to {owner}")),
             None => Ok(()),
+        }
+    }
+
+    pub(crate) fn validate_readiness(&self) -> Result<(), &'static str> {
+        let Some(check) = &self.task_template.ready else { return Ok(()) };
+        if self.mode.is_job() {
+            Err("a job gets no connections")
+        } else if self.task_template.network_provider().is_some() {
+            Err("the service uses the network of another one: give the check to that service")
+        } else if self.endpoint_mode() == EndpointMode::Dnsrr {
+            Err("with endpoint mode dnsrr, clients connect to the tasks directly: use endpoint mode vip")
+        } else if self.host_ports().next().is_some() {
+            Err("a port in host mode always leads to the task of its node: publish it in ingress mode")
+        } else {
+            check.validate()
         }
     }
 

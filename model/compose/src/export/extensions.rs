@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use skep_model::ServiceSpec;
+use skep_model::readiness::Probe;
 use skep_model::route::Route;
 use skep_model::volume_policy::{BackupPolicy, Retention};
 
@@ -55,6 +56,15 @@ pub(super) fn add_to_service(entry: &mut Entry, spec: &ServiceSpec) {
         let limits = Entry::default().with("min", autoscale.min).with("max", autoscale.max);
         let cpu = autoscale.cpu_percent.map(|percent| format!("{percent}%"));
         entry.set("x-autoscale", limits.with("cpu", cpu).with("requests", autoscale.requests));
+    }
+    if let Some(check) = &spec.task_template.ready {
+        let probe = match &check.probe {
+            Probe::Http { port, path } => Entry::default().with("path", &**path).with("port", *port),
+            Probe::Command(words) => Entry::default().with("test", &[&["CMD".to_owned()], &words[..]].concat()[..]),
+        };
+        let times =
+            probe.with("interval", optional_duration(check.interval)).with("timeout", optional_duration(check.timeout));
+        entry.set("x-ready", times.with("retries", check.retries));
     }
     entry.set("x-exclusive", spec.task_template.exclusive);
 }

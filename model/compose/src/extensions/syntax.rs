@@ -67,6 +67,21 @@ keys! {
         ///
         /// The price: the task is killed if the managers have no quorum for 15 s. See [Data](../guide/data.md).
         exclusive as "x-exclusive": bool,
+        /// A check that decides whether a running task gets connections. Unlike a health check, it restarts nothing.
+        ///
+        /// ```yaml
+        /// services:
+        ///   web:
+        ///     image: shop-web
+        ///     x-ready: { path: /ready, port: 8000 }
+        ///   queue:
+        ///     image: shop-queue
+        ///     x-ready: { test: [CMD, is-leader], interval: 2s }
+        /// ```
+        ///
+        /// A task that fails it is left out of the service's address, routes and published ports, and loses the
+        /// connections that came through them. Set `path` or `test`. See [Readiness](services.md#readiness).
+        ready as "x-ready": Option<Located<ReadyKeys>>,
     }
 
     /// The extensions of a volume, or of the mount of a directory that becomes one.
@@ -187,6 +202,21 @@ keys! {
         overlap: bool,
         /// The time after which a run is stopped, and counts as failed. Default: no limit.
         timeout: Option<Nanos>,
+    }
+
+    struct ReadyKeys {
+        /// The path of an HTTP request, such as `/ready`. The task is ready if the status is from 200 to 399.
+        path: Option<String>,
+        /// The container's port for `path`. Default: the one port that the routes and published ports lead to.
+        port: Option<u16>,
+        /// A command in the container, written as in `healthcheck`. The task is ready if it exits with code 0.
+        test: Option<Form<String, Vec<String>>>,
+        /// The time between two checks. Default: `1s`.
+        interval: Option<Nanos>,
+        /// The time after which a check has failed. Default: `2s`.
+        timeout: Option<Nanos>,
+        /// The number of failures in a row after which the task is no longer ready. Default: 2.
+        retries: Option<NonZeroU32>,
     }
 
     struct AutoscaleKeys {

@@ -58,7 +58,11 @@ pub(super) async fn describe(state: &DaemonState, call: &Call) -> Option<String>
     let fixed =
         call.route.trim_start_matches("/skep/v1").split('/').filter(|part| !part.is_empty() && !part.starts_with('{'));
     let mut words: Vec<String> = fixed.map(str::to_owned).collect();
-    words.first_mut().into_iter().for_each(|noun| *noun = noun.trim_end_matches('s').to_owned());
+    words.first_mut().into_iter().for_each(|noun| {
+        if noun != "dns" {
+            *noun = noun.trim_end_matches('s').to_owned()
+        }
+    });
     words.extend(match *method {
         Method::DELETE => Some("remove".to_owned()),
         Method::GET => Some("read".to_owned()),
@@ -88,6 +92,10 @@ fn subject(path: &str, body: &[u8]) -> Option<String> {
     } else if path.ends_with("/volume-recoveries") || path.ends_with("/volume-acceptances") {
         let request = parse::<skep_api_types::managed_volume::RecoverRequest>(body).ok()?;
         return Some([request.volumes.join(" "), request.id].join(" ").trim().to_owned());
+    } else if path.ends_with("/v1/reboots") {
+        let skep_api_types::node::RebootRequest { nodes, all, options } = parse(body).ok()?;
+        let nodes = if all { "--all".to_owned() } else { nodes.join(" ") };
+        return Some(if options.command.is_empty() { nodes } else { format!("{nodes} -- {}", options.command) });
     } else if path.ends_with("/volume-removals") {
         return Some(parse::<skep_api_types::managed_volume::RemoveRequest>(body).ok()?.volumes.join(" "));
     }

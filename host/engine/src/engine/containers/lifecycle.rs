@@ -237,16 +237,7 @@ impl Containers {
                 continue;
             }
             let started_at = now();
-            let start_time = Instant::now();
-            let (code, output) =
-                match self.execs.run_command(&container, &check.command, check.timeout, PROBE_OUTPUT_MAX).await {
-                    Ok((SIGKILL_EXIT_CODE, output)) if start_time.elapsed() >= check.timeout => {
-                        let details = if output.is_empty() { output } else { format!(": {output}") };
-                        (-1, format!("Health check exceeded timeout ({:?}){details}", check.timeout))
-                    }
-                    Ok(result) => result,
-                    Err(error) => (-1, with_causes(&error)),
-                };
+            let (code, output) = self.run_check_in(&container, &check.command, check.timeout).await;
             // The check may have timed out because the container was frozen meanwhile.
             if code != 0 && container.freezes() != freezes {
                 continue;
@@ -265,6 +256,38 @@ impl Containers {
                 );
             }
         }
+    }
+
+    /// Runs a command as a health check does, without an exec and its events. Returns the exit code and the start of the
+    /// output. The code is -1 if the command could not run, or has timed out.
+    pub async fn run_check(&self, name: &str, command: &[String], timeout: Duration) -> (i32, String) {
+        match self.table.find(name) {
+            Ok(container) => self.run_check_in(&container, command, timeout).await,
+            Err(error) => (-1, with_causes(&error)),
+        }
+    }
+
+    async fn run_check_in(&self, container: &Arc<Container>, command: &[String], timeout: Duration) -> (i32, String) {
+        let start = Instant::now();
+        match self.execs.run_command(container, command, timeout, PROBE_OUTPUT_MAX).await {
+            Ok((SIGKILL_EXIT_CODE, output)) if start.elapsed() >= timeout => {
+                let details = if output.is_empty() { output } else { format!(": {output}") };
+                (-1, format!("Health check exceeded timeout ({timeout:?}){details}"))
+            }
+            Ok(result) => result,
+            Err(error) => (-1, with_causes(&error)),
+        }
+    }
+
+    /// Returns the result of `check`, or `None` if a backup or a copy has frozen the container before its end.
+    pub async fn unless_frozen<T>(&self, name: &str, check: impl Future<Output = T>) -> Option<T> {
+        let container = self.table.find(name).ok()?;
+        let freezes = container.freezes();
+        if freezes.is_frozen {
+            return None;
+        }
+        let result = check.await;
+        (container.freezes() == freezes).then_some(result)
     }
 
     /// Stops a container: sends its stop signal, and SIGKILL after `grace`. If `grace` is `None`,

@@ -117,6 +117,20 @@ fn copy_is_isolated_and_leaves_nothing_behind() {
 }
 
 #[test]
+fn each_replica_waits_for_the_restore_of_its_own_copy() {
+    let mut lab = Lab::new();
+    let mut db = spec("shop_db", 3, None);
+    Arc::make_mut(&mut db.task_template).placement.max_replicas = 1;
+    lab.execute(Command::CreateService { application: Some("shop".into()), spec: db }).unwrap();
+    let location = Location::Directory { node: node(1), path: "/backups".into() };
+    lab.run(VolumeCommand::SetTarget { location, key: SecretBytes::default() }).unwrap();
+    lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
+    lab.test(TestCommand::Start(with_command())).unwrap();
+    lab.run_tests(20);
+    assert!(lab.status().contains("the backups of shop last passed a test"), "{}", lab.status());
+}
+
+#[test]
 fn each_kind_of_failure_is_a_problem_and_removes_the_copy() {
     type Fault = fn(&mut Lab);
     fn refusal() -> WorkError {

@@ -73,7 +73,7 @@ async fn client_follows_renewal_information_and_rate_limits() {
     let server = Arc::new(Server { base: base.clone(), id: id.clone(), replaced: Default::default() });
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(serve).with_state(server.clone())).into_future());
 
-    let client = AcmeClient::default();
+    let client = AcmeClient::new(Arc::default());
     let settings =
         AcmeSettings { directory: format!("{base}/directory"), ca_pem: ca.certificate_pem, ..Default::default() };
     let registered = client.send(&Request::Register { settings: settings.clone(), existing: None }).await;
@@ -87,7 +87,7 @@ async fn client_follows_renewal_information_and_rate_limits() {
     assert_eq!(window, midnight(1)..midnight(3));
     assert!((21_500..=21_600).contains(&ask_again_in.as_secs()), "{ask_again_in:?}");
 
-    let renewal = Request::Order { login, host: HOST.into(), replaces: Some(chain_pem) };
+    let renewal = Request::Order { login, host: HOST.into(), replaces: Some(chain_pem), uses_dns: false };
     for _ in 0..2 {
         let ordered = client.send(&renewal).await;
         assert!(matches!(ordered, Ok(Reply::Ordered { challenge: None, .. })), "{ordered:?}");

@@ -7,7 +7,7 @@ use skep_model::node::{DataPath, RaftMember, testing};
 use skep_model::port::{PortConfig, PublishMode};
 use skep_model::service::EndpointSpec;
 use skep_model::task::NetworkAttachmentConfig;
-use skep_model::{Meta, NetworkSpec, ObjectKey, ServiceId, ServiceSpec, Subnet, TaskStatus, Timestamp};
+use skep_model::{Meta, NetworkSpec, ObjectKey, ServiceId, ServiceSpec, Subnet, TaskState, TaskStatus, Timestamp};
 use skep_raft_store::Transaction;
 
 use super::*;

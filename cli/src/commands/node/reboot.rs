@@ -1,0 +1,159 @@
+//! `skep node reboot`: asks the cluster to reboot nodes one at a time, and shows the progress.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail};
+use skep_api_types::node::{RebootPlan, RebootRequest, RebootStatus};
+use skep_api_types::operation::Started;
+use skep_model::reboot::{RebootOptions, RebootPhase};
+use skep_model::units::Nanos;
+
+use crate::client::Client;
+use crate::commands::values::duration;
+use crate::confirmation::confirm;
+use crate::operations::{self, DetachArg, POLL_INTERVAL};
+use crate::output::problems::wrapped;
+use crate::output::{Tone, escape_controls, print_line, print_prose, print_warning};
+
+const REBOOTS_PATH: &str = "/skep/v1/reboots";
+/// How long the client waits for its manager, which may be the node that reboots.
+const OUTAGE_MAX: Duration = Duration::from_secs(30 * 60);
+/// The time after which a request counts as lost. A host that reboots closes no connection.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(clap::Args)]
+#[command(after_help = "Without nodes, shows the progress of the current reboots, or the result of the last ones.")]
+#[command(group = clap::ArgGroup::new("selection").args(["all", "nodes"]))]
+pub(crate) struct NodeRebootArgs {
+    /// Reboot all nodes
+    #[arg(long)]
+    all: bool,
+    /// Shell command to run as root on each node before its reboot
+    #[arg(long, value_name = "COMMAND", requires = "selection")]
+    run: Option<String>,
+    /// Move volumes to other nodes, so that their services need not wait for the node
+    #[arg(long, requires = "selection")]
+    move_volumes: bool,
+    /// Go on although a node is down, or the cluster has fewer than three managers
+    #[arg(long, requires = "selection")]
+    force: bool,
+    /// Maximum time for each step, such as the command or the reboot
+    #[arg(long, value_name = "TIME", default_value = "30m")]
+    timeout: String,
+    /// Only show what the reboots would interrupt
+    #[arg(long, requires = "selection")]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Reboot no further node, or forget a failure
+    #[arg(long, conflicts_with = "selection")]
+    cancel: bool,
+    #[command(flatten)]
+    wait: DetachArg,
+    /// Names or IDs of the nodes, in their order
+    nodes: Vec<String>,
+}
+
+pub(super) async fn run(client: &Client, args: NodeRebootArgs) -> anyhow::Result<()> {
+    if args.cancel {
+        client.post(&format!("{REBOOTS_PATH}/cancel")).await?;
+        return print_prose("No further node will be rebooted. A command or a reboot that has begun runs to its end.");
+    }
+    if !args.all && args.nodes.is_empty() {
+        let series: Vec<RebootStatus> = client.get(REBOOTS_PATH).await?;
+        let first = series.first().context("no node has been rebooted yet: name the nodes, or use --all")?;
+        return watch(client, &first.batch).await;
+    }
+
+    let mut nodes = Vec::new();
+    for node in &args.nodes {
+        nodes.push(super::resolve(client, node).await?);
+    }
+    let options = RebootOptions {
+        command: args.run.unwrap_or_default(),
+        move_volumes: args.move_volumes,
+        force: args.force,
+        timeout: Nanos(duration(&args.timeout)?),
+    };
+    let request = RebootRequest { nodes, all: args.all, options };
+    let plan: RebootPlan = client.post_json(&format!("{REBOOTS_PATH}/plan"), &request).await?;
+    print_plan(client, &plan)?;
+    if args.dry_run {
+        return Ok(());
+    }
+    let names: Vec<&str> = plan.nodes.iter().map(|it| it.node.as_str()).collect();
+    confirm(args.yes, &format!("This reboots {}.", names.join(", then ")))?;
+    let started: Started = client.post_json(REBOOTS_PATH, &request).await?;
+    if args.wait.detach {
+        return print_prose("The cluster goes on by itself. 'skep node reboot' shows the progress.");
+    }
+    watch(client, &started.batch).await
+}
+
+fn print_plan(client: &Client, plan: &RebootPlan) -> anyhow::Result<()> {
+    for node in &plan.nodes {
+        let name = Tone::Plain.paint(escape_controls(&node.node)).bold();
+        if node.effects.is_empty() {
+            print_line(&format!("{name}: nothing is interrupted"))?;
+        } else {
+            print_line(&format!("{name}:"))?;
+            node.effects.iter().flat_map(|effect| wrapped("  - ", effect)).try_for_each(|line| print_line(&line))?;
+        }
+    }
+    plan.warnings.iter().for_each(|warning| print_warning(escape_controls(warning)));
+    if let Some(local) = plan.nodes.iter().find(|node| node.is_local && client.socket().is_some()) {
+        let name = escape_controls(&local.node);
+        print_prose(&format!("This command ends with the reboot of {name}, but the cluster goes on."))?;
+    }
+    print_line("")
+}
+
+/// Prints each step of a series until it has ended. Fails unless all nodes were rebooted.
+async fn watch(client: &Client, batch: &str) -> anyhow::Result<()> {
+    let watching = async {
+        let mut printed = BTreeMap::new();
+        loop {
+            let mut series = fetch(client).await?;
+            series.retain(|status| status.batch == batch);
+            for (position, status) in series.iter().enumerate() {
+                let step = match status.phase {
+                    RebootPhase::Done => "rebooted",
+                    RebootPhase::Failed | RebootPhase::Skipped => continue,
+                    _ => &status.message,
+                };
+                if !step.is_empty() && printed.insert(position, step.to_owned()).as_deref() != Some(step) {
+                    print_line(&escape_controls(&format!("{}: {step}", status.node)))?;
+                }
+            }
+            if series.iter().all(|status| status.phase.has_ended()) {
+                return Ok(series);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let series = operations::until_interrupted(watching, "skep node reboot --cancel").await?;
+    let skipped = series.iter().filter(|status| status.phase == RebootPhase::Skipped);
+    let skipped = skipped.map(|status| status.node.as_str()).collect::<Vec<_>>().join(", ");
+    let rest = if skipped.is_empty() { String::new() } else { format!(". Not rebooted: {skipped}") };
+    match series.iter().find(|status| status.phase == RebootPhase::Failed) {
+        Some(failed) => {
+            bail!(escape_controls(&format!("the reboot of {} has failed: {}{rest}", failed.node, failed.message)))
+        }
+        None if !skipped.is_empty() => bail!(escape_controls(&format!("the reboots were cancelled{rest}"))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the series, and waits while the manager is away.
+async fn fetch(client: &Client) -> anyhow::Result<Vec<RebootStatus>> {
+    let start = Instant::now();
+    loop {
+        let fetched = tokio::time::timeout(REQUEST_TIMEOUT, client.get(REBOOTS_PATH)).await;
+        match fetched.context("the manager does not answer").flatten() {
+            Err(_) if start.elapsed() < OUTAGE_MAX => tokio::time::sleep(Duration::from_secs(1)).await,
+            result => return result.context("cannot watch the reboots, which continue in the cluster"),
+        }
+    }
+}

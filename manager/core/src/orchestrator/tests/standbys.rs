@@ -1,0 +1,77 @@
+//! Tests updates of services with a readiness check.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::readiness::{Probe, ReadinessCheck};
+use skep_model::service::{UpdateConfig, UpdateOrder, UpdateState};
+use skep_model::task::Slot;
+use skep_model::{Task, TaskState};
+use skep_tables::Action;
+
+use super::{World, with_update};
+
+/// Returns a cluster with three replicas of image `1`, of which those in the slots `ready` are.
+fn world(order: UpdateOrder, ready: &[u64]) -> World {
+    let mut spec = with_update(3, UpdateConfig { order, ..UpdateConfig::ABSENT });
+    let template = Arc::make_mut(&mut spec.task_template);
+    template.container.image = "1".into();
+    template.ready = Some(Box::new(ReadinessCheck::new(Probe::Http { port: 80, path: "/".into() })));
+    let mut world = World::new(3, spec);
+    world.settle();
+    ready.iter().for_each(|&slot| make_ready(&mut world, slot));
+    world
+}
+
+fn running(world: &World) -> Vec<&Task> {
+    let tasks = world.tables.tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running);
+    let mut tasks: Vec<&Task> = tasks.map(AsRef::as_ref).collect();
+    tasks.sort_by_key(|task| (task.slot, &task.spec.container.image));
+    tasks
+}
+
+/// Lets the newest task of a slot pass its check, and lets a minute pass.
+fn make_ready(world: &mut World, slot: u64) {
+    let mut task = running(world).into_iter().rfind(|task| task.slot == Slot::Replica(slot)).unwrap().clone();
+    task.status.ready = Some(true);
+    world.write(vec![Action::Update(task.into())]);
+    world.pass(Duration::from_secs(60));
+}
+
+/// Returns the images of the running tasks in the order of their slots. `+` marks those that are ready.
+fn images(world: &World) -> String {
+    let describe = |task: &Task| format!("{}{}", task.spec.container.image, if task.is_ready() { "+" } else { "" });
+    running(world).into_iter().map(describe).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn update_replaces_standbys_without_waiting_for_them_and_the_serving_task_last() {
+    for primary in 1..=3 {
+        let mut world = world(UpdateOrder::StopFirst, &[primary]);
+        world.update(|task| task.container.image = "2".into());
+        world.pass(Duration::from_secs(600));
+        let mut order: Vec<_> = world.tables.tasks.iter().filter(|task| task.spec.container.image == "2").collect();
+        order.sort_by_key(|task| task.meta.version);
+        assert_eq!((order.len(), order[2].slot), (3, Slot::Replica(primary)));
+        assert_eq!(world.update_state(), Some(UpdateState::Updating), "no task serves yet");
+        make_ready(&mut world, primary % 3 + 1);
+        assert_eq!(world.update_state(), Some(UpdateState::Completed));
+    }
+}
+
+#[test]
+fn update_waits_for_each_task_that_warms_up() {
+    for (order, steps) in [
+        (UpdateOrder::StopFirst, ["2 1+ 1+", "2+ 2 1+", "2+ 2+ 2"]),
+        (UpdateOrder::StartFirst, ["1+ 2 1+ 1+", "2+ 1+ 2 1+", "2+ 2+ 1+ 2"]),
+    ] {
+        let mut world = world(order, &[1, 2, 3]);
+        world.update(|task| task.container.image = "2".into());
+        world.pass(Duration::from_secs(600));
+        for (slot, expected) in (1..).zip(steps) {
+            assert_eq!((images(&world).as_str(), world.update_state()), (expected, Some(UpdateState::Updating)));
+            make_ready(&mut world, slot);
+        }
+        assert_eq!((images(&world).as_str(), world.update_state()), ("2+ 2+ 2+", Some(UpdateState::Completed)));
+    }
+}

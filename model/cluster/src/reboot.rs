@@ -1,0 +1,90 @@
+//! The planned reboot of a node (ADR 72).
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use skep_encoding::Extensible;
+
+use crate::Timestamp;
+use crate::id::{OperationId, ServiceId, ids};
+use crate::units::Nanos;
+
+ids! {
+    /// A random ID that a node keeps until its host boots again.
+    BootId,
+}
+
+/// The options of `skep node reboot`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RebootOptions {
+    /// A shell command that runs as root on each node before its reboot. May be empty.
+    pub command: String,
+    /// Whether volumes move to other nodes, so that their services need not wait.
+    pub move_volumes: bool,
+    /// Whether to start although a node is down, or the cluster has too few managers to keep a quorum.
+    pub force: bool,
+    /// The longest time for one phase. Zero: 30 minutes. It does not limit the move of a volume.
+    pub timeout: Nanos,
+}
+
+/// One node's part in a series of reboots. It stays until the next series begins.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct NodeReboot {
+    /// The ID of the series.
+    pub batch: OperationId,
+    /// The node's place in the series, from 0.
+    pub position: u32,
+    pub options: RebootOptions,
+    /// The services that did not work before the series began. Nothing waits for them.
+    pub broken: BTreeSet<ServiceId>,
+    pub phase: RebootPhase,
+    /// The time at which `phase` began.
+    pub since: Timestamp,
+    /// What the phase waits for, or why the reboot has failed. May contain text from the node.
+    pub message: String,
+    /// The boot that the order to reboot is meant for.
+    pub boot: Option<BootId>,
+}
+
+/// The phases of a [`NodeReboot`], in their order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum RebootPhase {
+    /// Another node comes first.
+    #[default]
+    Queued,
+    /// The leader waits until the cluster can do without the node.
+    Checking,
+    MovingVolumes,
+    /// The node gives up its visitors, its tasks and the leadership.
+    Emptying,
+    /// The node runs [`RebootOptions::command`].
+    Running,
+    /// The leader checks the cluster again, because the earlier phases may have taken long.
+    Confirming,
+    Rebooting,
+    /// The node is back, and its tasks start.
+    Recovering,
+    /// Tasks move to the nodes that have less than their share. Only the last node has this phase.
+    Balancing,
+    Done,
+    Failed,
+    /// A user has cancelled the series, or an earlier node has failed.
+    Skipped,
+}
+
+impl RebootPhase {
+    #[must_use]
+    pub fn has_ended(self) -> bool {
+        self >= Self::Done
+    }
+
+    /// Returns whether the node must get neither new tasks nor visitors.
+    #[must_use]
+    pub fn is_out_of_service(self) -> bool {
+        (Self::Emptying..=Self::Rebooting).contains(&self)
+    }
+}
