@@ -94,7 +94,7 @@ soak: ## Run randomized tests for several hours: make soak SEED=1000
 		power_cut random_updates incremental_plans random_commands
 	cargo build --locked --release --bin skep --test system
 	SKEP_ADOPTION_MB=1024 SKEP_ALL_FAULTS=1 scripts/as-root cargo test --locked --release --test system -- \
-		--nocapture --test-threads 1 adoption::
+		--nocapture --test-threads 1 adoption:: postgresql_ha::power_cuts lost_server::
 	cargo run --locked --release --package skep-simulation -- --seed $(SEED) --count 100000
 
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)

@@ -109,7 +109,7 @@ enum Command {
     Service(commands::service::ServiceCommand),
     /// Build and deploy the application of a Compose file
     Up(commands::up::UpArgs),
-    /// Show what 'skep up' would change, or what the loss of a node would do
+    /// Show what 'skep up' or the loss of a node would change
     Plan(commands::plan::PlanArgs),
     /// Let the cluster manage the DNS records of its domains
     #[command(subcommand)]
@@ -423,7 +423,10 @@ mod tests {
             let subcommands = group.get_subcommands().filter(|command| !command.is_hide_set());
             let names = subcommands.map(|command| format!("{group} {command}"));
             for name in names.chain((!group.has_subcommands()).then(|| group.to_string())) {
-                assert!(page.contains(&format!("| `{name}` |")), "{name} is missing: run scripts/compare-commands");
+                assert!(
+                    ["` |", " "].iter().any(|end| page.contains(&format!("| `{name}{end}"))),
+                    "{name} is missing: run scripts/compare-commands"
+                );
             }
         }
     }

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use skep_host_net::Netlink;
 use skep_host_net::floating::{ArpSocket, Uplink};
-use skep_model::certificate::FLOATING_IP_LEASE;
 use skep_model::with_causes;
 use tokio::sync::watch;
 
@@ -81,19 +80,17 @@ impl Holder {
         renewals.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Another node may hold the address, until it has been quiet for a while.
         let mut claimed_at = Instant::now();
-        let mut has_grant = false;
         loop {
             let is_due = tokio::select! {
                 _ = renewals.tick() => true,
-                Ok(()) = grants.changed() => !std::mem::replace(&mut has_grant, true) || self.held_on.is_none(),
+                Ok(()) = grants.changed() => self.held_on.is_none(),
                 Some(claim) = async { Some(arp.as_ref()?.next_claim(self.address).await) } => {
                     claim?;
                     claimed_at = Instant::now();
                     false
                 }
             };
-            let has_lease = has_grant && leases.is_confirmed_within(FLOATING_IP_LEASE);
-            if !has_lease && claimed_at.elapsed() < QUIET_TIME {
+            if !leases.has_floating_ip_lease() && claimed_at.elapsed() < QUIET_TIME {
                 self.release().await;
             } else if is_due {
                 self.renew(&netlink, &uplink, arp.as_ref()).await?;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skep_engine::{Engine, EngineError, lease_clock};
+use skep_model::certificate::FLOATING_IP_LEASE;
 use skep_model::volume_policy::{LEASE_PERIOD, LEASE_RENEWAL_INTERVAL};
 use skep_model::{Task, TaskId, with_causes};
 use skep_rpc::grpc::{LeaseGrant, LeaseRequest};
@@ -19,8 +20,8 @@ pub(crate) struct Leases(Arc<Shared>);
 struct Shared {
     /// The end of each lease in the latest grant. Each exclusive task has a receiver.
     ends: watch::Sender<BTreeMap<TaskId, Duration>>,
-    /// The time of the request that the latest grant has answered.
-    confirmed_at: Mutex<Duration>,
+    /// The end of the lease of the floating address, if the latest grant has one.
+    floating_ip_end: Mutex<Option<Duration>>,
     wanted: Notify,
 }
 
@@ -44,14 +45,18 @@ impl Leases {
 
     pub(crate) fn handle_grant(&self, grant: &LeaseGrant) {
         let requested_at = Duration::from_nanos(grant.number).min(lease_clock());
-        *self.0.confirmed_at.lock().expect("no thread panics while holding the lock") = requested_at;
+        *self.0.floating_ip_end.lock().expect("no thread panics while holding the lock") =
+            grant.floating_ip.then_some(requested_at + FLOATING_IP_LEASE);
         let end = requested_at + LEASE_PERIOD;
         self.0.ends.send_replace(grant.tasks.iter().filter_map(|id| Some((TaskId::from_bytes(id)?, end))).collect());
     }
 
-    /// Returns whether a leader with a quorum has answered a request of the last `period`.
-    pub(crate) fn is_confirmed_within(&self, period: Duration) -> bool {
-        lease_clock() < *self.0.confirmed_at.lock().expect("no thread panics while holding the lock") + period
+    pub(crate) fn has_floating_ip_lease(&self) -> bool {
+        self.0
+            .floating_ip_end
+            .lock()
+            .expect("no thread panics while holding the lock")
+            .is_some_and(|end| lease_clock() < end)
     }
 
     /// Returns a receiver for the grants. The node asks for them as long as one exists.
@@ -94,7 +99,8 @@ mod tests {
 
     fn grant(leases: &Leases, requested_at: Duration, task: TaskId) {
         let number = requested_at.as_nanos().try_into().unwrap();
-        leases.handle_grant(&LeaseGrant { number, tasks: vec![task.to_bytes().to_vec()] });
+        leases.handle_grant(&LeaseGrant { number, tasks: vec![task.to_bytes().to_vec()], floating_ip: false });
+        assert!(!leases.has_floating_ip_lease(), "a former holder gets grants, too");
     }
 
     #[test]

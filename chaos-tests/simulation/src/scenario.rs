@@ -39,7 +39,7 @@ const RUNS_PER_CRASHING_RELEASE: u32 = 40;
 /// One in this many runs sends alerts.
 const RUNS_PER_ALERTS: u32 = 12;
 /// One in this many runs with three managers or more reboots all nodes. It needs clocks that agree, too.
-const RUNS_PER_REBOOTS: u32 = 12;
+const RUNS_PER_REBOOTS: u32 = 16;
 const ROUND_TRIP_MILLIS: Range<u64> = 40..301;
 /// Duration of the phase in which distant managers must work without any error.
 const DISTANCE_DURATION: Duration = Duration::from_secs(8);

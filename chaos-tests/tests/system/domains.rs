@@ -25,11 +25,13 @@ fn dns_records_follow_the_nodes_and_give_a_wildcard_its_certificate() {
     require_root!();
     let cluster = three_nodes_and_the_internet();
     let [n1, n2, n3, internet] = [1, 2, 3, 4].map(|number| cluster.host(number));
-    let knot = NameServer::start(internet, "old 60 A 10.77.0.3\nwww 60 CNAME shop\nshop 60 TXT mine\n");
+    let knot =
+        NameServer::start(internet, "old 60 A 10.77.0.3\nwww 60 CNAME shop\nshop 60 TXT mine\n*.eu 60 A 192.0.2.7\n");
     let pebble = Pebble::next_to_name_server(internet);
     pebble.select(n1);
-    let routes = ["shop", "old", "www"].map(|name| format!("--route={name}.example.com:8000"));
-    n1.ok(&["service", "create", "--name=web", "--mode=global", &routes[0], &routes[1], &routes[2], "skep/whoami"]);
+    let routes = ["shop", "old", "www", "shop.eu"].map(|name| format!("--route={name}.example.com:8000"));
+    let routes = routes.each_ref().map(String::as_str);
+    n1.ok(&[&["service", "create", "--name=web", "--mode=global"], &routes[..], &["skep/whoami"]].concat());
     let wildcard = ["service", "update", "--detach", "--route-add=*.apps.example.com:8000", "web"];
     assert!(n1.fails(&wildcard).contains("skep dns connect"));
 
@@ -42,6 +44,7 @@ fn dns_records_follow_the_nodes_and_give_a_wildcard_its_certificate() {
     }
     assert!(!pebble.log().contains("http://shop.example.com"), "the CA needs no connection to the nodes");
     assert_eq!(knot.look_up("shop.example.com", "TXT"), ["\"mine\""]);
+    assert_eq!(knot.look_up("shop.eu.example.com", "A"), ["192.0.2.7"]);
     assert_eq!(knot.look_up("www.example.com", "CNAME"), ["shop.example.com."]);
     for path in ["/skep/v1/dns", "/skep/v1/routes/settings", "/skep/v1/audit", "/swarm"] {
         assert!(!n1.api().get(path).unwrap().body.to_string().contains(NameServer::SECRET), "{path}");

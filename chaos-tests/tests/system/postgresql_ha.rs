@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use skep_chaos_tests::{Example, Host, TestCluster, require_root, wait_for, wait_until};
+use skep_chaos_tests::{Example, Host, TestCluster, require_root, skip, wait_for, wait_until};
 
 /// The longest pause of the writes after the loss of the primary, and after its planned stop.
 const FAILOVER_MAX: Duration = Duration::from_secs(30);
@@ -237,7 +237,7 @@ fn archive_now(shop: &Shop<'_>) {
 #[test]
 fn power_cuts_and_partitions_lose_no_acknowledged_write() {
     if std::env::var_os("SKEP_ALL_FAULTS").is_none() {
-        return;
+        return skip("only make soak runs this test");
     }
     require_root!(alone);
     let cluster = TestCluster::swarm(4, 3);

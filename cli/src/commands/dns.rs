@@ -166,6 +166,17 @@ async fn adopt(client: &Client, hosts: &[String], is_confirmed: bool) -> anyhow:
     print_result(&settle(client).await?)
 }
 
+/// Names the nodes that stay out of the records, because others have a public address and they have none.
+pub(super) async fn warn_of_nodes_without_address(client: &Client) -> anyhow::Result<()> {
+    let status: DnsStatus = client.get(DNS_PATH).await?;
+    let left_out = status.node_addresses.iter().filter(|(_, addresses)| addresses.is_empty());
+    let names = skep_model::list::shortened(left_out.map(|(node, _)| escape_controls(node))).join(", ");
+    if !names.is_empty() {
+        print_warning(format!("DNS records leave out these nodes until they have a public address, too: {names}"));
+    }
+    Ok(())
+}
+
 /// Waits until the provider has answered for each name.
 async fn settle(client: &Client) -> anyhow::Result<DnsStatus> {
     let start = Instant::now();

@@ -146,6 +146,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
             if !public_address.is_empty() {
                 let path = format!("/skep/v1/nodes/{}/public-addresses", resolve(client, &node).await?);
                 client.update(&path, &PublicAddressesRequest { addresses }).await?;
+                super::dns::warn_of_nodes_without_address(client).await?;
             }
             if role == Some(NodeRole::Worker) {
                 print_note(FORMER_MANAGER_HINT);

@@ -170,7 +170,8 @@ fn describe_serving(service: &Service, nodes: &[Node], tasks: &[Task]) -> Option
     running.clone().find(|(task, _)| task.status.ready == Some(false))?;
     let ready: Vec<_> = running.filter(|(task, _)| task.status.ready == Some(true)).collect();
     Some(match ready[..] {
-        [] => "none is ready".to_owned(),
+        // The task of a node that is down may still serve.
+        [] => "none is known to be ready".to_owned(),
         [(task, node)] if task.slot == 0 => format!("{} serves", node.description.hostname),
         [(task, node)] => format!("replica {} on {} serves", task.slot, node.description.hostname),
         _ => format!("{} are ready", ready.len()),

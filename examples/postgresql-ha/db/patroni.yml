@@ -49,10 +49,11 @@ bootstrap:
     loop_wait: 1
     retry_timeout: 5
     primary_start_timeout: 10
-    # A commit waits until a standby has it, and only that standby may take over.
+    # A commit waits for both standbys, or for one if the other is away. Only these may take over.
     synchronous_mode: true
     synchronous_mode_strict: true
-    # That makes a limit for its lag unnecessary. After a restore, it would keep all replicas from taking over.
+    synchronous_node_count: 2
+    # That makes a limit for their lag unnecessary. After a restore, it would keep all replicas from taking over.
     maximum_lag_on_failover: 1000000000000000
     # Without etcd, the primary goes on as long as it reaches both standbys.
     failsafe_mode: true

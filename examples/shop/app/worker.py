@@ -11,7 +11,8 @@ signal.signal(signal.SIGTERM, lambda *_: stopping.set())
 while not stopping.is_set():
     if not queue:
         # Without Redis, the table itself is the queue.
-        for (order,) in query("UPDATE orders SET status = 'shipped' WHERE status = 'new' RETURNING id", repeatable=True):
+        ship = "UPDATE orders SET status = 'shipped' WHERE status = 'new' RETURNING id"
+        for (order,) in query(ship, repeatable=True):
             print(f"shipped order {order}")
         stopping.wait(2)
     elif entry := queue.brpop("orders", timeout=1):

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use skep_model::certificate::HookState;
 use skep_model::dns::{DnsConnection, DnsControl, DnsProvider};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::route::Route;
@@ -68,8 +69,8 @@ pub enum DnsAction {
         /// Whether to write the records even if they have the right addresses.
         has_new_ttl: bool,
     },
-    /// Deletes the records if they have the cluster's marker.
-    Delete { connection: DnsConnection },
+    /// Deletes the cluster's marker, and with it the records, unless somebody has given them other addresses than these.
+    Delete { connection: DnsConnection, addresses: BTreeSet<IpAddr> },
 }
 
 /// The state of a name after a [`DnsRequest`].
@@ -133,10 +134,15 @@ impl DnsPlanner {
             let unused_since = name.and_then(|name| name.unused_since).filter(|_| !used.contains(host));
             let action = match connection.cloned() {
                 None => DnsAction::Resolve,
-                Some(connection)
-                    if unused_since.is_some_and(|it| plan.wakeup.has_passed(it, DnsName::KEEP_PERIOD, now)) =>
-                {
-                    DnsAction::Delete { connection }
+                // The site may have moved elsewhere, so a name without a route no longer follows the nodes.
+                Some(connection) if let Some(since) = unused_since => {
+                    if !plan.wakeup.has_passed(since, DnsName::KEEP_PERIOD, now) {
+                        continue;
+                    }
+                    DnsAction::Delete {
+                        connection,
+                        addresses: name.map(|name| name.addresses.clone()).unwrap_or_default(),
+                    }
                 }
                 Some(connection) => DnsAction::Publish {
                     addresses: wanted.clone(),
@@ -192,12 +198,31 @@ pub fn used_hosts(tables: &Tables) -> BTreeSet<&str> {
 
 /// Returns the addresses that managed names should have. It is empty if no node can serve visitors.
 fn wanted_addresses(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> BTreeSet<IpAddr> {
-    if let Some(floating) = routes::settings(tables).floating_ip {
+    // A floating address only replaces those of the nodes once it is known to work.
+    let holder = tables.route_settings.iter().find_map(|settings| settings.floating_ip_holder.as_ref());
+    let is_held = |address| holder.is_some_and(|holder| holder.address == address && holder.hook == HookState::Done);
+    if let Some(floating) =
+        routes::settings(tables).floating_ip.filter(|&it| is_held(it) || is_published(tables, it.into()))
+    {
         return BTreeSet::from([floating.into()]);
     }
     let mut addresses = public_addresses::of_proxies(tables);
     let serving = public_addresses::serving_nodes(tables, now, wakeup);
     serving.into_iter().filter_map(|node| addresses.remove(&node.id)).flatten().collect()
+}
+
+/// Returns whether the cluster has put an address into the records of a route.
+pub(crate) fn is_published(tables: &Tables, address: IpAddr) -> bool {
+    let mut managed =
+        tables.dns_names.iter().filter(|name| name.control == DnsControl::Managed && name.unused_since.is_none());
+    managed.any(|name| name.addresses.contains(&address))
+}
+
+/// Returns whether resolvers may still answer with addresses that the cluster has replaced.
+pub(crate) fn is_settling(tables: &Tables, now: Timestamp) -> bool {
+    // The limit keeps a clock that was set back from prolonging this.
+    let mut times_left = tables.dns_names.iter().map(|name| name.settled_at.since(now));
+    times_left.any(|left| !left.is_zero() && left.as_secs() <= DnsConnection::TTL_MAX_SECONDS.into())
 }
 
 fn addresses_of_down_nodes(tables: &Tables) -> BTreeSet<IpAddr> {

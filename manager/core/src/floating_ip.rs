@@ -10,7 +10,7 @@ use skep_tables::{Tables, Transaction};
 
 use crate::outcome::ControlError;
 use crate::wakeup::NextWakeup;
-use crate::{public_addresses, routes};
+use crate::{dns, public_addresses, routes};
 
 /// Maximum size of the hook, in bytes.
 const HOOK_LEN_MAX: usize = 64 << 10;
@@ -88,6 +88,12 @@ pub fn plan(tables: &Tables, contact: &dyn Fn(&Node) -> Contact, now: Timestamp)
     let address = settings.floating_ip.filter(|_| !tables.is_drill() && routes::served(tables).next().is_some());
     let current = holder(tables);
     let has_proxy = |node: NodeId| routes::proxies(tables).any(|proxy| proxy.node == node);
+    // An address that was given up stays until resolvers no longer send visitors there.
+    if let Some(old) = current.filter(|holder| Some(holder.address) != settings.floating_ip && has_proxy(holder.node))
+        && (dns::is_published(tables, old.address.into()) || dns::is_settling(tables, now))
+    {
+        return tx;
+    }
     let kept = current.filter(|holder| Some(holder.address) == address && has_proxy(holder.node));
 
     let answers = |node: &Node| public_addresses::can_serve(node) && contact(node).silence < FLOATING_IP_LEASE;
@@ -231,6 +237,29 @@ mod tests {
         assert_eq!(choose(&mut site, &[1]), 3, "an earlier failure does not rule out the last node");
         site.connect_dns();
         assert_eq!(site.in_dns(), [100]);
+    }
+
+    #[test]
+    fn dns_only_leads_to_the_address_while_a_node_holds_it() {
+        let mut site = Site::new(3);
+        site.connect_dns();
+        configure(&mut site, "10.9.0.100", "#!/bin/sh").unwrap();
+        choose(&mut site, &[]);
+        site.pass(1);
+        assert_eq!(site.in_dns(), [1, 2, 3], "the hook has not succeeded yet");
+        let call = due_hook(&site.world.tables).unwrap();
+        site.write(record_hook(&site.world.tables, &call, &Ok(()), site.world.now));
+        site.pass(30);
+        assert_eq!(site.in_dns(), [100]);
+
+        let version = site.world.tables.route_settings.iter().next().unwrap().meta.version;
+        site.execute(Command::UpdateRouteSettings { version, spec: Box::default() }).unwrap();
+        for _ in 0..2 {
+            assert_eq!(choose(&mut site, &[]), 2, "resolvers still have the address");
+            site.pass(15);
+        }
+        site.write(plan(&site.world.tables, &|_| unreachable!("no node is chosen"), site.world.now));
+        assert_eq!((holder(&site.world.tables), site.in_dns()), (None, vec![1, 2, 3]));
     }
 
     #[test]

@@ -56,7 +56,9 @@ fn in_phase(node: &Node, phase: RebootPhase, message: String, now: Timestamp) ->
 /// Returns the work that a node has to do for its reboot now.
 #[must_use]
 pub fn work_of_node(tables: &Tables, node: NodeId) -> Option<Work> {
-    let reboot = tables.nodes.get(node)?.reboot.as_ref()?;
+    let node = tables.nodes.get(node)?;
+    // A host that has booted since no longer knows that it has run the command.
+    let reboot = node.reboot.as_ref().filter(|reboot| reboot.boot == node.description.boot)?;
     let action = match reboot.phase {
         RebootPhase::Running => Action::RunOnHost(reboot.options.command.clone()),
         RebootPhase::Rebooting => Action::Reboot(reboot.boot?),

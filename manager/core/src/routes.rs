@@ -9,7 +9,7 @@ use skep_model::dns::DnsConnection;
 use skep_model::port::{Protocol, PublishMode};
 use skep_model::route::{self, PAGE_LEN_MAX, PROXY_PORTS, Route, RoutePause, parse_users};
 use skep_model::{
-    NetworkAttachment, Node, NodeId, Object, ObjectKey, Service, ServiceId, ServiceSpec, TaskState, Timestamp,
+    NetworkAttachment, Node, NodeId, Object, ObjectKey, Owner, Service, ServiceId, ServiceSpec, TaskState, Timestamp,
 };
 use skep_pki::server_certificate;
 use skep_tables::{Action, Key, Tables, Transaction};
@@ -171,10 +171,15 @@ pub(crate) fn set_pause(
         |route: &Route| route.host == wanted.host && (wanted.path.is_empty() || route.path == wanted.path);
     let mut changed: BTreeMap<ServiceId, Service> = BTreeMap::new();
     for (service, route) in all(tables).filter(|(_, route)| is_selected(route)) {
-        let Service { paused_routes, spec, .. } = changed.entry(service.id).or_insert_with(|| Service::clone(service));
-        paused_routes
-            .retain(|paused, _| *paused != route.address() && spec.routes.iter().any(|it| it.address() == *paused));
-        paused_routes.extend(pause.map(|pause| (route.address(), pause.clone())));
+        let service = changed.entry(service.id).or_insert_with(|| Service::clone(service));
+        if pause.is_none() && !wanted.path.is_empty() && service.paused_routes.contains_key(&route.host) {
+            return Err(ControlError::invalid(format!(
+                "all of {0} is paused: run 'skep route resume {0}'",
+                route.host
+            )));
+        }
+        service.paused_routes.retain(|paused, _| !is_selected(&Route::at(paused)));
+        service.paused_routes.extend(pause.map(|pause| (wanted.address(), pause.clone())));
     }
     if changed.is_empty() {
         let message = format!("no service has the route {}: see 'skep route ls'", wanted.address());
@@ -184,12 +189,37 @@ pub(crate) fn set_pause(
     Ok(Outcome::Done)
 }
 
+/// Returns the pauses for the routes of a new spec. They come from all services of the owner, because a release may add a
+/// route to a paused host, or replace a service with another one.
+pub(crate) fn pauses_for(
+    tables: &Tables,
+    owner: Owner,
+    spec: &ServiceSpec,
+    now: Timestamp,
+) -> BTreeMap<String, RoutePause> {
+    let counts = |service: &&Arc<Service>| {
+        !service.paused_routes.is_empty()
+            && service.owner == owner
+            && (!service.removed || service.meta.updated_at == now)
+    };
+    let mut pauses = BTreeMap::new();
+    for route in &spec.routes {
+        for service in tables.services.iter().filter(counts) {
+            let applying =
+                service.paused_routes.iter().filter(|(key, _)| **key == route.host || **key == route.address());
+            pauses.extend(applying.map(|(key, pause)| (key.clone(), pause.clone())));
+        }
+    }
+    pauses
+}
+
 /// Returns a note for users if routes show their maintenance page.
 pub fn pause_note<'a>(services: impl Iterator<Item = &'a Arc<Service>>) -> Option<String> {
-    let paused = services.filter(|service| !service.removed).flat_map(|service| {
-        service.spec.routes.iter().map(Route::address).filter(|address| service.paused_routes.contains_key(address))
-    });
-    let paused = skep_model::list::shortened(paused);
+    let services = services.filter(|service| !service.removed);
+    let paused: BTreeSet<&String> = services
+        .flat_map(|service| service.spec.routes.iter().filter_map(|route| Some(service.pause_of(route)?.0)))
+        .collect();
+    let paused = skep_model::list::shortened(paused.into_iter().cloned());
     let first = paused.first()?;
     Some(format!("visitors of {} get a maintenance page: end that with 'skep route resume {first}'", paused.join(", ")))
 }

@@ -24,7 +24,7 @@ use assignments::SentAssignments;
 use inboxes::Inboxes;
 use network_objects::{NetworkObjectChanges, SentObjects};
 use node_description::{check_keys, read_description};
-use skep_manager_core::floating_ip::Contact;
+use skep_manager_core::floating_ip::{self, Contact};
 use skep_manager_core::{adoptions, leases, managed_volumes, reboots};
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
@@ -516,8 +516,10 @@ impl Dispatcher {
     async fn grant_leases(&self, node: NodeId, number: u64) -> Option<LeaseGrant> {
         let index = tokio::time::timeout(LEASE_READ_TIMEOUT, self.store.read_index()).await.ok()?.ok()?;
         self.store.wait_applied(index, LEASE_READ_TIMEOUT).await.then_some(())?;
-        let tasks = leases::grants(&self.store.view(), node);
-        Some(LeaseGrant { number, tasks: tasks.iter().map(|task| task.to_bytes().to_vec()).collect() })
+        let tables = self.store.view();
+        let tasks = leases::grants(&tables, node).iter().map(|task| task.to_bytes().to_vec()).collect();
+        let floating_ip = floating_ip::holder(&tables).is_some_and(|holder| holder.node == node);
+        Some(LeaseGrant { number, tasks, floating_ip })
     }
 
     async fn release_volumes(&self, node: NodeId, ids: &[Vec<u8>]) -> Result<(), Status> {

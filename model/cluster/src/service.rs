@@ -296,11 +296,15 @@ pub struct Service {
     #[added]
     #[serde(skip)]
     pub ready_before: Option<ReadyTasks>,
-    /// The routes that show a maintenance page, by `HOST[/PATH]`. They are not part of the spec, so that a deployment
+    /// The routes that show a maintenance page, by `HOST/PATH`, or by `HOST` for all its routes. They are not part of the spec, so that a deployment
     /// does not resume them.
     #[added]
     #[serde(skip)]
     pub paused_routes: BTreeMap<String, RoutePause>,
+    /// Whether all tasks have passed the current readiness check together, so that none of them is a standby.
+    #[added]
+    #[serde(skip)]
+    pub has_no_standbys: bool,
 }
 
 /// The ports and virtual IPs of a service.
@@ -339,6 +343,12 @@ impl Serialize for VirtualIp {
 }
 
 impl Service {
+    /// Returns the pause that applies to a route of the service, and its key in [`Self::paused_routes`].
+    #[must_use]
+    pub fn pause_of(&self, route: &Route) -> Option<(&String, &RoutePause)> {
+        self.paused_routes.get_key_value(&route.address()).or_else(|| self.paused_routes.get_key_value(&route.host))
+    }
+
     /// Returns a service without addresses, which has never been updated.
     #[must_use]
     pub fn new(id: ServiceId, owner: Owner, spec: ServiceSpec, now: Timestamp) -> Self {
@@ -358,6 +368,7 @@ impl Service {
             moving: BTreeSet::new(),
             scaling: crate::scaling::ScalingStatus::default(),
             ready_before: None,
+            has_no_standbys: false,
             paused_routes: BTreeMap::new(),
             spec,
         }

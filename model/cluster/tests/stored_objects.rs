@@ -145,6 +145,7 @@ fn service() -> Service {
         awaits_dependencies: false,
         paused_routes: BTreeMap::new(),
         ready_before: None,
+        has_no_standbys: false,
         stopped: false,
         schedule_status: skep_model::schedule::ScheduleStatus::default(),
         one_off: None,

@@ -81,6 +81,9 @@ pub struct LeaseGrant {
     pub number: u64,
     #[prost(bytes = "vec", repeated, tag = "2")]
     pub tasks: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// Whether the node also has the lease of the floating address.
+    #[prost(bool, tag = "3")]
+    pub floating_ip: bool,
 }
 /// Ids of volumes that the manager asked the node to release, and that it has released.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

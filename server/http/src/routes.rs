@@ -43,7 +43,7 @@ pub fn describe_routes(tables: &Tables) -> api::RouteList {
                 service: Some(service.spec.name.clone()),
                 healthy_tasks: tasks.running_tasks,
                 desired_tasks: tasks.desired_tasks,
-                is_paused: service.paused_routes.contains_key(&route.address()),
+                is_paused: service.pause_of(route).is_some(),
                 port_problem: routes::port_problem(tables, service, route).unwrap_or_default(),
                 ..describe_route(tables, route, now)
             });

@@ -45,7 +45,11 @@ impl Rebooter {
         let name = context.id.operation.to_string();
         let log = self.dir.join(format!("{name}.log"));
         let result = self.dir.join(format!("{name}.exit"));
-        let ended = context.cancelled.run_until_cancelled(run_once(command, &log, &result)).await;
+        let running = async {
+            await_other_commands(&self.dir, Some(&log)).await?;
+            run_once(command, &log, &result).await
+        };
+        let ended = context.cancelled.run_until_cancelled(running).await;
         match ended.unwrap_or(Ok(0)) {
             Ok(0) => Ok(()),
             Ok(code) => {
@@ -64,6 +68,8 @@ impl Rebooter {
         if boot != self.boot {
             return Ok(());
         }
+        let waited = await_other_commands(&self.dir, None).await;
+        waited.map_err(|error| failure(format!("cannot check for running commands: {}", with_causes(&error))))?;
         let command = &self.command;
         tracing::warn!(command, "rebooting the host, as the leader has ordered");
         let ran = shell(command).output().await;
@@ -111,6 +117,18 @@ async fn run_once(command: &str, log: &Path, result: &Path) -> io::Result<i32> {
     }
 }
 
+/// Waits for the commands of earlier series, which keep running after a time-out. `own` is the log of the current one.
+async fn await_other_commands(dir: &Path, own: Option<&Path>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let log = entry?.path();
+        let is_other = log.extension().is_some_and(|it| it == "log") && Some(log.as_path()) != own;
+        while is_other && !log.with_extension("exit").exists() && File::open(&log)?.try_lock().is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the end of a log on one line, after a colon. Returns an empty string if the log is empty.
 fn last_output(log: &Path) -> io::Result<String> {
     let file = File::open(log)?;
@@ -129,16 +147,18 @@ mod tests {
     #[tokio::test]
     async fn command_runs_once_although_the_daemon_restarts() {
         let dir = tempfile::tempdir().unwrap();
-        let [log, result, gate] = ["log", "exit", "gate"].map(|name| dir.path().join(name));
+        let [log, result, gate] = ["1.log", "1.exit", "gate"].map(|name| dir.path().join(name));
         let command = format!("echo started; until test -e {}; do sleep 0.01; done; exit 3", gate.display());
         for _daemon in 0..2 {
             let waited = tokio::time::timeout(3 * POLL_INTERVAL, run_once(&command, &log, &result)).await;
             assert!(waited.is_err(), "the command has not ended");
         }
+        assert!(tokio::time::timeout(POLL_INTERVAL, await_other_commands(dir.path(), None)).await.is_err());
         fs::write(gate, "").unwrap();
         for _daemon in 0..2 {
             assert_eq!(run_once(&command, &log, &result).await.unwrap(), 3);
         }
+        await_other_commands(dir.path(), None).await.unwrap();
         assert_eq!(last_output(&log).unwrap(), ": started");
     }
 }

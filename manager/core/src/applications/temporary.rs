@@ -110,6 +110,7 @@ impl Copier<'_, '_> {
             restart_policy: task.restart_policy.clone(),
             placement: task.placement.clone(),
             runtime: task.runtime.clone(),
+            ready: task.ready.clone(),
             log_driver: Some(Driver::named("json-file")),
             networks: self.attachments(spec)?,
             colocated_with: task.colocated_with.iter().filter_map(|it| self.copy.services.get(it)).cloned().collect(),

@@ -261,7 +261,11 @@ impl Planner<'_> {
         match name.control {
             DnsControl::Unknown | DnsControl::NoZone => false,
             DnsControl::Managed | DnsControl::Foreign | DnsControl::Alias(_) if host.starts_with("*.") => true,
-            DnsControl::Managed => name.error.is_none(),
+            // DNS-01 can fail for good, for example if the CA asks other servers. So failures alternate with HTTP-01.
+            DnsControl::Managed => {
+                let failure = self.tables.certificates.by_name(host).and_then(|it| it.failure.as_ref());
+                name.error.is_none() && failure.is_none_or(|failure| failure.count % 2 == 0)
+            }
             DnsControl::Foreign | DnsControl::Alias(_) => false,
         }
     }

@@ -101,6 +101,28 @@ fn web(container: &str, task: &str, service: &str) -> ServiceSpec {
     spec("shop_web", "web:1", container, task, service)
 }
 
+#[test]
+fn paused_host_stays_paused_when_a_release_adds_a_route_or_renames_the_service() {
+    let mut lab = Lab::new();
+    let routed = |name: &str, address: &str| ServiceSpec {
+        routes: vec![Route { port: 80, ..Route::at(address) }],
+        ..spec(name, "web:1", "", "", "")
+    };
+    let paused = |lab: &Lab| -> Vec<bool> {
+        routes::all(&lab.0.tables).map(|(service, route)| service.pause_of(route).is_some()).collect()
+    };
+    assert_eq!(lab.up(ROOT, "shop", vec![routed("shop_web", "shop.test")]), "");
+    lab.run(ROOT, Command::PauseRoutes { address: "shop.test".into(), pause: Some(RoutePause::default()) }).unwrap();
+    let mut renamed = deployment("shop", vec![routed("shop_api", "shop.test/api"), routed("shop_front", "shop.test")]);
+    renamed.remove_orphans = true;
+    lab.deploy(ROOT, renamed).unwrap();
+    lab.pass(20);
+    assert_eq!(paused(&lab), [true, true]);
+    assert!(lab.run(ROOT, Command::PauseRoutes { address: "shop.test/api".into(), pause: None }).is_err());
+    lab.run(ROOT, Command::PauseRoutes { address: "shop.test".into(), pause: None }).unwrap();
+    assert_eq!(paused(&lab), [false, false]);
+}
+
 /// Returns the JSON for the mount of a volume that an application declares.
 fn volume(name: &str) -> String {
     format!(

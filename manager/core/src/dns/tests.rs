@@ -1,5 +1,7 @@
 //! Tests which addresses the leader publishes, and when it asks the provider.
 
+use skep_model::certificate::AcmeAccount;
+
 use super::*;
 use crate::control::Command;
 use crate::orchestrator::tests::{HOST, Site};
@@ -61,9 +63,10 @@ fn name_keeps_its_records_for_a_day_without_a_route() {
     let mut site = connected();
     site.execute(Command::RemoveService { id: site.world.tables.services.by_name("shop").unwrap().id }).unwrap();
     site.pass(5);
+    site.records.addresses = ["192.0.2.77".parse().unwrap()].into();
     site.world.pass(DnsName::KEEP_PERIOD - Duration::from_secs(60));
     site.pass(5);
-    assert!(!site.in_dns().is_empty());
+    assert_eq!(site.in_dns(), [77], "a name without a route is not written");
     site.pass(60);
     assert_eq!((site.in_dns(), site.world.tables.dns_names.len()), (vec![], 0));
 }
@@ -83,6 +86,33 @@ fn failed_requests_are_repeated_ever_later_and_become_a_problem() {
     }
     assert_eq!(seconds, [0, 2, 6, 14]);
     assert!(format!("{:?}", problems(&site.world.tables)).contains("the token has expired"));
+}
+
+#[test]
+fn certificate_is_ordered_through_http_after_dns_has_failed() {
+    use crate::certificates::{self, AcmeError, Reply, Request};
+    let mut site = connected();
+    let mut orders = Vec::new();
+    for _ in 0..200 {
+        site.pass(1);
+        let (transaction, plan) = certificates::plan(&site.world.tables, &|_| u64::MAX, site.world.now);
+        site.write(transaction);
+        for request in plan.requests {
+            let result = match &request {
+                Request::Register { settings, .. } => {
+                    let directory = settings.directory_url().to_owned();
+                    Ok(Reply::Registered(AcmeAccount { directory, ..AcmeAccount::default() }))
+                }
+                Request::Order { uses_dns, .. } => {
+                    orders.push(*uses_dns);
+                    Err(AcmeError::Refused("the challenge has a CNAME".into()))
+                }
+                _ => Ok(Reply::Checked),
+            };
+            site.write(certificates::record(&site.world.tables, &request, &result, site.world.now));
+        }
+    }
+    assert_eq!(orders[..2], [true, false]);
 }
 
 #[test]

@@ -190,8 +190,15 @@ pub(crate) fn removal_consequences(catalog: &Catalog<'_>, node: &Node) -> Vec<St
     let describe = |(name, services): (String, BTreeSet<String>)| {
         let volume = catalog.get(&name).filter(|_| catalog.is_recoverable(&name, node.id));
         let remedy = volume.and_then(|volume| remedy(catalog.tables, volume, volume.current_on(node.id)));
+        let has_siblings = catalog.get(&name).is_some_and(|volume| !has_one_replica(volume));
         let volume = describe_volume(&name, &services);
         match remedy {
+            Some(remedy) if has_siblings => format!(
+                "volume {volume} then waits until you {remedy}, or, if its service copies the data from the other replicas, \
+                 until you run 'skep volume rm --on {} {name}'",
+                node.display_name()
+            ),
+            None if has_siblings => format!("volume {volume} has no backup, so the data of this replica is lost"),
             Some(remedy) => format!("volume {volume} then waits until you {remedy}"),
             None => format!("volume {volume} has no backup and no other copy, so its data is lost"),
         }

@@ -250,6 +250,7 @@ mod tests {
                 scaling: skep_model::scaling::ScalingStatus::default(),
                 paused_routes: std::collections::BTreeMap::new(),
                 ready_before: None,
+                has_no_standbys: false,
             });
             if has_old_task {
                 tx.create(task);

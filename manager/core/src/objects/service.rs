@@ -68,7 +68,8 @@ pub fn create(
     }
     let endpoint = endpoint(tables, tx, id, &Endpoint::default(), &spec)?;
     ownership::claim_volumes(tables, tx, owner, &spec)?;
-    tx.create(Service { endpoint, ..Service::new(id, owner, spec, tx.at) });
+    let paused_routes = routes::pauses_for(tables, owner, &spec, tx.at);
+    tx.create(Service { endpoint, paused_routes, ..Service::new(id, owner, spec, tx.at) });
     Ok(Outcome::Created(id.to_string()))
 }
 
@@ -194,6 +195,7 @@ pub(crate) fn update(
     if service.spec.task_template.container.mounts != before.spec.task_template.container.mounts {
         ownership::claim_volumes(tables, tx, service.owner, &service.spec)?;
     }
+    service.paused_routes = routes::pauses_for(tables, service.owner, &service.spec, tx.at);
     service_state::after_update(before, &mut service, tx.at);
     service.endpoint = endpoint(tables, tx, id, &before.endpoint, &service.spec)?;
     tx.update(service);

@@ -32,6 +32,27 @@ fn ready_slots<'a>(tasks: impl Iterator<Item = &'a Task>) -> BTreeSet<Slot> {
     tasks.filter(|task| task.is_ready()).map(|task| task.slot).collect()
 }
 
+/// Remembers that a service has no standbys, once all its tasks have been ready for longer than a switchover overlaps.
+pub(super) fn observe(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, wakeup: &mut NextWakeup) {
+    let check = plan.service.spec.task_template.ready.as_deref();
+    let has_check = |task: &Task| task.spec.ready.as_ref().map(|own| &own.probe) == check.map(|it| &it.probe);
+    let is_known = match check {
+        None => false,
+        Some(_) if !running(plan, cluster).all(has_check) => false,
+        Some(_) if plan.service.has_no_standbys => true,
+        Some(check) => {
+            let overlap = (check.interval() + check.timeout()).saturating_mul(check.retries().saturating_mul(2));
+            let last_change = running(plan, cluster).map(|task| task.meta.updated_at).max();
+            ready_slots(running(plan, cluster)).len() > 1
+                && running(plan, cluster).all(Task::is_ready)
+                && last_change.is_some_and(|at| wakeup.has_passed(at, overlap, cluster.now))
+        }
+    };
+    if is_known != plan.service.has_no_standbys {
+        Arc::make_mut(&mut plan.service).has_no_standbys = is_known;
+    }
+}
+
 /// Counts the ready tasks at the start of an update. The count of an unfinished update stays, because that update may
 /// have left tasks that are broken.
 pub(super) fn count_before_update(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>) {
@@ -40,10 +61,11 @@ pub(super) fn count_before_update(plan: &mut ServicePlan, cluster: &ClusterSnaps
         return;
     }
     let checked = || running(plan, cluster).filter(|task| task.spec.ready.is_some());
-    let counted = has_check.then(|| ReadyTasks {
-        count: ready_slots(checked()).len() as u64,
-        has_standbys: checked().any(|task| !task.is_ready()),
-    });
+    // A task that is not ready may be a standby, unless the service is known to have none.
+    let may_be_standby = |task: &Task| !task.is_ready() && !plan.service.has_no_standbys;
+    let serving: BTreeSet<Slot> = checked().filter(|task| !may_be_standby(task)).map(|task| task.slot).collect();
+    let counted =
+        has_check.then(|| ReadyTasks { count: serving.len() as u64, has_standbys: checked().any(may_be_standby) });
     Arc::make_mut(&mut plan.service).ready_before = counted;
 }
 
@@ -62,6 +84,8 @@ pub(super) struct ReadyCount {
     slots: BTreeSet<Slot>,
     /// The number of tasks that have yet to become ready.
     pub(super) missing: usize,
+    /// Whether the update adds the check, and no task has passed it yet.
+    is_unproven: bool,
 }
 
 impl ReadyCount {
@@ -84,7 +108,10 @@ impl ReadyCount {
         {
             missing = 0;
         }
-        Some(Self { slots: ready, missing })
+        let has_passed = |task: &Task| task.status.ready == Some(true);
+        let is_unproven =
+            running(plan, cluster).any(|task| task.spec.ready.is_some()) && !running(plan, cluster).any(has_passed);
+        Some(Self { slots: ready, missing, is_unproven })
     }
 
     /// Returns the slots of `dirty` that the update may replace now, and the number of slots that use up its parallelism.
@@ -93,8 +120,8 @@ impl ReadyCount {
         let (serving, others): (Vec<Slot>, Vec<Slot>) = dirty.iter().partition(|slot| self.slots.contains(slot));
         if !others.is_empty() {
             (others, in_flight)
-        } else if has_standbys(plan) && in_flight > 0 {
-            // A standby that is still starting could not take over.
+        } else if has_standbys(plan) && in_flight > 0 || self.is_unproven && serving.len() == 1 {
+            // A standby that is still starting could not take over, and a new check may be one that never passes.
             (Vec::new(), in_flight)
         } else {
             (serving, in_flight.max(self.missing))

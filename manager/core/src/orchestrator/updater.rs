@@ -56,6 +56,7 @@ pub(super) fn advance(
     ids: TaskIdGenerator<'_>,
     wakeup: &mut NextWakeup,
 ) {
+    standbys::observe(plan, cluster, wakeup);
     finish_start_first(plan);
     let state = plan.service.update_status.as_ref().map(|status| status.state);
     match state {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use skep_model::reboot::{NodeReboot, RebootOptions, RebootPhase};
 use skep_model::{Extensible, Node, NodeId, NodeState, OperationId, Service, Timestamp};
@@ -16,6 +17,9 @@ use crate::quorum::Quorum;
 const NODES_MAX: usize = 200;
 /// Maximum size of the command, in bytes.
 const COMMAND_LEN_MAX: usize = 4096;
+
+/// The time after the order for which a reboot cannot be cancelled. Another series could otherwise take a second node down.
+const SHUTDOWN_TIME: Duration = Duration::from_secs(120);
 
 /// A command about reboots.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
@@ -39,7 +43,8 @@ pub(crate) fn execute(
         }
         RebootCommand::Cancel => {
             for (node, reboot) in series(tables) {
-                if reboot.phase < RebootPhase::Rebooting || reboot.phase == RebootPhase::Failed {
+                let is_going_down = reboot.phase == RebootPhase::Rebooting && tx.at.since(reboot.since) < SHUTDOWN_TIME;
+                if !is_going_down && !matches!(reboot.phase, RebootPhase::Done | RebootPhase::Skipped) {
                     tx.update(in_phase(node, RebootPhase::Skipped, "cancelled".to_owned(), tx.at));
                 }
             }

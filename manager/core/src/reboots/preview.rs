@@ -46,6 +46,11 @@ pub fn preview(
         let names = broken.join(", ");
         preview.warnings.push(format!("nothing waits for {names}, because they have problems already: see 'skep why'"));
     }
+    if options.move_volumes && nodes.len() > 1 {
+        preview
+            .warnings
+            .push("a volume that moves to a node that reboots later moves again, with another pause".to_owned());
+    }
     let is_locked = tables.cluster().is_some_and(|cluster| cluster.spec.encryption_config.auto_lock_managers);
     if is_locked && nodes.iter().any(|node| node.raft.is_some()) {
         preview
@@ -102,7 +107,9 @@ fn domain_effect(tables: &Tables, node: &Node, now: Timestamp) -> Option<String>
     if holds_alone || routes::proxies(tables).count() == 1 {
         return Some("all domains are away until the node is back".to_owned());
     }
-    let fixed = dns::leading_to(tables, node).into_iter().filter(|(_, name)| name.control != DnsControl::Managed);
+    let fixed = dns::leading_to(tables, node)
+        .into_iter()
+        .filter(|(_, name)| name.control != DnsControl::Managed || name.error.is_some());
     let hosts = shortened(fixed.map(|(host, _)| host.to_owned()));
     (!hosts.is_empty()).then(|| {
         format!(

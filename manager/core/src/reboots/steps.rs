@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use skep_model::certificate::HookState;
-use skep_model::dns::{DnsConnection, DnsControl};
+use skep_model::dns::DnsControl;
 use skep_model::operation::Phase;
 use skep_model::reboot::{NodeReboot, RebootPhase};
 use skep_model::service::UpdateObstacle;
 use skep_model::units::describe_duration;
-use skep_model::{DnsName, Node, NodeState, Operation, OperationId, Service, Task, TaskState, Timestamp};
+use skep_model::{Node, NodeState, Operation, OperationId, Service, Task, TaskState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::commands::{broken_services, obstacle};
@@ -95,6 +95,11 @@ impl Step<'_> {
                 let reason = self.move_tasks(tx).or_else(|| self.remaining_visitors());
                 after(reason, if options.command.is_empty() { RebootPhase::Confirming } else { RebootPhase::Running })
             }
+            RebootPhase::Running if self.node.description.boot != self.reboot.boot => Progress::Failed(
+                "the node has rebooted before the command ended, so its result is unknown. The command need not reboot \
+                 the node: Skep does that afterwards"
+                    .to_owned(),
+            ),
             RebootPhase::Running => Progress::Waiting("running the command".to_owned()),
             RebootPhase::Confirming => {
                 let leads = must_not_lead(self.quorum, self.node).then(|| "handing over the leadership".to_owned());
@@ -212,19 +217,11 @@ impl Step<'_> {
             return None;
         }
         let mut listed = dns::leading_to(self.tables, self.node).into_iter();
-        if let Some((host, _)) = listed.find(|(_, name)| name.control == DnsControl::Managed) {
-            return Some(format!("taking it out of the DNS records of {host}"));
+        if let Some((host, name)) = listed.find(|(_, name)| name.control == DnsControl::Managed) {
+            let error = name.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+            return Some(format!("taking it out of the DNS records of {host}{error}"));
         }
-        // The limit keeps a clock that was set back from delaying the reboot.
-        let is_cached = |name: &&Arc<DnsName>| {
-            let left = name.settled_at.since(self.now);
-            !left.is_zero() && left.as_secs() <= DnsConnection::TTL_MAX_SECONDS.into()
-        };
-        self.tables
-            .dns_names
-            .iter()
-            .find(is_cached)
-            .map(|_| "waiting until resolvers have the new DNS records".to_owned())
+        dns::is_settling(self.tables, self.now).then(|| "waiting until resolvers have the new DNS records".to_owned())
     }
 
     /// Returns what still has to come back after the node has.

@@ -87,6 +87,16 @@ fn failed_command_ends_the_series_and_returns_the_node_to_service() {
 }
 
 #[test]
+fn command_that_reboots_the_node_does_not_run_again() {
+    let mut site = Site::new(3);
+    start(&mut site, &[2, 3], RebootOptions { command: "reboot".into(), ..RebootOptions::default() }).unwrap();
+    next_work(&mut site).unwrap();
+    boot(&mut site, 2);
+    assert!(work_of_node(&site.world.tables, NodeId::from_u128(2)).is_none() && next_work(&mut site).is_none());
+    assert_eq!(phases(&site), [RebootPhase::Failed, RebootPhase::Skipped]);
+}
+
+#[test]
 fn node_that_does_not_return_ends_the_series() {
     let mut site = Site::new(3);
     start(&mut site, &[2, 3], RebootOptions { timeout: Nanos::from_secs(60), ..RebootOptions::default() }).unwrap();

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_model::Node;
+use skep_model::certificate::HookState;
 use skep_model::dns::DnsControl;
 use skep_model::list::shortened;
 use skep_model::survival::{Consequence, Effect, Topic};
@@ -63,6 +64,9 @@ fn outcome(loss: &Loss<'_>, host: &str) -> Outcome {
     if let Some(holder) = floating_ip::holder(tables).filter(|it| name.addresses == BTreeSet::from([it.address.into()]))
     {
         return match floating_ip::candidates(tables, loss.now).iter().any(|node| node.id != loss.node.id) {
+            _ if matches!(holder.hook, HookState::Failed(_)) => {
+                outcome(Effect::Fails, "would not follow the floating address, whose hook fails", "See 'skep why'.")
+            }
             _ if holder.node != loss.node.id => unaffected(),
             true if loss.keeps_quorum => {
                 outcome(Effect::Pauses, "would be away for up to 5 s, until another node has the floating address", "")

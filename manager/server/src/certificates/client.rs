@@ -88,7 +88,7 @@ impl AcmeClient {
         dns: &DnsConnection,
         value: &str,
     ) -> Result<Reply, AcmeError> {
-        let is_served = self.dns.add_challenge(dns, host, value).await.map_err(AcmeError::Temporary)?;
+        let is_served = self.dns.add_challenge(dns, host, value).await.map_err(AcmeError::Refused)?;
         if !is_served && Timestamp::from_system(SystemTime::now()).since(order.created_at) < PROPAGATION_TIME_MAX {
             return Ok(Reply::InProgress);
         }

@@ -51,7 +51,7 @@ fn service_routes(tables: &Tables, service: &Service) -> Option<ServiceRoutes> {
         return None;
     }
     let served = |route: &Route| ServedRoute {
-        pause: service.paused_routes.get(&route.address()).cloned(),
+        pause: service.pause_of(route).map(|(_, pause)| pause.clone()),
         ..with_secrets(tables, route)
     };
     let routes = service.spec.routes.iter().map(served).collect();

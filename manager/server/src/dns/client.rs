@@ -63,10 +63,15 @@ impl Dns for DnsClient {
                 DnsAction::Publish { connection, addresses, may_adopt, has_new_ttl } => {
                     self.publish(connection, host, addresses, *may_adopt, *has_new_ttl).await
                 }
-                DnsAction::Delete { connection } => self.delete(connection, host).await.map(|()| DnsReply::default()),
+                DnsAction::Delete { connection, addresses } => {
+                    self.delete(connection, host, addresses).await.map(|()| DnsReply::default())
+                }
             };
             let mut reply = reply.map_err(|error| with_causes(&error))?;
-            if matches!(reply.control, DnsControl::Alias(_) | DnsControl::NoZone) {
+            if reply.control != DnsControl::Managed
+                && reply.addresses.is_empty()
+                && !matches!(action, DnsAction::Delete { .. })
+            {
                 reply.addresses = resolve(host).await.unwrap_or_default();
             }
             Ok(reply)
@@ -112,6 +117,12 @@ impl DnsClient {
         if is_new && !may_adopt && !(found.is_empty() && markers.is_empty()) {
             return Ok(DnsReply { control: DnsControl::Foreign, addresses: found });
         }
+        if is_new
+            && !may_adopt
+            && let Some(addresses) = zone.foreign_wildcard_above(host).await?
+        {
+            return Ok(DnsReply { control: DnsControl::Foreign, addresses });
+        }
         // The marker comes first, so that a leader that fails in between leaves no records that seem foreign.
         if is_new {
             zone.set(&marker_name(host), RecordType::Txt, [connection.marker()].into()).await?;
@@ -130,11 +141,13 @@ impl DnsClient {
         Ok(DnsReply { control: DnsControl::Managed, addresses: wanted.clone() })
     }
 
-    async fn delete(&self, connection: &DnsConnection, host: &str) -> Result<(), Error> {
+    async fn delete(&self, connection: &DnsConnection, host: &str, own: &BTreeSet<IpAddr>) -> Result<(), Error> {
         let Some(zone) = self.open(connection, host).await? else { return Ok(()) };
         if zone.get(&marker_name(host), RecordType::Txt).await?.contains(&connection.marker()) {
-            zone.set(host, RecordType::A, BTreeSet::new()).await?;
-            zone.set(host, RecordType::Aaaa, BTreeSet::new()).await?;
+            if zone.addresses(host).await?.is_subset(own) {
+                zone.set(host, RecordType::A, BTreeSet::new()).await?;
+                zone.set(host, RecordType::Aaaa, BTreeSet::new()).await?;
+            }
             zone.set(&marker_name(host), RecordType::Txt, BTreeSet::new()).await?;
         }
         Ok(())
@@ -190,6 +203,21 @@ impl OpenZone<'_> {
 
     async fn set(&self, name: &str, kind: RecordType, values: BTreeSet<String>) -> Result<(), Error> {
         self.provider.set(&self.zone, name, kind, &values, self.connection.ttl_seconds).await
+    }
+
+    /// Returns the addresses of somebody else's wildcard that answers for a host without records. They are empty for a CNAME.
+    async fn foreign_wildcard_above(&self, host: &str) -> Result<Option<BTreeSet<IpAddr>>, Error> {
+        let parents = host.match_indices('.').map(|(dot, _)| &host[dot + 1..]);
+        for parent in parents.take_while(|parent| parent.len() >= self.zone.name.len()) {
+            let wildcard = format!("*.{parent}");
+            let addresses = self.addresses(&wildcard).await?;
+            if !addresses.is_empty() || !self.get(&wildcard, RecordType::Cname).await?.is_empty() {
+                let is_own =
+                    self.get(&marker_name(&wildcard), RecordType::Txt).await?.contains(&self.connection.marker());
+                return Ok((!is_own).then_some(addresses));
+            }
+        }
+        Ok(None)
     }
 
     async fn addresses(&self, name: &str) -> Result<BTreeSet<IpAddr>, Error> {

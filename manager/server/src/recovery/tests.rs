@@ -47,6 +47,7 @@ fn service(name: &str, change: impl FnOnce(&mut ServiceSpec)) -> Object {
         scaling: skep_model::scaling::ScalingStatus::default(),
         paused_routes: BTreeMap::new(),
         ready_before: None,
+        has_no_standbys: false,
     })
 }
 

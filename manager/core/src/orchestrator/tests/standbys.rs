@@ -75,3 +75,29 @@ fn update_waits_for_each_task_that_warms_up() {
         assert_eq!((images(&world).as_str(), world.update_state()), ("2+ 2+ 2+", Some(UpdateState::Completed)));
     }
 }
+
+#[test]
+fn replica_that_has_stopped_being_ready_is_not_taken_for_a_standby() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        let mut world = world(order, &[1, 2, 3]);
+        let mut broken = running(&world)[0].clone();
+        broken.status.ready = Some(false);
+        world.write(vec![Action::Update(broken.into())]);
+        world.update(|task| task.container.image = "2".into());
+        world.pass(Duration::from_secs(600));
+        assert_eq!(images(&world), "2 1+ 1+");
+    }
+}
+
+#[test]
+fn new_check_that_no_task_passes_leaves_the_last_one_serving() {
+    let mut world = world(UpdateOrder::StopFirst, &[1, 2, 3]);
+    let check = world.service().spec.task_template.ready.clone();
+    world.update(|task| task.ready = None);
+    world.pass(Duration::from_secs(60));
+    world.update(|task| task.ready = check);
+    world.pass(Duration::from_secs(600));
+    assert_eq!(images(&world), "1 1 1+");
+    make_ready(&mut world, 1);
+    assert_eq!((images(&world).as_str(), world.update_state()), ("1+ 1 1", Some(UpdateState::Completed)));
+}
