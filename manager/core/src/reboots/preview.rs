@@ -51,6 +51,9 @@ pub fn preview(
             .warnings
             .push("a volume that moves to a node that reboots later moves again, with another pause".to_owned());
     }
+    if floating_ip::holder(tables).is_some_and(|holder| ids.contains(&holder.node)) {
+        preview.warnings.push("each move of the floating address ends the connections that are open to it".to_owned());
+    }
     let is_locked = tables.cluster().is_some_and(|cluster| cluster.spec.encryption_config.auto_lock_managers);
     if is_locked && nodes.iter().any(|node| node.raft.is_some()) {
         preview
