@@ -260,7 +260,7 @@ pub struct Assignments {
     pub removed_secrets: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     #[prost(bytes = "vec", repeated, tag = "8")]
     pub removed_configs: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// Encoded VolumeAssignment of `skep_model::volume`.
+    /// Encoded VolumeAssignment of `skep_model::csi_volume`.
     #[prost(bytes = "vec", repeated, tag = "9")]
     pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     /// Volumes to release. The worker confirms each in VolumesReleased.
