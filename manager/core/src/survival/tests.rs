@@ -48,7 +48,7 @@ fn volume_without_a_backup_is_lost_and_keeps_its_service_away() {
     let (effect, text) = predicted(&site, node, Topic::Data, "data");
     assert!(effect == Effect::Fails && text.contains("skep backup init"), "{text}");
     lose(&mut site, node);
-    assert!(site.nodes_of("db").is_empty());
+    assert!(site.nodes_of("db").iter().all(|&other| other == node), "no other node has started it");
 }
 
 #[test]

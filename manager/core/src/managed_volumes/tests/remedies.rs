@@ -142,17 +142,26 @@ fn each_remedy_for_a_volume_that_is_missing_on_its_node_works() {
 
 #[test]
 fn remedy_for_one_replica_leaves_the_data_of_the_others_alone() {
-    let mut lab = with_backups();
-    lab.scale("db", 2);
-    lab.run(VolumeCommand::BackUp { volumes: vec!["data".into()] }).unwrap();
-    let copies = |lab: &Lab| -> BTreeSet<_> {
-        let volume = super::super::catalog::stored(&lab.world.tables, "data").unwrap();
-        volume.copies_in(CopyState::Current).filter(|copy| copy.node != node(2)).map(|copy| copy.id).collect()
-    };
-    let healthy = copies(&lab);
-    lab.set_state(2, NodeState::Down);
-    let text = lab.problem(&ProblemSubject::Node(node(2)));
-    lab.follow(&text);
-    lab.check_recovered(2);
-    assert!(healthy.len() == 1 && healthy.is_subset(&copies(&lab)));
+    for restores in [true, false] {
+        let mut lab = with_backups();
+        lab.scale("db", 2);
+        lab.run(VolumeCommand::BackUp { volumes: vec!["data".into()] }).unwrap();
+        let copies = |lab: &Lab| -> BTreeSet<_> {
+            let volume = super::super::catalog::stored(&lab.world.tables, "data").unwrap();
+            volume.copies_in(CopyState::Current).filter(|copy| copy.node != node(2)).map(|copy| copy.id).collect()
+        };
+        let healthy = copies(&lab);
+        lab.set_state(2, NodeState::Down);
+        let text = lab.problem(&ProblemSubject::Node(node(2)));
+        let (restore, start_empty) = text.split_once(", or, ").unwrap();
+        if restores {
+            lab.follow(restore);
+            lab.check_recovered(2);
+        } else {
+            lab.follow("'skep node rm --force n2'");
+            lab.follow(start_empty);
+            assert_eq!(lab.slots().len(), 2);
+        }
+        assert!(healthy.len() == 1 && healthy.is_subset(&copies(&lab)));
+    }
 }
