@@ -119,7 +119,9 @@ fn team_deploys_through_two_managers_survives_a_bad_release_and_rolls_back() {
     [&first, &second].iter().for_each(|checkout| checkout.set_version("two"));
     let plan = second.ok("plan");
     assert!(plan.contains("~ api: restarts 1 task") && plan.contains("secrets.key"), "{plan}");
-    assert!(!plan.contains("password") && !plan.contains(" db"), "{plan}");
+    // The ID of a secret may start with "db".
+    let names_db = plan.split([' ', ':', '\n']).any(|word| word == "db");
+    assert!(!plan.contains("password") && !names_db, "{plan}");
     without_downtime(cluster.host(3), || drop(second.ok("up")));
     // The first manager still has the first version under the image's tag.
     assert!(first.ok("up").contains("No changes since release 2"));
