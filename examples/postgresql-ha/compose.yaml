@@ -41,8 +41,8 @@ services:
     healthcheck:
       <<: *health
       test: [CMD, check-health]
-    # etcd hands over at once, but then waits for clients that never disconnect.
-    stop_grace_period: 3s
+    # etcd stops after 7 s. It hands over at once, but then waits for clients that never disconnect.
+    stop_grace_period: 9s
 
 networks:
   # etcd asks for no password, so only `db` may reach it.

@@ -165,7 +165,13 @@ fn reboot_all(cluster: &TestCluster, visitor: &Visitor<'_>) {
         failed.len(),
         reads.len()
     );
-    assert!(failed.is_empty() && pause < WRITE_PAUSE_MAX, "{failed:#?}");
+    assert!(failed.is_empty(), "{failed:#?}");
+    if let Some(pair) = written.windows(2).find(|pair| pair[1] - pair[0] >= WRITE_PAUSE_MAX) {
+        let [since, until] = [pair[0], pair[1]].map(|time| format!("{}s", time.elapsed().as_secs() + 1));
+        let show = |command: &[&str]| cluster.host(1).ok(&[command, &["--since", &since, "--until", &until]].concat());
+        let log = show(&["logs", "-t", "--grep", "ERROR|WARNING|shut|promot|standby", "shop_db"]);
+        panic!("writes paused for {pause:?}\n{}{log}", show(&["history"]));
+    }
 }
 
 /// `SKEP_ALL_FAULTS` makes the test use the default TTL, for which it has to wait six times.
