@@ -14,6 +14,7 @@ pub(crate) mod dns;
 mod exec;
 mod export;
 pub(crate) mod files;
+pub(crate) mod history;
 pub(crate) mod image;
 pub(crate) mod info;
 pub(crate) mod init;

@@ -76,6 +76,8 @@ enum Command {
     Status,
     /// Explain what is wrong, and what to do about it
     Why(commands::why::WhyArgs),
+    /// List releases, crashes, lost nodes and other events
+    History(commands::history::HistoryArgs),
     /// Open the dashboard in a browser
     Dashboard(commands::dashboard::DashboardArgs),
     /// Manage the receivers of alerts
@@ -369,6 +371,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Alert(command) => commands::alert::run(client, command).await,
         Command::App(command) => commands::app::run(client, command).await,
         Command::User(command) => commands::user::run(client, command).await,
+        Command::History(args) => commands::history::run(client, args).await,
         Command::AuditLog(args) => commands::user::print_audit_log(client, args).await,
         Command::Upgrade(args) => commands::upgrade::run(client, args).await,
         Command::Swarm(command) => commands::swarm::run(client, command).await,

@@ -18,7 +18,7 @@ use crate::config::{Backends, ProxyConfig};
 use crate::message::{Channel, Command, MESSAGES, REPLY_LEN_MAX, Reply, SOCKET_FILE};
 use crate::metrics::RouteMetrics;
 use crate::peer_process::PeerProcess;
-use crate::request_feed::{RequestRecord, printable};
+use crate::request_feed::{RequestBatch, printable};
 
 const LOG_FILE: &str = "proxy.log";
 /// Time-out for starting the proxy, and for each command.
@@ -143,30 +143,28 @@ pub async fn metrics(dir: &Path) -> io::Result<Vec<RouteMetrics>> {
     Ok(routes)
 }
 
-/// The requests that a proxy answers from now on.
+/// The requests that a proxy has answered, and that no other reader has got.
 #[derive(Debug)]
 pub struct RequestLog {
     channel: Channel,
 }
 
 impl RequestLog {
-    /// Fails with `NotFound` if no proxy runs. An empty `host` selects all hosts.
-    pub async fn follow(dir: &Path, host: &str) -> io::Result<Self> {
+    /// Fails with `NotFound` if no proxy runs.
+    pub async fn follow(dir: &Path) -> io::Result<Self> {
         let not_running = || io::Error::new(io::ErrorKind::NotFound, "no proxy runs on this node");
         let mut channel = connect(dir).await?.ok_or_else(not_running)?;
-        expect_ready(call(&mut channel, Some(&Command::Follow { host: host.to_ascii_lowercase() })).await?)?;
+        expect_ready(call(&mut channel, Some(&Command::Follow)).await?)?;
         Ok(Self { channel })
     }
 
-    /// Returns the next request, or `None` once the proxy has exited. A slow reader misses requests.
-    /// This method is cancel safe.
-    pub async fn next(&mut self) -> io::Result<Option<RequestRecord>> {
-        let Some(reply) = self.channel.receive().await? else { return Ok(None) };
-        let Reply::Request { mut record } = reply else { return Err(unexpected_reply()) };
-        for text in [&mut record.method, &mut record.host, &mut record.path, &mut record.service] {
-            *text = printable(text);
+    /// Returns the next requests, or `None` once the proxy has exited. This method is cancel safe.
+    pub async fn next(&mut self) -> io::Result<Option<RequestBatch>> {
+        match self.channel.receive().await? {
+            Some(Reply::Requests { batch }) => Ok(Some(batch)),
+            Some(_) => Err(unexpected_reply()),
+            None => Ok(None),
         }
-        Ok(Some(record))
     }
 }
 

@@ -51,6 +51,8 @@ pub(crate) struct Exchange<'a> {
     pub(crate) target: &'a Target<'a>,
     pub(crate) peer: &'a Peer,
     pub(crate) origin: Origin,
+    /// The ID under which the request is logged.
+    pub(crate) id: &'a HeaderValue,
     pub(crate) state: &'a SharedState,
     pub(crate) thread: usize,
 }
@@ -167,6 +169,7 @@ impl Exchange<'_> {
         // HTTP/2 clients send each cookie in a separate header (RFC 9113, section 8.2.3).
         headers::join(headers, COOKIE, "; ");
         headers.insert(HOST, self.target.authority.clone());
+        headers.insert(crate::request_feed::REQUEST_ID, self.id.clone());
         self.origin.set_headers(headers, self.peer, self.target.authority);
     }
 

@@ -64,4 +64,4 @@ pub use client::{ProxyClient, RequestLog, is_running, metrics, terminate};
 pub use config::{Backends, ProxyConfig};
 pub use metrics::{LATENCY_BOUNDS_MILLIS, RouteMetrics};
 pub use process::proxy_main;
-pub use request_feed::RequestRecord;
+pub use request_feed::{RequestBatch, RequestRecord};

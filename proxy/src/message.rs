@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 
 use crate::config::{Backends, ProxyConfig};
 use crate::metrics::RouteMetrics;
-use crate::request_feed::RequestRecord;
+use crate::request_feed::RequestBatch;
 
 /// The name of the socket in the proxy's directory.
 pub(crate) const SOCKET_FILE: &str = "proxy.sock";
@@ -31,10 +31,8 @@ pub(crate) enum Command {
         backends: Option<Backends>,
     },
     Metrics,
-    /// Asks for a `Ready`, and then a `Request` for each request to `host`, until the connection closes.
-    Follow {
-        host: String,
-    },
+    /// Asks for a `Ready`, and then for `Requests` until the connection closes. The proxy sends each record once.
+    Follow,
 }
 
 /// A message from the proxy.
@@ -52,8 +50,8 @@ pub(crate) enum Reply {
     Metrics {
         routes: Vec<RouteMetrics>,
     },
-    Request {
-        record: RequestRecord,
+    Requests {
+        batch: RequestBatch,
     },
 }
 

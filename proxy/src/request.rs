@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::activity::Activity;
 use crate::exchange::{Exchange, Outcome, Target};
 use crate::origin::{Origin, Peer};
-use crate::request_feed::{RequestRecord, printable};
+use crate::request_feed::{REQUEST_ID, RequestRecord, request_id, truncated};
 use crate::response_body::{ResponseBody, status_response, text_response};
 use crate::route_table::{Match, host_name};
 use crate::routing::{ActiveRoute, Routing};
@@ -56,6 +56,7 @@ impl Client {
         let authority = authority(&head);
         let host = authority.as_ref().and_then(|authority| host_name(authority.to_str().ok()?));
         let is_browser = error_page::accepts_html(&head.headers);
+        let id = request_id(head.headers.get(REQUEST_ID).filter(|_| origin.is_peer_trusted));
         let mut route = None;
         let mut body = Some(body);
         let uri = head.uri.clone();
@@ -71,7 +72,8 @@ impl Client {
                     let target = Target { authority, host, path_and_query };
                     let peer = &self.peer;
                     let thread = self.thread;
-                    let exchange = Exchange { active, target: &target, peer, origin, state: &self.state, thread };
+                    let exchange =
+                        Exchange { active, target: &target, peer, origin, id: &id, state: &self.state, thread };
                     exchange.respond(&mut head, &mut body).await
                 }
                 Err(status) => Err(status),
@@ -87,13 +89,24 @@ impl Client {
         }
         let status = response.status();
         let latency = started.elapsed();
-        if let Some(route) = route {
+        // A maintenance page is no error.
+        if let Some(route) = route.filter(|route| route.pause().is_none() || response.body().is_from_task()) {
             route.counters.record(status, latency);
         }
-        if self.state.feed.is_followed() {
-            let service = route.map(|route| route.service.clone()).unwrap_or_default();
-            let record = record(&head, host.as_deref().unwrap_or_default(), origin, status, latency);
-            self.state.feed.publish(RequestRecord { service, ..record });
+        if uri.path() != HEALTH_PATH {
+            let target =
+                uri.path_and_query().filter(|_| routing.logs_queries).map_or_else(|| uri.path(), PathAndQuery::as_str);
+            self.state.feed.publish(RequestRecord {
+                time: Timestamp::from_system(SystemTime::now()),
+                id: id.to_str().unwrap_or_default().to_owned(),
+                client: origin.address,
+                method: truncated(head.method.as_str()),
+                host: truncated(host.as_deref().unwrap_or_default()),
+                path: truncated(target),
+                status: status.as_u16(),
+                latency,
+                service: route.map(|route| route.service.clone()).unwrap_or_default(),
+            });
         }
         let leaves_body_unread = has_body && !response.body().is_from_task();
         let is_last = leaves_body_unread || self.state.is_draining();
@@ -185,17 +198,4 @@ fn with_path(uri: &Uri, path: &str) -> Option<PathAndQuery> {
 fn answer_challenge(routing: &Routing, path: &str) -> Option<Outcome> {
     let token = path.strip_prefix(CHALLENGE_PATH)?;
     routing.challenges.get(token).map(|answer| Ok(text_response(StatusCode::OK, answer.clone())))
-}
-
-fn record(head: &Parts, host: &str, origin: Origin, status: StatusCode, latency: Duration) -> RequestRecord {
-    RequestRecord {
-        time: Timestamp::from_system(SystemTime::now()),
-        client: origin.address,
-        method: printable(head.method.as_str()),
-        host: printable(host),
-        path: printable(head.uri.path()),
-        status: status.as_u16(),
-        latency,
-        service: String::new(),
-    }
 }

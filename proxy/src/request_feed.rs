@@ -1,25 +1,37 @@
-//! Passes answered requests on to those who follow them.
+//! Keeps the records of answered requests until the daemon fetches them.
 
+use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use skep_model::{Extensible, Timestamp};
-use tokio::sync::broadcast;
+use http::{HeaderName, HeaderValue};
+use skep_encoding::Extensible;
+use skep_model::Timestamp;
+use tokio::sync::Notify;
 
-/// The number of records that wait for a follower. A slower one misses the oldest.
-const BACKLOG_MAX: usize = 1024;
-/// Longer texts in a record are truncated.
-const TEXT_CHARS_MAX: usize = 1024;
+/// The header with which an application can name a request in its own log.
+pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const REQUEST_ID_LEN_MAX: usize = 128;
+/// The number of records that wait for the daemon. Further ones are dropped.
+const BACKLOG_MAX: usize = 20_000;
+/// The number of records in one message.
+const BATCH_LEN_MAX: usize = 500;
+/// The time for which records are collected, so that a request does not cost a message.
+pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// Longer texts are truncated to this number of bytes.
+const TEXT_LEN_MAX: usize = 1024;
 
 /// A request that the proxy has answered.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct RequestRecord {
     pub time: Timestamp,
+    /// The value of `X-Request-Id`.
+    pub id: String,
     pub client: IpAddr,
     pub method: String,
     pub host: String,
-    /// The path without the query, which may contain credentials.
+    /// The path. It only has the query, which may contain credentials, if the settings ask for it.
     pub path: String,
     pub status: u16,
     /// The time until the headers of the response.
@@ -28,57 +40,85 @@ pub struct RequestRecord {
     pub service: String,
 }
 
+/// The next records of a proxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct RequestBatch {
+    pub records: Vec<RequestRecord>,
+    /// The times of the first and the last record that the proxy has dropped since the last batch.
+    pub dropped: Option<(Timestamp, Timestamp)>,
+    /// Whether a successor has taken over. This proxy only completes the requests that it has.
+    pub is_draining: bool,
+}
+
+pub(crate) fn truncated(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_LEN_MAX)].to_owned()
+}
+
 /// Returns untrusted text in a form that is safe for logs and terminals.
 pub(crate) fn printable(text: &str) -> String {
-    let replace = |char: char| if char.is_control() { char::REPLACEMENT_CHARACTER } else { char };
-    text.chars().take(TEXT_CHARS_MAX).map(replace).collect()
+    truncated(text).replace(char::is_control, "\u{fffd}")
 }
 
-/// The channel for the records of all threads.
+/// Returns the ID that a trusted proxy has given to a request, or else a new one.
+pub(crate) fn request_id(given: Option<&HeaderValue>) -> HeaderValue {
+    let is_usable = |id: &&HeaderValue| {
+        (1..=REQUEST_ID_LEN_MAX).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic)
+    };
+    let new =
+        || HeaderValue::try_from(format!("{:016x}", rand::random::<u64>())).expect("digits are valid in a header");
+    given.filter(is_usable).cloned().unwrap_or_else(new)
+}
+
+/// The records of all threads.
+#[derive(Default)]
 pub(crate) struct RequestFeed {
-    records: broadcast::Sender<Arc<RequestRecord>>,
-    /// Each follower has a clone. Unlike the channel's own count, this one needs no lock.
-    followers: Arc<()>,
+    backlog: Mutex<Backlog>,
+    /// Notified when the backlog stops being empty.
+    filled: Notify,
 }
 
-/// The receiving end of a [`RequestFeed`].
-pub(crate) struct Follower {
-    records: broadcast::Receiver<Arc<RequestRecord>>,
-    _counted: Arc<()>,
+#[derive(Default)]
+struct Backlog {
+    records: VecDeque<RequestRecord>,
+    dropped: Option<(Timestamp, Timestamp)>,
 }
 
 impl RequestFeed {
-    pub(crate) fn new() -> Self {
-        Self { records: broadcast::Sender::new(BACKLOG_MAX), followers: Arc::new(()) }
-    }
-
-    pub(crate) fn is_followed(&self) -> bool {
-        Arc::strong_count(&self.followers) > 1
+    fn backlog(&self) -> MutexGuard<'_, Backlog> {
+        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn publish(&self, record: RequestRecord) {
-        // The last follower may have just left.
-        drop(self.records.send(Arc::new(record)));
+        let mut backlog = self.backlog();
+        if backlog.records.is_empty() {
+            self.filled.notify_one();
+        }
+        if backlog.records.len() < BACKLOG_MAX {
+            backlog.records.push_back(record);
+        } else {
+            backlog.dropped.get_or_insert((record.time, record.time)).1 = record.time;
+        }
     }
 
-    pub(crate) fn follow(&self) -> Follower {
-        Follower { records: self.records.subscribe(), _counted: Arc::clone(&self.followers) }
+    pub(crate) fn is_empty(&self) -> bool {
+        self.backlog().records.is_empty()
     }
-}
 
-impl Follower {
-    /// Returns the next record for `host`, which may be a wildcard, or empty for all hosts.
-    pub(crate) async fn next(&mut self, host: &str) -> Option<RequestRecord> {
-        let is_selected = |name: &str| match host.strip_prefix("*.") {
-            Some(parent) => name.split_once('.').is_some_and(|(_, rest)| rest == parent),
-            None => host.is_empty() || name == host,
-        };
-        loop {
-            match self.records.recv().await {
-                Ok(record) if is_selected(&record.host) => return Some(Arc::unwrap_or_clone(record)),
-                Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => {}
-                Err(broadcast::error::RecvError::Closed) => return None,
-            }
+    /// Waits until there is something to take. This method is cancel safe.
+    pub(crate) async fn wait(&self) {
+        while self.is_empty() {
+            self.filled.notified().await;
+            tokio::time::sleep(BATCH_DELAY).await;
+        }
+    }
+
+    pub(crate) fn take(&self) -> RequestBatch {
+        let mut backlog = self.backlog();
+        let len = backlog.records.len().min(BATCH_LEN_MAX);
+        RequestBatch {
+            records: backlog.records.drain(..len).collect(),
+            dropped: backlog.dropped.take(),
+            is_draining: false,
         }
     }
 }

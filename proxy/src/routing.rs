@@ -33,6 +33,7 @@ pub(crate) struct Routing {
     pub(crate) challenges: HashMap<String, String>,
     pub(crate) ticket_keys: TicketKeys,
     pub(crate) error_pages: ErrorPages,
+    pub(crate) logs_queries: bool,
     /// See [`ProxyConfig::lost`].
     pub(crate) lost: BTreeSet<Ipv4Addr>,
     /// The certificates by the host of their routes, which may be a wildcard.
@@ -47,6 +48,7 @@ impl Routing {
             challenges: HashMap::new(),
             ticket_keys: TicketKeys::default(),
             error_pages: ErrorPages::new(String::new()),
+            logs_queries: false,
             lost: BTreeSet::new(),
             certificates: HashMap::new(),
         }
@@ -164,6 +166,7 @@ impl RoutingBuilder {
             challenges,
             ticket_keys: TicketKeys::new(&config.settings.ticket_keys),
             error_pages: ErrorPages::new(config.settings.error_page),
+            logs_queries: config.settings.logs_queries,
             lost: config.lost,
             certificates,
         };

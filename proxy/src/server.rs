@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use crate::connection::{Accepted, HttpServer};
 use crate::listeners::{BACKLOG, HANDOVER_TIMEOUT, Listeners};
 use crate::message::{Channel, Command, HANDOVER, MESSAGES, Reply};
+use crate::request_feed::{BATCH_DELAY, RequestBatch};
 use crate::state::SharedState;
 use crate::{log, origin};
 
@@ -78,6 +79,10 @@ impl Server {
                 "closing {} connections to make way for a new proxy",
                 state.admission.open_connections()
             ));
+        }
+        if !state.feed.is_empty() {
+            // Let the daemon have the last records.
+            sleep(4 * BATCH_DELAY).await;
         }
         Ok(())
     }
@@ -187,22 +192,23 @@ async fn answer_commands(state: &SharedState, mut channel: Channel) -> io::Resul
         let reply = match command {
             Command::Apply { config, backends } => Reply::Applied { problems: state.apply(config, backends) },
             Command::Metrics => Reply::Metrics { routes: state.metrics() },
-            Command::Follow { host } => return send_requests(state, channel, &host).await,
+            Command::Follow => return send_requests(state, channel).await,
         };
         channel.send(&reply).await?;
     }
     Ok(())
 }
 
-async fn send_requests(state: &SharedState, mut channel: Channel, host: &str) -> io::Result<()> {
-    let mut follower = state.feed.follow();
+async fn send_requests(state: &SharedState, mut channel: Channel) -> io::Result<()> {
     channel.send(&Reply::Ready).await?;
+    let mut is_draining = false;
     loop {
-        let record = tokio::select! {
-            record = follower.next(host) => record,
-            _ = channel.receive::<Command>() => None,
-        };
-        let Some(record) = record else { return Ok(()) };
-        channel.send(&Reply::Request { record }).await?;
+        tokio::select! {
+            biased;
+            _ = channel.receive::<Command>() => return Ok(()),
+            () = state.draining(), if !is_draining => is_draining = true,
+            () = state.feed.wait() => {}
+        }
+        channel.send(&Reply::Requests { batch: RequestBatch { is_draining, ..state.feed.take() } }).await?;
     }
 }

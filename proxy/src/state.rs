@@ -34,7 +34,7 @@ impl SharedState {
         Arc::new(Self {
             routing: ArcSwap::from_pointee(Routing::empty()),
             admission: Admission::new(connections_max),
-            feed: RequestFeed::new(),
+            feed: RequestFeed::default(),
             timeouts,
             builder: Mutex::default(),
             drain: CancellationToken::new(),

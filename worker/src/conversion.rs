@@ -10,9 +10,11 @@ use skep_engine::{
     PublishedPort, ResourceLimits, TaskNetwork,
 };
 use skep_images::store::ImageConfig;
+use skep_log_archive::{Destination, LogKind, LogName, Source};
 use skep_log_drivers::config::LogConfig;
 use skep_model::container::{AppArmorMode, ContainerSpec, DeviceMapping, HealthConfig, Mount, MountKind, SeccompMode};
 use skep_model::expansion::{TemplateContext, TemplateNode};
+use skep_model::task::Slot;
 use skep_model::task::TaskAddress;
 use skep_model::units::Nanos;
 use skep_model::{NodeId, Owner, Task};
@@ -101,6 +103,31 @@ pub(crate) fn container_config(
         tty: spec.tty,
         open_stdin: spec.open_stdin,
         ..ContainerConfig::default()
+    })
+}
+
+/// Returns the log in the archive `dir` that keeps the output of a task.
+///
+/// A one-off container has none: its output is for its client, and may be a dump of a database.
+pub(crate) fn log_destination(task: &Task, config: &ContainerConfig, dir: PathBuf) -> Option<Destination> {
+    let details: Vec<String> = config.log_attributes().iter().map(|(key, value)| format!("{key}={value}")).collect();
+    (!task.is_one_off).then(|| Destination {
+        dir,
+        log: LogName {
+            kind: LogKind::Output,
+            application: task.application_name.clone(),
+            service: task.service_name.clone(),
+            former_node: None,
+        },
+        source: Source {
+            task: task.id.to_string(),
+            replica: match task.slot {
+                Slot::Replica(number) => Some(number),
+                Slot::Node(_) => None,
+            },
+            created: task.meta.created_at.into(),
+            details: details.join(","),
+        },
     })
 }
 

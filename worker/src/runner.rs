@@ -17,7 +17,7 @@ use skep_overlay_net::Overlay;
 use tokio::sync::{OwnedMutexGuard, watch};
 
 use crate::assignments::SecretAndConfigStore;
-use crate::conversion::{check_volumes, container_config};
+use crate::conversion::{check_volumes, container_config, log_destination};
 use crate::copies::CopyKeeper;
 use crate::exits::TaskExits;
 use crate::images::ImagePuller;
@@ -286,6 +286,7 @@ impl TaskRunner {
         let log = self.engine.containers().log_config(driver, options).map_err(|error| error.to_string())?;
         let mut config = container_config(&self.task, &self.template_node(), payloads, &volumes, image, log)?;
         config.runtime = self.engine.containers().default_runtime();
+        config.log_archive = log_destination(&self.task, &config, self.engine.log_archive_dir());
         if let Some(id) = network_provider {
             config.network = NetworkMode::Container(id);
         }

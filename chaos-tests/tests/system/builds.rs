@@ -438,7 +438,7 @@ fn cache_mounts_are_initialized_from_their_source() {
     assert_eq!(build(SEEDED_CACHE, "bees"), "seed\n");
     assert_eq!(build(SEEDED_CACHE, "ants"), "seed\nbees\n", "the cache mount persists between builds");
     assert_eq!(build(&SEEDED_CACHE.replace("echo seed", "echo other"), "bees"), "other\n");
-    let steps = host.ok(&["history", "--no-trunc", "--format", "{{.CreatedBy}}", "seeded"]);
+    let steps = host.ok(&["image", "history", "--no-trunc", "--format", "{{.CreatedBy}}", "seeded"]);
     assert!(steps.contains("|1 WHO=bees /bin/sh -c cp /cache/one"), "{steps}");
 }
 

@@ -483,7 +483,7 @@ fn client_imports_images_and_shows_disk_usage_and_history() {
     std::fs::write(context.path().join("Dockerfile"), "FROM box\nRUN ulimit -n > /limit\nCMD cat /limit\n").unwrap();
     host.ok(&["builder", "build", "-t", "limited", "--ulimit", "nofile=77:77", context.path().to_str().unwrap()]);
     assert_eq!(host.ok(&["run", "--rm", "limited"]).trim(), "77");
-    let steps = host.ok(&["history", "--no-trunc", "--human=false", "limited"]);
+    let steps = host.ok(&["image", "history", "--no-trunc", "--human=false", "limited"]);
     assert!(steps.contains("CREATED AT") && steps.contains("/bin/sh -c ulimit -n > /limit"), "{steps}");
     let refused = host.fails(&["build", "--security-opt", "seccomp=unconfined", context.path().to_str().unwrap()]);
     assert!(refused.contains("security-opt is not supported"), "{refused}");

@@ -1,26 +1,17 @@
-"""Uses the dashboard in Chromium. dashboard.rs starts the cluster, and runs this on its first host.
-
-Arguments: the skep program, then the directory, the socket and the daemon's PID of each host.
-"""
+"""Watches and repairs an application in the dashboard."""
 
 import contextlib
 import http.server
 import os
-import pathlib
 import signal
 import subprocess
-import sys
 import threading
 import time
 
-from selenium import webdriver
-from selenium.webdriver.chrome.service import Service
+from chromium import DAEMONS, DIRECTORY, confirm, find, follow, link_in, open_tunnel, screenshot, see, skep, start_browser, text, wait
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
-PROGRAM, DIRECTORY = sys.argv[1], pathlib.Path(sys.argv[2])
-SOCKETS, DAEMONS = sys.argv[3::3], [int(pid) for pid in sys.argv[4::3]]
-SCREENSHOTS = os.environ.get("SKEP_SCREENSHOTS")
 MARKUP = "<img src=x id=injected onerror=alert(1)>"
 
 SHOP = """
@@ -44,80 +35,6 @@ volumes: {data: {}}
 """
 
 
-def skep(*arguments, host=0, token=None):
-    environment = {**os.environ, "SKEP_TOKEN": token or ""}
-    target = ["-H", "https://skep.test", "--tlscacert", "ca.pem"] if token else ["-H", SOCKETS[host]]
-    ran = subprocess.run([PROGRAM, *target, *arguments], cwd=DIRECTORY, env=environment, capture_output=True, text=True, timeout=120)
-    assert ran.returncode == 0, ran
-    return ran.stdout.strip()
-
-
-def link_in(lines):
-    return next(line.strip() for line in lines if "/login#" in line)
-
-
-def open_tunnel(stack):
-    command = [PROGRAM, "-H", SOCKETS[0], "dashboard", "--no-open"]
-    tunnel = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
-    stack.callback(tunnel.kill)
-    return link_in(tunnel.stdout)
-
-
-def start_browser(stack):
-    options = webdriver.ChromeOptions()
-    for option in ["headless=new", "no-sandbox", "disable-gpu", "disable-dev-shm-usage", "no-proxy-server", "hide-scrollbars",
-                   "ignore-certificate-errors", "host-resolver-rules=MAP *.test 127.0.0.1", "window-size=1200,900",
-                   f"user-data-dir={DIRECTORY}/browser"]:
-        options.add_argument(f"--{option}")
-    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-    started = webdriver.Chrome(service=Service("/usr/bin/chromedriver"), options=options)
-    stack.callback(started.quit)
-    return started
-
-
-def find(selector):
-    return browser.find_element(By.CSS_SELECTOR, selector)
-
-
-def text(selector="body"):
-    """Returns the visible text of all matching elements."""
-    script = "return [...document.querySelectorAll(arguments[0])].filter(it => it.checkVisibility()).map(it => it.innerText)"
-    return "\n".join(browser.execute_script(script, selector))
-
-
-def wait(condition, check):
-    deadline = time.monotonic() + 60
-    while not check():
-        assert time.monotonic() < deadline, f"timed out waiting until {condition}, at {browser.current_url}:\n{text()}"
-        time.sleep(0.1)
-
-
-def see(expected, selector="body"):
-    wait(f"{selector} shows {expected!r}", lambda: expected in text(selector))
-
-
-def follow(selector):
-    browser.get(find(selector).get_attribute("href"))
-
-
-def confirm(selector):
-    find(selector).click()
-    browser.switch_to.alert.accept()
-
-
-def screenshot(name, scheme="light", width=1200):
-    if not SCREENSHOTS:
-        return
-    browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]})
-    size = {"width": width, "height": 300, "deviceScaleFactor": 1, "mobile": False}
-    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
-    size["height"] = browser.execute_script("return document.documentElement.scrollHeight")
-    browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
-    time.sleep(0.5)
-    browser.save_screenshot(f"{SCREENSHOTS}/{name}.png")
-    browser.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
-
-
 def deploy(version, *options):
     (DIRECTORY / "compose.yaml").write_text(SHOP % version)
     skep("up", *options)
@@ -137,7 +54,7 @@ def follow_an_update_and_roll_back():
     browser.get(site)
     deploy("1")
     see("shop.test")
-    follow("h2 a[href='/applications/shop']")
+    follow("th a[href='/applications/shop']")
     deploy("2", "--detach")
     see("Rolling out release 2")
     see("updating")
@@ -259,9 +176,10 @@ def log_in_as_a_viewer_through_a_route():
     see("Your token")
     screenshot("login")
     token = skep("user", "add", "support", "--role", "viewer")
+    # A link from a colleague survives the login.
+    browser.get("https://skep.test/services/shop_web")
     find("#token").send_keys(token, Keys.ENTER)
     see("support")
-    browser.get("https://skep.test/services/shop_web")
     see("GET /cart", ".lines")
     assert not any(word in text() for word in ("Terminal", "skep restart", "Audit log")) and "hunter2" not in browser.page_source
     restart = "fetch('/services/shop_web/restart', {method: 'POST'}).then(response => arguments[0](response.status))"

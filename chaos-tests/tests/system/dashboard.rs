@@ -1,4 +1,4 @@
-//! Tests the dashboard in Chromium, with three managers. `dashboard.py` has the steps.
+//! Tests the dashboard in Chromium. Scripts in Python have the steps.
 //!
 //! With `SKEP_SCREENSHOTS=DIRECTORY`, the test also takes the screenshots for the documentation.
 //! `SKEP_CHART_SECONDS=200` gives the charts time to fill.
@@ -8,11 +8,26 @@ use skep_chaos_tests::{TestCluster, require_root};
 #[test]
 fn team_watches_and_repairs_an_application_in_a_browser() {
     require_root!(alone);
-    let cluster = TestCluster::swarm(3, 3);
+    run_script(&TestCluster::swarm(3, 3), "dashboard.py");
+}
+
+#[test]
+fn team_finds_last_night_s_crash_among_twenty_applications() {
+    require_root!(alone);
+    let cluster = TestCluster::new(if std::env::var_os("SKEP_SCREENSHOTS").is_some() { 10 } else { 2 });
+    for host in cluster.hosts() {
+        host.set_clock("-9h");
+        host.start_daemon();
+    }
+    cluster.form_swarm(1);
+    run_script(&cluster, "dashboard_past.py");
+}
+
+fn run_script(cluster: &TestCluster, name: &str) {
     let host = cluster.host(1);
     host.import_busybox();
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/dashboard.py");
-    let mut arguments = vec![script.to_owned(), skep_chaos_tests::program().display().to_string()];
+    let script = format!("{}/tests/system/{name}", env!("CARGO_MANIFEST_DIR"));
+    let mut arguments = vec!["-B".to_owned(), script, skep_chaos_tests::program().display().to_string()];
     arguments.extend(
         cluster
             .hosts()

@@ -44,6 +44,7 @@ mod installation;
 mod ipv6;
 mod isolation;
 mod jobs;
+mod log_archive;
 mod logs;
 mod lost_server;
 mod macvlan;

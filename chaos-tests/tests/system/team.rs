@@ -13,7 +13,7 @@ const FOR_VIEWERS: &str = "GET /_ping, HEAD /_ping, GET /version, GET /info, GET
     GET /services/x, GET /services/x/logs, GET /tasks, GET /tasks/x, GET /tasks/x/logs, GET /networks, GET /networks/x, \
     GET /volumes, GET /applications, GET /applications/shop, GET /applications/shop/diff, GET /backups, POST /connection, \
     POST /dashboard/links, GET /logs, GET /metrics, GET /operations, GET /problems, GET /resolve, GET /routes, \
-    GET /routes/ca, GET /routes/logs, GET /services/x/runs, GET /dns";
+    GET /routes/ca, GET /routes/logs, GET /services/x/runs, GET /dns, GET /history, GET /logs/histogram";
 
 /// The further requests that pass for a deployer of `shop`, as far as they do not name a task.
 const FOR_DEPLOYERS: &str = "DELETE /applications/shop, POST /applications/shop/deploy, POST /applications/shop/plan, \

@@ -61,21 +61,6 @@ pub(crate) enum ImageCommand {
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Show the history of an image
-    History {
-        #[command(flatten)]
-        list: ListArgs,
-        /// Don't truncate output
-        #[arg(long)]
-        no_trunc: bool,
-        /// Print sizes and dates in human readable format
-        #[arg(short = 'H', long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL", hide_possible_values = true)]
-        human: bool,
-        #[command(flatten)]
-        platform: PlatformArg,
-        /// Name or ID of the image
-        image: String,
-    },
     /// Import the contents from a tarball to create a filesystem image
     Import {
         /// Set commit message for imported image
@@ -100,6 +85,21 @@ pub(crate) enum ImageCommand {
 pub(crate) enum ImageSubcommand {
     #[command(flatten)]
     Shared(ImageCommand),
+    /// Show the history of an image
+    History {
+        #[command(flatten)]
+        list: ListArgs,
+        /// Don't truncate output
+        #[arg(long)]
+        no_trunc: bool,
+        /// Print sizes and dates in human readable format
+        #[arg(short = 'H', long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL", hide_possible_values = true)]
+        human: bool,
+        #[command(flatten)]
+        platform: PlatformArg,
+        /// Name or ID of the image
+        image: String,
+    },
     /// List images
     #[command(visible_alias = "list")]
     Ls(ImagesArgs),
@@ -228,11 +228,6 @@ pub(crate) async fn run(client: &Client, command: ImageCommand) -> anyhow::Resul
         ImageCommand::Tag { image, name } => client.post(&format!("/images/{image}/tag?repo={}", escape(&name))).await,
         ImageCommand::Save { output, platform, images } => save(client, &images, &platform, output.as_deref()).await,
         ImageCommand::Load { input, platform, quiet } => load(client, input.as_deref(), &platform, quiet).await,
-        ImageCommand::History { list, no_trunc, human, platform, image } => {
-            let steps: Vec<HistoryItem> =
-                client.get(&format!("/images/{image}/history{}", platform.query('?')?)).await?;
-            history(&list, &steps, no_trunc, human)
-        }
         ImageCommand::Import { message, changes, platform, file, image } => {
             let remote = file.to_str().filter(|url| url.starts_with("http://") || url.starts_with("https://"));
             let repo = escape(&image);
@@ -254,6 +249,11 @@ pub(crate) async fn run(client: &Client, command: ImageCommand) -> anyhow::Resul
 pub(crate) async fn run_group(client: &Client, command: ImageSubcommand) -> anyhow::Result<()> {
     match command {
         ImageSubcommand::Shared(command) => run(client, command).await,
+        ImageSubcommand::History { list, no_trunc, human, platform, image } => {
+            let steps: Vec<HistoryItem> =
+                client.get(&format!("/images/{image}/history{}", platform.query('?')?)).await?;
+            history(&list, &steps, no_trunc, human)
+        }
         ImageSubcommand::Ls(args) => list(client, &args).await,
         ImageSubcommand::Inspect { platform, args } => {
             inspect(client, &args, Some("image"), &platform.query('&')?).await
@@ -318,7 +318,7 @@ fn megabytes(bytes: u64) -> String {
     format!("{}.{} MB", tenths / 10, tenths % 10)
 }
 
-/// A table row of `skep history`.
+/// A table row of `skep image history`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct HistoryRow<'a> {

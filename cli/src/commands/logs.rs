@@ -2,7 +2,6 @@
 
 use std::io::Write as _;
 
-use anyhow::Context as _;
 use hyper::Method;
 use skep_api_types::commands::TaskLogLine;
 use skep_api_types::container::Container;
@@ -21,6 +20,14 @@ const COLOURS: [u8; 10] = [36, 33, 32, 35, 34, 96, 93, 92, 95, 94];
 pub(crate) struct LogsArgs {
     #[command(flatten)]
     options: LogOptions,
+    #[command(flatten)]
+    filter: LineFilter,
+    /// Also show this many lines of the same task before and after each match
+    #[arg(short = 'C', long, value_name = "LINES")]
+    context: Option<usize>,
+    /// Only show the lines of this release
+    #[arg(long, value_name = "NUMBER")]
+    release: Option<u64>,
     /// Name of the application [default: that of the Compose file in this directory or a parent]
     #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
@@ -28,6 +35,27 @@ pub(crate) struct LogsArgs {
     /// services of the application]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
+}
+
+/// The options that make the nodes filter a log.
+#[derive(Default, PartialEq, clap::Args)]
+pub(crate) struct LineFilter {
+    /// Only show the lines that match this regular expression. With (?i) in front, case is ignored
+    #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
+    grep: Option<String>,
+    /// Only show the JSON lines for which a condition is true, such as level=error or 'status>=500' (repeatable)
+    #[arg(long = "where", value_name = "CONDITION")]
+    conditions: Vec<String>,
+}
+
+impl LineFilter {
+    pub(crate) fn query(&self) -> String {
+        format!(
+            "grep={}&where={}",
+            escape(self.grep.as_deref().unwrap_or_default()),
+            escape(&self.conditions.join("\n"))
+        )
+    }
 }
 
 /// Options of `skep logs` and `skep service logs`.
@@ -42,10 +70,10 @@ pub(crate) struct LogOptions {
     /// Number of lines to show from the end of the logs
     #[arg(short = 'n', long, default_value = "all")]
     tail: String,
-    /// Show logs since timestamp: RFC 3339, Unix time, or relative such as 42m
+    /// Show logs since a time: relative such as 42m or 2d, local such as '2026-05-01 23:00', RFC 3339, or Unix time
     #[arg(long, default_value = "", hide_default_value = true)]
     since: String,
-    /// Show logs before a timestamp: RFC 3339, Unix time, or relative such as 42m
+    /// Show logs before a time, in the same formats
     #[arg(long, default_value = "", hide_default_value = true)]
     until: String,
     /// Show extra details provided to logs
@@ -72,28 +100,48 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
     names.application = args.project_name.or(names.application);
     names.guesses = true;
     let query = format!("details={}&{}", args.options.details, args.options.query());
+    let is_search = args.filter != LineFilter::default() || args.context.is_some() || args.release.is_some();
     let mut services = Vec::new();
     for name in &args.names {
-        match names.resolve(name).await? {
-            Target::Service(service) => services.push(full_name(&service)),
-            Target::Container(name) if args.names.len() == 1 => return container_logs(client, &name, &query).await,
-            Target::Container(name) => anyhow::bail!("{name} is not a service: the logs of containers are not merged"),
+        match names.resolve(name).await {
+            Ok(Target::Service(service)) => services.push(full_name(&service)),
+            Ok(Target::Container(name)) if client.find::<Container>(&container_path(&name)).await?.is_some() => {
+                anyhow::ensure!(
+                    args.names.len() == 1,
+                    "{name} is not a service: the logs of containers are not merged"
+                );
+                anyhow::ensure!(!is_search, "{name} is a container, and only the logs of services can be searched");
+                return container_logs(client, &name, &query).await;
+            }
+            // The logs of a service outlive it.
+            unknown => {
+                let path = format!("{}&tail=0", logs_path(names.application.as_deref(), std::slice::from_ref(name)));
+                if client.send(Method::GET, &path).await.is_err() {
+                    unknown?;
+                    return container_logs(client, name, &query).await;
+                }
+                services.push(name.clone());
+            }
         }
     }
-    let selection = if services.is_empty() {
-        let application = names.application.context(
-            "there is no Compose file here: name a container or a service, or an application with --project-name",
-        )?;
-        format!("application={}", escape(&application))
-    } else {
-        format!("services={}", escape(&services.join(",")))
-    };
-    let response = client.send(Method::GET, &format!("/skep/v1/logs?{selection}&{query}")).await?;
+    anyhow::ensure!(
+        !services.is_empty() || names.application.is_some(),
+        "there is no Compose file here: name a container or a service, or an application with --project-name"
+    );
+    let number = |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
+    let path = format!(
+        "{}&{query}&{}&context={}&release={}",
+        logs_path(names.application.as_deref(), &services),
+        args.filter.query(),
+        args.context.unwrap_or_default(),
+        number(args.release)
+    );
+    let response = client.send(Method::GET, &path).await?;
     let has_colours = console::colors_enabled();
     let mut format = LineFormat { has_colours, has_times: args.options.timestamps, ..LineFormat::default() };
     let printed = for_each_object(response, |line: TaskLogLine| {
         if line.is_warning {
-            print_note(line.text.trim_end());
+            print_note(crate::output::escape_controls(line.text.trim_end()));
             return Ok(());
         }
         Ok(std::io::stdout().write_all(format.apply(&line).as_bytes())?)
@@ -102,8 +150,20 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
     printed.await.or_else(|error| if error.downcast_ref().is_some_and(is_closed_pipe) { Ok(()) } else { Err(error) })
 }
 
+fn logs_path(application: Option<&str>, services: &[String]) -> String {
+    format!(
+        "/skep/v1/logs?application={}&services={}",
+        escape(application.unwrap_or_default()),
+        escape(&services.join(","))
+    )
+}
+
+fn container_path(name: &str) -> String {
+    format!("/containers/{}/json", escape(name))
+}
+
 async fn container_logs(client: &Client, name: &str, query: &str) -> anyhow::Result<()> {
-    let container: Container = client.get(&format!("/containers/{}/json", escape(name))).await?;
+    let container: Container = client.get(&container_path(name)).await?;
     let path = format!("/containers/{}/logs?{query}", escape(name));
     if container.config.tty {
         // The output of a terminal is a raw stream without frames.
@@ -112,7 +172,7 @@ async fn container_logs(client: &Client, name: &str, query: &str) -> anyhow::Res
     print_frames(client, &path, |_| None).await
 }
 
-/// Formats the lines of merged logs: `shop_web.1@node2 | text`.
+/// Formats the lines of merged logs: `shop_web.1@node2 | text`. The context of a match has `-` instead, as in grep.
 #[derive(Default)]
 struct LineFormat {
     has_colours: bool,
@@ -127,8 +187,9 @@ impl LineFormat {
     fn apply(&mut self, line: &TaskLogLine) -> String {
         let replica = line.replica.map(|number| format!(".{number}")).unwrap_or_default();
         let source = format!("{}{replica}@{}", line.service, line.node);
+        let is_first = self.width == 0;
         self.width = self.width.max(source.len());
-        let mut prefix = format!("{source:0$} |", self.width);
+        let mut prefix = format!("{source:0$} {1}", self.width, if line.is_context { '-' } else { '|' });
         if self.has_colours {
             let index = self.services.iter().position(|known| *known == line.service).unwrap_or_else(|| {
                 self.services.push(line.service.clone());
@@ -138,7 +199,8 @@ impl LineFormat {
         }
         let time = if self.has_times { format!("{} ", line.time) } else { String::new() };
         let details = if line.details.is_empty() { String::new() } else { format!("{} ", line.details) };
-        format!("{prefix} {time}{details}{}\n", line.text.strip_suffix('\n').unwrap_or(&line.text))
+        let omission = if line.follows_omission && !is_first { "--\n" } else { "" };
+        format!("{omission}{prefix} {time}{details}{}\n", line.text.strip_suffix('\n').unwrap_or(&line.text))
     }
 }
 
@@ -160,11 +222,21 @@ pub(crate) async fn print_frames(
     .await
 }
 
-/// Converts a duration such as `10m` to the timestamp "now minus duration". Returns other values
-/// unchanged.
+/// Converts a duration such as `10m` or `2d12h` to the timestamp "now minus duration", and a local time to RFC 3339.
+/// Returns other values unchanged.
 pub(crate) fn to_timestamp(text: &str) -> String {
-    let Ok(ago) = duration(text) else { return text.to_owned() };
+    if text.contains('-')
+        && text.parse::<jiff::Timestamp>().is_err()
+        && let Ok(local) = text.parse::<jiff::civil::DateTime>()
+        && let Ok(time) = local.to_zoned_datetime(jiff::tz::TimeZone::system())
+    {
+        return time.timestamp().to_string();
+    }
+    let in_hours =
+        text.split_once('d').and_then(|(days, rest)| Some(format!("{}h{rest}", days.parse::<f64>().ok()? * 24.0)));
+    let Ok(ago) = duration(in_hours.as_deref().unwrap_or(text)) else { return text.to_owned() };
     let then = jiff::Timestamp::now().as_nanosecond() - i128::from(ago);
+    let then = then.max(1);
     format!("{}.{:09}", then / 1_000_000_000, then % 1_000_000_000)
 }
 

@@ -99,7 +99,7 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
         commit: release.origin.commit.clone(),
         description: match (&release.state, &release.reason) {
             (ReleaseState::Failed(failure), _) => failure.cause.clone(),
-            (_, ReleaseReason::Deployment) => String::new(),
+            (_, ReleaseReason::Deployment) => crate::output::escape_controls(&release.origin.subject),
             (_, ReleaseReason::Rollback(number)) => format!("rollback to release {number}"),
             (_, ReleaseReason::SecretRotation(secret)) => format!("rotation of secret {secret}"),
         },

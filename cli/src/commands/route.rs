@@ -10,6 +10,7 @@ use skep_api_types::route::{
     LoggedRequest, PauseRequest, RouteCa, RouteCertificateState, RouteList, RouteLogLine, RouteStatus,
 };
 
+use super::logs::{LineFilter, to_timestamp};
 use super::service::schedule::format_time;
 use crate::client::{Client, escape};
 use crate::local_files::read_text;
@@ -27,11 +28,8 @@ pub(crate) enum RouteCommand {
         #[arg(long, value_name = "FORMAT")]
         format: Option<String>,
     },
-    /// Follow the requests that the nodes answer
-    Logs {
-        /// Only show the requests for this host name
-        host: Option<String>,
-    },
+    /// Follow the requests that the nodes answer, or search the past ones
+    Logs(RouteLogsArgs),
     /// Print the root certificate for private names such as shop.test
     Ca,
     /// Order the certificate of a host again, without waiting for the next attempt
@@ -59,10 +57,30 @@ pub(crate) enum RouteCommand {
     Settings(Box<settings::RouteSettingsArgs>),
 }
 
+#[derive(clap::Args)]
+pub(crate) struct RouteLogsArgs {
+    /// Go on with new requests after the past ones [default: only without the other options]
+    #[arg(short, long)]
+    follow: bool,
+    /// Number of requests to show from the end
+    #[arg(short = 'n', long, value_name = "NUMBER")]
+    tail: Option<u64>,
+    /// Show the requests since a time, such as 42m, 2d or '2026-05-01 23:00'
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Show the requests before a time
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
+    #[command(flatten)]
+    filter: LineFilter,
+    /// Only show the requests for this host name
+    host: Option<String>,
+}
+
 pub(crate) async fn run(client: &Client, command: RouteCommand) -> anyhow::Result<()> {
     match command {
         RouteCommand::Ls { format } => list(client, format).await,
-        RouteCommand::Logs { host } => logs(client, &host.unwrap_or_default()).await,
+        RouteCommand::Logs(args) => logs(client, args).await,
         RouteCommand::Ca => {
             print_line(client.get::<RouteCa>(&format!("{ROUTES_PATH}/ca")).await?.certificate.trim_end())
         }
@@ -139,8 +157,15 @@ pub(crate) fn problems(list: &RouteList) -> Vec<String> {
     list.proxy_problems.iter().chain(&certificates).map(|problem| escape_controls(problem)).collect()
 }
 
-async fn logs(client: &Client, host: &str) -> anyhow::Result<()> {
-    let response = client.send(Method::GET, &format!("{ROUTES_PATH}/logs?host={}", escape(host))).await?;
+async fn logs(client: &Client, args: RouteLogsArgs) -> anyhow::Result<()> {
+    let RouteLogsArgs { follow, tail, since, until, filter, host } = args;
+    let is_search = tail.is_some() || since.is_some() || until.is_some() || filter != LineFilter::default();
+    let follows = follow || !is_search;
+    let tail = if is_search { tail.map(|count| count.to_string()).unwrap_or_default() } else { "0".to_owned() };
+    let [since, until] = [since, until].map(|time| escape(&to_timestamp(&time.unwrap_or_default())));
+    let host = escape(&host.unwrap_or_default());
+    let query = format!("host={host}&follow={follows}&tail={tail}&since={since}&until={until}&{}", filter.query());
+    let response = client.send(Method::GET, &format!("{ROUTES_PATH}/logs?{query}")).await?;
     for_each_object(response, |line| match line {
         RouteLogLine::Request(request) => print_line(&format_request(&request)),
         RouteLogLine::Warning(text) => {
@@ -150,15 +175,16 @@ async fn logs(client: &Client, host: &str) -> anyhow::Result<()> {
         }
     })
     .await?;
-    anyhow::bail!("the log has ended, because the manager has stopped")
+    anyhow::ensure!(!follows || !until.is_empty(), "the log has ended, because the manager has stopped");
+    Ok(())
 }
 
 fn format_request(request: &LoggedRequest) -> String {
-    let LoggedRequest { time, node, client, method, host, path, status, latency, service } = request;
+    let LoggedRequest { time, node, client, method, host, path, status, latency, service, id } = request;
     let time = format_time(*time);
     let millis = latency.duration().as_secs_f64() * 1000.0;
     let service = if service.is_empty() { "-" } else { service };
-    escape_controls(&format!("{time} {node} {client} {method} {host}{path} {status} {millis:.1}ms {service}"))
+    escape_controls(&format!("{time} {node} {client} {method} {host}{path} {status} {millis:.1}ms {service} {id}"))
 }
 
 #[cfg(test)]
@@ -170,9 +196,9 @@ mod tests {
     #[test]
     fn text_from_clients_and_nodes_cannot_control_the_terminal() {
         let line = br#"{"Request":{"Time":"2026-01-01T00:00:00Z","Node":"n1","Client":"10.0.0.9","Method":"GET",
-            "Host":"a.test","Path":"/\u001b[2J\n","Status":404,"Latency":1500000,"Service":""}}"#;
+            "Host":"a.test","Path":"/\u001b[2J\n","Status":404,"Latency":1500000,"Service":"","ID":"5b"}}"#;
         let RouteLogLine::Request(request) = json::read(line).unwrap() else { panic!("not a request") };
-        assert!(format_request(&request).ends_with(r" n1 10.0.0.9 GET a.test/\u{1b}[2J\n 404 1.5ms -"));
+        assert!(format_request(&request).ends_with(r" n1 10.0.0.9 GET a.test/\u{1b}[2J\n 404 1.5ms - 5b"));
         let list = br#"{"ProxyProblems":["n1:\r"],
             "Routes":[{"Host":"a.test","Problem":"late"},{"Host":"a.test","Path":"/b","Problem":"late"}]}"#;
         assert_eq!(problems(&json::read(list).unwrap()), [r"n1:\r", "certificate of a.test: late"]);

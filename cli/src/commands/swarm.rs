@@ -151,6 +151,12 @@ pub(crate) struct SwarmSettingsArgs {
     /// Disk usage above which a node removes unused images and build cache; 100 turns this off [default: 85]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     cleanup_threshold: Option<u8>,
+    /// Time for which the logs of services and routes are kept, such as 30d [default: 14d]
+    #[arg(long, value_name = "TIME", value_parser = lifetime)]
+    log_retention: Option<Duration>,
+    /// Share of each node's disk that these logs may use [default: 5]
+    #[arg(long, value_name = "PERCENT")]
+    log_disk_share: Option<u8>,
     /// Number of log entries between Raft snapshots
     #[arg(long, value_name = "N")]
     snapshot_interval: Option<u64>,
@@ -180,6 +186,9 @@ impl SwarmSettingsArgs {
         set(&mut spec.orchestration.node_down_delay, nanos(self.node_down_delay.as_ref())?);
         set(&mut spec.orchestration.task_history_retention_limit, self.task_history_limit);
         set(&mut spec.orchestration.cleanup_threshold, self.cleanup_threshold);
+        let retention = self.log_retention.map(|time| Nanos(time.as_nanos().try_into().unwrap_or(i64::MAX)));
+        set(&mut spec.orchestration.log_retention, retention);
+        set(&mut spec.orchestration.log_disk_share, self.log_disk_share);
         set(&mut spec.orchestration.manager_down_delay, nanos(self.manager_down_delay.as_ref())?);
         set(&mut spec.orchestration.auto_rebalance, nanos(self.auto_rebalance.as_ref())?);
         set(&mut spec.raft.snapshot_interval, self.snapshot_interval);

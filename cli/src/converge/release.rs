@@ -234,10 +234,13 @@ pub(crate) fn origin(dir: Option<&Path>) -> Origin {
     let from_system = || Some(nix::unistd::User::from_uid(nix::unistd::getuid()).ok()??.name);
     let user = from_environment.or_else(from_system).unwrap_or_else(|| "unknown".to_owned());
     let host = nix::unistd::gethostname().unwrap_or_default();
-    let describe = |dir: &Path| {
-        let arguments = ["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"];
-        let output = Command::new("git").args(arguments).current_dir(dir).stderr(Stdio::null()).output().ok()?;
+    let git = |arguments: &[&str]| {
+        let output = Command::new("git").args(arguments).current_dir(dir?).stderr(Stdio::null()).output().ok()?;
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    Origin { user: format!("{user}@{}", host.to_string_lossy()), commit: dir.and_then(describe).unwrap_or_default() }
+    Origin {
+        user: format!("{user}@{}", host.to_string_lossy()),
+        commit: git(&["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]).unwrap_or_default(),
+        subject: format!("{:.100}", git(&["log", "-1", "--no-show-signature", "--format=%s"]).unwrap_or_default()),
+    }
 }

@@ -223,6 +223,12 @@ impl Engine {
         &self.config.data_dir
     }
 
+    /// Returns the directory for [`ContainerConfig::log_archive`](crate::ContainerConfig::log_archive).
+    #[must_use]
+    pub fn log_archive_dir(&self) -> PathBuf {
+        self.config.data_dir.join("logs")
+    }
+
     /// Returns the directory below which volumes and container file systems are mounted.
     #[must_use]
     pub fn mounts_dir(&self) -> &Path {

@@ -14,6 +14,7 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use skep_log_archive::{Destination, Writer};
 use skep_units::Timestamp;
 
 use self::config::LogConfig;
@@ -53,6 +54,7 @@ const LINE_LEN_MAX: usize = 16 << 10;
 pub struct LogWriter {
     file: Option<LogFile>,
     forwarder: Option<LogForwarder>,
+    archive: Option<Writer>,
     /// The attributes to add to each line, as JSON. Empty if there are none.
     attributes: Vec<u8>,
     partial: [Vec<u8>; 2],
@@ -80,11 +82,29 @@ impl LogWriter {
             true => Vec::new(),
             false => serde_json::to_vec(&container.attributes)?,
         };
-        Ok(Some(Self { file, forwarder, attributes, partial: [Vec::new(), Vec::new()], last_part: [None, None] }))
+        Ok(Some(Self {
+            file,
+            forwarder,
+            archive: None,
+            attributes,
+            partial: Default::default(),
+            last_part: [None, None],
+        }))
+    }
+
+    /// Also writes the output to the node's archive, unless the log driver keeps no lines on this host.
+    #[must_use]
+    pub fn with_archive(mut self, destination: Option<Destination>) -> Self {
+        self.archive = destination.filter(|_| self.file.is_some()).map(Writer::new);
+        self
     }
 
     /// Processes a piece of output. Complete lines are written immediately.
     pub fn write(&mut self, stream: Stream, bytes: &[u8], at: Timestamp) -> io::Result<()> {
+        if let Some(archive) = &mut self.archive {
+            archive.add(stream == Stream::Stderr, bytes, at.into());
+            archive.flush();
+        }
         let mut batch = Vec::new();
         for chunk in bytes.split_inclusive(|&byte| byte == b'\n') {
             let partial = &mut self.partial[stream as usize];
@@ -103,6 +123,9 @@ impl LogWriter {
 
     /// Writes incomplete lines at the end of the output.
     pub fn finish(&mut self, at: Timestamp) -> io::Result<()> {
+        if let Some(archive) = &mut self.archive {
+            archive.finish(at.into());
+        }
         let mut batch = Vec::new();
         for stream in [Stream::Stdout, Stream::Stderr] {
             let line = std::mem::take(&mut self.partial[stream as usize]);

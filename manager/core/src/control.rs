@@ -40,6 +40,7 @@ use crate::orchestrator::rebalance;
 use crate::outcome::{ControlError, Outcome};
 use crate::quorum::Quorum;
 use crate::reboots::{self, RebootCommand};
+use crate::route_errors::{self, RouteTraffic};
 use crate::{certificates, floating_ip, public_addresses, routes};
 
 /// A change that a client requests. Any manager accepts it, and the leader executes it.
@@ -263,6 +264,15 @@ pub enum Command {
     Reboot {
         command: RebootCommand,
     },
+    /// Reports that the leader has fetched the logs of a node that is being removed, or why it could not.
+    EndLogHandover {
+        id: NodeId,
+        error: Option<String>,
+    },
+    /// Reports the recent requests of all routes. Sent by the leader's own daemon.
+    ReportTraffic {
+        routes: std::collections::BTreeMap<String, RouteTraffic>,
+    },
 }
 
 impl Command {
@@ -300,6 +310,8 @@ impl Command {
             | Self::Alerts { .. }
             | Self::Rebalance
             | Self::Autoscale { .. }
+            | Self::EndLogHandover { .. }
+            | Self::ReportTraffic { .. }
             | Self::UpdateNode { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
@@ -488,7 +500,7 @@ fn fill(
         Command::UpdateNode { id, version, spec } => node::update(tables, quorum, tx, id, version, spec),
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
         Command::StartNodeRemoval { id, force, timeout, requested_on, move_volumes } => {
-            let request = RemovalRequest { force, started: now, timeout, requested_on };
+            let request = RemovalRequest { force, started: now, timeout, requested_on, has_logs: true };
             node::start_removal(tables, tx, id, request, move_volumes.then_some(new))
         }
         Command::BalanceManagers { requested_on } => {
@@ -519,6 +531,8 @@ fn fill(
         Command::Alerts { command } => alerts::execute(tables, tx, new, command),
         Command::Rebalance => rebalance::start(tables, tx),
         Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
+        Command::EndLogHandover { id, error } => Ok(node::end_log_handover(tables, tx, id, error)),
+        Command::ReportTraffic { routes } => Ok(route_errors::observe(tables, tx, &routes)),
         Command::RemoveApplication { name, volumes } => removal::start(tables, tx, &name, volumes),
         Command::Volumes { command } => {
             let outcome;

@@ -26,6 +26,7 @@ pub mod survival;
 pub mod certificates;
 pub mod dns;
 pub mod floating_ip;
+pub mod history;
 pub mod images;
 pub mod managed_volumes;
 pub mod orchestrator;
@@ -43,6 +44,7 @@ pub mod public_addresses;
 pub mod quorum;
 mod references;
 mod releases;
+pub mod route_errors;
 pub mod routes;
 
 mod draft;

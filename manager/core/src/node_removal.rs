@@ -1,5 +1,5 @@
 //! Takes the steps of `skep node rm`: waits until the drained node's tasks have stopped, demotes
-//! it, deletes it, and adjusts the number of managers.
+//! it, waits for the handover of its logs, deletes it, and adjusts the number of managers.
 //!
 //! The request is stored in [`Node::removal`], so it outlives the client and the leader.
 
@@ -27,6 +27,20 @@ pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> (Transaction, N
         }
     }
     (transaction, wakeup)
+}
+
+/// Returns a node whose removal only waits for [`Command::EndLogHandover`](crate::control::Command::EndLogHandover).
+///
+/// It is no manager any more, so the leader can keep its logs.
+#[must_use]
+pub fn awaiting_log_handover(tables: &Tables, now: Timestamp) -> Option<&Node> {
+    tables.nodes.find(Key::Leaving).map(AsRef::as_ref).find(|node: &&Node| {
+        let Some(NodeRemoval::InProgress(request)) = &node.removal else { return false };
+        let is_empty = tables.tasks_of_node(node.id).all(|task| task.status.state != TaskState::Running);
+        let is_late = request.force && now.end_of_wait(request.started, request.timeout.duration()).is_none();
+        let is_worker = node.spec.role == NodeRole::Worker && node.raft.is_none();
+        request.has_logs && node.status.state == NodeState::Ready && is_worker && (is_empty || is_late)
+    })
 }
 
 /// Adds the next step of a node's removal to `tx`. Adds nothing if it fails or has to wait.
@@ -59,7 +73,7 @@ fn step(
         let mut demoted = node.clone();
         node::demote(tables, quorum, &mut demoted)?;
         tx.update(demoted);
-    } else if node.raft.is_none() {
+    } else if node.raft.is_none() && !(is_ready && request.has_logs) {
         node::delete(tables, tx, node)?;
         // If the node was down, keep an even number of managers: a demotion would further reduce the
         // number of Raft replicas.
@@ -86,13 +100,14 @@ mod tests {
     struct World {
         tables: Tables,
         now: Timestamp,
+        handover_error: Option<String>,
     }
 
     impl World {
         /// Creates one node per letter: `m` is a manager and `w` a worker. Capitals may be promoted
         /// automatically.
         fn new(nodes: &str) -> Self {
-            let mut world = Self { tables: Tables::default(), now: Timestamp::from_nanos(1) };
+            let mut world = Self { tables: Tables::default(), now: Timestamp::from_nanos(1), handover_error: None };
             let mut transaction = Transaction::new(world.now);
             transaction.create(fixtures::cluster());
             for (number, letter) in (1..).zip(nodes.chars()) {
@@ -171,6 +186,9 @@ mod tests {
         fn settle(&mut self) {
             loop {
                 let (mut transaction, _) = plan(&self.tables, &self.quorum(), self.now);
+                if let Some(node) = awaiting_log_handover(&self.tables, self.now).filter(|_| transaction.is_empty()) {
+                    node::end_log_handover(&self.tables, &mut transaction, node.id, self.handover_error.clone());
+                }
                 let is_demoted =
                     |node: &&std::sync::Arc<Node>| node.raft.is_some() && node.spec.role == NodeRole::Worker;
                 match self.tables.nodes.iter().find(is_demoted) {
@@ -198,6 +216,26 @@ mod tests {
                 other => panic!("the removal has not failed: {other:?}"),
             }
         }
+    }
+
+    #[test]
+    fn logs_are_only_given_up_with_force_or_with_a_node_that_is_down() {
+        let mut world = World::new("mwww");
+        let lost = |world: &World| world.tables.cluster().unwrap().lost_logs.len();
+        world.remove(2, false).unwrap();
+        assert_eq!((world.tables.nodes.len(), lost(&world)), (3, 0));
+
+        world.handover_error = Some("no space left".to_owned());
+        world.remove(3, false).unwrap();
+        assert!(
+            matches!(&world.node(3).removal, Some(NodeRemoval::Failed(reason)) if reason.contains("no space left"))
+        );
+        world.remove(3, true).unwrap();
+        assert_eq!((world.tables.nodes.len(), lost(&world)), (2, 1));
+
+        world.change(4, |node| node.status.state = NodeState::Down);
+        world.remove(4, false).unwrap();
+        assert_eq!((world.tables.nodes.len(), lost(&world)), (1, 2));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! alerts all show its texts.
 
 mod backups;
+mod effect;
 mod failures;
 mod nodes;
 mod placement;
@@ -19,6 +20,7 @@ mod undecided;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use backups::backup_notes;
+pub use effect::{Effect, effect};
 pub use failures::interruption_note;
 pub(crate) use failures::of_failed_task;
 pub use nodes::{network_problems, single_point_of_failure};
@@ -60,6 +62,10 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
     all.sort_by_key(|service| &service.spec.name);
     let refusals = placement::Refusals::default();
     problems.extend(all.into_iter().flat_map(|service| services::find(tables, service, &refusals, now)));
+    // A service without a running task has a problem that says more.
+    let is_running =
+        |name: &String| tables.services.by_name(name).is_some_and(|it| task_counts(tables, it).running > 0);
+    problems.extend(crate::route_errors::problems(tables).into_iter().filter(|it| it.services.iter().all(is_running)));
     problems.extend(managed_volumes::problems(tables, now));
     problems.extend(backups::find(tables, now));
     problems.extend(of_certificates(tables, now));

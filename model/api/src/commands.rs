@@ -59,6 +59,12 @@ pub struct TaskLogLine {
     pub text: String,
     /// Whether the line is not from the task, but says that its log is incomplete.
     pub is_warning: bool,
+    /// The ID of the task.
+    pub task: String,
+    /// Whether the line does not match, but is near one that does.
+    pub is_context: bool,
+    /// Whether lines of the task were left out between the context of two matches.
+    pub follows_omission: bool,
 }
 
 /// The state of a one-off container.

@@ -129,3 +129,24 @@ pub struct Receiver {
     /// The reason why the last message was not delivered.
     pub error: String,
 }
+
+/// The events of a period.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct History {
+    /// The events, oldest first.
+    pub events: Vec<skep_model::history::HistoryEvent>,
+    /// Sentences that say which events are missing.
+    pub warnings: Vec<String>,
+}
+
+/// The number of matching log lines in equal parts of a period.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Histogram {
+    pub counts: Vec<u64>,
+    /// Sentences that say which lines are missing.
+    pub warnings: Vec<String>,
+}

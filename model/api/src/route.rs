@@ -92,6 +92,8 @@ pub struct RouteSettingsBody {
     pub floating_ip_hook: SecretBytes,
     /// The HTML of the proxy's error pages. Empty for the default.
     pub error_page: String,
+    /// Whether the log of requests has their query strings, which may contain credentials.
+    pub logs_queries: bool,
 }
 
 /// The request to pause or resume routes.
@@ -121,7 +123,7 @@ pub struct RouteCa {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum RouteLogLine {
     Request(LoggedRequest),
-    /// A message that the requests of a node are missing.
+    /// A message that requests are missing.
     Warning(String),
 }
 
@@ -136,13 +138,16 @@ pub struct LoggedRequest {
     pub client: IpAddr,
     pub method: String,
     pub host: String,
-    /// The path without the query.
+    /// The path, without the query unless the settings for routes ask for it.
     pub path: String,
     pub status: u16,
     /// The time until the headers of the response.
     pub latency: Nanos,
     /// Empty if no route matched.
     pub service: String,
+    /// The value of `X-Request-Id` that the service has got.
+    #[serde(rename = "ID")]
+    pub id: String,
 }
 
 /// The route of the dashboard.

@@ -43,6 +43,12 @@ pub struct Orchestration {
     /// Delay before a manager that is down is replaced. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manager_down_delay: Option<Nanos>,
+    /// Time for which the nodes keep logs. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_retention: Option<Nanos>,
+    /// The share of a disk, in percent, that logs may use. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_disk_share: Option<u8>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,6 +122,8 @@ impl From<&ClusterSpec> for SwarmSpec {
                 cleanup_threshold: spec.orchestration.cleanup_threshold,
                 auto_rebalance: spec.orchestration.auto_rebalance,
                 manager_down_delay: spec.orchestration.manager_down_delay,
+                log_retention: spec.orchestration.log_retention,
+                log_disk_share: spec.orchestration.log_disk_share,
             },
             raft: Raft {
                 snapshot_interval: Some(raft.snapshot_interval),
@@ -161,6 +169,8 @@ impl SwarmSpec {
         spec.orchestration.node_down_delay = self.orchestration.node_down_delay;
         spec.orchestration.auto_rebalance = self.orchestration.auto_rebalance;
         spec.orchestration.manager_down_delay = self.orchestration.manager_down_delay;
+        spec.orchestration.log_retention = self.orchestration.log_retention;
+        spec.orchestration.log_disk_share = self.orchestration.log_disk_share;
         spec.orchestration.cleanup_threshold = self.orchestration.cleanup_threshold.or(before_threshold);
         set(&mut spec.raft.snapshot_interval, self.raft.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.raft.keep_old_snapshots);

@@ -175,6 +175,9 @@ pub struct Origin {
     pub user: String,
     /// The Git commit, with the suffix `-dirty` if files differ from it. Empty outside of a repository.
     pub commit: String,
+    /// The first line of the commit's message.
+    #[added]
+    pub subject: String,
 }
 
 /// The command that created a release.

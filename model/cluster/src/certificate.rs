@@ -230,6 +230,9 @@ pub struct RouteSettingsSpec {
     /// for the default.
     #[added]
     pub error_page: String,
+    /// Whether the log of requests has their query strings.
+    #[added]
+    pub logs_queries: bool,
 }
 
 /// The CA that issues certificates for public names.

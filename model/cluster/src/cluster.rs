@@ -48,6 +48,14 @@ pub struct OrchestrationConfig {
     /// Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manager_down_delay: Option<Nanos>,
+    /// Time for which the nodes keep the logs of services and routes. Not part of Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_retention: Option<Nanos>,
+    /// The share of a node's disk, in percent, that these logs may use. Not part of Docker's API.
+    #[added]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_disk_share: Option<u8>,
 }
 
 impl OrchestrationConfig {
@@ -57,6 +65,10 @@ impl OrchestrationConfig {
     pub const CLEANUP_THRESHOLD: u8 = 85;
     /// Default of `manager_down_delay`.
     pub const MANAGER_DOWN_DELAY: Nanos = Nanos::from_secs(30 * 60);
+    /// Default of `log_retention`.
+    pub const LOG_RETENTION: Nanos = Nanos::from_secs(14 * 24 * 3600);
+    /// Default of `log_disk_share`.
+    pub const LOG_DISK_SHARE: u8 = 5;
 }
 
 impl Default for OrchestrationConfig {
@@ -67,6 +79,8 @@ impl Default for OrchestrationConfig {
             cleanup_threshold: None,
             auto_rebalance: None,
             manager_down_delay: None,
+            log_retention: None,
+            log_disk_share: None,
         }
     }
 }
@@ -171,6 +185,10 @@ pub enum ClusterSpecError {
     CleanupThreshold(u8),
     #[error("invalid delay for {0}: must not be negative")]
     NegativeDelay(&'static str),
+    #[error("invalid retention of logs: must be at least 1 hour. For days, write 14d")]
+    LogRetention,
+    #[error("invalid share {0} of the disk for logs: must be 1 to 50 percent")]
+    LogDiskShare(u8),
 }
 
 impl ClusterSpec {
@@ -194,6 +212,12 @@ impl ClusterSpec {
             if delay.is_some_and(|delay| delay.0 < 0) {
                 return Err(ClusterSpecError::NegativeDelay(name));
             }
+        }
+        if self.orchestration.log_retention.is_some_and(|retention| retention < Nanos::from_secs(3600)) {
+            return Err(ClusterSpecError::LogRetention);
+        }
+        if let Some(percent) = self.orchestration.log_disk_share.filter(|percent| !(1..=50).contains(percent)) {
+            return Err(ClusterSpecError::LogDiskShare(percent));
         }
         let period = self.dispatcher.heartbeat_period;
         if !period.is_zero() && !(100_000_000..=60_000_000_000).contains(&period.0) {
@@ -252,6 +276,9 @@ pub struct Cluster {
     pub version: ClusterVersion,
     /// The join tokens that expire, in addition to `join_tokens`.
     pub temporary_tokens: Vec<TemporaryToken>,
+    /// The most recent nodes that were removed without handing their logs over: their names, and the times.
+    #[added]
+    pub lost_logs: Vec<(String, Timestamp)>,
 }
 
 /// A join token that expires, and that may be limited to one node.
@@ -315,6 +342,7 @@ pub mod testing {
             next_root: None,
             lost_volumes: Vec::new(),
             temporary_tokens: Vec::new(),
+            lost_logs: Vec::new(),
             version: ClusterVersion::LATEST,
         }
     }

@@ -36,5 +36,7 @@ pub fn task(id: u8, node: u128, network: u128) -> Task {
         awaited_ports: Vec::new(),
         targets: BTreeMap::new(),
         drain_timeout: None,
+        application_name: String::new(),
+        is_one_off: false,
     }
 }

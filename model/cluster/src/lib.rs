@@ -30,6 +30,7 @@ pub mod container;
 pub mod csi_volume;
 pub mod dns;
 pub mod expansion;
+pub mod history;
 pub mod managed_volume;
 pub mod meta;
 pub mod mode;

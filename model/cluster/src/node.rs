@@ -339,6 +339,9 @@ pub struct RemovalRequest {
     pub timeout: Nanos,
     /// The manager that the user works on. The removal does not demote it.
     pub requested_on: NodeId,
+    /// Whether the leader has yet to fetch the node's logs.
+    #[added]
+    pub has_logs: bool,
 }
 
 /// The state of a drain or a removal that moves the node's volumes first.

@@ -114,6 +114,8 @@ pub enum ProblemKind {
     Dns,
     FloatingIp,
     Reboot,
+    /// Many requests to the route with this address get status 5xx.
+    RouteErrors(String),
 }
 
 impl ProblemKey {

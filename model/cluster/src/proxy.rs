@@ -30,6 +30,9 @@ pub struct ProxySettings {
     /// The floating address, and the node that should hold it.
     #[added]
     pub floating_ip: Option<(Ipv4Addr, NodeId)>,
+    /// Whether the log of requests has their query strings.
+    #[added]
+    pub logs_queries: bool,
 }
 
 /// The dashboard's route, and the managers that can answer its requests.

@@ -494,6 +494,16 @@ pub fn parse_users(secret: &[u8]) -> Result<Vec<(&str, Password<'_>)>, String> {
     if users.is_empty() { Err("it lists no user".into()) } else { Ok(users) }
 }
 
+/// A rise in the share of a route's responses with status 5xx.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub struct RouteErrors {
+    /// The time at which the leader has noticed it.
+    pub since: crate::Timestamp,
+    /// The share at that time, and in the hour before it.
+    pub percent: u8,
+    pub usual_percent: u8,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

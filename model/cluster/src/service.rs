@@ -305,6 +305,10 @@ pub struct Service {
     #[added]
     #[serde(skip)]
     pub has_no_standbys: bool,
+    /// The routes on which the share of status 5xx has risen, by `HOST[/PATH]`.
+    #[added]
+    #[serde(skip)]
+    pub failing_routes: BTreeMap<String, crate::route::RouteErrors>,
 }
 
 /// The ports and virtual IPs of a service.
@@ -369,6 +373,7 @@ impl Service {
             scaling: crate::scaling::ScalingStatus::default(),
             ready_before: None,
             has_no_standbys: false,
+            failing_routes: Default::default(),
             paused_routes: BTreeMap::new(),
             spec,
         }

@@ -438,6 +438,14 @@ pub struct Task {
     /// stops the task. Default: [`DRAIN_TIMEOUT_DEFAULT`](crate::route::DRAIN_TIMEOUT_DEFAULT).
     #[serde(skip)]
     pub drain_timeout: Option<Nanos>,
+    /// The name of the owner, under which the task's log is kept. Empty if that is no application.
+    #[added]
+    #[serde(skip)]
+    pub application_name: String,
+    /// Whether the task is a [one-off container](crate::one_off).
+    #[added]
+    #[serde(skip)]
+    pub is_one_off: bool,
 }
 
 impl Task {

@@ -66,6 +66,7 @@ fn cluster() -> Cluster {
         next_root: None,
         lost_volumes: Vec::new(),
         temporary_tokens: Vec::new(),
+        lost_logs: Vec::new(),
         version: skep_model::ClusterVersion(1),
     }
 }
@@ -146,6 +147,7 @@ fn service() -> Service {
         paused_routes: BTreeMap::new(),
         ready_before: None,
         has_no_standbys: false,
+        failing_routes: Default::default(),
         stopped: false,
         schedule_status: skep_model::schedule::ScheduleStatus::default(),
         one_off: None,
@@ -190,6 +192,8 @@ fn task() -> Task {
         awaited_ports: Vec::new(),
         targets: BTreeMap::new(),
         drain_timeout: None,
+        application_name: String::new(),
+        is_one_off: false,
     }
 }
 

@@ -80,6 +80,7 @@ impl TestProxy {
                 ticket_keys: Vec::new(),
                 dashboard: None,
                 error_page: String::new(),
+                logs_queries: false,
                 floating_ip: None,
             },
             services: vec![ServiceRoutes { id: ServiceId::from_u128(1), name: "web".into(), routes }],

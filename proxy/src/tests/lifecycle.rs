@@ -187,11 +187,12 @@ async fn successor_takes_over_without_failing_a_request() {
 async fn requests_are_counted_and_can_be_followed() {
     let mut proxy = TestProxy::start([plain("a.test/api", start_echo((TASK_1, 0)).await)]).await;
     let dir = proxy.dir.path().to_owned();
-    let mut log = RequestLog::follow(&dir, "a.test").await.unwrap();
-    proxy.get("b.test/", "").await;
-    proxy.get("a.test/api/x?password=1", "").await;
-    let record = soon(log.next()).await.unwrap().unwrap();
+    // The record waits for its reader. A client cannot choose the ID.
+    let response = proxy.get("a.test/api/x?password=1", "X-Request-Id: forged|").await;
+    let mut log = RequestLog::follow(&dir).await.unwrap();
+    let [record] = soon(log.next()).await.unwrap().unwrap().records.try_into().unwrap();
     assert_eq!((record.path.as_str(), record.status, record.service.as_str()), ("/api/x", 200, "web"));
+    check(&response, &[&record.id, "!forged"]);
     proxy.route(0).route.compress = true;
     proxy.apply().await;
     let [route] = metrics(&dir).await.unwrap().try_into().unwrap();
@@ -201,7 +202,7 @@ async fn requests_are_counted_and_can_be_followed() {
     let elsewhere = dir.join("missing");
     assert!(is_running(&dir).await && !is_running(&elsewhere).await);
     assert_eq!(metrics(&elsewhere).await.unwrap(), []);
-    assert_eq!(RequestLog::follow(&elsewhere, "").await.unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(RequestLog::follow(&elsewhere).await.unwrap_err().kind(), ErrorKind::NotFound);
 }
 
 #[tokio::test]

@@ -3,6 +3,14 @@
 "use strict";
 
 const $ = (selector, parent = document) => parent.querySelector(selector);
+const $$ = (selector, parent = document) => [...parent.querySelectorAll(selector)];
+
+// Puts a choice into the address of the page.
+function remember(name, value) {
+  const url = new URL(location);
+  value ? url.searchParams.set(name, value) : url.searchParams.delete(name);
+  history.replaceState(null, "", url);
+}
 
 function element(tag, ...children) {
   const created = document.createElement(tag);
@@ -29,9 +37,13 @@ function distance(date) {
   return seconds > 0 ? `${text} ago` : `in ${text}`;
 }
 
+const DATE = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric" });
+const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
+const dateAndTime = (date) => `${DATE.format(date)} ${TIME.format(date)}`;
+
 function showTimes() {
   for (const time of document.querySelectorAll("time[datetime]")) {
-    const date = new Date(time.dateTime), text = distance(date);
+    const date = new Date(time.dateTime), text = time.className === "date" ? dateAndTime(date) : distance(date);
     if (time.textContent !== text) [time.textContent, time.title] = [text, date.toLocaleString()];
   }
 }
@@ -42,7 +54,7 @@ function watchConnection(live) {
   const notice = $("#disconnected");
   let heard = Date.now(), shown = heard;
   live.addEventListener("htmx:sse:after:message", () => ([heard, notice.hidden] = [Date.now(), true]));
-  live.addEventListener("htmx:sse:error", (event) => event.detail.status === 401 && location.assign("/login"));
+  live.addEventListener("htmx:sse:error", (event) => event.detail.status === 401 && location.reload());
   // If the first request fails, htmx does not repeat it, and its error must not replace the page.
   live.addEventListener("htmx:before:swap", (event) => event.target === live && event.detail.ctx.response?.status >= 400 && event.preventDefault());
   document.addEventListener("visibilitychange", () => (shown = Date.now()));
@@ -86,7 +98,10 @@ const CHARTS = {
   ],
 };
 
-function createChart(parent, [title, format, top, ...lines]) {
+const MARKS = { release: "--good", crash: "--bad", restart: "--bad" };
+
+// `marks` returns the events to draw, and `open` gets the period around a click.
+function createChart(parent, [title, format, top, ...lines], marks, open) {
   const colour = (name) => () => getComputedStyle(parent).getPropertyValue(name).trim();
   const value = element("span"), figure = element("figure", element("figcaption", element("span", title), value));
   figure.className = "card";
@@ -101,6 +116,18 @@ function createChart(parent, [title, format, top, ...lines]) {
     const index = cursor.idx ?? data[1].findLastIndex((it) => it !== null);
     value.textContent = data[1][index] == null ? "–" : data.slice(1).map((line) => format(line[index])).join(", ");
   };
+  const drawMarks = (plot) => {
+    const { ctx, bbox } = plot, width = devicePixelRatio;
+    for (const event of marks()) {
+      // An event of the last seconds is newer than the last sample.
+      const [from, to] = [event.Time, event.LastTime].map((time) => Math.min(plot.valToPos(new Date(time) / 1000, "x", true), bbox.left + bbox.width));
+      if (!(to >= bbox.left)) continue;
+      const start = Math.max(from, bbox.left);
+      ctx.fillStyle = colour(MARKS[event.Kind])();
+      ctx.fillRect(start - 2 * width, bbox.top - 5 * width, to - start + 5 * width, 4 * width);
+      ctx.fillRect(start, bbox.top - width, width, bbox.height + width);
+    }
+  };
   const highest = (max) => 2 ** Math.ceil(Math.log2(Math.max(1, (1.05 * max) / top))) * top;
   const plot = new uPlot({
     width: 200, height: 118, padding: [10, 16, 0, 0], legend: { show: false }, cursor: { y: false, drag: { x: false } },
@@ -110,8 +137,14 @@ function createChart(parent, [title, format, top, ...lines]) {
       { ...axis, size: 52, grid: { stroke: colour("--line"), width: 1 }, splits: (_, index, min, max) => [0, max / 2, max], values: (_, all) => all.map(format) },
     ],
     series: [{}, ...["--busy", "--brand"].slice(0, lines.length).map((name) => ({ stroke: colour(name), fill: () => `${colour(name)()}20`, width: 1.5, points: { show: (plot) => plot.data[1].filter((it) => it !== null).length < 3, size: 4 } }))],
-    hooks: { setCursor: [describe], setData: [describe] },
+    hooks: { setCursor: [describe], setData: [describe], draw: [drawMarks] },
   }, [[], ...lines.map(() => [])], figure);
+  plot.over.addEventListener("click", (event) => {
+    const at = (offset) => plot.posToVal(event.clientX - plot.over.getBoundingClientRect().left + offset, "x");
+    // A pixel may stand for hours, and a sample is stored at the end of its interval.
+    const margin = Math.max(60, at(4) - at(0), plot.data[0][1] - plot.data[0][0]);
+    if (Number.isFinite(margin)) open(Math.floor(at(0) - margin), Math.ceil(at(0) + margin));
+  });
   new ResizeObserver(([{ contentRect }]) => plot.setSize({ width: contentRect.width, height: 118 })).observe(figure);
   return ({ Start, Step, Points }) => {
     // A young object fills the chart, instead of its last few pixels.
@@ -121,16 +154,26 @@ function createChart(parent, [title, format, top, ...lines]) {
 }
 
 function showCharts(form) {
-  const charts = CHARTS[form.dataset.kind].map((chart) => createChart(form.nextElementSibling, chart));
+  let events = [];
+  const scope = () => form.elements.name.selectedOptions[0].dataset;
+  const open = (since, until) => location.assign(`/logs?${new URLSearchParams({ ...scope(), since, until })}`);
+  const isMarked = (event) => event.Kind in MARKS && (event.Kind === "release" || [event.Service, ""].includes(scope().service));
+  const charts = CHARTS[form.dataset.kind].map((chart) => createChart(form.nextElementSibling, chart, () => events.filter(isMarked), open));
   const query = () => String(new URLSearchParams([["kind", form.dataset.kind], ...new FormData(form)]));
+  const get = (path) => fetch(path).then((response) => (response.ok ? response.json() : null)).catch(() => null);
   const load = async () => {
-    const asked = query(), response = document.hidden ? null : await fetch(`/metrics?${asked}`).catch(() => null);
-    const series = response?.ok && (await response.json());
+    const asked = query(), series = document.hidden ? null : await get(`/metrics?${asked}`);
+    const history = series && (await get(`/events?${new URLSearchParams({ application: scope().application, since: series.Start })}`));
     if (!series || asked !== query()) return;
+    // A service outside of applications has no releases.
+    events = (history?.Events ?? []).filter((event) => !scope().service || event.Application === scope().application);
     charts.forEach((update) => update(series));
     $("output", form).textContent = series.MissingNodes.length ? `without ${series.MissingNodes.join(", ")}` : "";
   };
-  form.addEventListener("change", load);
+  for (const [name, value] of new URLSearchParams(location.search)) {
+    if ($$(name === "name" ? "option" : "input", form).some((it) => it.value === value) && form.elements[name]) form.elements[name].value = value;
+  }
+  form.addEventListener("change", (event) => (remember(event.target.name, event.target.value), load()));
   setInterval(load, 10000);
   load();
 }
@@ -143,7 +186,7 @@ function logLine(line, search) {
   const text = line.Text.replace(/\x1b\[[0-9;?]*[A-Za-z]/g, "").trimEnd();
   const start = search ? text.toLowerCase().indexOf(search.toLowerCase()) : -1, end = start + search.length;
   const parts = start < 0 ? [text] : [text.slice(0, start), element("mark", text.slice(start, end)), text.slice(end)];
-  const date = new Date(line.Time), time = element("span", date.toLocaleTimeString(undefined, { hourCycle: "h23" }));
+  const date = new Date(line.Time), time = element("span", line.IsWarning ? "" : dateAndTime(date));
   const source = element("span", line.Replica === null ? line.Node : `${line.Replica} ${line.Node}`);
   [time.title, source.className] = [date.toLocaleString(), line.IsWarning ? "bad" : ["warn", "busy", "good"][(line.Replica ?? line.Node.length) % 3]];
   return element("div", time, source, element("span", ...parts));
@@ -173,11 +216,45 @@ function showLog(section) {
   input.addEventListener("input", () => (clearTimeout(timer), (timer = setTimeout(open, 250))));
   input.form.addEventListener("submit", (event) => event.preventDefault());
   document.addEventListener("visibilitychange", open);
-  document.addEventListener("keydown", (event) => {
-    if (event.key === "/" && !event.target.matches("input")) (event.preventDefault(), input.focus());
-  });
   open();
 }
+
+// The filter of the overview, and the pages about a period
+
+function showFilter(filter) {
+  const input = $("input", filter);
+  const apply = () => {
+    const words = input.value.toLowerCase().split(" ");
+    for (const row of $$("tr[data-terms]")) {
+      const text = `${row.textContent} ${row.dataset.terms}`.toLowerCase(), hidden = !words.every((word) => text.includes(word));
+      if (row.hidden !== hidden) row.hidden = hidden;
+    }
+  };
+  input.value = new URLSearchParams(location.search).get("filter") ?? "";
+  input.addEventListener("input", () => (remember("filter", input.value), apply()));
+  new MutationObserver(apply).observe($("#live"), { childList: true, attributeFilter: ["hidden"], subtree: true });
+  apply();
+}
+
+// The visitor enters local times. The address has seconds since 1970.
+function showPeriod(period) {
+  for (const input of $$("[type=datetime-local]", period)) {
+    const stored = input.nextElementSibling, date = new Date(stored.value * 1000);
+    input.valueAsNumber = date - date.getTimezoneOffset() * 60000;
+    input.addEventListener("input", () => (stored.value = Math.max(1, new Date(input.value) / 1000 || 0)));
+  }
+  $("select", period.parentNode)?.addEventListener("change", (event) => (event.target.form.elements.task.value = "", event.target.form.requestSubmit()));
+}
+
+function showHistogram(histogram) {
+  for (const end of $$("[data-seconds]", histogram)) end.textContent = dateAndTime(new Date(end.dataset.seconds * 1000));
+  for (const bar of $$("[data-start]", histogram)) $("title", bar).textContent += ` from ${dateAndTime(new Date(bar.dataset.start))}`;
+}
+
+document.addEventListener("keydown", (event) => {
+  const search = $("input[type=search]");
+  if (search && event.key === "/" && !event.target.matches("input, textarea")) (event.preventDefault(), search.focus());
+});
 
 // Actions
 
@@ -195,8 +272,11 @@ function showResults(result) {
 
 const showCommand = (form) => form.addEventListener("input", () => ($("output", form).value = form.elements.replicas.value));
 
-const parts = { "#link": useLink, "#live": watchConnection, ".charts": showCharts, "#log": showLog, "#result": showResults, "#scale": showCommand };
+const parts = { "#link": useLink, "#live": watchConnection, ".charts": showCharts, "#log": showLog, "#result": showResults, "#scale": showCommand,
+  "#filter": showFilter, ".period": showPeriod, ".histogram": showHistogram };
 for (const [selector, start] of Object.entries(parts)) document.querySelectorAll(selector).forEach((part) => start(part));
 addEventListener("hashchange", () => $("#link") && useLink($("#link")));
 showTimes();
+$("#found")?.scrollTo(0, $("#found").scrollHeight);
+document.addEventListener("htmx:after:swap", showTimes);
 setInterval(showTimes, 1000);

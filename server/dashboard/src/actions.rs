@@ -49,6 +49,10 @@ pub(crate) async fn metrics(Extension(visitor): Extension<Visitor>, RawQuery(que
     visitor.get(&format!("/skep/v1/metrics?{}", query.unwrap_or_default())).await
 }
 
+pub(crate) async fn events(Extension(visitor): Extension<Visitor>, RawQuery(query): RawQuery) -> Answer {
+    visitor.get(&format!("/skep/v1/history?{}", query.unwrap_or_default())).await
+}
+
 pub(crate) async fn roll_back(
     Extension(visitor): Extension<Visitor>,
     Path(name): Path<String>,

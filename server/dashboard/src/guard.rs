@@ -137,7 +137,12 @@ pub(crate) async fn require_session(
         let is_page = text(request.headers(), header::ACCEPT).starts_with("text/html")
             && !request.headers().contains_key("hx-request");
         let ended = || Failure::new(StatusCode::UNAUTHORIZED, "your session has ended: log in again");
-        return is_page.then(|| Redirect::to("/login").into_response()).ok_or_else(ended);
+        // After the login, the visitor gets the page that a colleague has sent them.
+        let login = match request.uri().path_and_query().map_or("/", |target| target.as_str()) {
+            "/" => "/login".to_owned(),
+            target => format!("/login?next={}", skep_model::escape(target)),
+        };
+        return is_page.then(|| Redirect::to(&login).into_response()).ok_or_else(ended);
     };
     request.extensions_mut().insert(Visitor { caller, daemon: state.daemon.clone(), session });
     Ok(next.run(request).await)

@@ -1,6 +1,7 @@
 //! Starts a session with the code of a link or with a user's token, and ends it.
 
 use askama::Template;
+use axum::extract::Query;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Form};
@@ -16,6 +17,7 @@ use crate::guard::Site;
 struct LoginPage {
     takes_token: bool,
     error: &'static str,
+    next: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -24,10 +26,27 @@ pub(crate) struct Credentials {
     /// The part of a link after `#`. The page sends it, so that it appears in no log.
     code: String,
     token: String,
+    next: String,
 }
 
-pub(crate) async fn show(Extension(site): Extension<Site>) -> Result<Response, Failure> {
-    html(&LoginPage { takes_token: site.tunnel.is_none(), error: "" })
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct LoginQuery {
+    /// The path of the page that follows the login.
+    next: String,
+}
+
+/// Returns `path` if it cannot lead to another site, and else the first page.
+fn own_path(path: &str) -> &str {
+    let is_own = path.strip_prefix('/').is_some_and(|rest| rest.starts_with(char::is_alphabetic));
+    if is_own && path.bytes().all(|byte| byte.is_ascii_graphic()) { path } else { "/" }
+}
+
+pub(crate) async fn show(
+    Extension(site): Extension<Site>,
+    Query(LoginQuery { next }): Query<LoginQuery>,
+) -> Result<Response, Failure> {
+    html(&LoginPage { takes_token: site.tunnel.is_none(), error: "", next })
 }
 
 pub(crate) async fn log_in(
@@ -45,12 +64,15 @@ pub(crate) async fn log_in(
         (Session::redeem(&state.daemon, &form.code).await, "This link was already used, or is older than five minutes.")
     };
     let Some((caller, cookie)) = session.and_then(|it| site.admit(&tables, &it).zip(it.sign(&tables))) else {
-        return Ok(
-            (StatusCode::UNAUTHORIZED, html(&LoginPage { takes_token: site.tunnel.is_none(), error })?).into_response()
-        );
+        return Ok((
+            StatusCode::UNAUTHORIZED,
+            html(&LoginPage { takes_token: site.tunnel.is_none(), error, next: form.next })?,
+        )
+            .into_response());
     };
     Session::record_login(&state.daemon, &caller);
-    Ok(([(header::SET_COOKIE, site.cookie(&cookie, SESSION_LIFETIME.as_secs()))], Redirect::to("/")).into_response())
+    Ok(([(header::SET_COOKIE, site.cookie(&cookie, SESSION_LIFETIME.as_secs()))], Redirect::to(own_path(&form.next)))
+        .into_response())
 }
 
 pub(crate) async fn log_out(Extension(site): Extension<Site>) -> Response {

@@ -15,9 +15,8 @@ use tokio_util::io::StreamReader;
 use crate::api::Failure;
 use crate::visitor::Visitor;
 
-/// The number of past lines that are shown, and the number that are searched.
+/// The number of past lines that are shown.
 const SHOWN_LINES: usize = 300;
-const SEARCHED_LINES: usize = 50_000;
 const BATCH_LEN_MAX: usize = 500;
 
 #[derive(Default, Deserialize)]
@@ -34,18 +33,13 @@ pub(crate) async fn follow(
     Path(name): Path<String>,
     Query(query): Query<LogQuery>,
 ) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, Failure> {
-    let search = query.search.to_lowercase();
-    let name = escape(&name);
-    let task = escape(&query.task);
-    let tail = if search.is_empty() { SHOWN_LINES } else { SEARCHED_LINES };
+    let grep = if query.search.is_empty() { String::new() } else { format!("(?i){}", regex::escape(&query.search)) };
+    let [name, task, grep] = [name, query.task, grep].map(|text| escape(&text));
     let response = visitor
-        .get(&format!("/skep/v1/logs?services={name}&task={task}&tail={tail}&stdout=1&stderr=1&follow=1"))
+        .get(&format!("/skep/v1/logs?services={name}&task={task}&grep={grep}&tail={SHOWN_LINES}&follow=1"))
         .await?;
     let bytes = StreamReader::new(response.into_body().into_data_stream().map_err(std::io::Error::other));
-    let select = move |json: &str| {
-        let line = serde_json::from_str::<TaskLogLine>(json).ok()?;
-        (line.is_warning || line.text.to_lowercase().contains(&search)).then_some(line)
-    };
+    let select = |json: &str| serde_json::from_str::<TaskLogLine>(json).ok();
     let lines = FramedRead::new(bytes, LinesCodec::new());
     let lines = lines.filter_map(move |json| std::future::ready(json.ok().and_then(|json| select(&json))));
     let events =

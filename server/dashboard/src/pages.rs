@@ -8,6 +8,7 @@ mod lists;
 mod nodes;
 mod overview;
 pub(crate) mod parts;
+pub(crate) mod past;
 mod service;
 
 use std::sync::Arc;
@@ -26,12 +27,13 @@ use crate::snapshot::{Snapshot, lock};
 use crate::visitor::Visitor;
 
 /// The paths and the names of the sections in the navigation. The last is only for admins.
-const SECTIONS: [(&str, &str); 6] = [
+const SECTIONS: [(&str, &str); 7] = [
     ("/", "Overview"),
     ("/nodes", "Nodes"),
     ("/volumes", "Volumes"),
     ("/routes", "Routes"),
     ("/jobs", "Jobs"),
+    ("/history", "History"),
     ("/audit-log", "Audit log"),
 ];
 
@@ -61,9 +63,18 @@ impl Page {
     /// Returns the forms, charts and logs, which stay in place while the cluster changes.
     fn tools(&self, tables: &Tables, may_change: bool) -> Option<String> {
         match self {
-            Self::Service(name) => Some(service::Tools::new(tables.services.by_name(name)?, may_change).to_string()),
+            Self::Application(name) => {
+                Some(application::Tools::new(tables, tables.applications.by_name(name)?).to_string())
+            }
+            Self::Service(name) => {
+                Some(service::Tools::new(tables, tables.services.by_name(name)?, may_change).to_string())
+            }
             Self::Node(id) => {
-                Some(parts::Charts::new("node", vec![tables.nodes.get(id.parse().ok()?)?.id.to_string()]).to_string())
+                let node = tables.nodes.get(id.parse().ok()?)?;
+                Some(
+                    parts::Charts::new("node", vec![parts::Charted::new(node.id.to_string(), tables, None)])
+                        .to_string(),
+                )
             }
             Self::Routes => lists::route_charts(tables).map(|charts| charts.to_string()),
             _ => None,

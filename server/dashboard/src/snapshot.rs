@@ -9,6 +9,9 @@ use std::time::{Duration, Instant, SystemTime};
 use axum::http::StatusCode;
 use skep_http::{DaemonState, NodeLoads};
 use skep_manager::Manager;
+use skep_manager_core::route_errors::RouteTraffic;
+use skep_manager_core::{history, problems};
+use skep_model::history::HistoryEvent;
 use skep_model::problem::{Problem, ProblemKey};
 use skep_model::{NodeId, Timestamp};
 use skep_raft_store::Tables;
@@ -25,11 +28,15 @@ const INTERVAL_MAX: Duration = Duration::from_secs(2);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of problems that are shown with a log.
 const LOGS_MAX: usize = 10;
+/// The interval at which the [`Activity`] is fetched.
+const ACTIVITY_INTERVAL: Duration = Duration::from_secs(6);
 
 pub(crate) struct Snapshot {
     pub(crate) tables: Arc<Tables>,
+    /// Those with the worst effect come first.
     pub(crate) problems: Vec<Problem>,
     pub(crate) loads: NodeLoads,
+    pub(crate) activity: Arc<Activity>,
     /// The node that serves the dashboard.
     pub(crate) node: NodeId,
     /// The Raft ID of the leader.
@@ -40,6 +47,16 @@ pub(crate) struct Snapshot {
     pub(crate) pages: Mutex<BTreeMap<(Page, bool), Arc<str>>>,
 }
 
+/// The recent past of the cluster.
+#[derive(Default)]
+pub(crate) struct Activity {
+    /// By the addresses of the routes.
+    pub(crate) traffic: BTreeMap<String, RouteTraffic>,
+    /// The events of the last day.
+    pub(crate) events: Vec<HistoryEvent>,
+    received: Option<Instant>,
+}
+
 /// The answers of other nodes. They are fetched in the background, so that no page waits for them.
 #[derive(Default)]
 struct Answers {
@@ -48,6 +65,7 @@ struct Answers {
     is_stale: bool,
     /// The ends of the logs of failed tasks, by the keys of their problems.
     logs: BTreeMap<ProblemKey, Vec<String>>,
+    activity: Arc<Activity>,
     received: Option<Instant>,
     is_asking: bool,
 }
@@ -77,21 +95,45 @@ impl Shared {
             *answers = Answers { is_asking: answers.is_asking, ..Answers::default() };
         }
         let reachable = answers.reachable.clone().unwrap_or_else(|| manager.store().voters());
-        let mut problems =
-            skep_manager_core::problems::find(&tables, &reachable, Timestamp::from_system(SystemTime::now()));
-        problems.iter_mut().for_each(|it| it.log = answers.logs.get(&it.key).cloned().unwrap_or_default());
+        let activity = answers.activity.clone();
+        let mut problems = problems::find(&tables, &reachable, Timestamp::from_system(SystemTime::now()));
+        problems.sort_by_cached_key(|problem| problems::effect(&tables, problem));
+        for problem in &mut problems {
+            problem.log = answers.logs.get(&problem.key).cloned().unwrap_or_default();
+            problem.evidence.extend(history::preceding_change(&tables, &activity.events, problem));
+        }
         let loads = skep_http::node_loads(&self.daemon, &tables);
         let leader = manager.store().leadership().borrow().leader;
         let node = manager.node();
         let is_stale = answers.is_stale;
         let taken = Instant::now();
-        let snapshot =
-            Arc::new(Snapshot { tables, problems, loads, node, leader, is_stale, taken, pages: Mutex::default() });
+        let snapshot = Arc::new(Snapshot {
+            tables,
+            problems,
+            loads,
+            activity,
+            node,
+            leader,
+            is_stale,
+            taken,
+            pages: Mutex::default(),
+        });
         if !answers.is_asking && answers.received.is_none_or(|time| time.elapsed() >= INTERVAL_MAX) {
             answers.is_asking = true;
             tokio::spawn(self.clone().ask(manager, snapshot.clone()));
         }
         Ok(latest.insert(snapshot).clone())
+    }
+
+    async fn current_activity(&self, snapshot: &Snapshot) -> Arc<Activity> {
+        if snapshot.activity.received.is_some_and(|time| time.elapsed() < ACTIVITY_INTERVAL) {
+            return snapshot.activity.clone();
+        }
+        let (traffic, events) = tokio::join!(
+            skep_http::route_traffic(&self.daemon, &snapshot.tables),
+            skep_http::recent_events(&self.daemon, &snapshot.tables)
+        );
+        Arc::new(Activity { traffic, events, received: Some(Instant::now()) })
     }
 
     async fn ask(self: Arc<Self>, manager: Manager, snapshot: Arc<Snapshot>) {
@@ -100,18 +142,23 @@ impl Shared {
         let (keys, logs): (Vec<_>, Vec<_>) = with_task
             .map(|it| (it.key.clone(), skep_http::last_lines(&self.daemon, &snapshot.tables, &it.task)))
             .unzip();
-        let (reachable, logs) =
-            tokio::join!(tokio::time::timeout(LEADER_TIMEOUT, confirm), futures::future::join_all(logs));
+        let (reachable, logs, activity) = tokio::join!(
+            tokio::time::timeout(LEADER_TIMEOUT, confirm),
+            futures::future::join_all(logs),
+            self.current_activity(&snapshot)
+        );
         let reachable = reachable.ok().flatten();
         let logs = keys.into_iter().zip(logs).collect();
         let (latest, answers) = &mut *lock(&self.snapshots.0);
-        if answers.is_stale != reachable.is_none() || answers.logs != logs {
+        if answers.is_stale != reachable.is_none() || answers.logs != logs || !Arc::ptr_eq(&answers.activity, &activity)
+        {
             *latest = None;
         }
         *answers = Answers {
             is_stale: reachable.is_none(),
             reachable,
             logs,
+            activity,
             received: Some(Instant::now()),
             is_asking: false,
         };

@@ -88,7 +88,10 @@ pub(super) async fn authorize(state: State, request: Request, next: Next) -> Res
         Err(error) => return error.into_response(),
     };
     let action = audit::describe(&state, &call).await;
-    let entry = action.map(|action| caller.entry(action));
+    let entry = match action {
+        Some(action) => Some(audit::classify(&state, &call, caller.entry(action)).await),
+        None => None,
+    };
     let response = serve(&state, &peer, caller, call, body, next).await.into_response();
     match (entry, peer) {
         // The manager has recorded the request, with its user.

@@ -24,6 +24,7 @@ use skep_manager_core::applications::{
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{socket_warning, waiting_reason};
+use skep_model::application::ApplicationSpec;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::port::PortConfig;
 use skep_model::service::EndpointSpec;
@@ -458,6 +459,27 @@ pub(super) async fn diff(
     };
     let services = differences::compare(spec(from)?, spec(to)?, ValuesQuery { values }.values());
     Ok(Json(api::Changes { release: to, services, ..api::Changes::default() }))
+}
+
+/// Says what a release has changed, without any value: `web: image, environment; db added`.
+#[must_use]
+pub fn summarize_release(application: &str, before: &ApplicationSpec, after: &ApplicationSpec) -> String {
+    let describe = |change: api::ServiceChange| {
+        let name =
+            change.name.strip_prefix(application).and_then(|rest| rest.strip_prefix('_')).unwrap_or(&change.name);
+        let mut keys: Vec<&str> =
+            change.fields.iter().filter_map(|it| it.field.split(['.', '[', ' ']).next()).collect();
+        keys.dedup();
+        match change.action {
+            api::ServiceAction::Keep => None,
+            api::ServiceAction::Create => Some(format!("{name} added")),
+            api::ServiceAction::Remove => Some(format!("{name} removed")),
+            api::ServiceAction::Update if keys.is_empty() => Some(format!("{name} changed")),
+            api::ServiceAction::Update => Some(format!("{name}: {}", keys.join(", "))),
+        }
+    };
+    let changes = differences::compare(before, after, Values::Harmless);
+    changes.into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
 }
 
 #[derive(Default, Deserialize)]

@@ -1,4 +1,5 @@
-//! Measures the load of autoscaled services on the leader, and passes it to the manager, which decides.
+//! Measures the load of autoscaled services and the errors of routes on the leader, and passes them to the manager,
+//! which decides.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,6 +32,12 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
         tokio::time::sleep(INTERVAL - Duration::from_secs(seconds_now() % INTERVAL.as_secs()) + SAMPLE_DELAY).await;
         let Some(manager) = state.swarm.manager().await.ok().filter(|manager| manager.is_leader()) else { continue };
         let tables = manager.stale_view();
+        let routes = crate::metrics::route_traffic(&state, &tables).await;
+        if tables.services.iter().any(|service| !service.spec.routes.is_empty())
+            && let Err(error) = manager.execute(Principal::Root, Command::ReportTraffic { routes }).await
+        {
+            tracing::warn!(error = with_causes(&error), "cannot report the errors of routes");
+        }
         let measuring: Vec<_> = tables.services.find(Key::Autoscaled).map(|it| measure(&state, &tables, it)).collect();
         let loads: Vec<ServiceLoad> = futures::stream::iter(measuring).buffer_unordered(CONCURRENT_MAX).collect().await;
         for batch in loads.chunks(BATCH_MAX) {

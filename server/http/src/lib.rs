@@ -6,6 +6,7 @@ mod access;
 mod adoptions;
 mod alerts;
 mod applications;
+mod archive;
 mod autoscaling;
 mod backups;
 pub(crate) mod build;
@@ -22,6 +23,7 @@ mod filters;
 #[cfg(test)]
 mod fuzz;
 mod hijack;
+mod history;
 mod images;
 mod json;
 mod logs;
@@ -55,7 +57,7 @@ use std::sync::Arc;
 pub use access::connections::connect;
 pub use access::peer::{Peer, forwarded_origin, revocation, user_with_token};
 pub use access::sessions::SESSION_LIFETIME;
-pub use applications::describe_application;
+pub use applications::{describe_application, summarize_release};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri};
@@ -63,8 +65,9 @@ use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, delete, get, head, post};
 pub(crate) use error::ApiError;
+pub use history::recent_events;
 pub use managed_volumes::describe_volumes;
-pub use metrics::node_loads;
+pub use metrics::{node_loads, route_traffic};
 pub use problems::{last_lines, of_services};
 pub use routes::describe_routes;
 pub use state::DaemonState;
@@ -128,14 +131,19 @@ pub fn service(daemon: &Arc<DaemonState>, peer: Peer) -> ApiService {
     BoxCloneSyncService::new(MapRequestLayer::new(prepare).layer(router))
 }
 
-/// Collects metrics, scales services, sends alerts and cleans up disks, until the daemon stops.
+/// Collects metrics and logs, scales services, sends alerts and cleans up disks, until the daemon stops.
 pub async fn run_background_tasks(daemon: Arc<DaemonState>) {
     let tasks = async {
         tokio::join!(
             metrics::collect(daemon.clone()),
             alerts::send(daemon.clone()),
             cleanup::run(daemon.clone()),
-            autoscaling::run(daemon.clone())
+            autoscaling::run(daemon.clone()),
+            history::record(daemon.clone()),
+            archive::maintain(daemon.clone()),
+            archive::distribute_limits(daemon.clone()),
+            archive::handover::run(daemon.clone()),
+            archive::recorder::run(daemon.clone())
         )
     };
     daemon.stop.run_until_cancelled(tasks).await;

@@ -1,12 +1,17 @@
 //! Collects the metrics of this node, and adds up those of all nodes.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::Json;
+use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use skep_api_types::monitoring::{MetricKind, MetricQuery, MetricValues, Series};
+use skep_manager_core::route_errors::RouteTraffic;
+use skep_manager_core::routes;
 use skep_model::{Node, NodeId, escape, with_causes};
 use skep_monitoring::{INTERVAL, empty_series};
 use skep_raft_store::Tables;
@@ -19,6 +24,8 @@ use crate::{ApiError, DaemonState, State, node_calls};
 const PROXY_TIMEOUT: Duration = Duration::from_secs(2);
 /// In a cluster with more nodes, only those that have a task of a service are asked for its history.
 const ASKED_NODES_MAX: usize = 20;
+/// Maximum number of routes in the answer of a node.
+const ROUTES_MAX: usize = 10_000;
 
 pub(crate) fn seconds_now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
@@ -63,6 +70,25 @@ pub(super) async fn local_load(state: State) -> Json<Option<MetricValues>> {
     Json(state.metrics.node())
 }
 
+pub(super) async fn local_traffic(state: State) -> Response {
+    let lines = state.metrics.traffic(seconds_now()).into_iter().map(|route| crate::stream::json_line(&route));
+    Body::from_stream(futures::stream::iter(lines)).into_response()
+}
+
+/// Returns the recent responses of all routes, added up over the nodes that answer.
+pub async fn route_traffic(state: &DaemonState, tables: &Tables) -> BTreeMap<String, RouteTraffic> {
+    let mut sums: BTreeMap<_, _> =
+        routes::served(tables).map(|route| (route.address(), RouteTraffic::default())).collect();
+    let nodes = routes::proxies(tables).filter_map(|proxy| tables.nodes.get(proxy.node).cloned()).collect();
+    let answers = node_calls::ask_all::<(String, RouteTraffic)>(state, nodes, "/skep/v1/metrics/traffic", ROUTES_MAX);
+    for (route, traffic) in answers.await.into_iter().filter_map(|(_, lines)| lines).flatten() {
+        if let Some(sum) = sums.get_mut(&route) {
+            sum.add(traffic);
+        }
+    }
+    sums
+}
+
 pub(super) async fn series(state: State, Query(query): Query<MetricQuery>) -> Result<Json<Series>, ApiError> {
     let tables = state.swarm.manager().await?.stale_view();
     sum_of_nodes(&state, &tables, &query).await.map(Json)
@@ -98,7 +124,7 @@ fn nodes_with(tables: &Tables, MetricQuery { kind, name, .. }: &MetricQuery) -> 
             ids.into_iter().filter_map(|id| tables.nodes.get(id).cloned()).collect()
         }
         (MetricKind::Service, _) => tables.nodes.iter().cloned().collect(),
-        (MetricKind::Route, _) => skep_manager_core::routes::selected_nodes(tables).into_iter().cloned().collect(),
+        (MetricKind::Route, _) => routes::selected_nodes(tables).into_iter().cloned().collect(),
     })
 }
 

@@ -120,12 +120,16 @@ pub(crate) async fn ask_all<T: DeserializeOwned + Send>(
 
 /// Reads a response that has one JSON value per line. A lost connection is an error with status 503.
 pub(crate) fn json_lines<T: DeserializeOwned>(body: Body) -> impl Stream<Item = Result<T, ApiError>> + Unpin {
-    let reader = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
-    FramedRead::new(reader, LinesCodec::new_with_max_length(JSON_LEN_MAX)).map(|line| {
-        let line =
-            line.map_err(|error| ApiError::unavailable(format!("the connection was lost: {}", with_causes(&error))))?;
-        serde_json::from_str(&line).map_err(|error| ApiError::internal(format!("invalid response: {error}")))
+    lines(body, JSON_LEN_MAX).map(|line| {
+        serde_json::from_str(&line?).map_err(|error| ApiError::internal(format!("invalid response: {error}")))
     })
+}
+
+/// Reads the lines of a response. A lost connection is an error with status 503, and so is a line that is too long.
+pub(crate) fn lines(body: Body, len_max: usize) -> impl Stream<Item = Result<String, ApiError>> + Unpin {
+    let reader = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
+    FramedRead::new(reader, LinesCodec::new_with_max_length(len_max))
+        .map_err(|error| ApiError::unavailable(format!("the connection was lost: {}", with_causes(&error))))
 }
 
 /// Passes a client's request on to `path` on a node, and the node's response back.

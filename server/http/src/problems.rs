@@ -35,7 +35,7 @@ pub(super) struct ProblemQuery {
     subject: String,
     /// The application in whose directory the client runs. `subject` may be one of its short names.
     application: String,
-    /// Whether to add the last lines of the logs of failed tasks.
+    /// Whether to add the last lines of the logs of failed tasks, and the changes that came just before problems.
     logs: String,
     /// Whether to say if the cluster would survive the loss of a node.
     survival: String,
@@ -61,6 +61,12 @@ pub(super) async fn explain(state: State, Query(query): Query<ProblemQuery>) -> 
         explanation.survival = compute(|| survival::summary(&tables, &quorum, now()));
     }
     if is_on(&query.logs) {
+        if explanation.problems.iter().any(Problem::is_of_service) {
+            let events = crate::history::recent_events(&state, &tables).await;
+            for problem in &mut explanation.problems {
+                problem.evidence.extend(skep_manager_core::history::preceding_change(&tables, &events, problem));
+            }
+        }
         let with_task = explanation.problems.iter_mut().filter(|problem| !problem.task.is_empty()).take(LOGS_MAX);
         let read = async |problem: &mut Problem| problem.log = last_lines(&state, &tables, &problem.task).await;
         futures::future::join_all(with_task.map(read).collect::<Vec<_>>()).await;

@@ -1,7 +1,5 @@
 //! Endpoints for routes, their certificates and their settings.
 
-pub(crate) mod logs;
-
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::SystemTime;
 
@@ -115,8 +113,15 @@ pub(crate) async fn retry(state: State, caller: Caller, Path(host): Path<String>
 
 pub(crate) async fn settings(state: State) -> Result<Json<api::RouteSettingsBody>, ApiError> {
     let tables = state.swarm.manager().await?.read().await?;
-    let RouteSettingsSpec { constraints, trusted_proxies, acme, floating_ip, floating_ip_hook, error_page } =
-        routes::settings(&tables);
+    let RouteSettingsSpec {
+        constraints,
+        trusted_proxies,
+        acme,
+        floating_ip,
+        floating_ip_hook,
+        error_page,
+        logs_queries,
+    } = routes::settings(&tables);
     let holder = floating_ip::holder(&tables).filter(|holder| Some(holder.address) == floating_ip);
     let holder = holder.and_then(|holder| tables.nodes.get(holder.node));
     Ok(Json(api::RouteSettingsBody {
@@ -134,6 +139,7 @@ pub(crate) async fn settings(state: State) -> Result<Json<api::RouteSettingsBody
         has_floating_ip_hook: !floating_ip_hook.is_empty(),
         floating_ip_hook: SecretBytes::default(),
         error_page,
+        logs_queries,
     }))
 }
 
@@ -155,6 +161,7 @@ pub(crate) async fn update_settings(state: State, caller: Caller, body: JsonBody
         floating_ip: request.floating_ip,
         floating_ip_hook: if keeps_hook { stored.floating_ip_hook } else { request.floating_ip_hook },
         error_page: request.error_page,
+        logs_queries: request.logs_queries,
         constraints: request.constraints,
         trusted_proxies: trusted_proxies.map_err(ApiError::bad_request)?,
         acme: AcmeSettings {

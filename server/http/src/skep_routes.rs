@@ -18,6 +18,7 @@ use crate::{
     managed_volumes, metrics, names, networks, node_calls, nodes, operations, payloads, problems, reboots, routes,
     services, task_logs,
 };
+use crate::{archive, history};
 
 const PREFIX: &str = "/skep/v1";
 
@@ -157,13 +158,28 @@ routes! {
     post "/docker/images" => docker::import_image [internal];
     /// Streams an image of Docker on this host.
     get "/docker/images/{id}" => docker::save_image [internal];
+    /// Lists what has happened in the cluster, or to an application.
+    get "/history" => history::merged [query: history::HistoryQuery, returns: api::monitoring::History];
+    /// Streams the events that this node has recorded.
+    get "/history/local" => history::local [internal];
     /// Makes this node fetch an image from other nodes.
     post "/images/fetch" => images::distribute::fetch [internal];
     /// Creates a join token that expires.
     post "/join-tokens" => users::add_join_token [body: api::team::JoinTokenRequest, returns: api::team::Credential];
-    /// Streams the merged logs of an application, or of some services.
-    get "/logs" => task_logs::merged::logs
-        [query: crate::logs::LogParams, query: task_logs::merged::Selection, streams: api::commands::TaskLogLine];
+    /// Searches and follows the logs of an application, or of some services.
+    get "/logs" => archive::output::logs
+        [query: archive::output::OutputParams, query: archive::params::SearchParams, streams: api::commands::TaskLogLine];
+    /// Streams all files of this node's archive.
+    get "/logs/files" => archive::handover::export [internal];
+    /// Counts the matching lines in equal parts of the time from `since` to `until`.
+    get "/logs/histogram" => archive::output::histogram
+        [query: archive::output::OutputParams, query: archive::params::SearchParams, returns: api::monitoring::Histogram];
+    /// Sets the limits of this node's archive.
+    put "/logs/limits" => archive::set_limits [internal];
+    /// Searches the archive of this node.
+    get "/logs/local" => archive::search_local [internal];
+    /// Lists the logs in this node's archive.
+    get "/logs/names" => archive::list_local [internal];
     /// Promotes or demotes nodes to keep an odd number of managers.
     post "/managers/balance" => nodes::balance_managers [];
     /// Returns the history of a node, a service or a route.
@@ -172,6 +188,8 @@ routes! {
     get "/metrics/load" => metrics::local_load [internal];
     /// Returns this node's share of a history.
     get "/metrics/local" => metrics::local_series [internal];
+    /// Streams the recent responses of this node's routes.
+    get "/metrics/traffic" => metrics::local_traffic [internal];
     /// Checks the networks of this node, and optionally one network or service.
     get "/networks/diagnose" => networks::diagnose::diagnose
         [query: networks::diagnose::DiagnoseQuery, returns: Vec<api::network::Finding>];
@@ -222,10 +240,9 @@ routes! {
     put "/routes/dashboard" => routes::set_dashboard [body: api::route::DashboardRouteBody];
     /// Removes the route of the dashboard.
     delete "/routes/dashboard" => routes::remove_dashboard [];
-    /// Streams the requests that all nodes answer from now on.
-    get "/routes/logs" => routes::logs::follow [query: routes::logs::HostQuery, streams: api::route::RouteLogLine];
-    /// Streams the requests that this node answers from now on.
-    get "/routes/node-log" => routes::logs::read_local [internal];
+    /// Searches and follows the requests that the nodes have answered.
+    get "/routes/logs" => archive::requests::logs
+        [query: archive::requests::HostParams, query: archive::params::SearchParams, streams: api::route::RouteLogLine];
     /// Lets routes show a maintenance page.
     post "/routes/pause" => routes::pause [body: api::route::PauseRequest];
     /// Lets paused routes reach their services again.

@@ -14,6 +14,7 @@ use skep_buildkit::BuildKit;
 use skep_config::DaemonConfig;
 use skep_engine::{Engine, host_name};
 use skep_images::pull::RegistryConfig;
+use skep_log_archive::Archive;
 use skep_membership::Swarm;
 use skep_model::NodeId;
 use skep_monitoring::{AuditFile, Collector, History};
@@ -47,6 +48,7 @@ pub struct DaemonState {
     pub(crate) exec_owners: ExecOwners,
     pub(crate) links: Links,
     pub(crate) audit: AuditFile,
+    pub(crate) logs: Archive,
     pub metrics: Collector,
     pub(crate) loads: LoadCache,
     /// The routes of the API, which all connections share.
@@ -100,6 +102,7 @@ impl DaemonState {
             exec_owners: ExecOwners::default(),
             links: Links::default(),
             audit: AuditFile::new(config.data_root.join("audit.log")),
+            logs: Archive::new(engine.log_archive_dir()),
             metrics: Collector::new(History::new(config.data_root.join("metrics"))),
             loads: LoadCache::default(),
             router: OnceLock::new(),

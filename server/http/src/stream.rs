@@ -115,24 +115,30 @@ impl Write for BodyWriter {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.send()
+        if self.chunks.is_closed() { Err(io::ErrorKind::BrokenPipe.into()) } else { self.send() }
     }
 }
 
-/// Returns a response with the media type `kind` and the output of `write`, which runs on a
-/// blocking thread. If `write` fails, the body ends early, which clients detect.
+/// Returns a response with the media type `kind` and the output of `write`, which runs on its
+/// own thread. If `write` fails, the body ends early, which clients detect.
 pub(super) fn stream_response(
     kind: &'static str,
     write: impl FnOnce(&mut BodyWriter) -> io::Result<()> + Send + 'static,
 ) -> Response {
     let (chunks, stream) = mpsc::channel(QUEUED_CHUNKS_MAX);
-    tokio::task::spawn_blocking(move || {
+    // A response can last for hours, so it must not take a thread of tokio's limited pool.
+    let runtime = tokio::runtime::Handle::current();
+    let spawned = std::thread::Builder::new().name("response".into()).spawn(move || {
+        let _context = runtime.enter();
         let mut writer = BodyWriter { chunks: chunks.clone(), buffer: Vec::new() };
         if let Err(error) = write(&mut writer).and_then(|()| writer.flush()) {
             // Ignore send errors: the client may have disconnected.
             drop(chunks.blocking_send(Err(error)));
         }
     });
+    if let Err(error) = spawned {
+        return crate::ApiError::unavailable(format!("cannot start a thread: {error}")).into_response();
+    }
     ([(header::CONTENT_TYPE, kind)], Body::from_stream(ReceiverStream::new(stream))).into_response()
 }
 

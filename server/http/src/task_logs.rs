@@ -1,6 +1,6 @@
-//! The logs of tasks and services, which a manager collects from the nodes.
-
-pub(crate) mod merged;
+//! The logs of tasks and services in Docker's API, which a manager collects from the containers.
+//!
+//! They do not come from the archive: Docker's CLI looks up the task of each line, and fails if that is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -78,18 +78,10 @@ pub(crate) fn collect(
     Ok(response(ReceiverStream::new(stream).map(move |relayed| params.frame(&relayed.line, &relayed.details)), raw))
 }
 
-/// A line on its way to the client, with the task that has written it.
+/// A line on its way to the client.
 struct RelayedLine {
-    task: Arc<Task>,
     details: Arc<str>,
     line: LogLine,
-}
-
-impl RelayedLine {
-    /// Returns whether the line is not from the task, but says that its log is incomplete.
-    fn is_warning(&self) -> bool {
-        self.line.time == Timestamp::NEVER
-    }
 }
 
 /// The position of the last line that was read from a task's log. It includes a count, because lines
@@ -277,7 +269,7 @@ impl TaskLogReader {
     }
 
     async fn send(&self, line: LogLine) {
-        self.relay.send(RelayedLine { task: self.task.clone(), details: self.details.clone(), line }).await;
+        self.relay.send(RelayedLine { details: self.details.clone(), line }).await;
     }
 
     /// Sends a warning that applies to all tasks of the node, unless another task has just sent one.

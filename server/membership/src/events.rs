@@ -11,6 +11,8 @@ use tokio::sync::broadcast::error::RecvError;
 
 /// The maximum number of events that are kept. Older events are dropped.
 const EVENTS_MAX: usize = 1024;
+/// A subscriber that is further behind misses commits.
+const QUEUED_COMMITS_MAX: usize = 1024;
 
 /// A change of an object in the cluster state.
 #[derive(Clone, Debug)]
@@ -112,8 +114,17 @@ fn tracked_attributes(object: &Object) -> Vec<(&'static str, String)> {
 }
 
 /// A log of the most recent events. All clones share its content.
-#[derive(Clone, Default)]
-pub struct EventLog(Arc<Mutex<VecDeque<SwarmEvent>>>);
+#[derive(Clone)]
+pub struct EventLog {
+    past: Arc<Mutex<VecDeque<SwarmEvent>>>,
+    commits: tokio::sync::broadcast::Sender<Arc<Commit>>,
+}
+
+impl Default for EventLog {
+    fn default() -> Self {
+        Self { past: Arc::default(), commits: tokio::sync::broadcast::Sender::new(QUEUED_COMMITS_MAX) }
+    }
+}
 
 impl std::fmt::Debug for EventLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -122,11 +133,21 @@ impl std::fmt::Debug for EventLog {
 }
 
 impl EventLog {
+    /// Subscribes to the commits of each manager that runs on this node, now or later.
+    #[must_use]
+    pub fn commits(&self) -> Receiver<Arc<Commit>> {
+        self.commits.subscribe()
+    }
+
     /// Records events until the manager's store closes.
     pub(super) async fn follow(self, mut commits: Receiver<Arc<Commit>>) {
         loop {
             match commits.recv().await {
-                Ok(commit) => self.record(SwarmEvent::from_commit(&commit)),
+                Ok(commit) => {
+                    self.record(SwarmEvent::from_commit(&commit));
+                    // There may be no subscriber yet.
+                    drop(self.commits.send(commit));
+                }
                 Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
             }
@@ -134,7 +155,7 @@ impl EventLog {
     }
 
     fn record(&self, events: Vec<SwarmEvent>) {
-        let mut past = self.0.lock().expect("no thread panics while holding the lock");
+        let mut past = self.past.lock().expect("no thread panics while holding the lock");
         past.extend(events);
         let too_many = past.len().saturating_sub(EVENTS_MAX);
         past.drain(..too_many);
@@ -142,7 +163,7 @@ impl EventLog {
 
     /// Returns the recorded events since a time.
     pub fn since(&self, at: Timestamp) -> Vec<SwarmEvent> {
-        let past = self.0.lock().expect("no thread panics while holding the lock");
+        let past = self.past.lock().expect("no thread panics while holding the lock");
         past.iter().filter(|event| event.at >= at).cloned().collect()
     }
 }

@@ -92,6 +92,7 @@ impl Swarm {
             next_root: None,
             lost_volumes: Vec::new(),
             temporary_tokens: Vec::new(),
+            lost_logs: Vec::new(),
             version: crate::supported_version(),
             spec,
         };

@@ -380,6 +380,12 @@ impl Swarm {
         let tasks =
             self.engine.containers().list().into_iter().filter(|found| found.config.labels.contains_key(TASK_ID_LABEL));
         futures::future::join_all(tasks.map(|container| remove_task_container(&self.engine, container.id))).await;
+        // The users of another cluster must not read these logs.
+        if let Err(error) = tokio::fs::remove_dir_all(self.engine.log_archive_dir()).await
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(error = with_causes(&error), "cannot delete the logs of the cluster's services");
+        }
         self.engine.networks().set_provider(None);
         self.engine.networks().leave_provided_networks().await;
         cluster_ports::release(&self.engine).await;

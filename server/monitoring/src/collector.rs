@@ -1,12 +1,14 @@
 //! Measures the node, the containers of its tasks, and its routes.
 
 use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Instant;
 use std::{fs, io};
 
 use skep_api_types::monitoring::{MetricKind, MetricValues};
 use skep_engine::{ContainerState, Engine};
+use skep_manager_core::route_errors::{Responses, RouteTraffic};
 use skep_proxy::RouteMetrics;
 use skep_worker::SERVICE_NAME_LABEL;
 
@@ -44,6 +46,8 @@ struct State {
     readings: BTreeMap<(MetricKind, String), Counters>,
     services: BTreeMap<String, Counters>,
     node: Option<MetricValues>,
+    /// The time and the responses of each route's samples in the last hour, oldest first.
+    responses: BTreeMap<String, VecDeque<(u64, Responses)>>,
 }
 
 /// Returns whether a value is a level, such as the memory in use, and not a counter.
@@ -79,6 +83,23 @@ impl Collector {
             ServiceTotals { cpu_seconds, memory_bytes, disk_bytes, received_bytes, sent_bytes, restarts }
         };
         self.state().services.iter().map(|(name, counters)| (name.clone(), totals(*counters))).collect()
+    }
+
+    /// Returns the recent responses of this node's routes, by `HOST[/PATH]`. `now` is in seconds since 1970.
+    #[must_use]
+    pub fn traffic(&self, now: u64) -> BTreeMap<String, RouteTraffic> {
+        let mut all: BTreeMap<String, RouteTraffic> = BTreeMap::new();
+        for (route, samples) in &self.state().responses {
+            let traffic = all.entry(route.clone()).or_default();
+            for &(time, responses) in samples {
+                let age = now.saturating_sub(time);
+                if age < 60 {
+                    traffic.last_minute.add(responses);
+                }
+                if age < 300 { &mut traffic.last_five_minutes } else { &mut traffic.earlier }.add(responses);
+            }
+        }
+        all
     }
 
     /// Reads all counters, and stores their change since the last call. Blocks. `exits` are the tasks of
@@ -121,6 +142,14 @@ impl Collector {
             std::array::from_fn(|index| (change[index] / if is_level(kind, index) { 1.0 } else { seconds }) as f32)
         };
         state.node = changes.get(&(MetricKind::Node, String::new())).map(|change| rates(MetricKind::Node, change));
+        for ((_, route), change) in changes.iter().filter(|((kind, _), _)| *kind == MetricKind::Route) {
+            let responses = Responses { all: change[0] as u64, errors: change[1] as u64 };
+            state.responses.entry(route.clone()).or_default().push_back((now, responses));
+        }
+        state.responses.retain(|_, samples| {
+            samples.retain(|(time, _)| now.abs_diff(*time) < 3600);
+            !samples.is_empty()
+        });
         let totals = std::mem::take(&mut state.services);
         for ((_, name), change) in changes.iter().filter(|((kind, _), _)| *kind == MetricKind::Service) {
             let old = totals.get(name).copied().unwrap_or_default();

@@ -12,6 +12,7 @@ mod dashboard;
 mod engine;
 mod hollow;
 mod image_sharing;
+mod logs;
 mod mesh;
 mod overlay;
 mod packet_paths;
@@ -36,7 +37,7 @@ const BOTH: &[Build] = &[Release, Install];
 /// The table that has the benchmark's figures, its name, its function, and the builds that `make bench` measures.
 type Benchmark = (&'static str, &'static str, fn(), &'static [Build]);
 
-const BENCHMARKS: [Benchmark; 27] = [
+const BENCHMARKS: [Benchmark; 28] = [
     ("cluster", "one-node", swarm::one_node, BOTH),
     ("cluster", "leader-killed", swarm::leader_killed, BOTH),
     ("cluster", "leader-cut", swarm::leader_cut, BOTH),
@@ -62,6 +63,7 @@ const BENCHMARKS: [Benchmark; 27] = [
     ("large clusters", "full-node", scale::full_node, &[Release]),
     ("large clusters", "many-volumes", scale::many_volumes, &[Release]),
     ("large clusters", "rejoin", swarm::rejoin, &[]),
+    ("logs", "logs", logs::logs, BOTH),
     ("dashboard", "dashboard", dashboard::dashboard, &[Release]),
     ("dashboard", "metrics", dashboard::metrics, &[Release]),
 ];

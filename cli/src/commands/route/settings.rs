@@ -54,6 +54,9 @@ pub(crate) struct RouteSettingsArgs {
     /// HTML file for the proxy's own errors, with {{status}}, {{title}} and {{message}}
     #[arg(long, value_name = "FILE")]
     error_page: Option<String>,
+    /// Keep query strings in 'skep route logs', which all users can read. They often contain tokens
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
+    log_queries: Option<bool>,
 }
 
 impl RouteSettingsArgs {
@@ -68,6 +71,7 @@ impl RouteSettingsArgs {
         replace(&mut settings.email, self.email.clone());
         replace(&mut settings.eab_key_id, self.eab_key_id.clone());
         replace(&mut settings.skip_dns_check, self.skip_dns_check);
+        replace(&mut settings.logs_queries, self.log_queries);
         replace(&mut settings.error_page, self.error_page.as_deref().map(read_text).transpose()?);
         if let Some(text) = &self.floating_ip {
             let invalid = || format!("invalid floating address {text:?}: use an IPv4 address, such as 192.0.2.10");
@@ -112,6 +116,7 @@ pub(super) async fn run(client: &Client, args: &RouteSettingsArgs) -> anyhow::Re
         ("EAB key ID:", settings.eab_key_id, "none"),
         ("Floating IP:", floating_ip.unwrap_or_default(), "none"),
         ("Error page:", if settings.error_page.is_empty() { String::new() } else { "your own".into() }, "built-in"),
+        ("Query strings:", if settings.logs_queries { "logged".into() } else { String::new() }, "not logged"),
         ("DNS check:", if settings.skip_dns_check { "off".into() } else { String::new() }, "on"),
     ] {
         print_line(&format!("{title:<17}{}", if value.is_empty() { default } else { &value }))?;

@@ -10,6 +10,7 @@ use skep_api_types::container::HostConfig;
 use skep_images::digest::Digest;
 pub use skep_local_net::PublishedPort;
 use skep_local_net::{CONFINED_NETWORK, DEFAULT_NETWORK, EndpointSpec};
+use skep_log_archive::Destination;
 use skep_log_drivers::config::LogConfig;
 use skep_model::container::{HealthConfig, Ulimit};
 
@@ -77,6 +78,9 @@ pub struct ContainerConfig {
     /// Whether the container is removed after its exit (`--rm`).
     pub auto_remove: bool,
     pub log: LogConfig,
+    /// The log that also gets the output, and that outlives the container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub log_archive: Option<Destination>,
     /// The external OCI runtime that runs the container. `None` selects the built-in runtime.
     pub runtime: Option<ExternalRuntime>,
     /// Whether the container has a terminal.

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skep_host_files::bind::{self, Bind, MountRecursion};
 use skep_host_files::disk;
+use skep_log_archive::Destination;
 use skep_log_drivers::LogWriter;
 use skep_log_drivers::config::LogConfig;
 use skep_log_drivers::forward::ContainerMetadata;
@@ -56,6 +57,8 @@ pub(crate) struct ShimConfig {
     pub(crate) log: LogConfig,
     pub(crate) log_path: PathBuf,
     pub(crate) log_subject: ContainerMetadata,
+    #[serde(default)]
+    pub(crate) log_archive: Option<Destination>,
     /// The container's directory for state that is not needed after a restart of the host.
     pub(crate) run_dir: PathBuf,
     pub(crate) stdio: Stdio,
@@ -401,6 +404,7 @@ fn relay_until_exit(
     input: Option<OwnedFd>,
 ) -> io::Result<()> {
     let writer = LogWriter::open(&config.log_path, &config.log, &config.log_subject)?;
+    let writer = writer.map(|writer| writer.with_archive(config.log_archive.clone()));
     let mut oom_kills = OomKillDetector::from_now(&config.oom_file, config.systemd_cgroup.is_some());
     let fds = StdioFds { outputs, input, terminal: config.stdio == Stdio::Terminal };
     let mut streams = StdioRelay::new(fds, Some(sys::inherited_fd(0).into()), writer)?;

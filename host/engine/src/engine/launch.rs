@@ -157,6 +157,7 @@ impl Launcher {
             log: container.config().log.clone(),
             log_path: container.config().log.file_format().map(|format| container.dirs.log(format)).unwrap_or_default(),
             log_subject: log_subject(container),
+            log_archive: container.config().log_archive.clone(),
             run_dir: container.dirs.run.clone(),
             stdio: stdio(&container.config()),
             filter: self.runtimes.filter(&container.config())?,

@@ -267,7 +267,7 @@ pub(crate) fn roll_back(
     let services = return_to(draft, application, &target.spec)?;
     let spec = services::snapshot(draft.tables(), application, &[&target.spec]);
     let new = NewRelease { id, spec, reason: ReleaseReason::Rollback(target.number), services };
-    let origin = Origin { commit: target.origin.commit.clone(), ..options.origin.clone() };
+    let origin = Origin { user: options.origin.user.clone(), ..target.origin.clone() };
     start_release(draft, application, new, &RolloutOptions { origin, ..options.clone() })
 }
 

@@ -89,7 +89,12 @@ impl Lab {
         for _ in 0..100 {
             self.world.settle();
             let before = self.world.tables.index;
-            let (removal, _) = crate::node_removal::plan(&self.world.tables, &Default::default(), self.world.now);
+            let (mut removal, _) = crate::node_removal::plan(&self.world.tables, &Default::default(), self.world.now);
+            if let Some(node) = crate::node_removal::awaiting_log_handover(&self.world.tables, self.world.now)
+                && removal.is_empty()
+            {
+                crate::objects::node::end_log_handover(&self.world.tables, &mut removal, node.id, None);
+            }
             if !removal.is_empty() {
                 self.world.write(removal.actions);
             }

@@ -40,6 +40,8 @@ pub(crate) fn update(
     orchestration.node_down_delay = orchestration.node_down_delay.or(cluster.spec.orchestration.node_down_delay);
     orchestration.cleanup_threshold = orchestration.cleanup_threshold.or(cluster.spec.orchestration.cleanup_threshold);
     orchestration.auto_rebalance = orchestration.auto_rebalance.or(cluster.spec.orchestration.auto_rebalance);
+    orchestration.log_retention = orchestration.log_retention.or(cluster.spec.orchestration.log_retention);
+    orchestration.log_disk_share = orchestration.log_disk_share.or(cluster.spec.orchestration.log_disk_share);
     orchestration.manager_down_delay =
         orchestration.manager_down_delay.or(cluster.spec.orchestration.manager_down_delay);
     let encryption = &mut spec.encryption_config.overlay_encryption;

@@ -16,6 +16,8 @@ use crate::quorum::Quorum;
 const UNCONNECTED_NODES_MAX: usize = 1000;
 /// Maximum number of lost volumes that the cluster remembers. It forgets the oldest first.
 const LOST_VOLUMES_MAX: usize = 100;
+/// The same for nodes whose logs were lost.
+const LOST_LOGS_MAX: usize = 20;
 
 /// Adds a node that has presented a valid join token.
 pub(crate) fn admit(
@@ -124,6 +126,32 @@ pub(crate) fn start_removal(
     Ok(Outcome::Done)
 }
 
+/// Lets a removal go on after the handover of the node's logs, or ends it if that has failed.
+pub(crate) fn end_log_handover(tables: &Tables, tx: &mut Transaction, id: NodeId, error: Option<String>) -> Outcome {
+    let Some(node) = tables.nodes.get(id) else { return Outcome::Done };
+    let Some(NodeRemoval::InProgress(request)) = &node.removal else { return Outcome::Done };
+    let removal = match &error {
+        Some(error) if !request.force => NodeRemoval::Failed(format!(
+            "cannot fetch the logs of {}: {error}. The node was not removed, but gets no new tasks. Try again, or give \
+             up the logs with --force",
+            node.display_name()
+        )),
+        Some(_) | None => NodeRemoval::InProgress(RemovalRequest { has_logs: false, ..request.clone() }),
+    };
+    if let Some(cluster) = tables.cluster().filter(|_| error.is_some() && request.force) {
+        let mut cluster = skep_model::Cluster::clone(cluster);
+        record_lost_logs(&mut cluster, node, tx.at);
+        tx.update(cluster);
+    }
+    tx.update(Node { removal: Some(removal), ..Node::clone(node) });
+    Outcome::Done
+}
+
+fn record_lost_logs(cluster: &mut skep_model::Cluster, node: &Node, now: Timestamp) {
+    cluster.lost_logs.push((node.display_name(), now));
+    cluster.lost_logs.drain(..cluster.lost_logs.len().saturating_sub(LOST_LOGS_MAX));
+}
+
 pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: bool) -> Result<Outcome, ControlError> {
     let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
     let refuse = |message: String| Err(ControlError::new(ControlErrorKind::Invalid, message));
@@ -185,6 +213,10 @@ pub(crate) fn delete(tables: &Tables, tx: &mut Transaction, node: &Node) -> Resu
     let lost = volumes_of_services(tables, node, tx.at).into_iter();
     cluster.lost_volumes.extend(lost.filter(|lost| !catalog.is_recoverable(&lost.volume, id)));
     cluster.lost_volumes.drain(..cluster.lost_volumes.len().saturating_sub(LOST_VOLUMES_MAX));
+    let has_handed_over = matches!(&node.removal, Some(NodeRemoval::InProgress(request)) if !request.has_logs);
+    if !has_handed_over && !node.description.hostname.is_empty() {
+        record_lost_logs(&mut cluster, node, tx.at);
+    }
     cluster.removed_nodes.insert(id);
     tx.update(cluster);
     for attachment in tables.attachments.find(Key::Node(id)) {

@@ -375,6 +375,8 @@ impl ServicePlan {
             awaited_ports: Vec::new(),
             targets: spec.targets(),
             drain_timeout: None,
+            application_name: cluster.tables.application_name(self.service.owner).unwrap_or_default().to_owned(),
+            is_one_off: self.service.one_off.is_some(),
         };
         TaskChange { task: Arc::new(task), operation: StoreOperation::Create }
     }

@@ -23,7 +23,7 @@ pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObjec
     match key {
         NetworkObjectKey::ProxySettings => {
             let cluster = tables.cluster()?.id;
-            let RouteSettingsSpec { trusted_proxies, error_page, .. } = routes::settings(tables);
+            let RouteSettingsSpec { trusted_proxies, error_page, logs_queries, .. } = routes::settings(tables);
             let keys = tables.route_settings.iter().flat_map(|stored| &stored.ticket_keys);
             let ticket_keys = keys.map(|key| key.secret.clone()).collect();
             Some(NetworkObject::ProxySettings(ProxySettings {
@@ -32,6 +32,7 @@ pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObjec
                 ticket_keys,
                 dashboard: dashboard(tables).map(Box::new),
                 error_page,
+                logs_queries,
                 floating_ip: floating_ip::holder(tables).map(|holder| (holder.address, holder.node)),
             }))
         }

@@ -3,8 +3,11 @@
 use askama::Template;
 use skep_api_types::application::{ServiceState, ServiceStatus};
 use skep_manager_core::applications::services_of;
+use skep_model::application::Application;
 use skep_model::application::{ReleaseReason, ReleaseState};
+use skep_raft_store::Tables;
 
+use super::parts::Charts;
 use super::parts::{BAD, BUSY, Badge, GOOD, IDLE, Problems, ServiceTable, Time};
 use crate::snapshot::Snapshot;
 
@@ -33,6 +36,9 @@ struct ReleaseRow {
     time: Time,
     user: String,
     commit: String,
+    subject: String,
+    /// The services and settings that differ from `previous`.
+    changes: String,
     /// The command that has created the release, or the cause of its failure.
     note: String,
     /// The release with which it is compared.
@@ -61,6 +67,9 @@ impl<'a> ApplicationPage<'a> {
         let mut releases = Vec::<ReleaseRow>::new();
         for release in stored.releases {
             let is_current = release.number == stored.current;
+            let previous = releases.iter().rfind(|earlier| earlier.state.0 != BAD).map(|earlier| earlier.number);
+            let spec = |number| Some(&skep_manager_core::applications::release(tables, application, number)?.spec);
+            let specs = previous.and_then(spec).zip(spec(release.number));
             releases.push(ReleaseRow {
                 number: release.number,
                 state: release_state(&release.state),
@@ -68,7 +77,11 @@ impl<'a> ApplicationPage<'a> {
                 time: Time(Some(release.created_at)),
                 user: release.origin.user,
                 commit: release.origin.commit,
-                previous: releases.iter().rfind(|earlier| earlier.state.0 != BAD).map(|earlier| earlier.number),
+                subject: release.origin.subject,
+                changes: specs
+                    .map(|(before, after)| skep_http::summarize_release(name, before, after))
+                    .unwrap_or_default(),
+                previous,
                 may_return: may_change && !is_current && release.state == ReleaseState::Succeeded,
                 note: match (release.state, release.reason) {
                     (ReleaseState::Failed(failure), _) => {
@@ -88,5 +101,21 @@ impl<'a> ApplicationPage<'a> {
         let problems =
             skep_http::of_services(&snapshot.problems, |name| services.rows.iter().any(|row| row.name == name));
         Some(Self { name, problems: Problems::new(problems), services, rollout, releases })
+    }
+}
+
+/// The charts and the timeline of an application.
+#[derive(Template)]
+#[template(path = "application_tools.html")]
+pub(super) struct Tools<'a> {
+    name: &'a str,
+    charts: Option<Charts>,
+}
+
+impl<'a> Tools<'a> {
+    pub(super) fn new(tables: &Tables, application: &'a Application) -> Self {
+        let routes = skep_manager_core::routes::all(tables).filter(|(service, _)| service.owner == application.owner());
+        let charts = Charts::of_routes(tables, routes.map(|(service, route)| (Some(&**service), route)));
+        Self { name: &application.name, charts }
     }
 }

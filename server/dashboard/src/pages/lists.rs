@@ -76,9 +76,9 @@ impl RouteList {
 }
 
 pub(super) fn route_charts(tables: &Tables) -> Option<Charts> {
-    let mut names: Vec<_> = skep_manager_core::routes::served(tables).map(|route| route.address()).collect();
-    names.sort();
-    (!names.is_empty()).then(|| Charts::new("route", names))
+    let dashboard = skep_manager_core::routes::dashboard(tables).map(|route| (None, route));
+    let of_services = skep_manager_core::routes::all(tables).map(|(service, route)| (Some(&**service), route));
+    Charts::of_routes(tables, of_services.chain(dashboard))
 }
 
 #[derive(Template)]

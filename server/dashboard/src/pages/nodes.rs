@@ -84,7 +84,10 @@ impl HtmlSafe for NodeTable {}
 impl NodeTable {
     pub(super) fn new(snapshot: &Snapshot) -> Self {
         let mut rows: Vec<_> = snapshot.tables.nodes.iter().map(|node| NodeRow::new(snapshot, node)).collect();
-        rows.sort_by(|a, b| a.name.cmp(&b.name));
+        // This puts node10 after node9.
+        rows.sort_by_cached_key(|row| {
+            (row.name.trim_end_matches(char::is_numeric).to_owned(), row.name.len(), row.name.clone())
+        });
         Self { rows }
     }
 }

@@ -1,14 +1,22 @@
-//! The first page: problems, applications and nodes.
+//! The first page: problems, one row for each application, and the nodes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use askama::Template;
-use skep_model::NodeState;
+use skep_manager_core::problems::{Effect, effect};
+use skep_manager_core::route_errors::Responses;
+use skep_model::history::EventKind;
+use skep_model::problem::Problem;
+use skep_model::{NodeState, Service};
 
 use super::application::release_state;
 use super::nodes::NodeTable;
-use super::parts::{Badge, Problems, Prose, ServiceTable, Time};
+use super::parts::{Address, BAD, BUSY, Badge, GOOD, IDLE, Problems, Prose, ServiceTable, Time, WARN};
 use crate::snapshot::Snapshot;
+
+/// With more rows than this, the details of problems need a click, so that all rows stay on the screen.
+const ROOMY_ROWS_MAX: usize = 8;
 
 #[derive(Template)]
 #[template(path = "overview.html")]
@@ -17,42 +25,114 @@ pub(super) struct Overview<'a> {
     summary: String,
     /// Names the volumes without a backup.
     backup_note: Option<String>,
-    groups: Vec<Group<'a>>,
+    rows: Vec<Row<'a>>,
     nodes: NodeTable,
+    is_single_node: bool,
 }
 
-/// The services of one application, or those of none.
-struct Group<'a> {
-    application: Option<&'a str>,
-    /// The number, the state and the time of the current release.
-    release: Option<(u64, Badge, Time)>,
-    services: ServiceTable,
+/// An application, or a service that belongs to none.
+struct Row<'a> {
+    name: &'a str,
+    /// `application` or `service`.
+    kind: &'static str,
+    state: Badge,
+    /// The names of the services, for the filter.
+    services: String,
+    addresses: Vec<Address>,
+    /// The requests per minute and their share of errors, in the last five minutes. Empty without a route.
+    requests: String,
+    errors: String,
+    has_errors: bool,
+    /// The number of crashes in the last day.
+    crashes: u64,
+    /// The number, the state, the time and the commit's subject of the current release.
+    release: Option<(u64, Badge, Time, &'a str)>,
+}
+
+impl<'a> Row<'a> {
+    fn new(snapshot: &'a Snapshot, name: &'a str, services: &[&Arc<Service>]) -> Self {
+        let tables = &snapshot.tables;
+        let application = tables.application_name(services[0].owner).and_then(|name| tables.applications.by_name(name));
+        let release = application.and_then(|it| skep_manager_core::applications::release(tables, it, it.current));
+        let rows = ServiceTable::new(snapshot, services.iter().copied()).rows;
+
+        let routes = services.iter().flat_map(|service| &service.spec.routes);
+        let traffic: Vec<_> = routes.filter_map(|route| snapshot.activity.traffic.get(&route.address())).collect();
+        let mut responses = Responses::default();
+        traffic.iter().for_each(|traffic| responses.add(traffic.last_five_minutes));
+        let crashes = snapshot.activity.events.iter().filter(|event| {
+            event.kind == EventKind::Crash
+                && *if application.is_some() { &event.application } else { &event.service } == name
+        });
+
+        // An application is only down if its visitors are not served.
+        let is_unreachable = rows.iter().any(|row| row.state.0 == BAD && !row.addresses.is_empty());
+        let has = |tone| rows.iter().any(|row| row.state.0 == tone);
+        Self {
+            name,
+            kind: if application.is_some() { "application" } else { "service" },
+            state: match rows.as_slice() {
+                [only] => only.state,
+                _ if is_unreachable || has(BAD) && !has(GOOD) && !has(WARN) => Badge(BAD, "down"),
+                _ if has(BUSY) => Badge(BUSY, "updating"),
+                _ if has(BAD) || has(WARN) => Badge(WARN, "degraded"),
+                _ if has(GOOD) => Badge(GOOD, "running"),
+                _ => Badge(IDLE, "stopped"),
+            },
+            services: rows.iter().map(|row| row.name.as_str()).collect::<Vec<_>>().join(" "),
+            requests: if traffic.is_empty() { String::new() } else { rounded(responses.all as f64 / 5.0) },
+            errors: match responses.all {
+                0 => String::new(),
+                all => format!("{} %", rounded(100.0 * responses.errors as f64 / all as f64)),
+            },
+            has_errors: responses.errors > 0,
+            crashes: crashes.fold(0, |sum, event| event.count.saturating_add(sum)),
+            release: release
+                .map(|it| (it.number, release_state(&it.state), Time(Some(it.meta.created_at)), &*it.origin.subject)),
+            addresses: rows.into_iter().flat_map(|row| row.addresses).collect(),
+        }
+    }
+}
+
+/// Formats a number with a decimal place only if it is small.
+fn rounded(number: f64) -> String {
+    if number < 10.0 { format!("{number:.1}").trim_end_matches(".0").to_owned() } else { format!("{number:.0}") }
+}
+
+/// Lets a problem begin with what visitors notice.
+fn with_effect(snapshot: &Snapshot, problem: &Problem) -> Problem {
+    let cause = match effect(&snapshot.tables, problem) {
+        Effect::DomainsDown(addresses) => format!("No task answers {}: {}", addresses.join(", "), problem.cause),
+        _ => problem.cause.clone(),
+    };
+    Problem { cause, ..problem.clone() }
 }
 
 impl<'a> Overview<'a> {
     pub(super) fn new(snapshot: &'a Snapshot) -> Self {
         let tables = &snapshot.tables;
-        let mut by_application: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for service in tables.services.iter().filter(|service| !service.removed && service.one_off.is_none()) {
             let application = tables.application_name(service.owner);
-            by_application.entry((application.is_none(), application)).or_default().push(service);
+            groups.entry((application.is_none(), application.unwrap_or(&service.spec.name))).or_default().push(service);
         }
-        let services: usize = by_application.values().map(Vec::len).sum();
-        let group = |((_, application), services): ((_, Option<&'a str>), Vec<_>)| {
-            let stored = application.and_then(|name| tables.applications.by_name(name));
-            let release = stored.and_then(|it| skep_manager_core::applications::release(tables, it, it.current));
-            let release = release.map(|it| (it.number, release_state(&it.state), Time(Some(it.meta.created_at))));
-            Group { application, release, services: ServiceTable::new(snapshot, services) }
-        };
+        let rows: Vec<_> = groups.iter().map(|((_, name), services)| Row::new(snapshot, name, services)).collect();
+        let mut problems = Problems::new(snapshot.problems.iter().map(|problem| with_effect(snapshot, problem)));
+        if rows.len() > ROOMY_ROWS_MAX {
+            problems.expanded = 0;
+        }
+
+        let services: usize = groups.values().map(Vec::len).sum();
         let ready = tables.nodes.iter().filter(|node| node.status.state == NodeState::Ready).count();
         let plural = |count: usize| if count == 1 { "" } else { "s" };
         let nodes = tables.nodes.len();
         Self {
-            problems: Problems::new(snapshot.problems.iter().cloned()),
+            problems,
             summary: format!("{services} service{} on {ready} of {nodes} node{}", plural(services), plural(nodes)),
             backup_note: skep_manager_core::managed_volumes::backup_note(tables).map(|note| note + "."),
-            groups: by_application.into_iter().map(group).collect(),
+            rows,
             nodes: NodeTable::new(snapshot),
+            is_single_node: nodes == 1,
         }
     }
 }

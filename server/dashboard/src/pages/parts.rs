@@ -57,12 +57,40 @@ pub(super) struct Meter {
 pub(super) struct Charts {
     kind: &'static str,
     /// The objects from which the visitor chooses.
-    names: Vec<String>,
+    objects: Vec<Charted>,
+}
+
+/// An object with metrics, and the logs and events that belong to it. An empty name stands for all.
+pub(super) struct Charted {
+    name: String,
+    application: String,
+    service: String,
+}
+
+impl Charted {
+    pub(super) fn new(name: String, tables: &Tables, service: Option<&Service>) -> Self {
+        Self {
+            name,
+            application: service.and_then(|it| tables.application_name(it.owner)).unwrap_or_default().to_owned(),
+            service: service.map(|it| it.spec.name.clone()).unwrap_or_default(),
+        }
+    }
 }
 
 impl Charts {
-    pub(super) const fn new(kind: &'static str, names: Vec<String>) -> Self {
-        Self { kind, names }
+    pub(super) const fn new(kind: &'static str, objects: Vec<Charted>) -> Self {
+        Self { kind, objects }
+    }
+
+    /// Returns `None` if there are no routes.
+    pub(super) fn of_routes<'a>(
+        tables: &Tables,
+        routes: impl Iterator<Item = (Option<&'a Service>, &'a skep_model::route::Route)>,
+    ) -> Option<Self> {
+        let mut objects: Vec<_> =
+            routes.map(|(service, route)| Charted::new(route.address(), tables, service)).collect();
+        objects.sort_by(|a, b| a.name.cmp(&b.name));
+        (!objects.is_empty()).then(|| Self::new("route", objects))
     }
 }
 
@@ -71,12 +99,14 @@ impl Charts {
 pub(super) struct Problems {
     shown: Vec<Problem>,
     hidden: usize,
+    /// The number of problems whose details are visible without a click.
+    pub(super) expanded: usize,
 }
 
 impl Problems {
     pub(super) fn new(all: impl IntoIterator<Item = Problem>) -> Self {
         let mut all = all.into_iter();
-        Self { shown: all.by_ref().take(PROBLEMS_MAX).collect(), hidden: all.count() }
+        Self { shown: all.by_ref().take(PROBLEMS_MAX).collect(), hidden: all.count(), expanded: EXPANDED_PROBLEMS }
     }
 
     /// Returns the problems whose keys are selected.

@@ -2,7 +2,9 @@
 
 use askama::Template;
 use skep_model::{Service, ServiceMode};
+use skep_raft_store::Tables;
 
+use super::parts::Charted;
 use super::parts::{Charts, Problems, ServiceRow, TaskTable};
 use crate::snapshot::Snapshot;
 
@@ -37,10 +39,15 @@ pub(super) struct Tools<'a> {
 }
 
 impl<'a> Tools<'a> {
-    pub(super) fn new(service: &'a Service, may_change: bool) -> Self {
+    pub(super) fn new(tables: &Tables, service: &'a Service, may_change: bool) -> Self {
         let replicas = if let ServiceMode::Replicated { replicas } = service.spec.mode { Some(replicas) } else { None };
         let name = &service.spec.name;
         let has_actions = may_change && !service.spec.mode.is_job();
-        Self { name, has_actions, replicas, charts: Charts::new("service", vec![name.clone()]) }
+        Self {
+            name,
+            has_actions,
+            replicas,
+            charts: Charts::new("service", vec![Charted::new(name.clone(), tables, Some(service))]),
+        }
     }
 }

@@ -21,6 +21,19 @@ const UNRECORDED: [&str; 8] =
     ["/resize", "/wait", "/plan", "/v1/connection", "/redemption", "/v1/cleanup", "/session", "/agents"];
 /// The ends of the paths that give access to credentials or to a container although they use GET.
 const RECORDED_READS: [&str; 5] = ["/archive", "/attach/ws", "/export", "/backups/key", "/unlockkey"];
+/// The starts of the routes that `skep history` leaves out: they prepare a release, which has its own event, or
+/// change nothing in the cluster.
+const MINOR: [&str; 9] = [
+    "/applications/{name}/deploy",
+    "/applications/{name}/images",
+    "/applications/{name}/rollback",
+    "/build",
+    "/containers/{id}/attach",
+    "/dashboard/",
+    "/grpc",
+    "/images/",
+    "/one-offs/",
+];
 const ACTION_LEN_MAX: usize = 1000;
 const COUNT_DEFAULT: usize = 100;
 const COUNT_MAX: usize = 10_000;
@@ -81,6 +94,25 @@ pub(super) async fn describe(state: &DaemonState, call: &Call) -> Option<String>
     let text = words.join(" ");
     let mark = if text.chars().count() > ACTION_LEN_MAX { " (cut off)" } else { "" };
     Some(format!("{:.ACTION_LEN_MAX$}{mark}", text.trim_end()))
+}
+
+/// Adds what `skep history` needs to know about a request.
+pub(super) async fn classify(state: &DaemonState, call: &Call, entry: AuditEntry) -> AuditEntry {
+    let route = call.route.trim_start_matches("/skep/v1");
+    let is_notable = !call.head.method.is_safe() && !MINOR.iter().any(|start| route.starts_with(start));
+    let subject = call.param();
+    let find_application = |tables: &skep_raft_store::Tables| {
+        if ["/applications/", "/adoptions/", "/backups/tests/"].iter().any(|start| route.starts_with(start)) {
+            return Some(subject.to_owned());
+        }
+        // The name of a task's container ends with the task's ID.
+        let id = subject.rsplit('.').next()?.parse::<ServiceId>().ok().map(|id| u128::from_be_bytes(id.to_bytes()));
+        let by_id = id.and_then(|id| ObjectKey::of_all_kinds(id).find_map(|key| tables.get(key)?.owner()));
+        let by_name = || Some(tables.services.by_name(subject).filter(|_| route.starts_with("/services/"))?.owner);
+        tables.application_name(by_id.or_else(by_name)?).map(str::to_owned)
+    };
+    let application = state.swarm.manager().await.ok().and_then(|manager| find_application(&manager.stale_view()));
+    AuditEntry { is_notable, application: format!("{:.100}", application.unwrap_or_default()), ..entry }
 }
 
 fn subject(path: &str, body: &[u8]) -> Option<String> {
@@ -162,6 +194,13 @@ impl AuditQuery {
 pub(crate) async fn local(state: State, Query(query): Query<AuditQuery>) -> Result<Response, ApiError> {
     let lines = query.read_local(&state).await?.into_iter().map(|entry| json_line(&entry));
     Ok(Body::from_stream(futures::stream::iter(lines)).into_response())
+}
+
+/// Returns the latest entries of all nodes that answer, back to `time`.
+pub(crate) async fn since(state: &State, time: Timestamp) -> Result<Vec<AuditEntry>, ApiError> {
+    let since = if time == Timestamp::NEVER { String::new() } else { time.to_string() };
+    let query = AuditQuery { count: Some(COUNT_MAX), since, user: String::new() };
+    Ok(merged(state.clone(), Query(query)).await?.0.entries)
 }
 
 pub(crate) async fn merged(state: State, Query(query): Query<AuditQuery>) -> Result<Json<AuditLog>, ApiError> {

@@ -93,7 +93,10 @@ const RULES: &[Rule] = &[
     ("POST", "/skep/v1/connection", USERS, Condition::None, Redaction::None),
     ("POST", "/skep/v1/dashboard/links", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/dns", USERS, Condition::None, Redaction::None),
+    // The handler leaves out the audit log.
+    ("GET", "/skep/v1/history", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/logs", USERS, Condition::PlainLogs, Redaction::None),
+    ("GET", "/skep/v1/logs/histogram", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/metrics", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/operations", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/problems", USERS, Condition::None, Redaction::None),

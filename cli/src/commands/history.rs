@@ -1,0 +1,66 @@
+//! `skep history`: lists what has happened, in order of time.
+
+use hyper::Method;
+use skep_api_types::monitoring::History;
+use skep_model::history::{EventKind, HistoryEvent};
+
+use super::logs::to_timestamp;
+use super::service::schedule::format_time;
+use crate::client::{Client, escape};
+use crate::output::{ListArgs, Tone, escape_controls, hang, print_line, print_note, print_warning, terminal_width};
+
+#[derive(clap::Args)]
+pub(crate) struct HistoryArgs {
+    /// Show the events since a time, such as 42m, 7d or '2026-05-01 23:00'
+    #[arg(long, value_name = "TIME", default_value = "24h")]
+    since: String,
+    /// Show the events before a time
+    #[arg(long, value_name = "TIME", default_value = "", hide_default_value = true)]
+    until: String,
+    /// Format output: table, json, or a Go template such as '{{.Time}} {{.Text}}'
+    #[arg(long, value_name = "FORMAT")]
+    format: Option<String>,
+    /// Name of an application [default: the whole cluster]
+    #[arg(default_value = "", hide_default_value = true)]
+    application: String,
+}
+
+pub(crate) async fn run(client: &Client, args: HistoryArgs) -> anyhow::Result<()> {
+    let [since, until] = [&args.since, &args.until].map(|time| escape(&to_timestamp(time)));
+    let path = format!("/skep/v1/history?application={}&since={since}&until={until}", escape(&args.application));
+    let history = client.get(&path).await;
+    if history.is_err()
+        && !args.application.is_empty()
+        && client.send(Method::GET, &format!("/images/{}/json", args.application)).await.is_ok()
+    {
+        print_note(format!("hint: for the layers of the image, use 'skep image history {}'", args.application));
+    }
+    let History { events, warnings } = history?;
+    if args.format.as_ref().is_some_and(|format| format != "table") {
+        ListArgs::with_format(args.format).print(&[("Time", "TIME"), ("Kind", "KIND"), ("Text", "TEXT")], &events)?;
+    } else if events.is_empty() {
+        print_note("Nothing has happened in this time. To look further back, use --since 7d.");
+    } else {
+        events.iter().flat_map(lines).try_for_each(|line| print_line(&line))?;
+    }
+    warnings.iter().for_each(|warning| print_warning(escape_controls(warning)));
+    Ok(())
+}
+
+/// Formats an event for a terminal. Its text is wrapped, because its end often has the cause.
+fn lines(event: &HistoryEvent) -> Vec<String> {
+    let mut text = escape_controls(&event.text);
+    if event.kind == EventKind::Crash && !event.node.is_empty() && event.count == 1 {
+        text += &format!(" (on {})", escape_controls(&event.node));
+    }
+    if event.count > 1 {
+        text += &format!(" ({} times until {})", event.count, format_time(event.last_time));
+    }
+    let kind = event.kind.as_str();
+    let head = format!("{}  {kind:<8}  ", format_time(event.time));
+    let mut lines: Vec<String> = hang(&head, &text, terminal_width().unwrap_or(usize::MAX).max(70)).collect();
+    if let Some(first) = lines.first_mut().filter(|_| matches!(event.kind, EventKind::Crash | EventKind::Failure)) {
+        *first = first.replacen(kind, &Tone::Bad.paint(kind).to_string(), 1);
+    }
+    lines
+}

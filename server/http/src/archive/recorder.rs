@@ -1,0 +1,78 @@
+//! Adds the requests that this node's proxy has answered to the archive.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use skep_log_archive::{Archive, Destination, Gap, GapReason, LogKind, LogName, Source, Writer};
+use skep_proxy::{RequestBatch, RequestLog, RequestRecord};
+use tokio::sync::oneshot;
+
+use crate::DaemonState;
+
+/// The delay before the daemon looks for a proxy again. The proxy keeps its records meanwhile.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of open files. At the limit, all are closed.
+const WRITERS_MAX: usize = 500;
+
+/// A line in a log of requests. `skep route logs --where` uses these keys.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredRequest {
+    pub(super) id: String,
+    pub(super) client: IpAddr,
+    pub(super) method: String,
+    pub(super) host: String,
+    pub(super) path: String,
+    pub(super) status: u16,
+    /// The time until the headers of the response.
+    pub(super) ms: f64,
+    pub(super) service: String,
+}
+
+/// Follows the current proxy, and its predecessors until they have exited. Never returns.
+pub(crate) async fn run(state: Arc<DaemonState>) {
+    loop {
+        if let Ok(log) = RequestLog::follow(&state.swarm.proxy_dir()).await {
+            let (is_current, replaced) = oneshot::channel::<()>();
+            tokio::spawn(state.stop.clone().run_until_cancelled_owned(record(state.logs.clone(), log, is_current)));
+            drop(replaced.await);
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Records the requests of one proxy. Drops `is_current` once that has a successor.
+async fn record(archive: Archive, mut log: RequestLog, is_current: oneshot::Sender<()>) {
+    let mut is_current = Some(is_current);
+    let mut writers = BTreeMap::new();
+    while let Ok(Some(batch)) = log.next().await {
+        is_current.take_if(|_| batch.is_draining);
+        tokio::task::block_in_place(|| store(&archive, &mut writers, batch));
+    }
+}
+
+/// Each service has its own log, so that a flood of requests to one does not push out those of the others.
+fn store(archive: &Archive, writers: &mut BTreeMap<String, Writer>, batch: RequestBatch) {
+    let name = |service: &str| LogName { kind: LogKind::Requests, service: service.to_owned(), ..LogName::default() };
+    if let Some((first, last)) = batch.dropped {
+        // If even this fails, nothing can be recorded.
+        drop(archive.add_gap(&name(""), Gap { first: first.into(), last: last.into(), reason: GapReason::Backlog }));
+    }
+    if writers.len() >= WRITERS_MAX {
+        writers.clear();
+    }
+    for RequestRecord { time, id, client, method, host, path, status, latency, service } in batch.records {
+        let writer = writers.entry(service.clone()).or_insert_with(|| {
+            Writer::new(Destination { dir: archive.dir().to_owned(), log: name(&service), source: Source::default() })
+        });
+        let ms = (latency.as_secs_f64() * 10_000.0).round() / 10.0;
+        if let Ok(line) =
+            crate::stream::json_line(&StoredRequest { id, client, method, host, path, status, ms, service })
+        {
+            writer.add(false, &line, time.into());
+        }
+    }
+    writers.values_mut().for_each(Writer::flush);
+}
