@@ -29,6 +29,25 @@ use crate::{error_page, path};
 /// The time for which an HTTP/2 client may continue an upload that has already been answered.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The status that nginx logs for a request whose client has left before the response.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
+
+/// Logs a request when it is dropped, which also happens if the client gives up.
+struct LoggedRequest<'a> {
+    state: &'a SharedState,
+    started: Instant,
+    record: Option<RequestRecord>,
+}
+
+impl Drop for LoggedRequest<'_> {
+    fn drop(&mut self) {
+        if let Some(record) = self.record.take() {
+            let time = Timestamp::from_system(SystemTime::now());
+            self.state.feed.publish(RequestRecord { time, latency: self.started.elapsed(), ..record });
+        }
+    }
+}
+
 /// The properties of a client's connection that its requests need.
 pub(crate) struct Client {
     pub(crate) state: Arc<SharedState>,
@@ -60,6 +79,20 @@ impl Client {
         let mut route = None;
         let mut body = Some(body);
         let uri = head.uri.clone();
+        let target =
+            uri.path_and_query().filter(|_| routing.logs_queries).map_or_else(|| uri.path(), PathAndQuery::as_str);
+        let record = (uri.path() != HEALTH_PATH).then(|| RequestRecord {
+            time: Timestamp::NEVER,
+            id: id.to_str().unwrap_or_default().to_owned(),
+            client: origin.address,
+            method: truncated(head.method.as_str()),
+            host: truncated(host.as_deref().unwrap_or_default()),
+            path: truncated(target),
+            status: CLIENT_CLOSED_REQUEST,
+            latency: Duration::ZERO,
+            service: String::new(),
+        });
+        let mut logged = LoggedRequest { state: &self.state, started, record };
         let outcome = match (&authority, &host, path::normalize(uri.path())) {
             _ if !self.has_plain_length(&head) => Err(StatusCode::BAD_REQUEST),
             // Load balancers send their own name, an address, or no host at all.
@@ -69,6 +102,7 @@ impl Client {
             (Some(authority), Some(host), Some(path)) => match self.find_route(&routing, origin, host, &uri, &path) {
                 Ok((active, path_and_query)) => {
                     route = Some(active);
+                    logged.record.iter_mut().for_each(|record| record.service.clone_from(&active.service));
                     let target = Target { authority, host, path_and_query };
                     let peer = &self.peer;
                     let thread = self.thread;
@@ -93,21 +127,7 @@ impl Client {
         if let Some(route) = route.filter(|route| route.pause().is_none() || response.body().is_from_task()) {
             route.counters.record(status, latency);
         }
-        if uri.path() != HEALTH_PATH {
-            let target =
-                uri.path_and_query().filter(|_| routing.logs_queries).map_or_else(|| uri.path(), PathAndQuery::as_str);
-            self.state.feed.publish(RequestRecord {
-                time: Timestamp::from_system(SystemTime::now()),
-                id: id.to_str().unwrap_or_default().to_owned(),
-                client: origin.address,
-                method: truncated(head.method.as_str()),
-                host: truncated(host.as_deref().unwrap_or_default()),
-                path: truncated(target),
-                status: status.as_u16(),
-                latency,
-                service: route.map(|route| route.service.clone()).unwrap_or_default(),
-            });
-        }
+        logged.record.iter_mut().for_each(|record| record.status = status.as_u16());
         let leaves_body_unread = has_body && !response.body().is_from_task();
         let is_last = leaves_body_unread || self.state.is_draining();
         if is_last && head.version != Version::HTTP_2 && status != StatusCode::SWITCHING_PROTOCOLS {

@@ -13,7 +13,7 @@ services:
     environment:
       SCRIPT: |
         mkdir -p /www/cgi-bin
-        printf '#!/bin/sh\necho "request $$HTTP_X_REQUEST_ID" >&2\necho "HTTP/1.0 STATUS"; echo\n' >/www/cgi-bin/page
+        printf '#!/bin/sh\necho "request $$HTTP_X_REQUEST_ID" >&2\n[ "$$QUERY_STRING" = slow ] && sleep 9\necho "HTTP/1.0 STATUS"; echo\n' >/www/cgi-bin/page
         chmod +x /www/cgi-bin/page
         echo starting VERSION; echo connecting; echo connection refused in VERSION; echo retrying; echo ready
         echo '{"level":"error","version":"VERSION"}'; echo '{"level":"info","message":"no error"}'
@@ -79,10 +79,17 @@ fn team_finds_out_what_has_happened_after_the_tasks_are_gone() {
 
     // The ID leads from a request to the lines that it has caused.
     visit(cluster.host(3));
-    await_output(host, "route logs --since 1h shop.test", &["n3 127.0.0.1 GET shop.test/cgi-bin/page 200"]);
+    await_output(
+        host,
+        "route logs --grep 'GET shop.test/cgi' shop.test/cgi-bin",
+        &["n3 127.0.0.1 GET shop.test/cgi-bin/page 200"],
+    );
     let request = skep(host, "route logs --where status=200");
     let id = request.split_whitespace().last().unwrap();
     assert_eq!(logs(host, &format!("--grep {id}")), [format!("request {id}")]);
+
+    drop(host.exec("curl", &["-m1", "-HHost: shop.test", "http://127.0.0.1/cgi-bin/page?slow"]));
+    await_output(host, "route logs --where 'ms>500'", &["GET shop.test/cgi-bin/page 499"]);
 
     deploy(host, "broken");
     wait_until("the errors are a problem", 2 * LIMIT, || {
@@ -122,6 +129,32 @@ fn team_finds_out_what_has_happened_after_the_tasks_are_gone() {
     ] {
         rest = rest.split_once(event).unwrap_or_else(|| panic!("{event:?} is missing, or out of order:\n{history}")).1;
     }
+}
+
+#[test]
+fn history_outlives_the_manager_that_was_alone_at_first() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 1);
+    let (first, second) = (cluster.host(1), cluster.host(2));
+    first.ok(&["service", "create", "-d", "--name", "early", "--replicas", "0", "skep/whoami"]);
+    first.ok(&["node", "promote", "n2", "n3"]);
+    wait_until("the new manager has copied the history", LIMIT, || {
+        let own = second.exec(
+            "curl",
+            &["-s", "--unix-socket", &second.socket().replace("unix://", ""), "http://skep/skep/v1/history/local"],
+        );
+        (own.stdout.contains("service create early"), own.stdout)
+    });
+    first.power().cut();
+    await_output(
+        second,
+        "history",
+        &["service create early", "early was created", "node n1 went down", "n1 does not answer"],
+    );
+    let token = second.ok(&["user", "add", "support", "--role", "viewer"]);
+    let as_viewer = format!("SKEP_TOKEN={} {} -H {} history", token.trim(), program().display(), second.socket());
+    let seen = second.exec("sh", &["-c", &as_viewer]).stdout;
+    assert!(seen.contains("early was created") && !seen.contains("service create"), "{seen}");
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn cluster_is_recovered_after_the_certificate_files_of_its_manager_were_damaged(
 }
 
 #[test]
-fn node_that_goes_down_while_it_is_drained_is_removed() {
+fn node_that_goes_down_while_it_is_drained_is_only_removed_at_the_second_request() {
     require_root!();
     let cluster = TestCluster::swarm(2, 1);
     let (manager, worker) = (cluster.host(1), cluster.host(2));
@@ -126,13 +126,15 @@ fn node_that_goes_down_while_it_is_drained_is_removed() {
     manager.ok(&[&create[..], &["--stop-grace-period", "10m", "busybox", "sleep", "1000"]].concat());
     manager.await_replicas("slow", "1/1");
     std::thread::scope(|scope| {
-        scope.spawn(|| manager.ok(&["node", "rm", "--timeout", "1m", "n2"]));
+        let removal = scope.spawn(|| manager.fails(&["node", "rm", "--timeout", "1m", "n2"]));
         wait_until("the node is drained", LIMIT, || {
             let nodes = manager.ok(&["node", "ls"]);
             (nodes.contains("Drain"), nodes)
         });
         worker.kill_daemon();
+        assert!(removal.join().unwrap().contains("went down before it had handed its logs over"));
     });
+    manager.ok(&["node", "rm", "n2"]);
 }
 
 #[test]

@@ -11,9 +11,9 @@ use crate::output::{ListArgs, Tone, escape_controls, hang, print_line, print_not
 
 #[derive(clap::Args)]
 pub(crate) struct HistoryArgs {
-    /// Show the events since a time, such as 42m, 7d or '2026-05-01 23:00'
-    #[arg(long, value_name = "TIME", default_value = "24h")]
-    since: String,
+    /// Show the events since a time, such as 42m, 7d or '2026-05-01 23:00' [default: 24h, or a day before --until]
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
     /// Show the events before a time
     #[arg(long, value_name = "TIME", default_value = "", hide_default_value = true)]
     until: String,
@@ -26,7 +26,11 @@ pub(crate) struct HistoryArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: HistoryArgs) -> anyhow::Result<()> {
-    let [since, until] = [&args.since, &args.until].map(|time| escape(&to_timestamp(time)));
+    let until = to_timestamp(&args.until);
+    let day_before =
+        skep_model::Timestamp::parse(&until).map(|time| (time.as_nanos() / 1_000_000_000 - 86_400).to_string());
+    let since = to_timestamp(args.since.as_deref().or(day_before.as_deref()).unwrap_or("24h"));
+    let [since, until] = [since, until].map(|time| escape(&time));
     let path = format!("/skep/v1/history?application={}&since={since}&until={until}", escape(&args.application));
     let history = client.get(&path).await;
     if history.is_err()

@@ -225,12 +225,8 @@ pub(crate) async fn print_frames(
 /// Converts a duration such as `10m` or `2d12h` to the timestamp "now minus duration", and a local time to RFC 3339.
 /// Returns other values unchanged.
 pub(crate) fn to_timestamp(text: &str) -> String {
-    if text.contains('-')
-        && text.parse::<jiff::Timestamp>().is_err()
-        && let Ok(local) = text.parse::<jiff::civil::DateTime>()
-        && let Ok(time) = local.to_zoned_datetime(jiff::tz::TimeZone::system())
-    {
-        return time.timestamp().to_string();
+    if let Some(time) = parse_local_time(text) {
+        return time.to_string();
     }
     let in_hours =
         text.split_once('d').and_then(|(days, rest)| Some(format!("{}h{rest}", days.parse::<f64>().ok()? * 24.0)));
@@ -240,9 +236,49 @@ pub(crate) fn to_timestamp(text: &str) -> String {
     format!("{}.{:09}", then / 1_000_000_000, then % 1_000_000_000)
 }
 
+/// Parses `2026-05-01`, `2026-05-01 23:00`, or `23:00` for its last occurrence. A time zone may follow as commands
+/// print it: UTC, or the local one.
+fn parse_local_time(text: &str) -> Option<jiff::Timestamp> {
+    let mut zone = jiff::tz::TimeZone::system();
+    let text = match text.rsplit_once(' ') {
+        Some((time, "UTC")) => {
+            zone = jiff::tz::TimeZone::UTC;
+            time
+        }
+        Some((time, name)) if !name.contains(':') => {
+            return parse_local_time(time)
+                .filter(|time| time.to_zoned_datetime(zone).strftime("%Z").to_string() == name);
+        }
+        _ if text.parse::<jiff::Timestamp>().is_ok() || !text.contains(['-', ':']) => return None,
+        _ => text,
+    };
+    let now = jiff::Timestamp::now();
+    let local = match text.parse::<jiff::civil::DateTime>() {
+        Ok(local) => local,
+        Err(_) => {
+            let today = now.to_zoned_datetime(zone.clone()).datetime();
+            let time: jiff::civil::Time = format!("{text:0>5}").parse().ok()?;
+            if time <= today.time() { today.date() } else { today.date().yesterday().ok()? }.to_datetime(time)
+        }
+    };
+    Some(local.to_zoned_datetime(zone).ok()?.timestamp())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn printed_times_can_be_pasted() {
+        let time = skep_model::Timestamp::from_nanos(1_800_000_000_000_000_000);
+        for text in [crate::commands::service::schedule::format_time(time), "2027-01-15 08:00 UTC".to_owned()] {
+            assert_eq!(skep_model::Timestamp::parse(&to_timestamp(&text)), Some(time), "{text}");
+        }
+        for text in ["9:30", "2d12h", "2027-01-15", "1800000000", "2027-01-15T09:00:00+01:00"] {
+            assert!(skep_model::Timestamp::parse(&to_timestamp(text)).is_some(), "{text}");
+        }
+        assert_eq!(to_timestamp("2027-01-15 08:00 XYZ"), "2027-01-15 08:00 XYZ");
+    }
 
     #[test]
     fn each_service_keeps_its_colour() {

@@ -72,7 +72,7 @@ pub(crate) enum SwarmCommand {
         #[arg(value_name = "HOST:PORT")]
         manager: String,
     },
-    /// Leave the cluster
+    /// Leave the cluster, and delete the logs of its services on this node
     Leave {
         /// Force this node to leave the cluster, even if it is a manager
         #[arg(short, long)]

@@ -140,10 +140,8 @@ impl Archive {
             return Err(error);
         }
         let dir = self.dir.join(log.to_string());
-        if !dir.exists() {
-            create_dir(&dir)?;
-            File::open(&self.dir)?.sync_all()?;
-        }
+        create_dir(&dir)?;
+        File::open(&self.dir)?.sync_all()?;
         fs::rename(&partial, self.path(log, name))?;
         File::open(dir)?.sync_all()?;
         self.stored.fetch_add(1, Ordering::SeqCst);
@@ -151,7 +149,7 @@ impl Archive {
     }
 }
 
-fn create_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 

@@ -56,6 +56,8 @@ impl Filter {
 
     /// Returns the numbers of the matching lines, from 0. Each line of `text` ends with a line break.
     pub(crate) fn find(&self, text: &[u8]) -> Vec<usize> {
+        let is_empty = self.patterns.is_empty() && self.conditions.is_empty();
+        let text = &*if is_empty { Cow::Borrowed(text) } else { without_colours(text) };
         let mut found = Vec::new();
         // The start and the number of the last line that was checked. Lines are only counted up to a candidate.
         let (mut counted, mut number) = (0, 0);
@@ -83,6 +85,27 @@ impl Filter {
         self.patterns.iter().all(|pattern| pattern.is_match(line))
             && self.conditions.iter().all(|condition| condition.is_true(line))
     }
+}
+
+/// Removes the sequences that control a terminal (ECMA-48, section 5.4), so that a text is what its reader sees.
+#[must_use]
+pub fn without_colours(text: &[u8]) -> Cow<'_, [u8]> {
+    let mut plain = Vec::new();
+    let mut rest = text;
+    while let Some(start) = memchr(0x1b, rest) {
+        plain.extend(&rest[..start]);
+        rest = &rest[start + 1..];
+        if let Some(sequence) = rest.strip_prefix(b"[") {
+            let len = sequence.iter().take_while(|byte| (0x20..0x40).contains(*byte)).count();
+            let has_final_byte = sequence.get(len).is_some_and(|byte| (0x40..0x7f).contains(byte));
+            rest = &sequence[len + usize::from(has_final_byte)..];
+        }
+    }
+    if rest.len() == text.len() {
+        return Cow::Borrowed(text);
+    }
+    plain.extend(rest);
+    Cow::Owned(plain)
 }
 
 impl Condition {

@@ -35,6 +35,7 @@ mod tests;
 mod writer;
 
 pub use files::Archive;
+pub use filter::without_colours;
 pub use handover::{export, import};
 pub use names::{FormerNode, Gap, GapReason, LogKind, LogName, Millis};
 pub use packing::{Packing, pack};

@@ -6,8 +6,9 @@ use std::io;
 use std::time::Duration;
 
 use crate::files::{Archive, Entry, read_from};
-use crate::names::FileName;
+use crate::names::{FileName, Gap, GapReason};
 use crate::segment::Segment;
+use crate::writer::SEGMENT_LEN;
 
 /// A writer creates a file before it locks it, so a new file without lines may still be in use.
 const EMPTY_AGE_MIN: Duration = Duration::from_secs(60);
@@ -36,6 +37,8 @@ pub fn pack(archive: &Archive, packing: Packing) -> io::Result<u64> {
         // One unreadable file must not hold up the others.
         match pack_segment(archive, entry) {
             Ok(len) => stored += len,
+            // Another thread has packed it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => result = Err(error),
         }
     }
@@ -60,7 +63,17 @@ fn pack_segment(archive: &Archive, entry: &Entry) -> io::Result<u64> {
         return Ok(0);
     };
     let packed = segment.pack()?;
-    archive.store(&entry.log, FileName::Segment { id: entry.id, last }, &packed)?;
-    fs::remove_file(path)?;
+    let store = || archive.store(&entry.log, FileName::Segment { id: entry.id, last }, &packed);
+    match store() {
+        // Segments that have piled up while the daemon was down may be what fills the disk.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull && records.len() as u64 >= SEGMENT_LEN => {
+            drop(file);
+            fs::remove_file(path)?;
+            store().or_else(|_| {
+                archive.add_gap(&entry.log, Gap { first: entry.id.first, last, reason: GapReason::Unwritten })
+            })?;
+        }
+        result => result.and_then(|()| fs::remove_file(path))?,
+    }
     Ok(packed.len() as u64)
 }

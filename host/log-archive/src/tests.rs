@@ -141,6 +141,8 @@ fn patterns_and_conditions_apply_to_single_lines() {
     ] {
         assert_eq!(find(&[], &[condition]).unwrap(), expected, "{condition}");
     }
+    let coloured = Filter::new(&["^KeyError: x".to_owned()], &[]).unwrap();
+    assert_eq!(coloured.find(b"\x1b[\n\x1b[1;31mKeyError\x1b[0m: x\n"), [1]);
     assert_eq!(find(&["("], &[]).unwrap_err(), "invalid regular expression \"(\": unclosed group");
     for invalid in ["level", "=error", "level==error", "status>high", "level!error"] {
         assert!(find(&[], &[invalid]).is_err(), "{invalid}");

@@ -16,8 +16,10 @@ use crate::segment::{Source, Tag, encode_record};
 /// The length in bytes at which a line is split.
 pub const LINE_LEN_MAX: usize = 4 << 20;
 /// The size in bytes, and the age, at which a new segment begins.
-const SEGMENT_LEN: u64 = 4 << 20;
+pub(crate) const SEGMENT_LEN: u64 = 4 << 20;
 const SEGMENT_AGE: Duration = Duration::from_secs(3600);
+/// The same for the number of lines, each of which takes memory in a search.
+const SEGMENT_LINES: usize = 50_000;
 /// Maximum number of a writer's segments that wait to be packed. Beyond that, it drops its lines.
 const UNPACKED_MAX: usize = 64;
 /// If the clock steps back by more than this, a new segment begins. Smaller steps are ignored.
@@ -64,6 +66,7 @@ struct OpenSegment {
     file: File,
     first: Millis,
     len: u64,
+    lines: usize,
 }
 
 impl Writer {
@@ -124,7 +127,8 @@ impl Writer {
             return;
         }
         match self.append() {
-            Ok(()) => self.gap = None,
+            // The file of the gap may have failed, too.
+            Ok(()) => self.gap.take().into_iter().for_each(|gap| drop(self.archive.add_gap(&self.log, gap))),
             Err(reason) => self.extend_gap(reason),
         }
         self.batch.clear();
@@ -147,8 +151,12 @@ impl Writer {
         // The archive is deleted when its node leaves the cluster.
         let is_due = std::mem::replace(&mut self.checked_at, self.latest) != self.latest;
         let is_deleted = |file: &File| is_due && file.metadata().is_ok_and(|metadata| metadata.nlink() == 0);
-        self.segment
-            .take_if(|segment| segment.len >= SEGMENT_LEN || segment.first < oldest || is_deleted(&segment.file));
+        self.segment.take_if(|segment| {
+            segment.len >= SEGMENT_LEN
+                || segment.lines >= SEGMENT_LINES
+                || segment.first < oldest
+                || is_deleted(&segment.file)
+        });
         let segment = match &mut self.segment {
             Some(segment) => segment,
             None => {
@@ -166,6 +174,8 @@ impl Writer {
             return Err(GapReason::Unwritten);
         }
         segment.len += self.batch.len() as u64;
+        // This also counts some bytes in the heads of records, which does no harm.
+        segment.lines += memchr::memchr_iter(b'\n', &self.batch).count();
         Ok(())
     }
 
@@ -175,6 +185,8 @@ impl Writer {
         let mut head = Vec::new();
         encode_record(&mut head, Tag::Source, first, &serde_json::to_vec(&self.source)?);
 
+        // On a full disk, a gap could not create its directory.
+        files::create_dir(&self.archive.dir().join(self.log.to_string()))?;
         let file = files::create(&path)?;
         if let Err(error) = file.lock().and_then(|()| file.write_all_at(&head, 0)) {
             drop(fs::remove_file(&path));
@@ -182,7 +194,7 @@ impl Writer {
         }
         self.segment_count += 1;
         self.unpacked.push_back(path);
-        Ok(OpenSegment { file, first, len: head.len() as u64 })
+        Ok(OpenSegment { file, first, len: head.len() as u64, lines: 0 })
     }
 
     /// Records that the batch is lost. If that fails too, the next lost batch tries again.

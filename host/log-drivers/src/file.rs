@@ -25,6 +25,8 @@ pub(super) struct LogFile {
     len: u64,
     /// The thread that compresses the latest rotated file.
     compression: Option<JoinHandle<()>>,
+    /// The stream and the time of the last line, and the JSON after its text.
+    json_end: (Option<(Stream, Timestamp)>, Vec<u8>),
 }
 
 impl LogFile {
@@ -45,22 +47,29 @@ impl LogFile {
             file,
             len,
             compression: None,
+            json_end: (None, Vec::new()),
         })
     }
 
     /// Encodes a line and appends it to `batch`.
-    pub(super) fn encode(&self, batch: &mut Vec<u8>, stream: Stream, line: &[u8], at: Timestamp, attrs: &[u8]) {
+    pub(super) fn encode(&mut self, batch: &mut Vec<u8>, stream: Stream, line: &[u8], at: Timestamp, attrs: &[u8]) {
         match self.format {
             FileFormat::Json => {
-                let line = LogLine { text: String::from_utf8_lossy(line).into_owned(), stream, time: at };
-                serde_json::to_writer(&mut *batch, &line).expect("a line is always JSON");
-                if !attrs.is_empty() {
-                    batch.pop();
-                    batch.extend_from_slice(b",\"attrs\":");
-                    batch.extend_from_slice(attrs);
-                    batch.push(b'}');
+                // Formatting the time takes longer than the rest, and the lines of one write share it.
+                if self.json_end.0 != Some((stream, at)) {
+                    let mut end = format!(r#","stream":"{}","time":"{at}""#, stream.as_str()).into_bytes();
+                    if !attrs.is_empty() {
+                        end.extend_from_slice(b",\"attrs\":");
+                        end.extend_from_slice(attrs);
+                    }
+                    end.extend_from_slice(b"}\n");
+                    self.json_end = (Some((stream, at)), end);
                 }
-                batch.push(b'\n');
+                batch.extend_from_slice(b"{\"log\":");
+                let text =
+                    str::from_utf8(line).map_or_else(|_| String::from_utf8_lossy(line), std::borrow::Cow::Borrowed);
+                serde_json::to_writer(&mut *batch, &text).expect("a text is always JSON");
+                batch.extend_from_slice(&self.json_end.1);
             }
             FileFormat::Binary => {
                 let len = u32::try_from(RECORD_HEAD_LEN + line.len()).expect("a line is short");

@@ -142,7 +142,7 @@ impl LogWriter {
     }
 
     fn take(&mut self, batch: &mut Vec<u8>, stream: Stream, line: &[u8], at: Timestamp) {
-        if let Some(file) = &self.file {
+        if let Some(file) = &mut self.file {
             file.encode(batch, stream, line, at, &self.attributes);
         }
         if let Some(forwarder) = &mut self.forwarder {

@@ -500,7 +500,8 @@ fn fill(
         Command::UpdateNode { id, version, spec } => node::update(tables, quorum, tx, id, version, spec),
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
         Command::StartNodeRemoval { id, force, timeout, requested_on, move_volumes } => {
-            let request = RemovalRequest { force, started: now, timeout, requested_on, has_logs: true };
+            let log_handover = node::first_log_handover(tables, id);
+            let request = RemovalRequest { force, started: now, timeout, requested_on, log_handover };
             node::start_removal(tables, tx, id, request, move_volumes.then_some(new))
         }
         Command::BalanceManagers { requested_on } => {

@@ -3,7 +3,7 @@
 //!
 //! The request is stored in [`Node::removal`], so it outlives the client and the leader.
 
-use skep_model::node::{NodeRemoval, RemovalRequest};
+use skep_model::node::{LogHandover, NodeRemoval, RemovalRequest};
 use skep_model::{Node, NodeRole, NodeState, TaskState, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
@@ -39,7 +39,10 @@ pub fn awaiting_log_handover(tables: &Tables, now: Timestamp) -> Option<&Node> {
         let is_empty = tables.tasks_of_node(node.id).all(|task| task.status.state != TaskState::Running);
         let is_late = request.force && now.end_of_wait(request.started, request.timeout.duration()).is_none();
         let is_worker = node.spec.role == NodeRole::Worker && node.raft.is_none();
-        request.has_logs && node.status.state == NodeState::Ready && is_worker && (is_empty || is_late)
+        request.log_handover == LogHandover::Pending
+            && node.status.state == NodeState::Ready
+            && is_worker
+            && (is_empty || is_late)
     })
 }
 
@@ -67,13 +70,22 @@ fn step(
             )));
         }
     }
+    let is_down = node.status.state == NodeState::Down;
+    if is_down && request.log_handover == LogHandover::Pending && !request.force {
+        let name = node.display_name();
+        return Err(ControlError::invalid(format!(
+            "{name} went down before it had handed its logs over, and was not removed. Run the command again once it is \
+             back, or now to remove it without its logs"
+        )));
+    }
+    let awaits_logs = request.log_handover == LogHandover::Pending && (is_ready || !request.force);
     // A task may have created a volume just before the drain.
     node::check_volumes(tables, node, request.force)?;
     if node.spec.role == NodeRole::Manager {
         let mut demoted = node.clone();
         node::demote(tables, quorum, &mut demoted)?;
         tx.update(demoted);
-    } else if node.raft.is_none() && !(is_ready && request.has_logs) {
+    } else if node.raft.is_none() && !awaits_logs {
         node::delete(tables, tx, node)?;
         // If the node was down, keep an even number of managers: a demotion would further reduce the
         // number of Raft replicas.
@@ -233,7 +245,12 @@ mod tests {
         world.remove(3, true).unwrap();
         assert_eq!((world.tables.nodes.len(), lost(&world)), (2, 1));
 
+        // A node that goes down during its removal may be back in a moment.
+        world.start_task(4);
+        world.remove(4, false).unwrap();
         world.change(4, |node| node.status.state = NodeState::Down);
+        world.settle();
+        assert!(matches!(&world.node(4).removal, Some(NodeRemoval::Failed(reason)) if reason.contains("went down")));
         world.remove(4, false).unwrap();
         assert_eq!((world.tables.nodes.len(), lost(&world)), (1, 2));
     }

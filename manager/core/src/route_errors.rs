@@ -24,6 +24,8 @@ const ERRORS_PER_MINUTE_MIN: u64 = 10;
 const ERRORS_PER_FIVE_MINUTES_MIN: u64 = 5;
 /// The lowest share, in percent, at which so few errors count.
 const QUIET_THRESHOLD_MIN: u64 = 20;
+/// The change of the share that is stored. Each change is an entry in Raft's log.
+const PERCENT_STEP: u8 = 10;
 /// A release at most this long before the errors is their likely cause.
 const RELEASE_WINDOW: Duration = Duration::from_secs(600);
 
@@ -54,6 +56,8 @@ pub struct RouteTraffic {
     pub last_five_minutes: Responses,
     /// The rest of the last hour.
     pub earlier: Responses,
+    /// Whether a node that serves the route has not reported its share.
+    pub is_incomplete: bool,
 }
 
 impl RouteTraffic {
@@ -65,19 +69,26 @@ impl RouteTraffic {
 
     /// Returns the state of a route after this measurement.
     fn judge(self, before: Option<RouteErrors>, now: Timestamp) -> Option<RouteErrors> {
-        let Self { last_minute: minute, last_five_minutes: five, earlier } = self;
+        let Self { last_minute: minute, last_five_minutes: five, earlier, is_incomplete } = self;
         let usual = before.map_or_else(|| earlier.percent(), |errors| errors.usual_percent.into());
         let threshold = (3 * usual).clamp(THRESHOLD_MIN, THRESHOLD_MAX);
         let latest = if minute.all >= ERRORS_PER_MINUTE_MIN { minute } else { five };
         if latest.percent() < threshold / 2 {
-            return None;
+            // The proxy of a silent node may still answer the requests that the others do not see.
+            return before.filter(|_| is_incomplete && latest.all < ERRORS_PER_MINUTE_MIN);
         }
         let is_busy_and_bad = minute.errors >= ERRORS_PER_MINUTE_MIN && minute.percent() >= threshold;
         let is_quiet_and_bad = minute.errors > 0
             && five.errors >= ERRORS_PER_FIVE_MINUTES_MIN
             && five.percent() >= threshold.max(QUIET_THRESHOLD_MIN);
         let new = RouteErrors { since: now, percent: latest.percent() as u8, usual_percent: usual as u8 };
-        before.or_else(|| (is_busy_and_bad || is_quiet_and_bad).then_some(new))
+        match before {
+            Some(old) if old.percent.abs_diff(new.percent) >= PERCENT_STEP => {
+                Some(RouteErrors { since: old.since, ..new })
+            }
+            Some(old) => Some(old),
+            None => (is_busy_and_bad || is_quiet_and_bad).then_some(new),
+        }
     }
 }
 
@@ -138,7 +149,7 @@ mod tests {
     /// Each pair has the errors and all responses: of the last minute, the last five, and before.
     fn traffic(counts: [(u64, u64); 3]) -> RouteTraffic {
         let [last_minute, last_five_minutes, earlier] = counts.map(|(errors, all)| Responses { all, errors });
-        RouteTraffic { last_minute, last_five_minutes, earlier }
+        RouteTraffic { last_minute, last_five_minutes, earlier, is_incomplete: false }
     }
 
     #[test]
@@ -159,7 +170,11 @@ mod tests {
         ] {
             let now = Timestamp::from_nanos(2);
             assert_eq!(traffic(counts).judge(None, now).is_some(), begins, "{counts:?}");
-            assert_eq!(traffic(counts).judge(Some(open), now), lasts.then_some(open), "{counts:?}");
+            let since = traffic(counts).judge(Some(open), now).map(|errors| errors.since);
+            assert_eq!(since, lasts.then_some(open.since), "{counts:?}");
         }
+        let judge = |traffic: RouteTraffic| traffic.judge(Some(open), Timestamp::from_nanos(2)).map(|it| it.percent);
+        assert_eq!(judge(RouteTraffic { is_incomplete: true, ..RouteTraffic::default() }), Some(30));
+        assert_eq!(judge(traffic([(99, 100), (150, 500), (0, 0)])), Some(99));
     }
 }

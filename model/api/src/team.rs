@@ -64,12 +64,6 @@ pub struct AuditEntry {
     pub action: String,
     /// The HTTP status of the response.
     pub status: u16,
-    /// Whether the request is worth a line in `skep history`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_notable: bool,
-    /// The application whose object the path names. May be empty.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub application: String,
 }
 
 impl AuditEntry {

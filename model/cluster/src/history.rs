@@ -29,6 +29,14 @@ pub struct HistoryEvent {
     pub switch: Option<ReleaseSwitch>,
 }
 
+impl HistoryEvent {
+    /// Creates an event of the whole cluster that has happened once.
+    #[must_use]
+    pub fn new(time: Timestamp, kind: EventKind, text: String) -> Self {
+        Self { time, last_time: time, count: 1, kind, text, ..Self::default() }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]

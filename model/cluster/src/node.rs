@@ -339,9 +339,18 @@ pub struct RemovalRequest {
     pub timeout: Nanos,
     /// The manager that the user works on. The removal does not demote it.
     pub requested_on: NodeId,
-    /// Whether the leader has yet to fetch the node's logs.
     #[added]
-    pub has_logs: bool,
+    pub log_handover: LogHandover,
+}
+
+/// The state of the transfer of a leaving node's logs to the leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
+pub enum LogHandover {
+    /// The node was down when the user asked for its removal, or the transfer has failed in a forced one.
+    #[default]
+    GivenUp,
+    Pending,
+    Done,
 }
 
 /// The state of a drain or a removal that moves the node's volumes first.

@@ -499,7 +499,7 @@ pub fn parse_users(secret: &[u8]) -> Result<Vec<(&str, Password<'_>)>, String> {
 pub struct RouteErrors {
     /// The time at which the leader has noticed it.
     pub since: crate::Timestamp,
-    /// The share at that time, and in the hour before it.
+    /// The recent share, and that in the hour before `since`.
     pub percent: u8,
     pub usual_percent: u8,
 }

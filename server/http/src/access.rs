@@ -26,6 +26,7 @@ use peer::Peer;
 pub(crate) use redaction::EventFilter;
 use redaction::LimitedClient;
 pub(crate) use rules::ImageRights;
+use skep_model::history::{EventKind, HistoryEvent};
 use skep_model::user::Role;
 
 use crate::caller::{Caller, Identity};
@@ -88,15 +89,20 @@ pub(super) async fn authorize(state: State, request: Request, next: Next) -> Res
         Err(error) => return error.into_response(),
     };
     let action = audit::describe(&state, &call).await;
-    let entry = match action {
-        Some(action) => Some(audit::classify(&state, &call, caller.entry(action)).await),
-        None => None,
-    };
+    let entry = action.map(|action| caller.entry(action));
+    let application = if entry.is_some() { audit::history_subject(&state, &call).await } else { None };
     let response = serve(&state, &peer, caller, call, body, next).await.into_response();
     match (entry, peer) {
         // The manager has recorded the request, with its user.
         (Some(entry), Peer::Manager) => tracing::info!(entry.action, "served a request of a manager"),
-        (Some(entry), _) => audit::record(&state, entry, response.status()),
+        (Some(entry), _) => {
+            if let Some(application) = application.filter(|_| response.status().as_u16() < 400) {
+                let event =
+                    HistoryEvent::new(entry.time, EventKind::Command, format!("{}: {}", entry.user, entry.action));
+                state.history.add([HistoryEvent { application, ..event }]);
+            }
+            audit::record(&state, entry, response.status());
+        }
         (None, _) => {}
     }
     response

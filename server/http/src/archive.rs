@@ -51,8 +51,13 @@ pub(crate) async fn search_local(
 ) -> Result<Response, ApiError> {
     let query = serde_json::from_str(&query).map_err(ApiError::bad_request)?;
     let search = Search::new(query).map_err(ApiError::bad_request)?;
+    let permit = state.log_searches.clone().try_acquire_owned();
+    let permit = permit.map_err(|_| ApiError::unavailable("too many clients read its logs"))?;
     let archive = state.logs.clone();
-    let response = stream_response("application/x-ndjson", move |out| search.write(&archive, out));
+    let response = stream_response("application/x-ndjson", move |out| {
+        let _permit = permit;
+        search.write(&archive, out)
+    });
     let stopped = state.stop.clone().cancelled_owned();
     Ok(response.map(|body| Body::from_stream(futures::StreamExt::take_until(body.into_data_stream(), stopped))))
 }

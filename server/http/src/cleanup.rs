@@ -75,7 +75,6 @@ pub(super) async fn local(state: State, body: JsonBody) -> Result<(), ApiError> 
                 user: "skep".into(),
                 origin: "leader".into(),
                 action,
-                is_notable: true,
                 ..AuditEntry::default()
             };
             crate::access::audit::record(&state, entry, StatusCode::OK);

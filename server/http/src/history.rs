@@ -1,21 +1,22 @@
 //! Records the events of the cluster on each manager, and merges them for `skep history` (ADR 74).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use skep_api_types::monitoring::History;
-use skep_api_types::team::AuditEntry;
-use skep_log_archive::{Destination, LogKind, LogName, Millis, Period, Reply, Search, Selection, Source, Writer};
+use skep_log_archive::{LogKind, Millis, Packing, Period, Reply, Search, Selection, pack};
 use skep_manager_core::history::{fold, of_commit};
 use skep_model::history::{EventKind, HistoryEvent};
 use skep_model::suggestion::suggest;
 use skep_model::user::Role;
 use skep_model::{NodeRole, Timestamp, escape};
-use skep_raft_store::Tables;
+use skep_monitoring::EventWriter;
+use skep_raft_store::{Key, Tables};
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::caller::{Caller, now};
@@ -26,6 +27,9 @@ use crate::{ApiError, DaemonState, State, node_calls};
 
 /// The interval at which a manager looks whether it has become the leader.
 const LEADER_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which a manager copies the events of the others, and the delay until one of them answers.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(300);
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of events in the answer of a node. It leaves out the oldest.
 const EVENTS_MAX: usize = 10_000;
 /// In a cluster with more nodes, only the managers are asked. A worker only has events if it was a manager.
@@ -34,8 +38,6 @@ const ASKED_NODES_MAX: usize = 20;
 /// Adds the events of each commit to the archive, as long as this node is a manager. Never returns.
 pub(crate) async fn record(state: Arc<DaemonState>) {
     let mut commits = state.swarm.events().commits();
-    let log = LogName { kind: LogKind::History, ..LogName::default() };
-    let mut writer = Writer::new(Destination { dir: state.logs.dir().to_owned(), log, source: Source::default() });
     let mut led_term = None;
     loop {
         let commit = match tokio::time::timeout(LEADER_INTERVAL, commits.recv()).await {
@@ -55,19 +57,54 @@ pub(crate) async fn record(state: Arc<DaemonState>) {
         {
             let node = node.display_name();
             let text = format!("node {node} became the leader");
-            events.push(HistoryEvent { node, ..single(now(), EventKind::Node, text) });
+            events.push(HistoryEvent { node, ..HistoryEvent::new(now(), EventKind::Node, text) });
         }
-        if !events.is_empty() {
-            for event in events {
-                writer.add(false, &json_line(&event).unwrap_or_default(), event.time.into());
+        state.history.add(events);
+    }
+}
+
+/// Copies the events that only other managers have: those from before this node was a manager or while it was down,
+/// and the commands that they have received. Never returns.
+pub(crate) async fn catch_up(state: Arc<DaemonState>) {
+    let mut caught_up_at: Option<Instant> = None;
+    loop {
+        tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
+        let Ok(manager) = state.swarm.manager().await else {
+            caught_up_at = None;
+            continue;
+        };
+        if caught_up_at.is_some_and(|time| time.elapsed() < CATCH_UP_INTERVAL) {
+            continue;
+        }
+        let tables = manager.stale_view();
+        let others = tables.nodes.find(Key::Manager).filter(|node| node.id != manager.node()).cloned().collect();
+        let query = HistoryQuery {
+            since: if caught_up_at.is_some() { "24h" } else { "" }.to_owned(),
+            ..HistoryQuery::default()
+        };
+        let answers = node_calls::ask_all(&state, others, &query.local_path(), EVENTS_MAX).await;
+        let answers: Vec<Vec<HistoryEvent>> = answers.into_iter().filter_map(|(_, events)| events).collect();
+        if !answers.is_empty() {
+            caught_up_at = Some(Instant::now());
+            let state = state.clone();
+            let copied = tokio::task::spawn_blocking(move || add_missing(&state, &query, fold(answers.concat()))).await;
+            if let Ok(Err(error)) = copied {
+                tracing::warn!(reason = error.to_string(), "cannot copy the history from other managers");
             }
-            writer.flush();
         }
     }
 }
 
-fn single(time: Timestamp, kind: EventKind, text: String) -> HistoryEvent {
-    HistoryEvent { time, last_time: time, count: 1, kind, text, ..HistoryEvent::default() }
+/// Blocks.
+fn add_missing(state: &DaemonState, query: &HistoryQuery, events: Vec<HistoryEvent>) -> Result<(), ApiError> {
+    let own: BTreeSet<_> = read_local(state, query)?.into_iter().map(|event| (event.time, event.text)).collect();
+    let writer = EventWriter::new(&state.logs);
+    for event in events.into_iter().filter(|event| !own.contains(&(event.time, event.text.clone()))) {
+        writer.add([event]);
+        // Each hour of events becomes a segment, and a writer only leaves a few of them unpacked.
+        pack(&state.logs, Packing::Superseded).map_err(ApiError::internal)?;
+    }
+    Ok(())
 }
 
 #[derive(Default, Deserialize)]
@@ -84,8 +121,24 @@ pub(crate) struct HistoryQuery {
     switches: String,
 }
 
+impl HistoryQuery {
+    fn local_path(&self) -> String {
+        let [application, since, until, switches] =
+            [&self.application, &self.since, &self.until, &self.switches].map(|text| escape(text));
+        format!("/skep/v1/history/local?application={application}&since={since}&until={until}&switches={switches}")
+    }
+}
+
 /// Streams the events that this node has recorded, one in each line.
 pub(crate) async fn local(state: State, Query(query): Query<HistoryQuery>) -> Result<Response, ApiError> {
+    let mut events =
+        tokio::task::spawn_blocking(move || read_local(&state, &query)).await.map_err(ApiError::internal)??;
+    events.drain(..events.len().saturating_sub(EVENTS_MAX));
+    Ok(Body::from_stream(futures::stream::iter(events.into_iter().map(|event| json_line(&event)))).into_response())
+}
+
+/// Blocks.
+fn read_local(state: &DaemonState, query: &HistoryQuery) -> Result<Vec<HistoryEvent>, ApiError> {
     let search = Search::new(skep_log_archive::Query {
         selection: Selection { kind: LogKind::History, ..Selection::default() },
         since: time("since", Some(&query.since))?.map(Millis::from).unwrap_or_default(),
@@ -93,28 +146,18 @@ pub(crate) async fn local(state: State, Query(query): Query<HistoryQuery>) -> Re
         patterns: is_on(&query.switches).then(|| r#","Switch":"#.to_owned()).into_iter().collect(),
         ..Default::default()
     });
-    let search = search.map_err(ApiError::bad_request)?;
-    let read = move || {
-        let parse = |reply| if let Reply::Line(line) = reply { serde_json::from_str(&line.text).ok() } else { None };
-        let events = search.collect(&state.logs)?.into_iter().filter_map(parse);
-        let mut events = fold(events.filter(|event| concerns(event, &query.application)).collect());
-        events.drain(..events.len().saturating_sub(EVENTS_MAX));
-        Ok::<_, std::io::Error>(events)
-    };
-    let events = tokio::task::spawn_blocking(read).await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
-    Ok(Body::from_stream(futures::stream::iter(events.into_iter().map(|event| json_line(&event)))).into_response())
+    let replies = search.map_err(ApiError::bad_request)?.collect(&state.logs).map_err(ApiError::internal)?;
+    let parse = |reply| if let Reply::Line(line) = reply { serde_json::from_str(&line.text).ok() } else { None };
+    Ok(fold(replies.into_iter().filter_map(parse).filter(|event| concerns(event, &query.application)).collect()))
 }
 
 fn concerns(event: &HistoryEvent, application: &str) -> bool {
-    let is_of_cluster = event.application.is_empty() && event.service.is_empty();
+    let is_of_cluster = event.application.is_empty() && event.service.is_empty() && event.kind != EventKind::Command;
     application.is_empty() || event.application == application || is_of_cluster
 }
 
 async fn ask_nodes(state: &DaemonState, tables: &Tables, query: &HistoryQuery) -> History {
-    let HistoryQuery { application, since, until, switches } = query;
-    let [application, since, until, switches] = [application, since, until, switches].map(|text| escape(text));
-    let path =
-        format!("/skep/v1/history/local?application={application}&since={since}&until={until}&switches={switches}");
+    let path = query.local_path();
     let nodes =
         tables.nodes.iter().filter(|node| tables.nodes.len() <= ASKED_NODES_MAX || node.role() == NodeRole::Manager);
     let mut history = History::default();
@@ -126,7 +169,7 @@ async fn ask_nodes(state: &DaemonState, tables: &Tables, query: &HistoryQuery) -
             }
             Some(events) => history.events.extend(events),
             None if node.role() == NodeRole::Manager => history.warnings.push(format!(
-                "manager {} does not answer: the commands that it has received may be missing",
+                "manager {} does not answer: events that only it has seen are missing",
                 node.display_name()
             )),
             None => {}
@@ -136,7 +179,7 @@ async fn ask_nodes(state: &DaemonState, tables: &Tables, query: &HistoryQuery) -
     History { events: fold(history.events), ..history }
 }
 
-/// Returns the events of the last day, without the commands of users.
+/// Returns the events of the last day, including those that only admins may see.
 pub async fn recent_events(state: &DaemonState, tables: &Tables) -> Vec<HistoryEvent> {
     ask_nodes(state, tables, &HistoryQuery { since: "24h".to_owned(), ..HistoryQuery::default() }).await.events
 }
@@ -165,21 +208,8 @@ pub(crate) async fn merged(
         )));
     }
 
-    if caller.role() == Role::Admin {
-        let is_listed = |entry: &AuditEntry| {
-            entry.is_notable
-                && entry.result() == "done"
-                && (name.is_empty() || entry.application == *name)
-                && until.is_none_or(|until| entry.time <= until)
-        };
-        for entry in crate::access::audit::since(&state, since).await?.into_iter().filter(is_listed) {
-            let text = format!("{}: {}", entry.user, entry.action);
-            history
-                .events
-                .push(HistoryEvent { application: entry.application, ..single(entry.time, EventKind::Command, text) });
-        }
-        history.events.sort_by_key(|event| event.time);
-    }
+    // Commands can have arguments, so they are only for those who may read the audit log.
+    history.events.retain(|event| event.kind != EventKind::Command || caller.role() == Role::Admin);
     Ok(Json(history))
 }
 

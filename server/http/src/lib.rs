@@ -140,6 +140,7 @@ pub async fn run_background_tasks(daemon: Arc<DaemonState>) {
             cleanup::run(daemon.clone()),
             autoscaling::run(daemon.clone()),
             history::record(daemon.clone()),
+            history::catch_up(daemon.clone()),
             archive::maintain(daemon.clone()),
             archive::distribute_limits(daemon.clone()),
             archive::handover::run(daemon.clone()),

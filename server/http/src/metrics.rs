@@ -81,7 +81,10 @@ pub async fn route_traffic(state: &DaemonState, tables: &Tables) -> BTreeMap<Str
         routes::served(tables).map(|route| (route.address(), RouteTraffic::default())).collect();
     let nodes = routes::proxies(tables).filter_map(|proxy| tables.nodes.get(proxy.node).cloned()).collect();
     let answers = node_calls::ask_all::<(String, RouteTraffic)>(state, nodes, "/skep/v1/metrics/traffic", ROUTES_MAX);
-    for (route, traffic) in answers.await.into_iter().filter_map(|(_, lines)| lines).flatten() {
+    let answers = answers.await;
+    let is_incomplete = answers.iter().any(|(_, lines)| lines.is_none());
+    sums.values_mut().for_each(|sum| sum.is_incomplete = is_incomplete);
+    for (route, traffic) in answers.into_iter().filter_map(|(_, lines)| lines).flatten() {
         if let Some(sum) = sums.get_mut(&route) {
             sum.add(traffic);
         }

@@ -113,7 +113,9 @@ pub async fn last_lines(state: &DaemonState, tables: &Tables, task: &str) -> Vec
         node_calls::ask_all::<skep_log_drivers::LogLine>(state, Vec::from_iter(node.cloned()), &path, LOG_LINES);
     let answers = tokio::time::timeout(LOG_TIMEOUT, asking).await.unwrap_or_default();
     let lines = answers.into_iter().filter_map(|(_, lines)| lines).flatten();
-    lines.map(|line| format!("{:.LINE_LEN_MAX$}", line.text.trim_end())).collect()
+    let plain = lines
+        .map(|line| String::from_utf8_lossy(&skep_log_archive::without_colours(line.text.as_bytes())).into_owned());
+    plain.map(|text| format!("{:.LINE_LEN_MAX$}", text.trim_end())).collect()
 }
 
 /// Returns the problems of some services, after those of the nodes that have caused them.

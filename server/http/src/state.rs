@@ -17,6 +17,7 @@ use skep_images::pull::RegistryConfig;
 use skep_log_archive::Archive;
 use skep_membership::Swarm;
 use skep_model::NodeId;
+use skep_monitoring::EventWriter;
 use skep_monitoring::{AuditFile, Collector, History};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
@@ -27,6 +28,9 @@ use crate::caller::Caller;
 use crate::state::execs::RemoteExecs;
 use crate::state::images::{PendingImageWarnings, ResolvedPlatforms};
 use crate::state::links::Links;
+
+/// Maximum number of clients that read the archive of this node at once. Further ones get a warning instead of lines.
+const LOG_SEARCHES_MAX: usize = 128;
 
 /// The state shared by all request handlers.
 pub struct DaemonState {
@@ -49,6 +53,8 @@ pub struct DaemonState {
     pub(crate) links: Links,
     pub(crate) audit: AuditFile,
     pub(crate) logs: Archive,
+    pub(crate) log_searches: Arc<tokio::sync::Semaphore>,
+    pub(crate) history: EventWriter,
     pub metrics: Collector,
     pub(crate) loads: LoadCache,
     /// The routes of the API, which all connections share.
@@ -92,6 +98,7 @@ impl DaemonState {
         swarm: Arc<Swarm>,
         browsers: mpsc::Sender<BrowserConnection>,
     ) -> Self {
+        let logs = Archive::new(engine.log_archive_dir());
         Self {
             build_kit: Arc::new(BuildKit::new(id.clone(), engine.clone(), &config.data_root)),
             build_agents: OfferedAgents::default(),
@@ -102,7 +109,9 @@ impl DaemonState {
             exec_owners: ExecOwners::default(),
             links: Links::default(),
             audit: AuditFile::new(config.data_root.join("audit.log")),
-            logs: Archive::new(engine.log_archive_dir()),
+            history: EventWriter::new(&logs),
+            logs,
+            log_searches: Arc::new(tokio::sync::Semaphore::new(LOG_SEARCHES_MAX)),
             metrics: Collector::new(History::new(config.data_root.join("metrics"))),
             loads: LoadCache::default(),
             router: OnceLock::new(),

@@ -7,6 +7,7 @@ use std::time::Instant;
 use std::{fs, io};
 
 use skep_api_types::monitoring::{MetricKind, MetricValues};
+use skep_api_types::monitoring::{MetricRange, Series};
 use skep_engine::{ContainerState, Engine};
 use skep_manager_core::route_errors::{Responses, RouteTraffic};
 use skep_proxy::RouteMetrics;
@@ -102,6 +103,14 @@ impl Collector {
         all
     }
 
+    /// Returns the samples of a route that an earlier daemon has taken in the last hour.
+    fn stored_responses(&self, route: &str, now: u64) -> VecDeque<(u64, Responses)> {
+        let Series { start, step, points, .. } = self.history.read(MetricKind::Route, route, MetricRange::Hour, now);
+        let count = |rate: f32| (rate * step as f32).round() as u64;
+        let points = (0..).zip(points).filter_map(|(index, values)| Some((start + index * step, values?)));
+        points.map(|(time, values)| (time, Responses { all: count(values[0]), errors: count(values[1]) })).collect()
+    }
+
     /// Reads all counters, and stores their change since the last call. Blocks. `exits` are the tasks of
     /// each service that have ended since then, and `now` is in seconds since 1970. `routes` is `None`
     /// if the proxy has not answered.
@@ -136,6 +145,9 @@ impl Collector {
             for key in [(MetricKind::Service, service.clone()), (MetricKind::Node, String::new())] {
                 changes.entry(key).or_default()[5] += *count as f64;
             }
+        }
+        for (_, route) in changes.keys().filter(|(kind, _)| *kind == MetricKind::Route) {
+            state.responses.entry(route.clone()).or_insert_with(|| self.stored_responses(route, now));
         }
         let Some(seconds) = seconds else { return Ok(()) };
         let rates = |kind, change: &Counters| -> MetricValues {

@@ -1,14 +1,16 @@
 //! Keeps the measurements of one node outside of Raft, and delivers alerts (ADR 54).
 //!
 //! - `collector` measures the node, its services and its routes. `history` keeps the values on disk.
-//! - `audit` keeps the requests that have changed something.
+//! - `audit` keeps the requests that have changed something, and `events` the lines of `skep history`.
 //! - `alerts` sends the messages that the leader has decided on.
 
 pub mod alerts;
 mod audit;
 mod collector;
+mod events;
 mod history;
 
 pub use audit::AuditFile;
 pub use collector::{Collector, ServiceTotals};
+pub use events::EventWriter;
 pub use history::{History, INTERVAL, empty_series};

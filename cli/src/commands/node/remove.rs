@@ -71,6 +71,11 @@ async fn remove(client: &Client, node: &str, request: &RemovalRequest) -> anyhow
     }
     let kept = if request.move_volumes { "other volumes" } else { "named volumes" };
     print_prose(&format!("Removed {name} from the cluster. Its {kept} and its images stay on the host."))?;
+    if !node.is_ready() {
+        print_note(format!("The logs on {name} were not handed over, because it is down."));
+    } else if !request.force {
+        print_note("The leader has taken its logs over. If they exceed its share of the disk, the oldest are deleted.");
+    }
     if node.is_manager() {
         print_note(super::FORMER_MANAGER_HINT);
     }

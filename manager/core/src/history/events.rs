@@ -8,8 +8,8 @@ use skep_model::history::{EventKind, HistoryEvent, ReleaseSwitch};
 use skep_model::operation::{Operation, Phase, Request};
 use skep_model::problem::ProblemSubject;
 use skep_model::reboot::RebootPhase;
-use skep_model::task::FailureKind;
 use skep_model::task::Slot;
+use skep_model::task::{FailureKind, RestartCondition};
 use skep_model::{Availability, Node, NodeId, NodeState, Object, Owner, Service, ServiceMode, Task, TaskState};
 use skep_tables::{Commit, Tables};
 
@@ -58,9 +58,7 @@ struct Recorder<'a> {
 
 impl<'a> Recorder<'a> {
     fn add(&mut self, kind: EventKind, text: String) -> &mut HistoryEvent {
-        let time = self.commit.at;
-        let text = format!("{text:.TEXT_LEN_MAX$}");
-        self.events.push_mut(HistoryEvent { time, last_time: time, count: 1, kind, text, ..HistoryEvent::default() })
+        self.events.push_mut(HistoryEvent::new(self.commit.at, kind, format!("{text:.TEXT_LEN_MAX$}")))
     }
 
     fn add_for(&mut self, owner: Owner, kind: EventKind, text: String) -> &mut HistoryEvent {
@@ -141,6 +139,8 @@ impl<'a> Recorder<'a> {
         let name = &new.service_name;
         let status = &new.status;
         let has_ended = old.desired_state.is_wanted() && !old.status.state.is_terminal() && status.state.is_terminal();
+        let should_keep_running =
+            new.spec.restart_policy.as_ref().is_none_or(|policy| policy.condition == RestartCondition::Any);
         let (kind, text) = match (status.interruption, status.state) {
             _ if old.status.ready == Some(false) && status.ready == Some(true) && !service.has_no_standbys => {
                 let replica = if let Slot::Replica(number) = new.slot { format!(".{number}") } else { String::new() };
@@ -151,7 +151,7 @@ impl<'a> Recorder<'a> {
             (None, TaskState::Failed | TaskState::Rejected) => {
                 (EventKind::Crash, format!("{name} {}", describe_failure(new)))
             }
-            (None, TaskState::Complete) if new.job_iteration.is_none() => {
+            (None, TaskState::Complete) if new.job_iteration.is_none() && should_keep_running => {
                 (EventKind::Crash, format!("{name} exited with code 0"))
             }
             (None, _) => return,

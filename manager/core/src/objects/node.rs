@@ -2,7 +2,7 @@
 
 use skep_model::backup::Location;
 use skep_model::cluster::{LostVolume, describe_volume};
-use skep_model::node::{NodeRemoval, RemovalRequest};
+use skep_model::node::{LogHandover, NodeRemoval, RemovalRequest};
 use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
@@ -126,6 +126,14 @@ pub(crate) fn start_removal(
     Ok(Outcome::Done)
 }
 
+pub(crate) fn first_log_handover(tables: &Tables, id: NodeId) -> LogHandover {
+    let is_down = tables
+        .nodes
+        .get(id)
+        .is_none_or(|node| node.status.state == NodeState::Down || node.description.hostname.is_empty());
+    if is_down { LogHandover::GivenUp } else { LogHandover::Pending }
+}
+
 /// Lets a removal go on after the handover of the node's logs, or ends it if that has failed.
 pub(crate) fn end_log_handover(tables: &Tables, tx: &mut Transaction, id: NodeId, error: Option<String>) -> Outcome {
     let Some(node) = tables.nodes.get(id) else { return Outcome::Done };
@@ -136,20 +144,11 @@ pub(crate) fn end_log_handover(tables: &Tables, tx: &mut Transaction, id: NodeId
              up the logs with --force",
             node.display_name()
         )),
-        Some(_) | None => NodeRemoval::InProgress(RemovalRequest { has_logs: false, ..request.clone() }),
+        Some(_) => NodeRemoval::InProgress(RemovalRequest { log_handover: LogHandover::GivenUp, ..request.clone() }),
+        None => NodeRemoval::InProgress(RemovalRequest { log_handover: LogHandover::Done, ..request.clone() }),
     };
-    if let Some(cluster) = tables.cluster().filter(|_| error.is_some() && request.force) {
-        let mut cluster = skep_model::Cluster::clone(cluster);
-        record_lost_logs(&mut cluster, node, tx.at);
-        tx.update(cluster);
-    }
     tx.update(Node { removal: Some(removal), ..Node::clone(node) });
     Outcome::Done
-}
-
-fn record_lost_logs(cluster: &mut skep_model::Cluster, node: &Node, now: Timestamp) {
-    cluster.lost_logs.push((node.display_name(), now));
-    cluster.lost_logs.drain(..cluster.lost_logs.len().saturating_sub(LOST_LOGS_MAX));
 }
 
 pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: bool) -> Result<Outcome, ControlError> {
@@ -213,9 +212,11 @@ pub(crate) fn delete(tables: &Tables, tx: &mut Transaction, node: &Node) -> Resu
     let lost = volumes_of_services(tables, node, tx.at).into_iter();
     cluster.lost_volumes.extend(lost.filter(|lost| !catalog.is_recoverable(&lost.volume, id)));
     cluster.lost_volumes.drain(..cluster.lost_volumes.len().saturating_sub(LOST_VOLUMES_MAX));
-    let has_handed_over = matches!(&node.removal, Some(NodeRemoval::InProgress(request)) if !request.has_logs);
+    let has_handed_over =
+        matches!(&node.removal, Some(NodeRemoval::InProgress(request)) if request.log_handover == LogHandover::Done);
     if !has_handed_over && !node.description.hostname.is_empty() {
-        record_lost_logs(&mut cluster, node, tx.at);
+        cluster.lost_logs.push((node.display_name(), tx.at));
+        cluster.lost_logs.drain(..cluster.lost_logs.len().saturating_sub(LOST_LOGS_MAX));
     }
     cluster.removed_nodes.insert(id);
     tx.update(cluster);

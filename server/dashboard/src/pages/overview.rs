@@ -6,6 +6,7 @@ use std::sync::Arc;
 use askama::Template;
 use skep_manager_core::problems::{Effect, effect};
 use skep_manager_core::route_errors::Responses;
+use skep_model::application::{Release, ReleaseReason};
 use skep_model::history::EventKind;
 use skep_model::problem::Problem;
 use skep_model::{NodeState, Service};
@@ -67,11 +68,13 @@ impl<'a> Row<'a> {
 
         // An application is only down if its visitors are not served.
         let is_unreachable = rows.iter().any(|row| row.state.0 == BAD && !row.addresses.is_empty());
+        let mostly_fails = services.iter().flat_map(|it| it.failing_routes.values()).any(|errors| errors.percent >= 50);
         let has = |tone| rows.iter().any(|row| row.state.0 == tone);
         Self {
             name,
             kind: if application.is_some() { "application" } else { "service" },
             state: match rows.as_slice() {
+                _ if mostly_fails && !is_unreachable => Badge(BAD, "failing"),
                 [only] => only.state,
                 _ if is_unreachable || has(BAD) && !has(GOOD) && !has(WARN) => Badge(BAD, "down"),
                 _ if has(BUSY) => Badge(BUSY, "updating"),
@@ -88,9 +91,17 @@ impl<'a> Row<'a> {
             has_errors: responses.errors > 0,
             crashes: crashes.fold(0, |sum, event| event.count.saturating_add(sum)),
             release: release
-                .map(|it| (it.number, release_state(&it.state), Time(Some(it.meta.created_at)), &*it.origin.subject)),
+                .map(|it| (it.number, release_state(&it.state), Time(Some(it.meta.created_at)), subject(it))),
             addresses: rows.into_iter().flat_map(|row| row.addresses).collect(),
         }
+    }
+}
+
+fn subject(release: &Release) -> &str {
+    match release.reason {
+        ReleaseReason::Deployment => &release.origin.subject,
+        ReleaseReason::Rollback(_) => "rollback",
+        ReleaseReason::SecretRotation(_) => "new value of a secret",
     }
 }
 

@@ -71,7 +71,16 @@ impl View {
     /// Returns the view with the period that ends now.
     fn pinned(&self) -> Self {
         let now = seconds(Timestamp::from_system(SystemTime::now())) + 1;
-        self.between(now.saturating_sub(self.last.unwrap_or(PERIOD_DEFAULT)), now)
+        let since = Some(self.since).filter(|since| *since > 0);
+        self.between(since.unwrap_or_else(|| now.saturating_sub(self.last.unwrap_or(PERIOD_DEFAULT))), now)
+    }
+
+    /// Returns another view if the period of this one has no end, or runs backwards.
+    fn corrected(&self) -> Option<Self> {
+        match self.until {
+            0 => Some(self.pinned()),
+            until => (until < self.since).then(|| self.between(until, self.since)),
+        }
     }
 
     /// Returns the address of a page. Without `until`, it has no period.
@@ -207,8 +216,8 @@ struct HistoryPage<'a> {
 }
 
 pub(crate) async fn history(Extension(visitor): Extension<Visitor>, Query(view): Query<View>) -> Response {
-    if view.until == 0 {
-        return Redirect::to(&view.pinned().address("/history")).into_response();
+    if let Some(view) = view.corrected() {
+        return Redirect::to(&view.address("/history")).into_response();
     }
     let page = Timeline::fetch(&visitor, &view, EVENTS_MAX).await.map(|timeline| {
         HistoryPage { view: &view, period: PeriodForm { view: &view, path: "/history" }, timeline }.to_string()
@@ -280,8 +289,8 @@ impl Found {
             address: view.between(step(index), step(index + 1) + 1).address("/logs"),
         };
         let total = counts.iter().fold(0, |sum, count| count.saturating_add(sum));
-        // Many lines in one second must not make the link lead to the same page.
-        let before = lines.first().map(|first| (seconds(first.time) + 1).min(view.until.saturating_sub(1)));
+        // The link must not lead to the same page, or skip lines.
+        let before = lines.first().map(|first| seconds(first.time) + 1).filter(|until| *until < view.until);
         let earlier =
             before.filter(|_| total > lines.len() as u64).map(|until| view.between(view.since, until).address("/logs"));
         Ok(Self { total, bars: counts.iter().enumerate().map(bar).collect(), lines, warnings, earlier })
@@ -292,7 +301,6 @@ impl Found {
         let bytes =
             StreamReader::new(response.into_body().into_data_stream().map(|it| it.map_err(std::io::Error::other)));
         let pattern = regex::Regex::new(&view.pattern()).ok();
-        let colours = regex::Regex::new("\x1b\\[[0-9;?]*[A-Za-z]").expect("the pattern is valid");
         let mut json_lines = FramedRead::new(bytes, LinesCodec::new());
         let mut rows = Vec::new();
         while let Some(json) = json_lines.next().await {
@@ -303,7 +311,8 @@ impl Found {
                 continue;
             }
             let (kept, rest) = line.text.split_at(line.text.floor_char_boundary(LINE_LEN_MAX));
-            let text = colours.replace_all(kept.trim_end(), "") + if rest.is_empty() { "" } else { " […]" };
+            let plain = skep_log_archive::without_colours(kept.trim_end().as_bytes());
+            let text = String::from_utf8_lossy(&plain) + if rest.is_empty() { "" } else { " […]" };
             let range = pattern.as_ref().and_then(|pattern| pattern.find(&text)).map_or(0..0, |found| found.range());
             let name = line.service.strip_prefix(&format!("{}_", view.application)).unwrap_or(&line.service);
             let replica = line.replica.map(|number| format!(".{number}")).unwrap_or_default();
@@ -330,8 +339,8 @@ pub(crate) async fn logs(
     {
         name.clone_into(&mut view.application);
     }
-    if view.until == 0 {
-        return Ok(Redirect::to(&view.pinned().address("/logs")).into_response());
+    if let Some(view) = view.corrected() {
+        return Ok(Redirect::to(&view.address("/logs")).into_response());
     }
 
     let is_listed = |service: &&std::sync::Arc<skep_model::Service>| {

@@ -96,12 +96,15 @@ pub(super) async fn describe(state: &DaemonState, call: &Call) -> Option<String>
     Some(format!("{:.ACTION_LEN_MAX$}{mark}", text.trim_end()))
 }
 
-/// Adds what `skep history` needs to know about a request.
-pub(super) async fn classify(state: &DaemonState, call: &Call, entry: AuditEntry) -> AuditEntry {
+/// Returns the application that a request concerns, which may be empty, if the request belongs into `skep history`.
+pub(super) async fn history_subject(state: &DaemonState, call: &Call) -> Option<String> {
     let route = call.route.trim_start_matches("/skep/v1");
-    let is_notable = !call.head.method.is_safe() && !MINOR.iter().any(|start| route.starts_with(start));
+    if call.head.method.is_safe() || MINOR.iter().any(|start| route.starts_with(start)) {
+        return None;
+    }
+    let tables = state.swarm.manager().await.ok()?.stale_view();
     let subject = call.param();
-    let find_application = |tables: &skep_raft_store::Tables| {
+    let find_application = || {
         if ["/applications/", "/adoptions/", "/backups/tests/"].iter().any(|start| route.starts_with(start)) {
             return Some(subject.to_owned());
         }
@@ -111,8 +114,7 @@ pub(super) async fn classify(state: &DaemonState, call: &Call, entry: AuditEntry
         let by_name = || Some(tables.services.by_name(subject).filter(|_| route.starts_with("/services/"))?.owner);
         tables.application_name(by_id.or_else(by_name)?).map(str::to_owned)
     };
-    let application = state.swarm.manager().await.ok().and_then(|manager| find_application(&manager.stale_view()));
-    AuditEntry { is_notable, application: format!("{:.100}", application.unwrap_or_default()), ..entry }
+    Some(format!("{:.100}", find_application().unwrap_or_default()))
 }
 
 fn subject(path: &str, body: &[u8]) -> Option<String> {
@@ -194,13 +196,6 @@ impl AuditQuery {
 pub(crate) async fn local(state: State, Query(query): Query<AuditQuery>) -> Result<Response, ApiError> {
     let lines = query.read_local(&state).await?.into_iter().map(|entry| json_line(&entry));
     Ok(Body::from_stream(futures::stream::iter(lines)).into_response())
-}
-
-/// Returns the latest entries of all nodes that answer, back to `time`.
-pub(crate) async fn since(state: &State, time: Timestamp) -> Result<Vec<AuditEntry>, ApiError> {
-    let since = if time == Timestamp::NEVER { String::new() } else { time.to_string() };
-    let query = AuditQuery { count: Some(COUNT_MAX), since, user: String::new() };
-    Ok(merged(state.clone(), Query(query)).await?.0.entries)
 }
 
 pub(crate) async fn merged(state: State, Query(query): Query<AuditQuery>) -> Result<Json<AuditLog>, ApiError> {

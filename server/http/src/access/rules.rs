@@ -93,7 +93,7 @@ const RULES: &[Rule] = &[
     ("POST", "/skep/v1/connection", USERS, Condition::None, Redaction::None),
     ("POST", "/skep/v1/dashboard/links", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/dns", USERS, Condition::None, Redaction::None),
-    // The handler leaves out the audit log.
+    // The handler leaves out the commands of users.
     ("GET", "/skep/v1/history", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/logs", USERS, Condition::PlainLogs, Redaction::None),
     ("GET", "/skep/v1/logs/histogram", USERS, Condition::None, Redaction::None),

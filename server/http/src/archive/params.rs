@@ -8,6 +8,9 @@ use crate::caller::now;
 use crate::events::time;
 use crate::query::is_on;
 
+/// The manager has these lines in its memory.
+const TAIL_MAX: usize = 100_000;
+
 #[derive(Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
@@ -48,6 +51,11 @@ impl SearchParams {
             follow: is_on(&self.follow) && until.is_none_or(|until| until > now()),
             ..Query::default()
         };
+        if query.tail.is_some_and(|count| count > TAIL_MAX) {
+            return Err(ApiError::bad_request(format!(
+                "invalid tail: must be at most {TAIL_MAX}. For more lines, use --since"
+            )));
+        }
         validated(query)
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct StoredRequest {
     /// The time until the headers of the response.
     pub(super) ms: f64,
     pub(super) service: String,
+    /// The fields as the client prints them, so that `--grep` finds what the user sees.
+    pub(super) text: String,
 }
 
 /// Follows the current proxy, and its predecessors until they have exited. Never returns.
@@ -68,8 +70,9 @@ fn store(archive: &Archive, writers: &mut BTreeMap<String, Writer>, batch: Reque
             Writer::new(Destination { dir: archive.dir().to_owned(), log: name(&service), source: Source::default() })
         });
         let ms = (latency.as_secs_f64() * 10_000.0).round() / 10.0;
+        let text = format!("{client} {method} {host}{path} {status} {ms:.1}ms {service}");
         if let Ok(line) =
-            crate::stream::json_line(&StoredRequest { id, client, method, host, path, status, ms, service })
+            crate::stream::json_line(&StoredRequest { id, client, method, host, path, status, ms, service, text })
         {
             writer.add(false, &line, time.into());
         }

@@ -14,12 +14,28 @@ use super::search::{ClusterSearch, Found, respond};
 use crate::query::Query;
 use crate::{ApiError, State};
 
+const KEYS: [&str; 8] = ["id", "client", "method", "host", "path", "status", "ms", "service"];
+
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct HostParams {
-    /// The host name whose requests are wanted, or a wildcard. Default: all.
+    /// The host name whose requests are wanted, or a wildcard. A path may follow. Default: all.
     #[serde(default)]
     host: String,
+}
+
+/// Refuses a condition that no request could meet.
+fn check_condition(condition: &str) -> Result<(), ApiError> {
+    let is_operator = |char: char| "!<=>".contains(char);
+    let (key, value) = condition.split_once(is_operator).unwrap_or((condition, ""));
+    let reason = match key.trim() {
+        key if !KEYS.contains(&key) => format!("requests have the keys {}", KEYS.join(", ")),
+        "status" | "ms" if value.trim_start_matches(is_operator).trim().parse::<f64>().is_err() => {
+            "the value must be a number, as in 'status>=500'".to_owned()
+        }
+        _ => return Ok(()),
+    };
+    Err(ApiError::bad_request(format!("invalid condition {condition:?}: {reason}")))
 }
 
 pub(crate) async fn logs(
@@ -36,16 +52,18 @@ pub(crate) async fn logs(
     {
         return Err(ApiError::not_found("the cluster has no routes: add one with x-routes or --route"));
     }
+    query.conditions.iter().try_for_each(|condition| check_condition(condition))?;
     if !host.is_empty() {
-        // A quote in the text of a client is escaped, so only the real key matches.
-        let host = regex::escape(&Route::at(&host).host).replacen(r"\*", r#"[^".]+"#, 1);
-        query.patterns.push(format!(r#","host":"{host}""#));
+        let route = Route::at(host.split_once("://").map_or(&host, |(_, address)| address));
+        let host = regex::escape(&route.host).replacen(r"\*", r#"[^".]+"#, 1);
+        // A quote in the text of a client is escaped, so only the real keys match.
+        query.patterns.push(format!(r#","host":"{host}","path":"{}"#, regex::escape(route.path.trim_end_matches('/'))));
     }
 
     let found = ClusterSearch { daemon: state.0, manager, query: validated(query)? }.start(|_| false);
     Ok(respond(found, |found| match found {
         Found::Line(node, line) => {
-            let StoredRequest { id, client, method, host, path, status, ms, service } =
+            let StoredRequest { id, client, method, host, path, status, ms, service, .. } =
                 serde_json::from_str(&line.text).ok()?;
             let time = line.time.timestamp();
             let latency = Nanos((ms * 1e6).round() as i64);
