@@ -70,6 +70,8 @@ fn step(
             )));
         }
     }
+    // A task may have created a volume just before the drain.
+    node::check_volumes(tables, node, request.force)?;
     let is_down = node.status.state == NodeState::Down;
     if is_down && request.log_handover == LogHandover::Pending && !request.force {
         let name = node.display_name();
@@ -79,8 +81,6 @@ fn step(
         )));
     }
     let awaits_logs = request.log_handover == LogHandover::Pending && (is_ready || !request.force);
-    // A task may have created a volume just before the drain.
-    node::check_volumes(tables, node, request.force)?;
     if node.spec.role == NodeRole::Manager {
         let mut demoted = node.clone();
         node::demote(tables, quorum, &mut demoted)?;

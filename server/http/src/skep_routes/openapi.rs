@@ -2,6 +2,7 @@
 
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
+use serde::Serialize as _;
 use serde_json::{Value, json};
 use skep_api_types::ErrorMessage;
 
@@ -130,7 +131,11 @@ impl Operation<'_> {
 fn document_describes_the_current_routes() {
     let mut document = Document::new();
     super::describe_routes(&mut document);
-    let text = format!("{:#}\n", document.finish());
+    // Tabs keep the file below the repository's limit for its size.
+    let mut text = Vec::new();
+    let formatter = serde_json::ser::PrettyFormatter::with_indent(b"\t");
+    document.finish().serialize(&mut serde_json::Serializer::with_formatter(&mut text, formatter)).unwrap();
+    let text = String::from_utf8(text).unwrap() + "\n";
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/openapi.json");
     if std::env::var_os("SKEP_UPDATE_DOCS").is_some() {
         std::fs::write(path, &text).unwrap();
