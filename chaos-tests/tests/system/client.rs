@@ -355,6 +355,8 @@ const UNSUPPORTED: &[(&str, &[&str])] = &[
     ("service update", &["credential-spec", "isolation"]),
     ("container start", &["checkpoint", "checkpoint-dir"]),
     ("image ls", &["tree"]),
+    // `skep history` lists events. `skep image history` has these flags.
+    ("history", &["human", "no-trunc", "platform", "quiet"]),
     ("container run", REAL_TIME_AND_WINDOWS),
     ("container create", REAL_TIME_AND_WINDOWS),
     ("container update", &["cpu-rt-period", "cpu-rt-runtime"]),

@@ -45,6 +45,10 @@ def await_release(name):
     wait(f"{name} runs its release", lambda: skep("releases", "-p", name, "--format", "{{.Status}}").split()[0] == "current")
 
 
+def visit(name):
+    subprocess.run(["curl", "-fso", os.devnull, f"-HHost: {name}.test", "http://127.0.0.1"], check=True)
+
+
 def make_a_past():
     deploy("billing", command=f'trap "printf \\"{TRACEBACK}\\n\\"; exit 1" USR1; ({SERVE}) & wait')
     await_release("billing")
@@ -65,7 +69,7 @@ def make_a_past():
         await_release("billing")
     await_release("shop")
     for name in ["billing"] * 30 + ["blog"] * 12:
-        subprocess.run(["curl", "-so", os.devnull, f"-HHost: {name}.test", "http://127.0.0.1"], check=True)
+        visit(name)
     os.kill(DAEMONS[1], signal.SIGKILL)
 
 
@@ -82,7 +86,8 @@ def see_everything_at_once():
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", {"width": 1440, "height": 790, "deviceScaleFactor": 1, "mobile": False})
     see("No task answers shop.test", ".problem:first-child")
     see("accounts_web", ".problem")
-    see("0 %", "#application-billing")
+    # A daemon only counts the requests after its first sample, which comes up to 15 s after its start.
+    wait("the requests are counted", lambda: visit("billing") or "0 %" in text("#application-billing"))
     see("Round the taxes of invoice type 9", "#application-billing")
     rows = "return [...document.querySelectorAll('#overview tbody tr')].map(row => row.getBoundingClientRect().bottom)"
     bottoms = browser.execute_script(rows)
