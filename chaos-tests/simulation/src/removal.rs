@@ -29,7 +29,13 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     faults::end(cluster);
     let mut ended = wait_until_ended(cluster, id).await?;
     if ended.is_err() {
-        // The faults may have left too few managers for a demotion.
+        // The faults may have left too few managers for a demotion. If the node went down before the handover of its
+        // logs instead, it is a worker now.
+        let left = managers(&cluster.first_manager().await?.stale_view());
+        if host.is_manager() && !left.contains(&id) {
+            host.demote();
+            cluster.start_daemons();
+        }
         cluster.recover().await?;
         request(cluster, id).await?;
         ended = wait_until_ended(cluster, id).await?;
