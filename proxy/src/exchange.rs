@@ -51,7 +51,7 @@ pub(crate) struct Exchange<'a> {
     pub(crate) target: &'a Target<'a>,
     pub(crate) peer: &'a Peer,
     pub(crate) origin: Origin,
-    /// The ID under which the request is logged.
+    /// The value of `X-Request-Id`, which is also in the request log.
     pub(crate) id: &'a HeaderValue,
     pub(crate) state: &'a SharedState,
     pub(crate) thread: usize,

@@ -105,7 +105,7 @@ fn team_finds_out_what_has_happened_after_the_tasks_are_gone() {
     skep(host, "down");
     cluster.await_no_container();
 
-    // A node that leaves hands its logs over. Those of one that is down are missing, and the output says so.
+    // A running node hands its logs over when it is removed. If a node is down, the output warns about its logs.
     host.ok(&["node", "rm", "n2"]);
     assert_eq!(logs(host, "--release 1 --grep refused web"), [refused[0]]);
     assert!(skep(host, "logs -n 1 web").starts_with("shop_web.1@n2 "));

@@ -87,7 +87,7 @@ impl Filter {
     }
 }
 
-/// Removes the sequences that control a terminal (ECMA-48, section 5.4), so that a text is what its reader sees.
+/// Removes colour codes and other control sequences for terminals (ECMA-48, section 5.4).
 #[must_use]
 pub fn without_colours(text: &[u8]) -> Cow<'_, [u8]> {
     let mut plain = Vec::new();
@@ -121,7 +121,7 @@ impl Condition {
         Ok(Self { key: key.trim().to_owned(), operator, value: value.to_owned() })
     }
 
-    /// Returns a pattern that each line has for which the condition is true, so that others need not be parsed.
+    /// Returns a pattern for the value of the condition. Lines without a match are skipped, and not parsed as JSON.
     fn necessary_pattern(&self) -> Option<String> {
         // JSON may have other characters in an escaped form.
         let is_plain = self.value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_. ".contains(&byte));

@@ -29,7 +29,7 @@ const GAP_STEP: Duration = Duration::from_secs(1);
 /// The size in bytes to which buffers shrink after a long line.
 const BUFFER_LEN: usize = 128 << 10;
 
-/// The place to which a [`Writer`] writes.
+/// The archive, the log and the source of a [`Writer`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Destination {
     /// The directory of the archive.

@@ -19,7 +19,7 @@ use skep_tables::Tables;
 
 /// The longest time between two crashes of one series, and between a change and the problem that it may have caused.
 const SERIES_GAP_MAX: Duration = Duration::from_secs(600);
-/// The same for backups, which are often hourly.
+/// The longest time between two backups of one series. Backups are often hourly.
 const BACKUP_GAP_MAX: Duration = Duration::from_secs(90 * 60);
 
 /// Sorts events by time, drops duplicates, and turns each series of equal events into one.

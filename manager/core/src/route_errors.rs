@@ -33,7 +33,7 @@ const RELEASE_WINDOW: Duration = Duration::from_secs(600);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 pub struct Responses {
     pub all: u64,
-    /// Those with status 5xx.
+    /// The number of responses with status 5xx.
     pub errors: u64,
 }
 

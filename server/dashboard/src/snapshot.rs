@@ -33,7 +33,7 @@ const ACTIVITY_INTERVAL: Duration = Duration::from_secs(6);
 
 pub(crate) struct Snapshot {
     pub(crate) tables: Arc<Tables>,
-    /// Those with the worst effect come first.
+    /// The problems, sorted by their effect, the worst first.
     pub(crate) problems: Vec<Problem>,
     pub(crate) loads: NodeLoads,
     pub(crate) activity: Arc<Activity>,

@@ -461,7 +461,7 @@ pub(super) async fn diff(
     Ok(Json(api::Changes { release: to, services, ..api::Changes::default() }))
 }
 
-/// Says what a release has changed, without any value: `web: image, environment; db added`.
+/// Returns the changed settings of a release, without their values: `web: image, environment; db added`.
 #[must_use]
 pub fn summarize_release(application: &str, before: &ApplicationSpec, after: &ApplicationSpec) -> String {
     let describe = |change: api::ServiceChange| {

@@ -32,8 +32,9 @@ use crate::query::Query;
 use crate::stream::{json_line, stream_response};
 use crate::{ApiError, DaemonState, State, node_calls};
 
-/// The intervals at which the daemon packs the segments of busy writers, and at which it does everything else.
+/// The interval for packing the full segments of running writers.
 const PACK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval for packing the segments of ended writers, and for deleting old segments.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which the leader sends changed limits to the nodes.
 const LIMITS_INTERVAL: Duration = Duration::from_secs(2);

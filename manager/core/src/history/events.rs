@@ -1,4 +1,4 @@
-//! Describes what a commit has changed.
+//! Turns the changes of a commit into events.
 
 use std::collections::BTreeSet;
 

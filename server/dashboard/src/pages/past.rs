@@ -238,7 +238,7 @@ pub(crate) async fn rows(
 struct LogPage<'a> {
     view: &'a View,
     period: PeriodForm<'a>,
-    /// The services from which the visitor chooses.
+    /// The names in the menu of services.
     services: Vec<String>,
     /// The form stays if the search fails.
     found: Result<Found, Failure>,

@@ -29,7 +29,7 @@ pub(super) struct StoredRequest {
     /// The time until the headers of the response.
     pub(super) ms: f64,
     pub(super) service: String,
-    /// The fields as the client prints them, so that `--grep` finds what the user sees.
+    /// The request as `skep route logs` prints it, so that `--grep` matches the printed text.
     pub(super) text: String,
 }
 
@@ -55,7 +55,7 @@ async fn record(archive: Archive, mut log: RequestLog, is_current: oneshot::Send
     }
 }
 
-/// Each service has its own log, so that a flood of requests to one does not push out those of the others.
+/// Appends each request to the log of its service. A busy service then cannot displace the requests of others.
 fn store(archive: &Archive, writers: &mut BTreeMap<String, Writer>, batch: RequestBatch) {
     let name = |service: &str| LogName { kind: LogKind::Requests, service: service.to_owned(), ..LogName::default() };
     if let Some((first, last)) = batch.dropped {
