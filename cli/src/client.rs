@@ -28,7 +28,7 @@ pub(crate) const CONNECTION_PATH: &str = "/skep/v1/connection";
 const API_PREFIX: &str = "/v1.50";
 
 /// Global options that select the daemon. They take precedence over environment variables.
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub(crate) struct ConnectionArgs {
     /// Daemon to use: ssh://[USER@]HOST, unix://PATH, tcp://HOST:PORT, or https://HOST with SKEP_TOKEN
     /// [env: SKEP_HOST, DOCKER_HOST]
@@ -98,6 +98,27 @@ impl ConnectionArgs {
         let configured = || DockerCliConfig::load().ok()?.context().map(str::to_owned);
         let named = from_environment(&["DOCKER_CONTEXT"]).or_else(configured);
         Ok(named.unwrap_or_else(|| DEFAULT_CONTEXT.to_owned()))
+    }
+
+    /// Returns the options for the cluster that a project names, by a context or an address. Fails if the user has
+    /// chosen another one.
+    pub(crate) fn for_project(&self, wanted: &str) -> anyhow::Result<Self> {
+        let (host, context) = if wanted.contains("://") { (Some(wanted), None) } else { (None, Some(wanted)) };
+        let own = Self { host: host.map(str::to_owned), context: context.map(str::to_owned), ..self.clone() };
+        let address = |args: &Self| args.endpoint().map(|endpoint| endpoint.host().trim_end_matches('/').to_owned());
+        let expected = address(&own).with_context(|| format!("x-environments names the context {wanted}"))?;
+
+        let has_variable = from_environment(&["SKEP_HOST", "SKEP_CONTEXT"]).is_some();
+        if self.host.is_none() && self.context.is_none() && !has_variable {
+            return Ok(own);
+        }
+        let chosen = address(self)?;
+        anyhow::ensure!(
+            chosen == expected,
+            "x-environments names the cluster {wanted}, but you have chosen {chosen}: leave out --host and --context, \
+             and unset SKEP_HOST and SKEP_CONTEXT"
+        );
+        Ok(self.clone())
     }
 
     fn endpoint(&self) -> anyhow::Result<DaemonEndpoint> {

@@ -17,7 +17,7 @@ const MAIN_OPTIONS: [&str; 3] = ["host", "context", "version"];
 
 /// The title of each group for applications and clusters, and its commands, most important first.
 const MAIN_GROUPS: [(&str, &str); 6] = [
-    ("Application", "up plan releases rollback down route dns secret adopt"),
+    ("Application", "up plan releases rollback down preview git route dns secret adopt"),
     ("Everyday", "status why history dashboard logs exec restart port-forward"),
     ("Data", "volume backup restore"),
     ("Team", "user app alert audit-log"),

@@ -8,6 +8,7 @@ pub(crate) mod shutdown;
 pub(crate) mod uninstall;
 
 use std::ffi::{CString, OsString};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -55,6 +56,23 @@ pub(crate) fn expand_daemon_alias(args: Vec<OsString>) -> Vec<OsString> {
     } else {
         args
     }
+}
+
+/// Handles `skep sandbox JSON PROGRAM…`: enters the sandbox, and runs a program there. For `skep`, returns the command
+/// line instead, because the binary may need libraries that the sandbox lacks. Returns others unchanged.
+pub(crate) fn enter_sandbox(mut args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
+    let [_, helper, sandbox, program, arguments @ ..] = &args[..] else { return Ok(args) };
+    if helper != "sandbox" {
+        return Ok(args);
+    }
+    let host = skep_engine::host_name();
+    let sandbox: skep_sandbox::Sandbox = serde_json::from_slice(sandbox.as_encoded_bytes())?;
+    sandbox.enter()?;
+    if program == "skep" {
+        return Ok(args.split_off(3));
+    }
+    let error = std::process::Command::new(program).args(arguments).exec();
+    anyhow::bail!("cannot run {} on node {host} ({error}): install git and openssh-client there", program.display())
 }
 
 /// Runs an internal helper process of the daemon, such as a shim, if `args` name one. Called before

@@ -4,6 +4,7 @@ use std::fs::{self, Metadata};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -15,6 +16,14 @@ use skep_compose::host::{ComposeHost, FileKind, FileMetadata, FileReader};
 pub(crate) struct LocalFiles;
 
 impl FileReader for LocalFiles {
+    fn run(&self, dir: &Path, command: &[String]) -> io::Result<Vec<u8>> {
+        // The program may ask for a password.
+        let mut program = Command::new(&command[0]);
+        let output =
+            program.args(&command[1..]).current_dir(dir).stdin(Stdio::inherit()).stderr(Stdio::inherit()).output()?;
+        if output.status.success() { Ok(output.stdout) } else { Err(io::Error::other(output.status.to_string())) }
+    }
+
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         if path != Path::new("-") {
             return fs::read(path);

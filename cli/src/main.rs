@@ -113,6 +113,12 @@ enum Command {
     Up(commands::up::UpArgs),
     /// Show what 'skep up' or the loss of a node would change
     Plan(commands::plan::PlanArgs),
+    /// Deploy temporary copies of an application
+    #[command(subcommand)]
+    Preview(commands::preview::PreviewCommand),
+    /// Let the cluster deploy each push to a Git repository
+    #[command(subcommand)]
+    Git(commands::git::GitCommand),
     /// Let the cluster manage the DNS records of its domains
     #[command(subcommand)]
     Dns(commands::dns::DnsCommand),
@@ -236,6 +242,21 @@ enum Command {
 }
 
 impl Command {
+    /// Returns the context that the project in this directory names for the command, if any.
+    fn project_context(&self) -> anyhow::Result<Option<String>> {
+        match self {
+            Self::Up(args) => args.deploy.select.context(),
+            Self::Plan(args) => args.deploy.select.context(),
+            Self::Down(args) if args.select.project_name.is_none() => args.select.context(),
+            Self::Preview(command) => command.context(),
+            Self::Git(command) => command.context(),
+            Self::Releases(args) => args.application.context(),
+            Self::Rollback(args) => args.application.context(),
+            Self::Secret(commands::payload::SecretCommand::Seal(args)) => args.application.context(),
+            _ => Ok(None),
+        }
+    }
+
     /// Returns whether the command works on the client's host, and not only through the daemon.
     fn uses_this_host(&self) -> bool {
         #[cfg(feature = "daemon")]
@@ -251,7 +272,13 @@ fn main() -> ExitCode {
     #[cfg(feature = "daemon")]
     let args = match host::run_helper(&args) {
         Some(code) => return code,
-        None => host::expand_daemon_alias(args),
+        None => match host::enter_sandbox(args) {
+            Ok(args) => host::expand_daemon_alias(args),
+            Err(error) => {
+                output::print_note(error);
+                return ExitCode::FAILURE;
+            }
+        },
     };
     completion::answer_if_asked();
     let mut cli = parse(&args).unwrap_or_else(|error| error.exit());
@@ -330,10 +357,18 @@ fn allow_flag_values(command: clap::Command) -> clap::Command {
 }
 
 fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Result<ExitCode> {
-    let client = client::Client::new(target)?;
+    let client = match command.project_context()? {
+        Some(context) => client::Client::new(&target.for_project(&context)?)?,
+        None => client::Client::new(target)?,
+    };
     if matches!(
         command,
-        Command::Up(_) | Command::Adopt(_) | Command::Rollback(_) | Command::Down(_) | Command::Restore(_)
+        Command::Up(_)
+            | Command::Preview(_)
+            | Command::Adopt(_)
+            | Command::Rollback(_)
+            | Command::Down(_)
+            | Command::Restore(_)
     ) {
         output::continue_without_reader();
     }
@@ -379,6 +414,8 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::PortForward(args) => commands::port_forward::run(client, args).await,
         Command::Up(args) => commands::up::up(client, args).await,
         Command::Plan(args) => commands::plan::run(client, args).await,
+        Command::Preview(command) => commands::preview::run(client, command).await,
+        Command::Git(command) => commands::git::run(client, command).await,
         Command::Dns(command) => commands::dns::run(client, command).await,
         Command::Adopt(args) => commands::adopt::run(client, args).await,
         Command::Releases(args) => commands::releases::list(client, args).await,

@@ -464,6 +464,11 @@ pub(crate) fn has_warned_about(cause: &str) -> bool {
     printed_warnings().iter().any(|warning| warning.contains(cause))
 }
 
+/// Returns the warnings that this process has printed, sorted.
+pub(crate) fn all_warnings() -> Vec<String> {
+    printed_warnings().iter().cloned().collect()
+}
+
 fn printed_warnings() -> MutexGuard<'static, BTreeSet<String>> {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     PRINTED.lock().expect("no thread panics while holding the lock")
@@ -471,7 +476,7 @@ fn printed_warnings() -> MutexGuard<'static, BTreeSet<String>> {
 
 /// Joins an error and its causes with colons. Omits a cause that the preceding message already ends
 /// with, and collapses directly repeated parts.
-fn format_error(error: &anyhow::Error) -> String {
+pub(crate) fn format_error(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1) {
         let suffix = format!(": {cause}");

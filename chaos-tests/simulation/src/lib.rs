@@ -22,6 +22,7 @@ mod distance;
 mod fake_ca;
 mod fake_dns;
 mod faults;
+mod git;
 mod host;
 mod images;
 mod leases;

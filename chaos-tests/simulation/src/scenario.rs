@@ -23,6 +23,8 @@ const RESTARTS_DURATION: Duration = Duration::from_secs(6);
 const RUNS_PER_RESTART_PHASE: u32 = 4;
 /// One in this many runs deploys releases of an application.
 const RUNS_PER_APPLICATION: u32 = 10;
+/// One in this many runs deploys from a repository.
+const RUNS_PER_REPOSITORY: u32 = 12;
 /// One in this many runs has a database and exclusive services.
 const RUNS_PER_DATABASE: u32 = 10;
 /// One in this many runs removes a node.
@@ -77,6 +79,9 @@ pub(crate) async fn run() -> Result<Summary, String> {
     cluster.recover().await?;
     if rand::random_ratio(1, RUNS_PER_APPLICATION) {
         faults += applications::run(&cluster).await?;
+    }
+    if rand::random_ratio(1, RUNS_PER_REPOSITORY) {
+        faults += crate::git::run(&cluster).await?;
     }
     if rand::random_ratio(1, RUNS_PER_DATABASE) {
         faults += data::run(&cluster).await?;

@@ -158,7 +158,7 @@ fn manager_reports_a_full_disk_and_recovers_once_there_is_space() {
 /// behind, but must not delay the other managers.
 #[test]
 fn manager_with_a_slow_link_delays_no_other() {
-    const CONFIGS: usize = 16;
+    const CONFIGS: usize = 8;
     require_root!();
     let cluster = TestCluster::new(3);
     cluster.hosts().for_each(Host::start_daemon_with_slow_elections);
@@ -167,13 +167,13 @@ fn manager_with_a_slow_link_delays_no_other() {
     let slow = cluster.host(if leader == 3 { 2 } else { 3 });
     let file = cluster.host(leader).dir().join("payload");
     std::fs::write(&file, vec![7; 400_000]).unwrap();
-    slow.limit_bandwidth(Some("2mbit"));
+    slow.limit_bandwidth(Some("500kbit"));
     let start = Instant::now();
     for number in 0..CONFIGS {
         cluster.host(leader).ok(&["config", "create", &format!("c{number}"), file.to_str().unwrap()]);
     }
-    // The writes would take 25 s if they waited for the slow manager.
-    assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
+    // The writes would take 51 s if they waited for the slow manager. On a busy machine, they take up to 8 s.
+    assert!(start.elapsed() < Duration::from_secs(25), "{:?}", start.elapsed());
     let nodes = cluster.host(leader).ok(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"]);
     assert!(nodes.contains(&format!("n{leader} Ready Leader")) && nodes.matches("Ready").count() == 3, "{nodes}");
     slow.limit_bandwidth(None);

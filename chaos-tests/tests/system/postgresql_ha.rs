@@ -181,7 +181,8 @@ impl<'a> Shop<'a> {
 
 #[test]
 fn included_database_is_updated_and_recovered_to_a_point_in_time() {
-    require_root!();
+    // The three databases and their images keep two processors busy. Next to other tests, they take minutes to start.
+    require_root!(alone);
     let cluster = TestCluster::swarm(3, 3);
     let manager = cluster.host(1);
     let shop = Shop::deploy(&cluster, manager);
@@ -194,7 +195,7 @@ fn included_database_is_updated_and_recovered_to_a_point_in_time() {
     // The backup is older than the switchover, so the recovery has to follow that.
     manager.ok(&["backup", "init", &format!("n1:{}/backups", manager.dir().display())]);
     manager.ok(&["backup", "now", "shop_db-data"]);
-    // Other tests run at the same time, so the limit for a switchover would be too strict.
+    // The simulation runs at the same time, so the limit for a switchover would be too strict.
     shop.survives_an_update(FAILOVER_MAX);
 
     let last_good = shop.await_write();

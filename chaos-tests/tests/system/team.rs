@@ -13,7 +13,8 @@ const FOR_VIEWERS: &str = "GET /_ping, HEAD /_ping, GET /version, GET /info, GET
     GET /services/x, GET /services/x/logs, GET /tasks, GET /tasks/x, GET /tasks/x/logs, GET /networks, GET /networks/x, \
     GET /volumes, GET /applications, GET /applications/shop, GET /applications/shop/diff, GET /backups, POST /connection, \
     POST /dashboard/links, GET /logs, GET /metrics, GET /operations, GET /problems, GET /resolve, GET /routes, \
-    GET /routes/ca, GET /routes/logs, GET /services/x/runs, GET /dns, GET /history, GET /logs/histogram";
+    GET /routes/ca, GET /routes/logs, GET /services/x/runs, GET /dns, GET /history, GET /logs/histogram, \
+    GET /client, GET /git, GET /previews, GET /previews/x/settings";
 
 /// The further requests that pass for a deployer of `shop`, as far as they do not name a task.
 const FOR_DEPLOYERS: &str = "DELETE /applications/shop, POST /applications/shop/deploy, POST /applications/shop/plan, \
@@ -22,7 +23,8 @@ const FOR_DEPLOYERS: &str = "DELETE /applications/shop, POST /applications/shop/
     POST /services/x/run, POST /services/x/runs, POST /services/x/start, POST /services/x/stop, POST /one-offs/x/start, \
     GET /secrets, GET /secrets/x, DELETE /secrets/x, POST /secrets/create, POST /secrets/x/rotate, GET /configs, \
     GET /configs/x, DELETE /configs/x, POST /configs/create, POST /images/load, POST /build, \
-    POST /images/create, POST /build/agents";
+    POST /images/create, POST /build/agents, POST /applications/shop/seal, POST /git/x/check, POST /git/x/pause, \
+    POST /git/x/resume, POST /git/x/retry, POST /previews/x/up, POST /previews/x/down";
 
 /// Settings that would make a deployer root, or reach into another application, and the refusal of each.
 const ESCAPES: [(&str, &str); 10] = [

@@ -141,6 +141,7 @@ async fn adopt(
         force: false,
         trust: false,
         adopts: true,
+        is_preview: false,
         predecessors: Default::default(),
         project_id: String::new(),
         rollout,

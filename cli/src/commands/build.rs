@@ -3,6 +3,7 @@
 mod agents;
 pub(super) mod compact_progress;
 pub(super) mod inputs;
+mod settings;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -84,6 +85,9 @@ pub(crate) struct BuildArgs {
     /// Further secrets, from a Compose file.
     #[arg(skip)]
     pub(super) secret_values: Vec<BuildSecret>,
+    /// The application for which `skep up` builds the image.
+    #[arg(skip)]
+    pub(super) application: String,
     /// Only use the layers of this image as build cache (repeatable)
     #[arg(long, value_name = "IMAGE")]
     cache_from: Vec<String>,
@@ -223,7 +227,11 @@ pub(super) async fn build_with_inputs(
 ) -> anyhow::Result<()> {
     let agents = ForwardedAgents::start(client, &args.ssh).await?;
     let (contexts, archive) = inputs.pack();
-    let inputs = serde_json::to_string(&BuildInputs { contexts, agents: agents.keys.clone() })?;
+    let inputs = serde_json::to_string(&BuildInputs {
+        contexts,
+        agents: agents.keys.clone(),
+        application: args.application.clone(),
+    })?;
     send(client, args, &format!("/skep/v1/build?{}&inputs={}", query(args)?, escape(&inputs)), archive, show).await
 }
 
@@ -331,6 +339,8 @@ fn pack(dir: &Path) -> anyhow::Result<Body> {
 pub(crate) enum BuilderCommand {
     /// Build an image from a Dockerfile
     Build(Box<BuildArgs>),
+    /// Show or change the nodes and the limits for the builds of applications
+    Settings(settings::SettingsArgs),
     /// Remove build cache
     Prune {
         /// Accepted for compatibility with docker; all unused build cache is always removed
@@ -347,6 +357,7 @@ pub(crate) enum BuilderCommand {
 pub(crate) async fn run_builder(client: &Client, command: BuilderCommand) -> anyhow::Result<()> {
     match command {
         BuilderCommand::Build(args) => build(client, &args).await,
+        BuilderCommand::Settings(args) => settings::run(client, args).await,
         BuilderCommand::Prune { keep_storage, prune, .. } => prune::run_builds(client, &prune, keep_storage).await,
     }
 }

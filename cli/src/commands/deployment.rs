@@ -57,6 +57,7 @@ pub(super) struct Options {
     pub(super) trust: bool,
     /// Whether the deployment takes over from Docker.
     pub(super) adopts: bool,
+    pub(super) is_preview: bool,
     pub(super) predecessors: PredecessorArgs,
     /// See [`skep_model::project::Project::id`].
     pub(super) project_id: String,
@@ -72,8 +73,8 @@ pub(super) enum Action {
     Plan,
 }
 
-/// Deploys a project, and prints the changes. Returns the number of the release that has them.
-pub(super) async fn deploy(client: &Client, project: &ComposeProject, options: &Options) -> anyhow::Result<u64> {
+/// Deploys a project. Prints and returns the changes.
+pub(super) async fn deploy(client: &Client, project: &ComposeProject, options: &Options) -> anyhow::Result<Changes> {
     let changes = match send(client, project.clone(), options, Action::Deploy).await {
         Err(error) if needs_confirmation(&error) && std::io::stdin().is_terminal() => {
             print_warning(&error);
@@ -90,7 +91,7 @@ pub(super) async fn deploy(client: &Client, project: &ComposeProject, options: &
     } else {
         print_line(&format!("No changes since release {number} of {name}"))?;
     }
-    Ok(number)
+    Ok(changes)
 }
 
 /// Returns the changes that [`deploy`] would make.
@@ -159,11 +160,11 @@ pub(super) async fn prepare(
     // A bind mount would take the application from its deployers, so they count like other nodes.
     let has_deployers = application.as_ref().is_some_and(|found| found.has_deployers);
     let context = BindMountContext {
-        is_only_node: client.socket().is_some() && !has_other_nodes && !has_deployers,
-        is_on_node: has_host_files,
+        is_only_node: client.socket().is_some() && !has_other_nodes && !has_deployers && !options.is_preview,
+        is_on_node: has_host_files && !options.is_preview,
         previous_writable_binds: running.iter().flat_map(writable_binds).collect(),
     };
-    let creates = has_host_files && action == Action::Deploy;
+    let creates = context.is_on_node && action == Action::Deploy;
     let with_directories =
         new_volumes::take_directories(&mut project, application.as_ref().filter(|_| is_up), &running, creates)?;
     if is_up && !context.is_only_node {
@@ -205,6 +206,8 @@ pub(super) async fn prepare(
         ignores_docker_volumes: options.predecessors.new_volumes,
         keep_registry_auth: !is_up,
         trust: options.trust,
+        is_preview: options.is_preview,
+        generated_secrets: project.generated_secrets.clone(),
         based_on: application.and_then(|found| found.releases.last().map(|newest| newest.number)).unwrap_or(0),
         force: options.force,
         options: options.rollout.clone(),

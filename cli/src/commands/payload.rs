@@ -33,6 +33,8 @@ pub(crate) enum SecretCommand {
     Inspect(InspectArgs),
     /// Replace the value of a secret, and update the services that use it
     Rotate(RotateArgs),
+    /// Encrypt a value or an env file for one application, so that you can commit it
+    Seal(super::seal::SealArgs),
     /// Remove one or more secrets
     Rm(RemoveArgs),
 }
@@ -105,6 +107,7 @@ pub(crate) async fn run_secret(client: &Client, command: SecretCommand) -> anyho
         SecretCommand::Ls(args) => list(client, "secrets", &args).await,
         SecretCommand::Inspect(args) => inspect(client, "secrets", args).await,
         SecretCommand::Rotate(args) => rotate(client, args).await,
+        SecretCommand::Seal(args) => super::seal::run(client, args).await,
         SecretCommand::Rm(args) => remove(client, "secrets", args).await,
     }
 }

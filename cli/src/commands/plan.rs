@@ -11,10 +11,10 @@ use crate::output::{Tone, escape_controls, print_line};
 #[derive(clap::Args)]
 pub(crate) struct PlanArgs {
     /// Show instead what would happen if this node were lost now
-    #[arg(long, value_name = "NODE", conflicts_with = "services")]
+    #[arg(long, value_name = "NODE", conflicts_with_all = ["services", "format"])]
     lose: Option<String>,
     #[command(flatten)]
-    deploy: DeployArgs,
+    pub(crate) deploy: DeployArgs,
 }
 
 pub(crate) async fn run(client: &Client, args: PlanArgs) -> anyhow::Result<()> {

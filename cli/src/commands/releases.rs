@@ -1,6 +1,5 @@
 //! `skep releases` and `skep rollback`, and the output of changes between releases.
 
-use anyhow::Context as _;
 use serde::Serialize;
 use skep_api_types::application::{
     Application, Changes, FieldChange, Release, RollbackRequest, ServiceAction, ServiceChange,
@@ -8,28 +7,13 @@ use skep_api_types::application::{
 use skep_model::application::{ReleaseReason, ReleaseState};
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::selection::ApplicationArg;
 use crate::client::Client;
 use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, short_name};
-use crate::names::current_application;
 use crate::output::{ListArgs, Tone, ago, print_line, print_prose, print_warning};
 
-/// The option that selects an application.
-#[derive(clap::Args)]
-pub(crate) struct ApplicationArg {
-    /// Name of the application [default: that of the Compose file in this directory]
-    #[arg(short, long, value_name = "NAME")]
-    project_name: Option<String>,
-}
-
-impl ApplicationArg {
-    fn name(self) -> anyhow::Result<String> {
-        let name = self.project_name.or_else(current_application);
-        name.context("there is no Compose file in this directory: name the application with -p NAME")
-    }
-}
-
 /// The option of commands that print changes.
-#[derive(clap::Args)]
+#[derive(Default, clap::Args)]
 pub(crate) struct ValuesArg {
     /// Show the values of changed variables, commands and labels, which may contain passwords (admins only)
     #[arg(long)]
@@ -46,7 +30,7 @@ impl ValuesArg {
 #[derive(clap::Args)]
 pub(crate) struct ReleasesArgs {
     #[command(flatten)]
-    application: ApplicationArg,
+    pub(crate) application: ApplicationArg,
     /// Show the differences between two releases
     #[arg(long, num_args = 2, value_names = ["FROM", "TO"])]
     diff: Vec<u64>,
@@ -121,7 +105,7 @@ pub(crate) struct RollbackArgs {
     #[arg(value_name = "NUMBER")]
     release: Option<u64>,
     #[command(flatten)]
-    application: ApplicationArg,
+    pub(crate) application: ApplicationArg,
     #[command(flatten)]
     values: ValuesArg,
     #[command(flatten)]
@@ -143,6 +127,7 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Re
         }
     }
     print_prose("Volumes keep their current data, and jobs such as migrations do not run again.")?;
+    changes.notes.iter().try_for_each(|note| print_prose(note))?;
     print_changes(&name, &changes)?;
     if release::wait(client, &name, number, &args.rollout, &mut interrupts).await? == WaitOutcome::Succeeded {
         print_line(&format!("Release {number} of {name} is running."))?;
@@ -184,7 +169,7 @@ pub(crate) fn print_changes(application: &str, changes: &Changes) -> anyhow::Res
 }
 
 /// Describes the tasks that stop and start, for example "replaces 2 tasks on n1, n2".
-fn describe_tasks(ServiceChange { stopped_tasks, new_tasks, .. }: &ServiceChange) -> String {
+pub(super) fn describe_tasks(ServiceChange { stopped_tasks, new_tasks, .. }: &ServiceChange) -> String {
     let tasks = |count: u64| if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") };
     let nodes = new_tasks.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
     match (*stopped_tasks, new_tasks.values().sum()) {

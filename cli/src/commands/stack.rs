@@ -72,7 +72,7 @@ pub(crate) struct ComposeFileArgs {
 }
 
 /// Options of all commands that read Compose files.
-#[derive(clap::Args)]
+#[derive(Default, clap::Args)]
 pub(crate) struct ComposeProjectArgs {
     /// File with variables for the Compose files (repeatable) [default: .env]
     #[arg(long, value_name = "FILE")]
@@ -170,12 +170,13 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
         force: true,
         trust: args.trust,
         adopts: false,
+        is_preview: false,
         predecessors: Default::default(),
         project_id: String::new(),
         rollout: args.rollout.options(Some(&sources.dir))?,
         query: String::new(),
     };
-    let number = deployment::deploy(client, &project, &options).await?;
+    let number = deployment::deploy(client, &project, &options).await?.release;
     release::wait(client, stack, number, &args.rollout, &mut signal(SignalKind::interrupt())?).await?;
     if args.rollout.quiet { Ok(()) } else { print_routes(&project) }
 }

@@ -55,6 +55,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
         Some(totals) => print_totals(totals)?,
         None => print_tables(client, &info.swarm.node_id).await?,
     }
+    super::git::print_summary(client).await?;
     if let Some(survival) = survival {
         print_line("")?;
         print_prose(&escape_controls(&survival))?;

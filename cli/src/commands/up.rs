@@ -4,15 +4,14 @@ pub(super) mod addresses;
 mod watch;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use skep_api_types::application::{Application, RolloutOptions};
+use skep_api_types::application::{Application, Report, ReportStatus, RolloutOptions};
 use skep_api_types::managed_volume::RemoveRequest;
 use skep_api_types::system::Info;
 use skep_compose::project::ComposeProject;
-use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use skep_compose::service::{ComposeService, PullPolicy};
+use skep_compose::variant::SecretCommands;
 use skep_model::anonymous_volumes::without_replica;
 use skep_model::problem::{Problem, ProblemKind};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -23,23 +22,25 @@ use super::deployment::new_volumes::{PredecessorArgs, project_id};
 use super::deployment::{self, Options, Style, removal};
 use super::init::ensure_cluster;
 use super::releases::{ValuesArg, print_changes};
-use super::stack::{ComposeProjectArgs, check_name, load_files};
+use super::report::ReportArg;
+use super::selection::ProjectSelectionArgs;
 use super::volume::copies::managed_volumes;
 use super::volume::removal::remove_copies;
 use super::volume::trash::TrashWatch;
 use crate::client::Client;
 use crate::confirmation::confirm;
 use crate::converge::release::{self, Interrupted, RolloutArgs, WaitOutcome, application_path, short_name};
-use crate::local_files::{LocalFiles, open_sources};
+use crate::local_files::LocalFiles;
 use crate::operations::print_escaped;
 use crate::output::{print_error, print_line, print_prose};
 
 /// The time that a program gets to open the port of its route, after it has opened another.
 const PORT_WAIT: Duration = Duration::from_secs(15);
+const GIT_HINT: &str = "commit the value in .env, after 'skep secret seal' if it is secret";
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
 
 /// The options of `skep up` that `skep plan` has, too.
-#[derive(clap::Args)]
+#[derive(Default, clap::Args)]
 pub(crate) struct DeployArgs {
     /// Services to deploy, with those that they depend on [default: all]
     #[arg(value_name = "SERVICE")]
@@ -48,7 +49,7 @@ pub(crate) struct DeployArgs {
     #[arg(long, value_name = "SERVICE=NUMBER")]
     scale: Vec<String>,
     #[command(flatten)]
-    select: ProjectSelectionArgs,
+    pub(crate) select: ProjectSelectionArgs,
     /// Build images even if their files and arguments have not changed
     #[arg(long)]
     build: bool,
@@ -70,6 +71,8 @@ pub(crate) struct DeployArgs {
     predecessors: PredecessorArgs,
     #[command(flatten)]
     values: ValuesArg,
+    #[command(flatten)]
+    report: ReportArg,
 }
 
 impl DeployArgs {
@@ -82,6 +85,7 @@ impl DeployArgs {
             force,
             trust,
             adopts: false,
+            is_preview: false,
             predecessors,
             project_id,
             rollout,
@@ -93,12 +97,12 @@ impl DeployArgs {
 #[derive(clap::Args)]
 pub(crate) struct UpArgs {
     #[command(flatten)]
-    deploy: DeployArgs,
+    pub(crate) deploy: DeployArgs,
     /// Replace a release that is still being deployed
     #[arg(long)]
     force: bool,
     /// Build and deploy again whenever files of the project change
-    #[arg(short, long, conflicts_with = "detach")]
+    #[arg(short, long, conflicts_with_all = ["detach", "format"])]
     watch: bool,
     #[command(flatten)]
     rollout: RolloutArgs,
@@ -125,7 +129,7 @@ impl From<PullArg> for PullPolicy {
 #[derive(clap::Args)]
 pub(crate) struct DownArgs {
     #[command(flatten)]
-    select: ProjectSelectionArgs,
+    pub(crate) select: ProjectSelectionArgs,
     /// Also remove the application's volumes on all nodes. Their data stays in the trash for 7 days, and their backups
     /// stay, too
     #[arg(short, long)]
@@ -138,20 +142,6 @@ pub(crate) struct DownArgs {
     yes: bool,
 }
 
-/// Options that select the Compose files and the project name.
-#[derive(clap::Args)]
-struct ProjectSelectionArgs {
-    /// Compose file; later files override earlier ones (repeatable) [default: compose.yaml in this
-    /// directory or a parent]
-    #[arg(short, long, value_name = "FILE")]
-    file: Vec<PathBuf>,
-    /// Name of the application [default: 'name' in the Compose file, or the name of its directory]
-    #[arg(short, long, value_name = "NAME")]
-    project_name: Option<String>,
-    #[command(flatten)]
-    project: ComposeProjectArgs,
-}
-
 /// A parsed Compose project, and the files to watch for changes.
 struct WatchedProject {
     project: ComposeProject,
@@ -161,28 +151,26 @@ struct WatchedProject {
     watched: WatchedFiles,
 }
 
-impl ProjectSelectionArgs {
+impl WatchedProject {
     /// Reads the project. `services` are enabled even if their profiles are not.
-    fn read(&self, services: &[String]) -> anyhow::Result<WatchedProject> {
-        let sources = open_sources(&self.file, &self.project.env_file)?.with_project_name(self.project_name.clone());
-        let loaded = load_files(&sources, true)?;
-        let name = sources.project_name(self.project_name.clone(), Some(&loaded))?;
-        check_name(&name)?;
-        let mut profiles = self.project.profiles(&sources);
-        loaded.enable_services(services, &mut profiles)?;
-        let settings = ComposeConversionSettings { default_restart: DefaultRestartCondition::OnFailure, profiles };
-        let project = ComposeProject::read(&name, &sources, &settings, &loaded)?;
+    fn read(select: &ProjectSelectionArgs, services: &[String]) -> anyhow::Result<Self> {
+        let sources = select.open()?;
+        let (project, loaded) = select.convert(&sources, services, select.git_commit.is_some().then_some(GIT_HINT))?;
         let watched = WatchedFiles::new(&loaded, &project);
         let id = if sources.has_chosen_name() { String::new() } else { project_id(&sources.dir, &loaded.files)? };
-        Ok(WatchedProject { project, id, watched })
+        Ok(Self { project, id, watched })
     }
 }
 
 pub(crate) async fn up(client: &Client, args: UpArgs) -> anyhow::Result<()> {
+    args.deploy.report.collect(async |report| deploy_and_watch(client, &args, report).await).await
+}
+
+async fn deploy_and_watch(client: &Client, args: &UpArgs, report: &mut Report) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
-    let mut app = args.deploy.select.read(&args.deploy.services)?;
+    let mut app = WatchedProject::read(&args.deploy.select, &args.deploy.services)?;
     loop {
-        match run(client, &args, app.project, app.id, &mut interrupts).await {
+        match run(client, args, app.project, app.id, &mut interrupts, report).await {
             Err(error) if args.watch && !error.is::<Interrupted>() => print_error(&error),
             Ok(WaitOutcome::Succeeded) if args.watch => {}
             result => return result.map(drop),
@@ -193,7 +181,7 @@ pub(crate) async fn up(client: &Client, args: UpArgs) -> anyhow::Result<()> {
                 () = app.watched.changed() => print_line("The files have changed.")?,
                 _ = interrupts.recv() => return Ok(()),
             }
-            match args.deploy.select.read(&args.deploy.services) {
+            match WatchedProject::read(&args.deploy.select, &args.deploy.services) {
                 Ok(app) => break app,
                 Err(error) => print_error(&error),
             }
@@ -208,19 +196,56 @@ async fn run(
     mut project: ComposeProject,
     project_id: String,
     interrupts: &mut Signal,
+    report: &mut Report,
 ) -> anyhow::Result<WaitOutcome> {
     apply_options(&mut project, &args.deploy)?;
-    let name = project.name.clone();
-    let options = args.deploy.options(project_id, args.force, args.rollout.options(Some(&project.dir))?);
+    let rollout = args.deploy.select.rollout_options(&args.rollout, &project)?;
+    let options = args.deploy.options(project_id, args.force, rollout);
     ensure_cluster(client).await?;
-    let number = tokio::select! {
-        number = deployment::deploy(client, &project, &options) => number?,
+    release(client, &project, &options, &args.rollout, interrupts, report).await
+}
+
+/// Builds and deploys a preview that the cluster has created, and waits until it runs.
+pub(super) async fn deploy_preview(
+    client: &Client,
+    mut project: ComposeProject,
+    rollout: (RolloutOptions, &RolloutArgs),
+    build: bool,
+    report: &mut Report,
+) -> anyhow::Result<WaitOutcome> {
+    let args = DeployArgs { build, ..DeployArgs::default() };
+    apply_options(&mut project, &args)?;
+    let options = Options { is_preview: true, ..args.options(String::new(), false, rollout.0) };
+    release(client, &project, &options, rollout.1, &mut signal(SignalKind::interrupt())?, report).await
+}
+
+/// Creates a release and waits for it. Prints the addresses if it succeeds.
+async fn release(
+    client: &Client,
+    project: &ComposeProject,
+    options: &Options,
+    rollout: &RolloutArgs,
+    interrupts: &mut Signal,
+    report: &mut Report,
+) -> anyhow::Result<WaitOutcome> {
+    let name = &project.name;
+    report.application.clone_from(name);
+    report.commit.clone_from(&options.rollout.origin.commit);
+
+    let changes = tokio::select! {
+        changes = deployment::deploy(client, project, options) => changes?,
         _ = interrupts.recv() => anyhow::bail!("interrupted: 'skep releases -p {name}' shows whether a release has begun"),
     };
-    let outcome = release::wait(client, &name, number, &args.rollout, interrupts).await?;
+    report.release = changes.release;
+    report.has_changes = changes.is_new;
+    report.services = changes.services;
+    report.status = ReportStatus::Started;
+
+    let outcome = release::wait(client, name, report.release, rollout, interrupts).await?;
     if outcome == WaitOutcome::Succeeded {
-        addresses::print(client, &name, interrupts).await?;
-        check_ports(client, &project).await?;
+        report.urls = addresses::print(client, name, interrupts).await?;
+        check_ports(client, project).await?;
+        report.status = ReportStatus::Succeeded;
     }
     Ok(outcome)
 }
@@ -253,16 +278,24 @@ async fn check_ports(client: &Client, project: &ComposeProject) -> anyhow::Resul
 
 /// Prints what `skep up` would change. Fails if a task would not get a node.
 pub(crate) async fn plan(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
-    let WatchedProject { mut project, id, .. } = args.select.read(&args.services)?;
-    apply_options(&mut project, &args)?;
+    args.report.collect(async |report| print_plan(client, &args, report).await).await
+}
+
+async fn print_plan(client: &Client, args: &DeployArgs, report: &mut Report) -> anyhow::Result<()> {
+    let WatchedProject { mut project, id, .. } = WatchedProject::read(&args.select, &args.services)?;
+    apply_options(&mut project, args)?;
     let name = project.name.clone();
+    *report =
+        Report { application: name.clone(), status: ReportStatus::Planned, has_changes: true, ..Report::default() };
     let info = client.get::<Info>("/info").await?;
     if info.swarm.local_node_state == "inactive" {
         let keys: Vec<&str> = project.services.iter().map(|service| service.key.as_str()).collect();
         return print_prose(&format!("'skep up' would create a cluster of one, and start {}.", keys.join(", ")));
     }
     let changes = deployment::plan(client, project, &args.options(id, false, RolloutOptions::default())).await?;
-    if !print_changes(&name, &changes)? {
+    report.has_changes = print_changes(&name, &changes)?;
+    report.services.clone_from(&changes.services);
+    if !report.has_changes {
         print_prose(&format!("No changes: {name} runs what is in this directory."))?;
     }
     let blocked = changes.services.iter().filter(|service| !service.problem.is_empty());
@@ -322,8 +355,11 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     let (name, project) = match &args.select.project_name {
         Some(name) => (name.clone(), None),
         None => {
-            let WatchedProject { project, .. } =
-                args.select.read(&[]).map_err(|error| anyhow::anyhow!("{error:#}\n{DOWN_BY_NAME_HINT}"))?;
+            let read = args.select.open().and_then(|mut sources| {
+                sources.variant.secret_commands = SecretCommands::Skip;
+                args.select.convert(&sources, &[], None)
+            });
+            let (project, _) = read.map_err(|error| anyhow::anyhow!("{error:#}\n{DOWN_BY_NAME_HINT}"))?;
             (project.name.clone(), Some(project))
         }
     };

@@ -26,6 +26,9 @@ pub(crate) enum UserCommand {
         /// Application that a deployer may change (repeatable)
         #[arg(long, value_name = "NAME")]
         app: Vec<String>,
+        /// Let a deployer change only the previews of these applications
+        #[arg(long)]
+        previews_only: bool,
         /// Lifetime of the token, such as 90d or 12h [default: unlimited]
         #[arg(long, value_name = "TIME", value_parser = lifetime)]
         expires: Option<Duration>,
@@ -65,12 +68,13 @@ struct UserRow {
 pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result<()> {
     let now = Timestamp::from_system(SystemTime::now());
     match command {
-        UserCommand::Add { role, app, expires, name } => {
+        UserCommand::Add { role, app, previews_only, expires, name } => {
             let spec = UserSpec {
                 name,
                 role,
                 applications: app.into_iter().collect(),
                 expires: expires.map(|time| now.plus(time)),
+                previews_only,
             };
             let Credential { token } = client.post_json(USERS_PATH, &spec).await?;
             for app in super::app::list(client).await.unwrap_or_default() {
@@ -98,7 +102,8 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result
                 },
                 name: spec.name,
                 role: spec.role,
-                applications: Vec::from_iter(spec.applications).join(", "),
+                applications: Vec::from_iter(spec.applications).join(", ")
+                    + if spec.previews_only { " (previews)" } else { "" },
                 created: ago(created_at),
             };
             let rows: Vec<_> = client.get::<Vec<User>>(USERS_PATH).await?.into_iter().map(row).collect();

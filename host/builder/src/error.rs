@@ -9,6 +9,9 @@ pub enum BuildError {
     Dockerfile(String),
     #[error("The command '{command}' returned a non-zero code: {code}")]
     Command { command: String, code: i32 },
+    /// Only for a build in the background.
+    #[error("the command '{command}' was killed for lack of memory")]
+    OutOfMemory { command: String },
     #[error("{step} failed: {reason}")]
     Step { step: String, reason: String },
     #[error(transparent)]

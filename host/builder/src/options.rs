@@ -43,6 +43,9 @@ pub struct BuildOptions {
     /// Additional lines for `/etc/hosts`, in the form `IP name…`.
     pub hosts: Vec<String>,
     pub limits: ResourceLimits,
+    /// Whether the build gives way to all other containers: its steps run one at a time, get the processors and
+    /// disks that nothing else needs, and are killed first if the host runs out of memory.
+    pub is_background: bool,
     pub shm_size_bytes: i64,
     pub cgroup_parent: String,
     pub ulimits: Vec<Ulimit>,

@@ -45,6 +45,12 @@ impl StageBuilder {
             self.add_history(stage, instruction, false);
             return Ok(());
         }
+        // The limit on memory is for each step, so the stages take turns. The wait only fails if the client has gone.
+        let is_background = self.plan.options.is_background;
+        if is_background {
+            drop(self.shown_stage.clone().wait_for(|&shown| shown >= self.number).await);
+        }
+
         let build_args = &self.plan.options.build_args;
         let mut config = ContainerConfig {
             name: format!("build-{:016x}", rand::random::<u64>()),
@@ -60,6 +66,8 @@ impl StageBuilder {
             is_confined: self.plan.rights.is_confined(),
             hosts: self.plan.options.hosts.clone(),
             limits: self.plan.options.limits.clone(),
+            is_background,
+            oom_score_adj: if is_background { 1000 } else { 0 },
             shm_size_bytes: self.plan.options.shm_size_bytes,
             cgroup_parent: self.plan.options.cgroup_parent.clone(),
             ulimits: self.plan.options.ulimits.clone(),
@@ -115,7 +123,9 @@ impl StageBuilder {
             }
         }
         let exit = self.plan.engine.containers().wait(&id).await?;
-        if exit.code != 0 {
+        if exit.code != 0 && exit.oom_killed && self.plan.options.is_background {
+            return Err(BuildError::OutOfMemory { command: command.join(" ") });
+        } else if exit.code != 0 {
             return Err(BuildError::Command { command: command.join(" "), code: exit.code });
         }
         let engine = self.plan.engine.clone();

@@ -42,6 +42,8 @@ pub enum LogKind {
     Requests,
     /// The events of the cluster, in JSON.
     History,
+    /// The output of the deployments from Git. Each run counts as a task.
+    Git,
 }
 
 impl LogKind {
@@ -50,6 +52,7 @@ impl LogKind {
             Self::Output => "output",
             Self::Requests => "requests",
             Self::History => "history",
+            Self::Git => "git",
         }
     }
 }
@@ -99,7 +102,8 @@ impl LogName {
             [id, name] => Some(FormerNode { id: id.to_owned(), name: name.to_owned() }),
             _ => return None,
         };
-        let kind = [LogKind::Output, LogKind::Requests, LogKind::History].into_iter().find(|it| it.as_str() == kind)?;
+        let kinds = [LogKind::Output, LogKind::Requests, LogKind::History, LogKind::Git];
+        let kind = kinds.into_iter().find(|it| it.as_str() == kind)?;
         Some(Self { kind, application: application.to_owned(), service: service.to_owned(), former_node })
     }
 }

@@ -77,6 +77,15 @@ impl Rights {
         }
     }
 
+    /// Fails unless the user may create and remove the previews of an application.
+    pub(crate) fn require_previews(&self, tables: &Tables, application: &str) -> Result<(), ControlError> {
+        let Self::Deployer(user) = self else { return Ok(()) };
+        match tables.applications.by_name(application).filter(|found| user.applications.contains(&found.id)) {
+            Some(_) => Ok(()),
+            None => Err(ControlError::forbidden(format!("{} is not a deployer of {application}", user.spec.name))),
+        }
+    }
+
     /// Returns the owner of a new object. A deployer need not name an application, because only one may have an
     /// object of this name.
     pub(crate) fn owner_for(
@@ -129,7 +138,7 @@ impl Rights {
 /// application can lead to a host, so its deployers see as much as a viewer.
 #[must_use]
 pub fn may_see_details(tables: &Tables, user: &User, owner: Owner) -> bool {
-    user.spec.role == Role::Admin || user.is_deployer_of(owner) && tables.is_confined(owner)
+    check_change(tables, user, owner, "").is_ok()
 }
 
 /// Returns the reason why a user may not change the objects of an owner, if there is one.
@@ -138,14 +147,21 @@ pub fn check_change(tables: &Tables, user: &User, owner: Owner, subject: &str) -
     if user.spec.role == Role::Admin {
         return Ok(());
     }
-    let Some(application) = tables.application(owner).filter(|_| user.is_deployer_of(owner)) else {
+    let Some(application) = tables.application(owner).filter(|application| user.is_deployer_of(application)) else {
         let own = Vec::from_iter(user.spec.applications.iter().cloned()).join(", ");
         return Err(match user.spec.role {
+            Role::Deployer if user.spec.previews_only => {
+                format!("{user_name} may only change the previews of {own}, and {subject} is not part of one")
+            }
             Role::Deployer => format!("{user_name} may only change {own}, and {subject} is not part of it"),
             Role::Viewer | Role::Admin => format!("{user_name} is a viewer, and has no access to {subject}"),
         });
     };
     let name = &application.name;
+    // Its volumes still have personal data, and its services have the secrets of the original.
+    if application.test_run.is_some() {
+        return Err(format!("only admins have access to {name} while its data is prepared"));
+    }
     if application.trust == Trust::Confined {
         return Ok(());
     }

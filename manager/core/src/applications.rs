@@ -9,14 +9,16 @@
 //! - `probation` finds the services that crash soon after their release has succeeded.
 //! - `removal` removes an application with its networks, secrets and configs.
 //! - `temporary` creates an isolated copy of an application, and removes it.
-//! - [`preview()`] predicts the effect of a deployment.
+//! - `previews` removes the settings that a preview cannot have.
+//! - [`dry_run()`] predicts the effect of a deployment.
 
 pub(crate) mod deployment;
 mod directories;
 mod directory_mounts;
+mod dry_run;
 mod host_files;
 mod predecessors;
-mod preview;
+mod previews;
 mod probation;
 pub(crate) mod removal;
 mod request;
@@ -28,8 +30,8 @@ pub(crate) mod temporary;
 mod tests;
 mod versions;
 
-pub(crate) use self::preview::transaction_for;
-pub use self::preview::{Preview, preview};
+pub(crate) use self::dry_run::transaction_for;
+pub use self::dry_run::{DryRun, dry_run};
 pub use self::removal::volumes_of;
 pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, WantedImage, kept_image};
 pub use self::rollout::progress;

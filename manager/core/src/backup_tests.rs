@@ -5,6 +5,8 @@
 //! ```
 //!
 //! A failure leads straight to `Removing`. The result is stored in the original application on entering that phase.
+//!
+//! A preview gets its data in the same steps. It stores the result itself, and keeps the volumes (ADR 76).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +14,8 @@ use std::time::Duration;
 use skep_model::backup_test::{ScheduledTest, TEST_TIMEOUT_DEFAULT, TestPhase, TestResult, TestRun, TestSpec};
 use skep_model::name::scoped_service_name;
 use skep_model::operation::{Phase, Request};
+use skep_model::owner::Grants;
+use skep_model::preview::{Preview, PreviewData};
 use skep_model::schedule::Schedule;
 use skep_model::units::describe_duration;
 use skep_model::work::Hook;
@@ -86,7 +90,8 @@ pub(crate) fn execute(
 
 /// Returns the temporary copies that exist for tests of an application.
 pub fn runs<'a>(tables: &'a Tables, original: &Application) -> Vec<(&'a Application, &'a TestRun)> {
-    let copies = tables.applications.find(Key::Testing).filter(|copy| copy.copy_of == Some(original.id));
+    let copies = tables.applications.find(Key::Testing);
+    let copies = copies.filter(|copy| copy.copy_of == Some(original.id) && copy.preview.is_none());
     copies.filter_map(|copy| Some((&**copy, copy.test_run.as_ref()?))).collect()
 }
 
@@ -95,7 +100,7 @@ fn running<'a>(tables: &'a Tables, original: &Application) -> Option<(&'a Applic
 }
 
 /// Checks the settings of a test. Returns the service in which its command runs, if it has one.
-fn check_spec<'a>(
+pub(crate) fn check_spec<'a>(
     tables: &'a Tables,
     application: &Application,
     spec: &TestSpec,
@@ -127,20 +132,29 @@ fn writes_to_volume(service: &Service) -> bool {
 }
 
 /// Creates the temporary copy `id`, and starts to restore its volumes.
-fn start(
-    draft: &mut Draft<'_>,
-    original: &Application,
-    id: ApplicationId,
-    mut spec: TestSpec,
-) -> Result<(), ControlError> {
+fn start(draft: &mut Draft<'_>, original: &Application, id: ApplicationId, spec: TestSpec) -> Result<(), ControlError> {
     let tables = draft.base();
-    let service = check_spec(tables, original, &spec)?;
+    check_spec(tables, original, &spec)?;
     if running(tables, original).is_some() {
         let message = "another test is in progress: wait for it, or run 'skep backup cancel'";
         return Err(ControlError::new(ControlErrorKind::Conflict, message));
     }
 
-    let mut copy = temporary::create(draft, original, id, "test")?;
+    let copy = temporary::create(draft, original, id, "test")?;
+    // Writing the original makes one of two tests fail that start at the same time.
+    draft.put(original.clone())?;
+    start_restore(draft, original, copy, spec)
+}
+
+/// Starts to restore the volumes of a new copy of `original`.
+pub(crate) fn start_restore(
+    draft: &mut Draft<'_>,
+    original: &Application,
+    mut copy: temporary::TemporaryCopy,
+    mut spec: TestSpec,
+) -> Result<(), ControlError> {
+    let service = check_spec(draft.base(), original, &spec)?;
+    let id = copy.application.id;
     let restores = managed_volumes::temporary::restore(draft, batch_of(id), &copy.volumes)?;
     copy.omissions.extend(restores.empty.iter().map(|name| format!("volume {name} has no backups, and starts empty")));
     spec.service = service.map(|service| copy.services[&service.spec.name].clone());
@@ -153,8 +167,6 @@ fn start(
         failed_task: None,
     };
     draft.put(Application { test_run: Some(run), ..copy.application })?;
-    // Writing the original makes one of two tests fail that start at the same time.
-    draft.put(original.clone())?;
 
     if encoding::encode(&draft.transaction()).len() > 2 * ENTRY_LEN_MAX {
         return Err(ControlError::invalid("its secrets and configs are too large to be copied"));
@@ -170,7 +182,8 @@ fn batch_of(test: ApplicationId) -> OperationId {
 /// Returns the next step of one test, or the start of one that is due.
 pub fn plan(tables: &Tables, now: Timestamp) -> (Transaction, NextWakeup) {
     let mut wakeup = NextWakeup::default();
-    for application in tables.applications.find(Key::Testing) {
+    let is_removed_preview = |it: &&Arc<Application>| it.preview.as_ref().is_some_and(Preview::is_removing);
+    for application in tables.applications.find(Key::Testing).filter(|it| !is_removed_preview(it)) {
         let mut draft = Draft::new(tables, now);
         let step = match &application.test_run {
             Some(run) => advance(&mut draft, application, run, &mut wakeup),
@@ -250,6 +263,9 @@ fn advance(
         }
         (Progress::Waiting(..), _) => Ok(()),
         (Progress::Failed(error, task), _) => end(draft, copy, run, Some(error), task),
+        (Progress::Done, _) if copy.preview.is_some() && run.spec.command.is_empty() => {
+            end(draft, copy, run, None, None)
+        }
         (Progress::Done, TestPhase::Restoring) => enter(draft, copy, TestPhase::Starting, None),
         (Progress::Done, TestPhase::Starting) if !run.spec.command.is_empty() => start_command(draft, copy, run),
         (Progress::Done, _) => end(draft, copy, run, None, None),
@@ -330,6 +346,11 @@ fn end(
     error: Option<String>,
     failed_task: Option<TaskId>,
 ) -> Result<(), ControlError> {
+    if let Some(preview) = &copy.preview {
+        let data = error.map_or(PreviewData::Backup(run.backup_time), PreviewData::Failed);
+        let ended = Application { preview: Some(Preview { data, ..preview.clone() }), ..copy.clone() };
+        return enter(draft, &ended, TestPhase::Removing, failed_task);
+    }
     if let Some(original) = copy.copy_of.and_then(|id| draft.base().applications.get(id)) {
         let result = TestResult { id: copy.id, ended_at: draft.now(), backup_time: run.backup_time, error };
         let mut original = Application::clone(original);
@@ -351,7 +372,23 @@ fn remove(
     if run.failed_task.is_some() && !wakeup.has_passed(run.since, LOG_DELAY, draft.now()) {
         return Ok(());
     }
-    // A node cancels the work of an operation that no longer exists.
-    operations(draft.base(), copy).iter().try_for_each(|operation| draft.delete(ObjectKey::Operation(operation.id)))?;
-    temporary::remove(draft, copy)
+    cancel_operations(draft, copy)?;
+    let Some(preview) = &copy.preview else { return temporary::remove(draft, copy) };
+
+    // Nothing of the original may be left when the deployers get access, apart from the cleaned data.
+    let mut is_done = temporary::clear(draft, copy)?;
+    if !matches!(preview.data, PreviewData::Backup(_)) {
+        managed_volumes::temporary::delete(draft, copy.owner())?;
+        is_done &= !draft.tables().managed_volumes.has(Key::Owner(copy.owner()));
+    }
+    if is_done {
+        let grants = Grants { domains: copy.grants.domains.clone(), ..Grants::default() };
+        draft.put(Application { test_run: None, grants, ..copy.clone() })?;
+    }
+    Ok(())
+}
+
+/// Deletes the operations for a copy. A node cancels the work of an operation that no longer exists.
+pub(crate) fn cancel_operations(draft: &mut Draft<'_>, copy: &Application) -> Result<(), ControlError> {
+    operations(draft.base(), copy).iter().try_for_each(|operation| draft.delete(ObjectKey::Operation(operation.id)))
 }

@@ -10,7 +10,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub use request::{RequestId, outcome_after_retry};
+use skep_model::GitSourceId;
 use skep_model::application::Origin;
+use skep_model::build_settings::BuildSettings;
 use skep_model::certificate::RouteSettingsSpec;
 use skep_model::node::RemovalRequest;
 use skep_model::one_off::OneOffSpec;
@@ -31,13 +33,16 @@ use crate::alerts::{self, AlertCommand};
 use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal, rotation};
 use crate::autoscaling::{self, ServiceLoad};
 use crate::backup_tests::{self, TestCommand};
+use crate::builds;
 use crate::dns::{self, DnsCommand};
 use crate::draft::Draft;
+use crate::git::{self, GitCommand, GitReport};
 use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
 pub use crate::objects::service::ServiceChange;
 use crate::objects::{cluster, csi_volume, managers, network, node, one_off, payload, service, service_state};
 use crate::orchestrator::rebalance;
 use crate::outcome::{ControlError, Outcome};
+use crate::previews::{self, PreviewCommand};
 use crate::quorum::Quorum;
 use crate::reboots::{self, RebootCommand};
 use crate::route_errors::{self, RouteTraffic};
@@ -273,6 +278,26 @@ pub enum Command {
     ReportTraffic {
         routes: std::collections::BTreeMap<String, RouteTraffic>,
     },
+    UpdateBuildSettings {
+        settings: BuildSettings,
+    },
+    /// Gives a cluster from an earlier version its key for sealed values.
+    AddSealingKey {
+        key: SecretBytes,
+    },
+    Preview {
+        application: String,
+        command: PreviewCommand,
+    },
+    Git {
+        application: String,
+        command: GitCommand,
+    },
+    /// Sent by the leader's own daemon.
+    ReportGit {
+        source: GitSourceId,
+        report: GitReport,
+    },
 }
 
 impl Command {
@@ -290,6 +315,7 @@ impl Command {
             | Self::Adopt { .. }
             | Self::RollBackApplication { .. }
             | Self::RotateSecret { .. }
+            | Self::Preview { command: PreviewCommand::Up(_), .. }
             | Self::AdmitNode { .. } => true,
             // These commands add little data, or delete data.
             Self::UpdateCluster { .. }
@@ -312,6 +338,11 @@ impl Command {
             | Self::Autoscale { .. }
             | Self::EndLogHandover { .. }
             | Self::ReportTraffic { .. }
+            | Self::UpdateBuildSettings { .. }
+            | Self::AddSealingKey { .. }
+            | Self::Preview { .. }
+            | Self::Git { .. }
+            | Self::ReportGit { .. }
             | Self::UpdateNode { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
@@ -344,6 +375,8 @@ pub fn change(
 ) -> Result<(Transaction, Outcome), ControlError> {
     let rights = Rights::of(tables, principal, now)?;
     authorize(tables, &rights, &command)?;
+    // The cluster itself gives a preview its domains and its data, within an admin's settings.
+    let rights = if matches!(command, Command::Preview { .. }) { Rights::Admin } else { rights };
     let mut draft = Draft::new(tables, now);
     let outcome = apply(&mut draft, quorum, &rights, request.object_id(), command)?;
     let transaction = rights.finish(draft)?;
@@ -370,6 +403,12 @@ fn authorize(tables: &Tables, rights: &Rights, command: &Command) -> Result<(), 
         Command::RemoveConfig { id, .. } => tables.configs.get(*id).map(|it| (it.owner, "config", &it.spec.name)),
         Command::RollBackApplication { name, .. } | Command::RemoveApplication { name, .. } => {
             tables.applications.by_name(name).map(|it| (it.owner(), "application", &it.name))
+        }
+        Command::Git { application, command } if command.is_for_deployers() => {
+            tables.applications.by_name(application).map(|it| (it.owner(), "application", &it.name))
+        }
+        Command::Preview { application, command: PreviewCommand::Up(_) | PreviewCommand::Down(_) } => {
+            return rights.require_previews(tables, application);
         }
         // These find their owner first.
         Command::CreateService { .. }
@@ -445,6 +484,7 @@ fn apply(
         }
         Command::RollBackApplication { name, to, options } => {
             deployment::roll_back(draft, release, &name, to, &options)?;
+            git::pause(draft, &name, format!("{} has rolled it back", options.origin.user))?;
             Ok(Outcome::Created(release.to_string()))
         }
         Command::RotateSecret { id, data, origin } => {
@@ -461,8 +501,20 @@ fn apply(
         Command::BackupTest { application, command } => backup_tests::execute(draft, new, &application, command),
         Command::Adopt { request } => adoptions::start(draft, AdoptionId::from_u128(new), &request),
         Command::UndoAdoption { application } => adoptions::undo(draft, &application).map(|()| Outcome::Done),
+        Command::RemoveApplication { name, volumes } => remove_application(draft, &name, volumes),
+        Command::Preview { application, command } => previews::execute(draft, new, &application, command),
+        Command::Git { application, command } => git::execute(draft, new, &application, command),
+        Command::ReportGit { source, report } => git::report(draft, source, report),
         other => draft.change(|tables, tx| fill(tables, tx, quorum, new, other)),
     }
+}
+
+fn remove_application(draft: &mut Draft<'_>, name: &str, volumes: BTreeSet<String>) -> Result<Outcome, ControlError> {
+    if let Some(preview) = draft.base().applications.by_name(name).filter(|found| found.preview.is_some()) {
+        return previews::start_removal(draft, preview).map(|()| Outcome::Done);
+    }
+    git::pause(draft, name, "the application was removed".to_owned())?;
+    draft.change(|tables, tx| removal::start(tables, tx, name, volumes))
 }
 
 /// Fills the transaction for any other command.
@@ -534,7 +586,8 @@ fn fill(
         Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
         Command::EndLogHandover { id, error } => Ok(node::end_log_handover(tables, tx, id, error)),
         Command::ReportTraffic { routes } => Ok(route_errors::observe(tables, tx, &routes)),
-        Command::RemoveApplication { name, volumes } => removal::start(tables, tx, &name, volumes),
+        Command::UpdateBuildSettings { settings } => builds::update_settings(tables, tx, settings),
+        Command::AddSealingKey { key } => Ok(cluster::add_sealing_key(tables, tx, key)),
         Command::Volumes { command } => {
             let outcome;
             (*tx, outcome) = managed_volumes::commands::execute(tables, new, command, now)?;
@@ -556,6 +609,10 @@ fn fill(
         | Command::BackupTest { .. }
         | Command::Adopt { .. }
         | Command::UndoAdoption { .. }
+        | Command::RemoveApplication { .. }
+        | Command::Preview { .. }
+        | Command::Git { .. }
+        | Command::ReportGit { .. }
         | Command::ClaimImage { .. } => unreachable!("`apply` handles the commands that concern an owner"),
     }
 }

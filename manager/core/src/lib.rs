@@ -14,7 +14,9 @@ pub mod alerts;
 pub mod applications;
 pub mod autoscaling;
 pub mod backup_tests;
+pub mod git;
 pub mod node_removal;
+pub mod previews;
 pub mod reboots;
 
 // Single objects, and what is wrong with them.
@@ -35,6 +37,7 @@ pub mod orchestrator;
 mod alert_events;
 pub mod allocator;
 pub mod bind_mounts;
+pub mod builds;
 pub mod cluster_version;
 pub mod confinement;
 pub mod leases;

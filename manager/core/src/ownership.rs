@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_model::ApplicationId;
 use skep_model::anonymous_volumes::without_replica;
 use skep_model::name::check_object_name;
 use skep_model::owner::{Author, NAMESPACE_LABEL};
+use skep_model::preview::Preview;
 use skep_model::{Application, ManagedVolume, ManagedVolumeId, ObjectKey, Owner, ServiceSpec, Timestamp, User};
 use skep_tables::{Key, Tables, Transaction};
 
@@ -15,7 +17,9 @@ use crate::outcome::{ControlError, ControlErrorKind};
 /// Returns the application with this name, and creates it if it does not exist.
 pub(crate) fn ensure_application(draft: &mut Draft<'_>, name: &str) -> Result<Arc<Application>, ControlError> {
     if let Some(found) = draft.tables().applications.by_name(name) {
-        if found.copy_of.is_some() {
+        if found.preview.is_some() {
+            return Err(ControlError::invalid(format!("application {name} is a preview: use 'skep preview up'")));
+        } else if found.copy_of.is_some() {
             return Err(ControlError::invalid(format!("application {name} is temporary: choose another name")));
         }
         return Ok(found.clone());
@@ -28,7 +32,13 @@ pub(crate) fn ensure_application(draft: &mut Draft<'_>, name: &str) -> Result<Ar
 
 /// Returns the users who have the role of a deployer for an owner.
 pub fn deployers(tables: &Tables, owner: Owner) -> impl Iterator<Item = &Arc<User>> {
-    tables.users.find(Key::Owner(owner))
+    tables.users.find(Key::Owner(owner)).filter(|user| !user.spec.previews_only)
+}
+
+/// Returns the previews of an application, also those that are being removed.
+pub fn previews_of(tables: &Tables, original: ApplicationId) -> impl Iterator<Item = (&Arc<Application>, &Preview)> {
+    let copies = tables.applications.find(Key::Preview).filter(move |copy| copy.copy_of == Some(original));
+    copies.filter_map(|copy| Some((copy, copy.preview.as_ref()?)))
 }
 
 /// Sets the label that tells Docker's clients the stack of an object.
@@ -133,6 +143,9 @@ pub(crate) fn is_in_use(tables: &Tables, application: &Application) -> bool {
         || tables.configs.has(key())
         || tables.csi_volumes.has(key())
         || tables.managed_volumes.has(key())
+        || tables.git_sources.has(key())
+        || application.preview.as_ref().is_some_and(|preview| !preview.is_removing())
+        || previews_of(tables, application.id).next().is_some()
 }
 
 /// Deletes the applications whose last object is gone, for example after `docker stack rm`.

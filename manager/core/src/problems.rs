@@ -6,6 +6,7 @@
 mod backups;
 mod effect;
 mod failures;
+mod git;
 mod nodes;
 mod placement;
 mod ports;
@@ -68,6 +69,7 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
     problems.extend(crate::route_errors::problems(tables).into_iter().filter(|it| it.services.iter().all(is_running)));
     problems.extend(managed_volumes::problems(tables, now));
     problems.extend(backups::find(tables, now));
+    problems.extend(git::find(tables));
     problems.extend(of_certificates(tables, now));
     problems.extend(dns::problems(tables));
     problems.extend(floating_ip::problem(tables));

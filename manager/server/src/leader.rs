@@ -80,6 +80,7 @@ pub(crate) async fn lead(
         () = reconcile_nodes(&store) => {}
         () = watch_rollouts(&store, &dispatcher) => {}
         () = follow(&store, backup_tests::plan) => {}
+        () = follow(&store, skep_manager_core::previews::plan) => {}
         () = follow(&store, adoptions::plan) => {}
         () = csi_volumes::reconcile(&store, &drivers) => {}
         () = certificates::reconcile(&store, &dispatcher, clients.acme) => {}

@@ -24,13 +24,15 @@ use skep_model::{
 };
 use skep_raft_store::Tables;
 
-/// The settings of a cluster that its replacement gets. They contain no keys.
+/// The settings of a cluster that its replacement gets. Their only key is the one for sealed values.
 #[derive(Clone, Debug, Extensible)]
 pub struct ClusterSettings {
     pub spec: ClusterSpec,
     pub data_path_port: u16,
     pub default_addr_pool: Vec<String>,
     pub subnet_size: u8,
+    #[added]
+    pub sealing_key: skep_model::SecretBytes,
 }
 
 impl ClusterSettings {
@@ -40,7 +42,8 @@ impl ClusterSettings {
         spec.ca.signing_ca_cert.clear();
         spec.encryption_config.auto_lock_managers = false;
         let Cluster { data_path_port, subnet_size, .. } = *cluster;
-        Self { spec, data_path_port, default_addr_pool: cluster.default_addr_pool.clone(), subnet_size }
+        let sealing_key = cluster.sealing_key.clone();
+        Self { spec, data_path_port, default_addr_pool: cluster.default_addr_pool.clone(), subnet_size, sealing_key }
     }
 }
 
@@ -58,6 +61,7 @@ pub fn backed_up_objects(tables: &Tables) -> impl Iterator<Item = Object> {
         | Object::RouteSettings(_)
         | Object::Certificate(_)
         | Object::AlertReceiver(_)
+        | Object::GitSource(_)
         | Object::ManagedVolume(_) => true,
         // A backup must not bring back the token of a user who was removed later.
         Object::User(_) => false,
@@ -141,6 +145,7 @@ impl Recovery {
                             .into(),
                     );
                 }
+                Object::GitSource(source) => last.push(skep_manager_core::git::restored(&source).into()),
                 Object::CsiVolume(volume) => {
                     first.push(CsiVolume { publish_status: Vec::new(), ..Arc::unwrap_or_clone(volume) }.into());
                 }

@@ -54,6 +54,10 @@ pub struct DeployRequest {
     pub based_on: u64,
     /// Whether to deploy even if there is a newer or an unfinished release.
     pub force: bool,
+    /// Whether the application is a preview. The cluster then removes the settings that a preview cannot have.
+    pub is_preview: bool,
+    /// The names of the `Secrets` whose values the cluster generates. Only for a preview.
+    pub generated_secrets: BTreeSet<String>,
     pub options: RolloutOptions,
 }
 
@@ -172,6 +176,59 @@ pub struct Changes {
     pub questions: Vec<VolumeQuestion>,
     /// The paths of the directories that need a `Seed`. If there are any, nothing was deployed.
     pub missing_seeds: BTreeSet<String>,
+}
+
+/// The output of `skep up`, `skep plan` and `skep preview up` with `--format json`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Report {
+    /// Empty if the Compose files could not be read.
+    pub application: String,
+    pub status: ReportStatus,
+    /// The cause of a failure.
+    pub error: Option<String>,
+    /// The number of the release. 0 in a plan, and if a failure has come before the release.
+    pub release: u64,
+    /// Whether anything has changed, or would change.
+    pub has_changes: bool,
+    pub commit: String,
+    pub services: Vec<ServiceChange>,
+    /// The addresses of the routes and published ports. That of a preview's main route comes first.
+    #[serde(rename = "URLs")]
+    pub urls: Vec<String>,
+    pub warnings: Vec<String>,
+    pub preview: Option<crate::preview::Preview>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReportStatus {
+    Planned,
+    /// The user has passed `--detach`.
+    Started,
+    Succeeded,
+    #[default]
+    Failed,
+}
+
+/// The request for `POST /skep/v1/applications/{name}/seal`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SealRequest {
+    pub values: Vec<SecretBytes>,
+    /// Whether the values are for the application's previews, instead of the application itself.
+    pub for_previews: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Sealed {
+    /// `SEALED[…]` for each value. A value that is already sealed stays as it is.
+    pub values: Vec<String>,
+    /// The public key, for `age --recipient`.
+    pub recipient: String,
 }
 
 /// The change of one service.

@@ -24,6 +24,22 @@ pub struct BuildInputs {
     pub contexts: BTreeMap<String, AdditionalContext>,
     /// The keys of [`AgentConnection`]s, by the IDs that `RUN --mount=type=ssh` uses.
     pub agents: BTreeMap<String, String>,
+    /// The application for which the image is. Such a build follows the [`BuildSettings`].
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub application: String,
+}
+
+/// The nodes and the limits for the builds of applications.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BuildSettings {
+    /// The names or IDs of the nodes that build. If empty, the manager that receives a build runs it.
+    pub nodes: Vec<String>,
+    /// The most memory that one build can use, in bytes. 0: it depends on the free memory of the node.
+    pub memory: i64,
+    /// The number of builds that a node runs at once. 0 stands for 1.
+    pub parallel: u32,
 }
 
 /// The source of an additional build context.

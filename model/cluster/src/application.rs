@@ -14,6 +14,7 @@ use crate::backup_test::{BackupTests, TestRun};
 use crate::id::{TaskId, ids};
 use crate::meta::Meta;
 use crate::owner::{ApplicationId, Grants, Owner, Trust};
+use crate::preview::{Preview, PreviewSettings};
 use crate::units::Nanos;
 use crate::{CsiVolumeSpec, NetworkSpec, ServiceSpec, Timestamp};
 
@@ -55,11 +56,17 @@ pub struct Application {
     /// problems, and its data is deleted with it.
     #[added]
     pub copy_of: Option<ApplicationId>,
-    /// The test for which this copy exists.
+    /// The test for which this copy exists, or the preparation of a preview's data.
     #[added]
     pub test_run: Option<TestRun>,
     #[added]
     pub backup_tests: BackupTests,
+    /// Present if this copy is a preview.
+    #[added]
+    pub preview: Option<Preview>,
+    /// Present if an admin has allowed previews of this application.
+    #[added]
+    pub preview_settings: Option<PreviewSettings>,
 }
 
 impl Application {
@@ -80,6 +87,8 @@ impl Application {
             copy_of: None,
             test_run: None,
             backup_tests: BackupTests::default(),
+            preview: None,
+            preview_settings: None,
         }
     }
 

@@ -279,6 +279,11 @@ pub struct Cluster {
     /// The most recent nodes that were removed without handing their logs over: their names, and the times.
     #[added]
     pub lost_logs: Vec<(String, Timestamp)>,
+    #[added]
+    pub builds: crate::build_settings::BuildSettings,
+    /// The random bytes from which the keys for sealed values are derived. A restored cluster has the same ones.
+    #[added]
+    pub sealing_key: SecretBytes,
 }
 
 /// A join token that expires, and that may be limited to one node.
@@ -343,6 +348,8 @@ pub mod testing {
             lost_volumes: Vec::new(),
             temporary_tokens: Vec::new(),
             lost_logs: Vec::new(),
+            builds: Default::default(),
+            sealing_key: SecretBytes::default(),
             version: ClusterVersion::LATEST,
         }
     }

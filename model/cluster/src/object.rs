@@ -100,6 +100,9 @@ macro_rules! with_object_kinds {
             DnsName($crate::DnsName, $crate::DnsNameId) {
                 table: dns_names, since: 1, name: |name| Some(&name.host), spec: |name| &name.may_adopt,
             }
+            GitSource($crate::GitSource, $crate::GitSourceId) {
+                table: git_sources, since: 1, name: |_source| None, spec: |source| &source.spec,
+            }
         }
     };
 }
@@ -219,6 +222,7 @@ impl Object {
             Self::ManagedVolume(it) => it.owner,
             Self::Application(it) => Some(it.owner()),
             Self::Release(it) => Some(Owner::Application(it.application)),
+            Self::GitSource(it) => Some(Owner::Application(it.application)),
             Self::Cluster(_)
             | Self::Node(_)
             | Self::NetworkAttachment(_)

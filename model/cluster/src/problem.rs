@@ -116,6 +116,10 @@ pub enum ProblemKind {
     Reboot,
     /// Many requests to the route with this address get status 5xx.
     RouteErrors(String),
+    /// The repository of an application cannot be read.
+    GitCheck,
+    /// This commit was not deployed. The second text is its branch.
+    GitCommit(String, String),
 }
 
 impl ProblemKey {

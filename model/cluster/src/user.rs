@@ -8,8 +8,8 @@ use skep_encoding::Extensible;
 
 use crate::id::ids;
 use crate::meta::Meta;
-use crate::owner::{ApplicationId, Owner};
-use crate::{SecretBytes, Timestamp};
+use crate::owner::ApplicationId;
+use crate::{Application, SecretBytes, Timestamp};
 
 ids! {
     /// The ID of a user. A new user of the same name has another one.
@@ -46,6 +46,9 @@ pub struct UserSpec {
     pub applications: BTreeSet<String>,
     /// The time from which the token is refused.
     pub expires: Option<Timestamp>,
+    /// Whether a deployer may only change the previews of these applications.
+    #[added]
+    pub previews_only: bool,
 }
 
 /// The role of a user. Each one includes the rights of the ones before it.
@@ -74,9 +77,13 @@ impl Role {
 }
 
 impl User {
+    /// Returns whether the user is a deployer of an application. That includes its previews.
     #[must_use]
-    pub fn is_deployer_of(&self, owner: Owner) -> bool {
-        matches!(owner, Owner::Application(id) if self.applications.contains(&id))
+    pub fn is_deployer_of(&self, application: &Application) -> bool {
+        match application.copy_of.filter(|_| application.preview.is_some()) {
+            Some(original) => self.applications.contains(&original),
+            None => self.applications.contains(&application.id) && !self.spec.previews_only,
+        }
     }
 }
 

@@ -67,6 +67,8 @@ fn cluster() -> Cluster {
         lost_volumes: Vec::new(),
         temporary_tokens: Vec::new(),
         lost_logs: Vec::new(),
+        builds: Default::default(),
+        sealing_key: SecretBytes::default(),
         version: skep_model::ClusterVersion(1),
     }
 }

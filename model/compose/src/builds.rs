@@ -82,7 +82,8 @@ pub(crate) fn read(
     }
     keys.labels("labels")?.into_iter().for_each(|(name, value)| add("label", format!("{name}={value}")));
     for (key, name) in [("tags", "tag"), ("cache_from", "cache-from"), ("entitlements", "allow")] {
-        keys.texts(key)?.into_iter().for_each(|value| add(name, value));
+        let values = keys.texts(key)?.into_iter().filter(|_| key != "tags" || !scope.variant.renames_images);
+        values.for_each(|value| add(name, value));
     }
     let platforms = keys.texts("platforms")?.join(",");
     if !platforms.is_empty() {
@@ -167,7 +168,7 @@ fn additional_context(
     let build = keys.take("build").ok_or_else(|| field.error_here(format_args!("service {key:?} has no build")))?;
     let image = keys.text("image")?.filter(|image| !image.is_empty());
     let build = read(scope, &build, image.is_some(), &users)?;
-    let image = image.unwrap_or_else(|| scope.default_image(key));
+    let image = image.map_or_else(|| scope.default_image(key), |image| scope.own_image(image));
     bases.push((image.clone(), build));
     Ok(format!("docker-image://{image}"))
 }

@@ -153,7 +153,10 @@ fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyh
         } else if !field.node.is_null() {
             path = Some(field.file_path()?);
         }
-        let path = path.ok_or_else(|| field.error_here("path is missing"))?;
+        let mut path = path.ok_or_else(|| field.error_here("path is missing"))?;
+        if !crate::variant::Variant::is_for_previews(field.node) {
+            path = field.with_location(scope.variant.env_file(scope.reader, &path, is_required))?;
+        }
         scope.track_file(&path);
         if !is_required && !scope.reader.exists(&path) {
             continue;

@@ -12,12 +12,19 @@ pub struct ComposeEnvironment {
     pub(crate) variables: BTreeMap<String, String>,
     /// The warnings about the env files that were added.
     pub(crate) warnings: Vec<String>,
+    /// The values in the env files, also those that the client's environment overrides.
+    pub(crate) in_files: BTreeMap<String, String>,
 }
 
 impl ComposeEnvironment {
     /// Returns the value of a variable, if it is set.
     pub fn get(&self, name: &str) -> Option<String> {
         self.variables.get(name).cloned()
+    }
+
+    /// Returns the value that an env file has for a variable.
+    pub(crate) fn get_from_file(&self, name: &str) -> Option<String> {
+        self.in_files.get(name).cloned()
     }
 
     /// Adds the variables of env files, without overwriting variables that are already set. Later
@@ -28,6 +35,9 @@ impl ComposeEnvironment {
             let lookup = |name: &str| self.variables.get(name).or_else(|| added.get(name)).cloned();
             let entries = read_file(files, path, &lookup, &mut self.warnings)?;
             added.extend(entries.into_iter().filter_map(|(name, value)| Some((name, value?))));
+        }
+        for (name, value) in &added {
+            self.in_files.entry(name.clone()).or_insert_with(|| value.clone());
         }
         added.append(&mut self.variables);
         self.variables = added;
@@ -55,6 +65,13 @@ pub(crate) fn read_file(
         }
     }
     Ok(entries)
+}
+
+/// Returns the variables in the text of an env file, in their order. A name without a value has `None`.
+pub fn parse_file(text: &str) -> anyhow::Result<Vec<(String, Option<String>)>> {
+    let mut warnings = Vec::new();
+    let entries = parse(text, &|_| None, &mut warnings).map_err(anyhow::Error::msg)?;
+    warnings.into_iter().next().map_or(Ok(entries), |warning| Err(anyhow::Error::msg(warning)))
 }
 
 /// Reads an env file with `format: raw`, whose values have no quotes, comments or variables.

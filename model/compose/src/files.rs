@@ -1,15 +1,19 @@
 //! Finds and reads the Compose files of a project, with the files that they include or extend.
 
+mod environments;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
+pub use self::environments::EnvironmentEntry;
 use crate::document::{YamlField, YamlNode, YamlValue, clean, interpolate};
 use crate::environment::ComposeEnvironment;
 use crate::extensions;
 use crate::host::{ComposeHost, FileReader};
 use crate::merge::{merge, remove_inherited, settle};
+use crate::variant::Variant;
 
 /// The default names of a Compose file, in order of preference.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
@@ -28,6 +32,7 @@ pub struct ComposeSources {
     pub dir: PathBuf,
     pub environment: ComposeEnvironment,
     pub(crate) host: ComposeHost,
+    pub variant: Variant,
 }
 
 /// The merged content of all files.
@@ -88,7 +93,7 @@ impl ComposeSources {
         };
         let mut files: Vec<PathBuf> = files.iter().map(|path| absolute(path)).collect();
         let mut env_files: Vec<PathBuf> = env_files.iter().map(|path| absolute(path)).collect();
-        let mut environment = ComposeEnvironment { variables: host.variables.clone(), warnings: Vec::new() };
+        let mut environment = ComposeEnvironment { variables: host.variables.clone(), ..ComposeEnvironment::default() };
         if let Some(list) = environment.get("COMPOSE_ENV_FILES").filter(|list| !list.is_empty() && env_files.is_empty())
         {
             env_files = list.split(',').map(|path| absolute(Path::new(path))).collect();
@@ -117,7 +122,7 @@ impl ComposeSources {
             "there is no Compose file in {}: create a compose.yaml, or name a file with --file",
             dir.display()
         );
-        Ok(Self { files, dir, environment, host })
+        Ok(Self { files, dir, environment, host, variant: Variant::default() })
     }
 
     #[must_use]
@@ -164,16 +169,21 @@ impl ComposeSources {
         })
     }
 
-    /// Reads and merges the files.
-    pub fn load(&self, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
-        let mut reader = ComposeReader {
+    fn reader(&self, interpolates: bool) -> ComposeReader<'_> {
+        ComposeReader {
             host: &self.host,
+            variant: &self.variant,
             environment: self.environment.clone(),
             interpolates,
             unset: Vec::new(),
             texts: BTreeMap::new(),
             including: Vec::new(),
-        };
+        }
+    }
+
+    /// Reads and merges the files.
+    pub fn load(&self, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
+        let mut reader = self.reader(interpolates);
         // The name comes first, because all other values can refer to it.
         let mut name = None;
         for path in &self.files {
@@ -207,6 +217,7 @@ fn files_in(reader: &dyn FileReader, dir: &Path) -> Option<Vec<PathBuf>> {
 
 struct ComposeReader<'a> {
     host: &'a ComposeHost,
+    variant: &'a Variant,
     environment: ComposeEnvironment,
     interpolates: bool,
     /// Variables that are used, but not set.
@@ -341,7 +352,10 @@ impl ComposeReader<'_> {
             return Err(field.error_here(format_args!("{} includes itself", path.display())));
         }
         let dir = dir.unwrap_or_else(|| first.parent().unwrap_or_else(|| Path::new("/")).to_owned());
-        let default = dir.join(".env");
+        for path in &mut env_files {
+            *path = field.with_location(self.variant.env_file(&*self.host.files, path, true))?;
+        }
+        let default = self.variant.env_file(&*self.host.files, &dir.join(".env"), false)?;
         if env_files.is_empty() && self.host.files.is_file(&default) {
             env_files.push(default);
         }

@@ -20,6 +20,11 @@ pub struct ComposeHost {
 pub trait FileReader: fmt::Debug + Send + Sync {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
+    /// Runs a program in a directory, and returns its standard output. `command` is not empty.
+    fn run(&self, _dir: &Path, _command: &[String]) -> io::Result<Vec<u8>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns the metadata of a file, following symbolic links.
     fn metadata(&self, path: &Path) -> io::Result<FileMetadata>;
 

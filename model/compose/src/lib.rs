@@ -18,6 +18,7 @@ mod interpolation;
 mod merge;
 pub mod references;
 pub mod values;
+pub mod variant;
 
 // The project and its top-level sections.
 mod cluster_limits;

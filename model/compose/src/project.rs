@@ -1,6 +1,7 @@
 //! Converts Compose files to the objects of a stack.
 
 pub mod directories;
+mod payload_sources;
 mod sharing;
 
 use std::cell::RefCell;
@@ -13,8 +14,10 @@ use skep_api_types::payload::PayloadSpec;
 use skep_api_types::volume::VolumeCreate;
 use skep_model::container::{Driver, MountKind, VolumeOptions};
 use skep_model::name::scoped_service_name;
+use skep_model::preview::counterpart;
 use skep_model::{SecretBytes, ServiceMode};
 
+use self::payload_sources::{COMMAND_KEY, PayloadKind};
 use crate::builds::BuildSection;
 use crate::cluster_limits::{self, check_config, check_network, check_secret};
 use crate::document::{YamlField, YamlMapReader};
@@ -23,6 +26,7 @@ use crate::extensions::syntax::VolumeExtensions;
 use crate::files::{ComposeSources, MergedComposeFiles};
 use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume, OVERLAY};
 use crate::service::{self, ComposeService};
+use crate::variant::VariantKind;
 use crate::{cluster_volume, dependencies, routes, start_order, volume_policies};
 
 /// The definition of a stack.
@@ -53,6 +57,8 @@ pub struct ComposeProject {
     pub warnings: Vec<String>,
     /// Files that were read for services, secrets and configs.
     pub files: Vec<PathBuf>,
+    /// The names of the secrets whose values the cluster generates, because the project is read for a preview.
+    pub generated_secrets: BTreeSet<String>,
 }
 
 /// A network, secret, config or cluster volume.
@@ -72,7 +78,7 @@ impl ComposeProject {
     /// Converts the merged and interpolated Compose files to a project.
     pub fn read(
         stack: &str,
-        ComposeSources { dir, environment, host, .. }: &ComposeSources,
+        ComposeSources { dir, environment, host, variant, .. }: &ComposeSources,
         settings: &ComposeConversionSettings,
         loaded: &MergedComposeFiles,
     ) -> anyhow::Result<Self> {
@@ -88,6 +94,8 @@ impl ComposeProject {
             environment,
             reader: &*host.files,
             settings,
+            variant,
+            generated_secrets: RefCell::default(),
             networks: BTreeMap::new(),
             secrets: BTreeMap::new(),
             secret_values: BTreeMap::new(),
@@ -112,10 +120,11 @@ impl ComposeProject {
         let services = project.enabled(settings, services)?;
         let mut used_secrets = referenced(&services, "secrets");
         used_secrets.extend(services.iter().flat_map(|(_, field)| routes::secret_keys(field)));
-        (scope.secrets, project.secrets) = scope.payloads(&secrets, &used_secrets)?;
+        (scope.secrets, project.secrets) = scope.payloads(PayloadKind::Secret, &secrets, &used_secrets)?;
         let value = |secret: &StackObject<PayloadSpec>| Some((secret.name.clone(), secret.request.clone()?.data));
         scope.secret_values = project.secrets.iter().filter_map(value).collect();
-        (scope.configs, project.configs) = scope.payloads(&configs, &referenced(&services, "configs"))?;
+        (scope.configs, project.configs) =
+            scope.payloads(PayloadKind::Config, &configs, &referenced(&services, "configs"))?;
         let volumes = entries(&mut keys, "volumes")?;
         for (key, field) in &volumes {
             scope.volumes.insert((*key).to_owned(), scope.volume(key, field)?);
@@ -148,6 +157,7 @@ impl ComposeProject {
         check_all(&project.configs, &configs, &scope.configs, check_config)?;
         project.warnings = scope.warnings.into_inner();
         project.files = scope.files.into_inner();
+        project.generated_secrets = scope.generated_secrets.into_inner();
         Ok(project)
     }
 
@@ -327,6 +337,20 @@ fn entries<'a>(keys: &mut YamlMapReader<'a>, key: &str) -> anyhow::Result<Vec<(&
 impl ComposeContext<'_> {
     /// Returns the name of an object in the swarm, and whether the object is external.
     fn name_of(&self, key: &str, keys: &mut YamlMapReader<'_>) -> anyhow::Result<(String, bool)> {
+        let (name, is_external) = self.written_name_of(key, keys)?;
+        let is_shared = match self.variant.kind {
+            VariantKind::Main => true,
+            VariantKind::Environment => is_external,
+            VariantKind::Preview => false,
+        };
+        // With a fixed name, two applications would write to the same volume.
+        if is_shared || name.starts_with(&self.scoped_name("")) {
+            return Ok((name, is_shared && is_external));
+        }
+        Ok((counterpart(&self.variant.original, self.stack, &name), false))
+    }
+
+    fn written_name_of(&self, key: &str, keys: &mut YamlMapReader<'_>) -> anyhow::Result<(String, bool)> {
         let name = keys.text("name")?;
         let Some(external) = keys.take("external") else {
             return Ok((name.unwrap_or_else(|| self.scoped_name(key)), false));
@@ -400,10 +424,12 @@ impl ComposeContext<'_> {
                     .entry("device".to_owned())
                     .and_modify(|path| *path = field.resolve(path).display().to_string());
             }
-            let driver_config = Some(driver).filter(|driver| *driver != Driver::default());
+            // The options could lead a preview to the data of production.
+            let driver_config =
+                Some(driver).filter(|driver| *driver != Driver::default() && !self.variant.is_preview());
             options = Some(VolumeOptions { labels, driver_config, ..VolumeOptions::default() });
         }
-        let cluster = VolumeExtensions::take(field, &mut keys)?.cluster_spec;
+        let cluster = VolumeExtensions::take(field, &mut keys)?.cluster_spec.filter(|_| !self.variant.is_preview());
         let cluster = cluster.map(|keys| cluster_volume::convert(keys, &self.secrets));
         for key in volume_policies::KEYS {
             keys.ignore(key);
@@ -447,15 +473,21 @@ impl ComposeContext<'_> {
     /// Converts the entries of the top-level `secrets` or `configs` section to stack objects.
     fn payloads(
         &self,
+        kind: PayloadKind,
         entries: &[(&str, YamlField<'_>)],
         used: &BTreeSet<String>,
     ) -> anyhow::Result<SecretOrConfigSection> {
         let mut names = BTreeMap::new();
         let mut objects = Vec::new();
         for (key, field) in entries {
+            // A command may ask for a password, so it only runs for a value that is needed.
+            let has_command = field.node.map().is_some_and(|keys| keys.contains_key(COMMAND_KEY));
+            if !used.contains(*key) && (has_command || self.variant.is_preview()) {
+                continue;
+            }
             let has_source =
                 field.node.map().is_some_and(|keys| ["file", "environment"].iter().any(|key| keys.get(*key).is_some()));
-            let object = match self.payload(key, field) {
+            let object = match self.payload(kind, key, field) {
                 // As in Compose, the file or variable may be missing if no enabled service uses it.
                 Err(error) if has_source && !used.contains(*key) => {
                     self.warnings.borrow_mut().push(format!("{error:#} (no service uses it)"));
@@ -471,7 +503,7 @@ impl ComposeContext<'_> {
     }
 
     /// Converts one top-level secret or config definition to a stack object.
-    fn payload(&self, key: &str, field: &YamlField<'_>) -> anyhow::Result<StackObject<PayloadSpec>> {
+    fn payload(&self, kind: PayloadKind, key: &str, field: &YamlField<'_>) -> anyhow::Result<StackObject<PayloadSpec>> {
         let mut keys = field.keys()?;
         let (name, is_external) = self.name_of(key, &mut keys)?;
         if is_external {
@@ -484,26 +516,7 @@ impl ComposeContext<'_> {
         if let Some(driver) = keys.take("driver").or_else(|| keys.take("driver_opts")) {
             return Err(driver.error_here("secret drivers are not supported: use file, environment or external"));
         }
-        let content = keys.take("content").map(|field| field.text()).transpose()?;
-        let file = keys.take("file");
-        let variable = keys.take("environment");
-        let data = match (file, variable, content) {
-            (Some(file), None, None) => {
-                let path = file.file_path()?;
-                self.track_file(&path);
-                file.with_location(self.reader.read(&path).with_context(|| format!("cannot read {}", path.display())))?
-            }
-            (None, Some(variable), None) => {
-                let name = variable.text()?;
-                let value = self.environment.get(&name);
-                let not_set = || variable.error_here(format_args!("environment variable {name} is not set"));
-                value.ok_or_else(not_set)?.into_bytes()
-            }
-            (None, None, Some(content)) => content.into_bytes(),
-            _ => {
-                return Err(field.error_here("specify exactly one of file, environment, content and external"));
-            }
-        };
+        let data = self.payload_data(kind, &name, field, &mut keys)?;
         let request = PayloadSpec {
             name: name.clone(),
             labels: self.with_stack_label(keys.labels("labels")?),

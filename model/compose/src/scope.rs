@@ -14,6 +14,7 @@ pub use skep_model::owner::NAMESPACE_LABEL;
 use crate::document::YamlField;
 use crate::environment::ComposeEnvironment;
 use crate::host::FileReader;
+use crate::variant::{Variant, VariantKind};
 
 /// The network for services without a `networks` key.
 pub(crate) const DEFAULT_NETWORK: &str = "default";
@@ -56,6 +57,9 @@ pub(crate) struct ComposeContext<'a> {
     pub(crate) environment: &'a ComposeEnvironment,
     pub(crate) reader: &'a dyn FileReader,
     pub(crate) settings: &'a ComposeConversionSettings,
+    pub(crate) variant: &'a Variant,
+    /// The names of the secrets whose values the cluster generates.
+    pub(crate) generated_secrets: RefCell<BTreeSet<String>>,
     pub(crate) networks: BTreeMap<String, String>,
     pub(crate) secrets: BTreeMap<String, String>,
     /// The values of the secrets that are not external, by their names in the cluster.
@@ -117,6 +121,25 @@ impl ComposeContext<'_> {
     /// Returns the name of a service's built image if the file does not name it.
     pub(crate) fn default_image(&self, service: &str) -> String {
         format!("{}-{service}", self.stack).to_lowercase()
+    }
+
+    /// Returns the name of an image in this application. It differs if the image is one that the project builds, and
+    /// that another application of the project would use, too.
+    pub(crate) fn own_image(&self, image: String) -> String {
+        let Variant { kind, original, renames_images, .. } = self.variant;
+        let wanted = image.strip_suffix(":latest").unwrap_or(&image);
+        for (key, service) in &self.services {
+            let Some(keys) = service.node.map().filter(|keys| keys.contains_key("build")) else { continue };
+            let written = keys.get("image").and_then(|node| YamlField { path: String::new(), node }.text().ok());
+            let is_same = match written {
+                Some(written) => *renames_images && written.strip_suffix(":latest").unwrap_or(&written) == wanted,
+                None => *kind != VariantKind::Main && wanted == format!("{original}-{key}").to_lowercase(),
+            };
+            if is_same {
+                return self.default_image(key);
+            }
+        }
+        image
     }
 
     /// Records a file that the project reads, so that `skep up --watch` monitors it.

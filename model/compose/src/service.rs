@@ -137,7 +137,7 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     let image = keys.text("image")?.filter(|image| !image.is_empty());
     let mut build = keys.take("build").map(|field| builds::read(scope, &field, image.is_some(), &[key])).transpose()?;
     let image = match (image, &build) {
-        (Some(image), _) => image,
+        (Some(image), _) => scope.own_image(image),
         (None, Some(_)) => scope.default_image(key),
         (None, None) => return Err(field.error_here("image is missing: set 'image' or 'build'")),
     };

@@ -21,8 +21,8 @@ pub enum Key {
     Network(NetworkId),
     /// The service, attachment or unfinished task that has an address.
     Address(NetworkId, Ipv4Addr),
-    /// The services, networks, secrets, configs, volumes, releases and deployers of an application. Removed
-    /// services and one-off containers count, too.
+    /// The services, networks, secrets, configs, volumes, releases, deployers and repository of an application.
+    /// Removed services and one-off containers count, too.
     Owner(Owner),
     /// The services that mount the local volume with this name.
     Mounts(String),
@@ -56,6 +56,8 @@ pub enum Key {
     Changing,
     /// The applications that exist for a test of backups, or have a schedule for such tests.
     Testing,
+    /// The applications that are previews.
+    Preview,
     /// The networks that are not encrypted.
     Unencrypted,
 }
@@ -163,7 +165,12 @@ impl Indexed for Application {
     fn keys(&self) -> Vec<Key> {
         let is_changing = self.removal.is_some() || self.rollout.is_some() || !self.probations.is_empty();
         let is_testing = self.test_run.is_some() || self.backup_tests.scheduled.is_some();
-        those_that_apply([(is_changing, Key::Changing), (is_testing, Key::Testing)]).collect()
+        those_that_apply([
+            (is_changing, Key::Changing),
+            (is_testing, Key::Testing),
+            (self.preview.is_some(), Key::Preview),
+        ])
+        .collect()
     }
 }
 
@@ -182,6 +189,12 @@ impl Indexed for skep_model::Secret {
 impl Indexed for skep_model::Config {
     fn keys(&self) -> Vec<Key> {
         Vec::from_iter(owner_key(self.owner))
+    }
+}
+
+impl Indexed for skep_model::GitSource {
+    fn keys(&self) -> Vec<Key> {
+        vec![Key::Owner(Owner::Application(self.application))]
     }
 }
 

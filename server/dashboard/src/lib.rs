@@ -93,6 +93,8 @@ impl Dashboard {
             .route("/login", get(login::show).post(login::log_in).layer(DefaultBodyLimit::max(LOGIN_LEN_MAX)))
             .route("/logout", post(login::log_out))
             .layer(from_fn_with_state(shared.clone(), guard::check_host_and_origin))
+            // Git servers have no session, and name no origin.
+            .route("/hooks/git/{name}", post(receive_webhook))
             .layer(map_response(guard::add_headers))
             .with_state(shared);
         Self { daemon, router, anonymous: AnonymousPeers::default() }
@@ -178,4 +180,9 @@ impl Dashboard {
         request.extensions_mut().insert(entrance);
         self.router.oneshot(request).await
     }
+}
+
+async fn receive_webhook(state: State, name: axum::extract::Path<String>, request: Request) -> Response {
+    let (head, body) = request.into_parts();
+    skep_http::webhook(&state.daemon, name.0, &head.headers, body).await
 }

@@ -25,7 +25,7 @@ use hyper::body::Body as _;
 use peer::Peer;
 pub(crate) use redaction::EventFilter;
 use redaction::LimitedClient;
-pub(crate) use rules::ImageRights;
+pub(crate) use rules::{ImageRights, may_use_image};
 use skep_model::history::{EventKind, HistoryEvent};
 use skep_model::user::Role;
 
@@ -58,7 +58,8 @@ impl Call {
     async fn read(request: Request) -> Result<(Self, Body), ApiError> {
         let (call, body) = Self::read_head(request).await;
         let path = call.head.uri.path();
-        let is_named = ["/create", "/users", "/alerts", "/volume-removals"].iter().any(|end| path.ends_with(end));
+        let is_named =
+            ["/create", "/users", "/alerts", "/volume-removals", "/up", "/down"].iter().any(|end| path.ends_with(end));
         if !(path.ends_with("/exec") || path.ends_with("/run") || is_named && !path.contains("/images/")) {
             return Ok((call, body));
         }

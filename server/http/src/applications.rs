@@ -19,7 +19,7 @@ use skep_image_spec::name::with_default_tag;
 use skep_images::credentials::Credentials;
 use skep_manager_core::applications;
 use skep_manager_core::applications::{
-    Deployment, LocalTag, Preview, Readiness, RolloutOptions, ServiceRequest, WantedImage,
+    Deployment, DryRun, LocalTag, Readiness, RolloutOptions, ServiceRequest, WantedImage,
 };
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
@@ -123,7 +123,7 @@ pub fn describe_application(tables: &Tables, application: &Application) -> api::
         is_rolling_out: application.rollout.is_some(),
         releases: applications::releases(tables, application).into_iter().map(|found| describe(found)).collect(),
         services,
-        is_removing: application.removal.is_some(),
+        is_removing: application.removal.is_some() || application.preview.as_ref().is_some_and(|it| it.is_removing()),
         ..api::Application::default()
     }
 }
@@ -179,9 +179,10 @@ pub(crate) async fn read_deployment(
     caller: &Caller,
     tables: &Tables,
     name: String,
-    request: api::DeployRequest,
+    mut request: api::DeployRequest,
     adopted_ports: Vec<PortConfig>,
 ) -> Result<Deployment, ApiError> {
+    crate::sealing::open(tables, &name, &mut request)?;
     let running = tables.applications.by_name(&name).into_iter().flat_map(|it| applications::services_of(tables, it));
     let endpoint_spec = Some(EndpointSpec { ports: adopted_ports, ..EndpointSpec::default() });
     let adopted = ServiceSpec { endpoint_spec, ..ServiceSpec::default() };
@@ -199,7 +200,9 @@ pub(crate) async fn read_deployment(
         crate::setting_labels::apply_to_service(&mut spec)?;
         spec.labels.insert(NAMESPACE_LABEL.to_owned(), name.clone());
         spec.name_anonymous_volumes(&[]).map_err(ApiError::bad_request)?;
-        services::check_ports(state, &spec, &running)?;
+        if !request.is_preview {
+            services::check_ports(state, &spec, &running)?;
+        }
 
         // The leader decides again whether the image stays. The platforms must be those of the same image.
         let tag = with_default_tag(&spec.task_template.container.image);
@@ -269,6 +272,8 @@ pub(crate) async fn read_deployment(
         force: request.force,
         trust: request.trust,
         options: options(request.options),
+        is_preview: request.is_preview,
+        generated_secrets: request.generated_secrets,
     })
 }
 
@@ -287,17 +292,17 @@ fn used_secrets(spec: &ServiceSpec) -> impl Iterator<Item = (SecretId, &String)>
 }
 
 /// Checks a deployment, and describes its changes. `node` is the ID of this node.
-fn preview(
+fn dry_run(
     tables: &Tables,
     caller: &Caller,
     node: NodeId,
     deployment: &Deployment,
     values: Values,
-) -> Result<(Preview, api::Changes), ApiError> {
-    let preview = applications::preview(tables, caller.principal(), deployment, now())?;
-    let mut warnings = routes::port_warnings(tables, node, &preview.after);
-    warnings.extend(preview.notes.warnings.iter().cloned());
-    warnings.extend(services::warnings::trust_warnings(tables, &preview.tables));
+) -> Result<(DryRun, api::Changes), ApiError> {
+    let dry_run = applications::dry_run(tables, caller.principal(), deployment, now())?;
+    let mut warnings = routes::port_warnings(tables, node, &dry_run.after);
+    warnings.extend(dry_run.notes.warnings.iter().cloned());
+    warnings.extend(services::warnings::trust_warnings(tables, &dry_run.tables));
     for wanted in &deployment.networks {
         let differs = |found: &NetworkSpec| NetworkSpec { labels: wanted.labels.clone(), ..found.clone() } != *wanted;
         if tables.networks.by_name(&wanted.name).is_some_and(|found| differs(&found.spec)) {
@@ -307,8 +312,8 @@ fn preview(
                 .push(format!("network {name} exists with other settings: 'skep down -p {application}' removes it"));
         }
     }
-    for service in &preview.after.services {
-        let before = preview.before.service(&service.spec.name);
+    for service in &dry_run.after.services {
+        let before = dry_run.before.service(&service.spec.name);
         for (id, name) in used_secrets(&service.spec) {
             let is_used = before.is_none_or(|before| used_secrets(&before.spec).any(|(used, _)| used == id));
             if !is_used && tables.secrets.get(id).is_some_and(|it| it.spec.name != *name) {
@@ -317,26 +322,26 @@ fn preview(
             }
         }
         warnings.extend(service.spec.warnings());
-        warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&preview.tables, &service.spec));
+        warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&dry_run.tables, &service.spec));
     }
-    let specs: Vec<&ServiceSpec> = preview.after.services.iter().map(|service| &service.spec).collect();
+    let specs: Vec<&ServiceSpec> = dry_run.after.services.iter().map(|service| &service.spec).collect();
     warnings.extend(skep_manager_core::managed_volumes::plan_warnings(tables, &specs));
-    let deployed = applications::services_of(&preview.tables, &preview.application);
-    warnings.extend(deployed.filter_map(|service| socket_warning(&preview.tables, service.owner, &service.spec)));
+    let deployed = applications::services_of(&dry_run.tables, &dry_run.application);
+    warnings.extend(deployed.filter_map(|service| socket_warning(&dry_run.tables, service.owner, &service.spec)));
     warnings.sort();
     warnings.dedup();
-    let services = differences::compare(&preview.before, &preview.after, values);
+    let services = differences::compare(&dry_run.before, &dry_run.after, values);
     let changes = api::Changes {
         release: 0,
-        is_new: preview.is_needed,
+        is_new: dry_run.is_needed,
         services,
         warnings,
-        kept_files: preview.notes.kept_files.clone(),
-        notes: preview.notes.files.clone(),
-        questions: preview.notes.questions.clone(),
-        missing_seeds: preview.notes.missing_seeds.clone(),
+        kept_files: dry_run.notes.kept_files.clone(),
+        notes: dry_run.notes.files.clone(),
+        questions: dry_run.notes.questions.clone(),
+        missing_seeds: dry_run.notes.missing_seeds.clone(),
     };
-    Ok((preview, changes))
+    Ok((dry_run, changes))
 }
 
 pub(super) async fn plan(
@@ -353,10 +358,10 @@ pub(super) async fn plan(
     let mut deployment = read_deployment(&state, &caller, &tables, name, request, Vec::new()).await?;
     // A plan is also useful while another release is being deployed.
     deployment.force = tables.applications.by_name(&deployment.application).is_some_and(|it| it.rollout.is_some());
-    let (preview, mut changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
-    docker_conflicts::check(&state, &tables, &deployment, &preview, ignores_volumes).await?;
+    let (dry_run, mut changes) = dry_run(&tables, &caller, manager.node(), &deployment, query.values())?;
+    docker_conflicts::check(&state, &tables, &deployment, &dry_run, ignores_volumes).await?;
     changes.notes.extend(deployment.services.iter().filter_map(|service| services::platforms::note(&tables, service)));
-    let mut forecasts = tokio::task::spawn_blocking(move || preview.forecast()).await.map_err(ApiError::internal)?;
+    let mut forecasts = tokio::task::spawn_blocking(move || dry_run.forecast()).await.map_err(ApiError::internal)?;
     for service in &mut changes.services {
         if let Some(forecast) = forecasts.remove(&service.name) {
             service.stopped_tasks = forecast.stopped;
@@ -387,13 +392,13 @@ pub(super) async fn deploy(
     let ignores_volumes = request.ignores_docker_volumes;
     let mut deployment = Box::new(read_deployment(&state, &caller, &tables, name.clone(), request, Vec::new()).await?);
     sign(&mut deployment.options.origin, &caller);
-    let (preview, mut changes) = preview(&tables, &caller, manager.node(), &deployment, query.values())?;
+    let (dry_run, mut changes) = dry_run(&tables, &caller, manager.node(), &deployment, query.values())?;
     let is_changed =
         |name: &str| changes.services.iter().any(|it| it.name == name && it.action != api::ServiceAction::Keep);
     let changed = deployment.services.iter().filter(|service| is_changed(&service.spec.name));
     changes.notes.extend(changed.filter_map(|service| services::platforms::note(&tables, service)));
-    docker_conflicts::check(&state, &tables, &deployment, &preview, ignores_volumes).await?;
-    if preview.notes.needs_client() {
+    docker_conflicts::check(&state, &tables, &deployment, &dry_run, ignores_volumes).await?;
+    if dry_run.notes.needs_client() {
         return Ok(Json(api::Changes { is_new: false, ..changes }));
     }
     let outcome = if changes.is_new {
@@ -433,7 +438,17 @@ pub(super) async fn roll_back(
     let release = created_release(&tables, outcome).ok_or_else(removed)?;
     let services = differences::compare(&before.unwrap_or_default(), &release.spec, query.values());
     let warnings = services::warnings::trust_warnings(&earlier, &tables);
-    Ok(Json(api::Changes { release: release.number, is_new: true, services, warnings, ..api::Changes::default() }))
+    let paused = skep_manager_core::git::source_of(&tables, release.application)
+        .map(|_| format!("Pushes are not deployed until you run 'skep git resume -p {name}'."));
+    let notes = Vec::from_iter(paused);
+    Ok(Json(api::Changes {
+        release: release.number,
+        is_new: true,
+        services,
+        warnings,
+        notes,
+        ..api::Changes::default()
+    }))
 }
 
 #[derive(Deserialize)]

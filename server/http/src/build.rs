@@ -4,6 +4,8 @@
 pub(crate) mod agents;
 pub(crate) mod buildkit;
 pub(crate) mod inputs;
+mod other_node;
+pub(crate) mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -30,6 +32,7 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
 use self::agents::ClientAgent;
+use self::settings::BuildOrder;
 use super::networks::endpoints::find_attachable;
 use super::stream::{progress_response, read_body};
 use super::swarm::is_on;
@@ -74,6 +77,9 @@ pub(super) struct BuildQuery {
     allow: String,
     /// Only for `POST /skep/v1/build`: the additional contexts and SSH agents, as `BuildInputs` in JSON.
     inputs: String,
+    /// Only for calls of a manager to the node that builds.
+    #[cfg_attr(test, schemars(skip))]
+    order: String,
 }
 
 impl BuildQuery {
@@ -277,7 +283,8 @@ pub(super) async fn build(state: State, caller: Caller, request: Request) -> Res
     } else {
         fetch_context(&state, &rights, &query.remote, &mut options).await?
     };
-    start(&state, &query, PreparedBuild { rights, options, root, dirs: vec![context], reports_steps: false })
+    let order = settings::order(&state, &rights, "").await;
+    start(&state, &query, PreparedBuild { rights, options, root, dirs: vec![context], reports_steps: false, order })
 }
 
 /// Returns the rights of a build, and its options. Fails if they do not fit together.
@@ -328,18 +335,36 @@ struct PreparedBuild {
     dirs: Vec<ContextDir>,
     /// Whether the messages have the field `step`.
     reports_steps: bool,
+    /// Present if the build is for an application.
+    order: Option<BuildOrder>,
 }
 
 /// Starts a build, and returns the response that streams its progress.
 fn start(state: &State, query: &BuildQuery, build: PreparedBuild) -> Result<Response, ApiError> {
-    let PreparedBuild { rights, options, root, dirs, reports_steps } = build;
+    let PreparedBuild { rights, mut options, root, dirs, reports_steps, order } = build;
     let dockerfile_dir = options.dockerfile_dir.as_deref().unwrap_or(&root);
     skep_builder::check_dockerfile(dockerfile_dir, &options.dockerfile).map_err(ApiError::bad_request)?;
     let platforms = Platform::parse_list(&query.platform).map_err(ApiError::bad_request)?;
     let quiet = is_on(&query.q);
     let (lines, stream) = mpsc::channel(QUEUED_LINES_MAX);
-    let engine = state.engine.clone();
+    let state = state.0.clone();
     tokio::spawn(async move {
+        let engine = &state.engine;
+        let mut turn = None;
+        if let Some(order) = &order {
+            let tell = |holder: &str| {
+                let status = Progress::status(format!("Waiting for the build of {holder} on this node"));
+                if !quiet {
+                    drop(lines.try_send(status));
+                }
+            };
+            tokio::select! {
+                taken = state.build_queue.wait(&order.application, order.parallel, tell) => turn = Some(taken),
+                () = lines.closed() => return,
+            }
+            order.limit(&mut options);
+        }
+
         let (output, mut events) = mpsc::channel(QUEUED_LINES_MAX);
         let relay = async {
             while let Some(output) = events.recv().await {
@@ -358,7 +383,7 @@ fn start(state: &State, query: &BuildQuery, build: PreparedBuild) -> Result<Resp
         };
         let built = async {
             let built = tokio::select! {
-                built = build_for(&engine, &rights, &platforms, &root, &options, &output) => built,
+                built = build_for(engine, &rights, &platforms, &root, &options, &output) => built,
                 // Cancel the build when the client disconnects, even during a step without output.
                 () = lines.closed() => Err(BuildError::Cancelled),
             };
@@ -371,15 +396,26 @@ fn start(state: &State, query: &BuildQuery, build: PreparedBuild) -> Result<Resp
                 let ids: String = images.iter().map(|image| format!("{}\n", image.id)).collect();
                 drop(lines.send(Progress::output(ids)).await);
             }
+            Ok(images) if order.as_ref().is_some_and(|order| order.is_forwarded) => {
+                other_node::report_digests(engine, &images, &options.tags, &lines).await;
+            }
             Ok(_) => {}
-            Err(error) => drop(lines.send(failure(&error)).await),
+            Err(error) => drop(lines.send(failure(&error, &options)).await),
         }
-        drop(dirs);
+        drop((turn, dirs));
     });
     Ok(progress_response(stream))
 }
 
-fn failure(error: &BuildError) -> Progress {
+fn failure(error: &BuildError, options: &BuildOptions) -> Progress {
+    if let BuildError::OutOfMemory { .. } = error {
+        return Progress::failure(format!(
+            "{error}. To protect the services on node {}, this build could use {} MiB. An admin can raise that, or \
+             choose other nodes, with 'skep builder settings'",
+            skep_engine::host_name(),
+            options.limits.memory_bytes >> 20
+        ));
+    }
     let mut message = Progress::failure(with_causes(error));
     if let (BuildError::Command { code, .. }, Some(detail)) = (error, &mut message.error_detail) {
         detail.code = Some(*code);

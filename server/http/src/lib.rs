@@ -12,6 +12,7 @@ mod backups;
 pub(crate) mod build;
 mod caller;
 mod cleanup;
+mod client_download;
 mod containers;
 mod disk;
 mod dns;
@@ -22,6 +23,7 @@ mod exec;
 mod filters;
 #[cfg(test)]
 mod fuzz;
+mod git;
 mod hijack;
 mod history;
 mod images;
@@ -37,10 +39,12 @@ mod nodes;
 mod operations;
 mod payloads;
 mod predefined_networks;
+mod previews;
 mod problems;
 pub(crate) mod query;
 mod reboots;
 mod routes;
+mod sealing;
 mod services;
 mod setting_labels;
 mod skep_routes;
@@ -65,9 +69,11 @@ use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, delete, get, head, post};
 pub(crate) use error::ApiError;
+pub use git::{describe_repository, webhook};
 pub use history::recent_events;
 pub use managed_volumes::describe_volumes;
 pub use metrics::{node_loads, route_traffic};
+pub use previews::describe_previews;
 pub use problems::{last_lines, of_services};
 pub use routes::describe_routes;
 pub use state::DaemonState;
@@ -139,6 +145,7 @@ pub async fn run_background_tasks(daemon: Arc<DaemonState>) {
             alerts::send(daemon.clone()),
             cleanup::run(daemon.clone()),
             autoscaling::run(daemon.clone()),
+            git::leader::run(daemon.clone()),
             history::record(daemon.clone()),
             history::catch_up(daemon.clone()),
             archive::maintain(daemon.clone()),

@@ -64,7 +64,7 @@ const CONTENT_TYPES: [&str; 8] = [
     "text/plain",
 ];
 
-async fn send(state: &DaemonState, node: &Node, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn send(state: &DaemonState, node: &Node, request: Request) -> Result<Response, ApiError> {
     match state.swarm.node().await?.bulk().call(node, request).await {
         Ok(response) => Ok(response.map(Body::new)),
         Err(error) => {
@@ -133,7 +133,7 @@ pub(crate) fn lines(body: Body, len_max: usize) -> impl Stream<Item = Result<Str
 }
 
 /// Passes a client's request on to `path` on a node, and the node's response back.
-async fn forward(
+pub(crate) async fn forward(
     state: &Arc<DaemonState>,
     node: &Node,
     path: &str,
@@ -187,7 +187,7 @@ fn restrict(mut response: Response) -> Result<Response, ApiError> {
 
 /// Copies data between two upgraded connections until the node's output ends. Calls `on_loss` if
 /// it ends because the connection to the node has failed.
-async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOnce()) {
+pub(crate) async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOnce()) {
     let (Ok(client), Ok(node)) = tokio::join!(client, node) else { return };
     let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
     let (mut from_node, mut to_node) = tokio::io::split(TokioIo::new(node));

@@ -7,10 +7,12 @@ use axum::Json;
 use serde::Deserialize;
 use skep_api_types::monitoring::{ClusterTotals, Explanation};
 use skep_manager_core::applications::services_of;
+use skep_manager_core::git;
 use skep_manager_core::orchestrator::rebalance;
 use skep_manager_core::problems::{TaskCounts, task_counts};
 use skep_manager_core::{applications, autoscaling, problems, reboots, routes, survival};
 use skep_model::application::ReleaseState;
+use skep_model::problem::ProblemSubject;
 use skep_model::problem::{Problem, ProblemKind};
 use skep_model::suggestion::suggest;
 use skep_model::{Node, Service};
@@ -138,9 +140,12 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
             ..Explanation::default()
         });
     }
+    let has_repository = |application: &skep_model::Application| git::source_of(tables, application.id).is_some();
     // A Compose file often has a service with the name of the application.
-    let application =
-        tables.applications.by_name(name).filter(|it| it.current > 0 || services_of(tables, it).next().is_some());
+    let application = tables
+        .applications
+        .by_name(name)
+        .filter(|it| it.current > 0 || services_of(tables, it).next().is_some() || has_repository(it));
     if let Some(service) = names::find(tables, &query.application, name).filter(|_| application.is_none()) {
         let problems = of_services(&all, |name| name == service.spec.name);
         return Ok(Explanation {
@@ -200,6 +205,12 @@ fn of_application(tables: &Tables, all: &[Problem], application: &skep_model::Ap
     let name = &application.name;
     let is_own = |service: &str| tables.service_of(application.owner(), service).is_some();
     let mut problems = of_services(all, is_own);
+    let is_about_it = |problem: &&Problem| problem.key.subject == ProblemSubject::Application(application.id);
+    problems.extend(all.iter().filter(is_about_it).filter(|problem| problem.services.is_empty()).cloned());
+    // The problems of a preview are not those of the cluster.
+    if application.preview.is_some() {
+        problems.extend(services_of(tables, application).flat_map(|it| problems::of_service(tables, it, now())));
+    }
     let mut summary =
         format!("application {name} has {}", counted(services_of(tables, application).count(), "service"));
     if application.current > 0 {

@@ -19,6 +19,7 @@ use crate::{
     services, task_logs,
 };
 use crate::{archive, history};
+use crate::{git, previews};
 
 const PREFIX: &str = "/skep/v1";
 
@@ -77,6 +78,8 @@ routes! {
     /// Creates a release with the spec of an earlier one.
     post "/applications/{name}/rollback" => applications::roll_back
         [query: applications::ValuesQuery, body: api::application::RollbackRequest, returns: api::application::Changes];
+    /// Encrypts values, so that only a deployment of this application to this cluster can use them.
+    post "/applications/{name}/seal" => crate::sealing::seal [body: api::application::SealRequest, returns: api::application::Sealed];
     /// Returns the latest entries in the audit logs of all nodes.
     get "/audit-log" => audit::merged [query: audit::AuditQuery, returns: api::team::AuditLog];
     /// Streams the latest entries in the audit log of this node.
@@ -126,8 +129,14 @@ routes! {
     post "/build" => build::inputs::build [query: build::BuildQuery, archive, streams: api::progress::Progress];
     /// Offers an SSH agent to a build.
     post "/build/agents" => build::agents::offer [body: api::build::AgentConnection, upgrades];
+    /// Returns the nodes and the limits for the builds of applications.
+    get "/builder/settings" => build::settings::show [returns: api::build::BuildSettings];
+    /// Replaces the nodes and the limits for the builds of applications.
+    put "/builder/settings" => build::settings::update [body: api::build::BuildSettings];
     /// Removes the unused images and the build cache of this node.
     post "/cleanup" => cleanup::local [internal];
+    /// Returns this manager's `skep` program.
+    get "/client" => crate::client_download::download [query: crate::client_download::ClientQuery];
     /// Opens a connection to the API or the dashboard that belongs to the caller.
     post "/connection" => connections::open [query: connections::ConnectionQuery, upgrades];
     /// Connects to a TCP port of a container.
@@ -158,6 +167,20 @@ routes! {
     post "/docker/images" => docker::import_image [internal];
     /// Streams an image of Docker on this host.
     get "/docker/images/{id}" => docker::save_image [internal];
+    /// Lists the repositories whose commits the cluster deploys.
+    get "/git" => git::list [returns: Vec<api::git::Repository>];
+    /// Connects an application to a repository, or changes that connection.
+    post "/git/{name}" => git::add [body: api::git::AddRequest, returns: api::git::Added];
+    /// Stops deploying an application from its repository. The application and its previews stay.
+    delete "/git/{name}" => git::remove [];
+    /// Makes the leader look for new commits now.
+    post "/git/{name}/check" => git::check [];
+    /// Stops deploying the main branch.
+    post "/git/{name}/pause" => git::pause [];
+    /// Deploys new commits of the main branch again.
+    post "/git/{name}/resume" => git::resume [];
+    /// Deploys the latest commit of a branch again.
+    post "/git/{name}/retry" => git::retry [body: api::git::RetryRequest];
     /// Lists what has happened in the cluster, or to an application.
     get "/history" => history::merged [query: history::HistoryQuery, returns: api::monitoring::History];
     /// Streams the events that this node has recorded.
@@ -212,6 +235,16 @@ routes! {
     get "/operations" => operations::list [query: operations::BatchQuery, returns: Vec<api::operation::Operation>];
     /// Returns the progress of this node's work for an operation.
     get "/operations/{id}/progress" => operations::local_progress [internal];
+    /// Lists the previews of all applications.
+    get "/previews" => previews::list [returns: Vec<api::preview::Preview>];
+    /// Starts to remove a preview of an application, with its data.
+    post "/previews/{name}/down" => previews::down [body: api::preview::PreviewRequest];
+    /// Returns the rules for the previews of an application.
+    get "/previews/{name}/settings" => previews::settings [returns: api::preview::Settings];
+    /// Changes the rules for the previews of an application.
+    post "/previews/{name}/settings" => previews::configure [body: api::preview::SettingsRequest];
+    /// Creates a preview of an application, or extends its life. Its own application then takes a deployment.
+    post "/previews/{name}/up" => previews::up [body: api::preview::PreviewRequest, returns: api::preview::Preview];
     /// Explains the problems of the cluster, or of a service, an application or a node.
     get "/problems" => problems::explain [query: problems::ProblemQuery, returns: api::monitoring::Explanation];
     /// Returns the tasks that rebalancing would move now.

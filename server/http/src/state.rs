@@ -1,5 +1,6 @@
 //! The daemon's state that request handlers share.
 
+mod build_queue;
 pub(crate) mod execs;
 pub(crate) mod images;
 pub(crate) mod links;
@@ -44,6 +45,7 @@ pub struct DaemonState {
     pub stop: CancellationToken,
     pub(crate) build_kit: Arc<BuildKit>,
     pub(crate) build_agents: OfferedAgents,
+    pub(crate) build_queue: build_queue::BuildQueue,
     pub(crate) image_warnings: PendingImageWarnings,
     pub(crate) remote_execs: RemoteExecs,
     /// The execs on other nodes whose output was cut off.
@@ -102,6 +104,7 @@ impl DaemonState {
         Self {
             build_kit: Arc::new(BuildKit::new(id.clone(), engine.clone(), &config.data_root)),
             build_agents: OfferedAgents::default(),
+            build_queue: build_queue::BuildQueue::default(),
             image_warnings: PendingImageWarnings::default(),
             remote_execs: RemoteExecs::default(),
             interrupted_execs: RemoteExecs::default(),

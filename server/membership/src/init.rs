@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
+use skep_model::build_settings::BuildSettings;
 use skep_model::cluster::{JoinTokens, RootCa};
 use skep_model::node::NodeStatus;
 use skep_model::{
@@ -32,7 +33,7 @@ pub struct InitRequest {
 pub(super) struct NewCluster {
     identity: NodeIdentity,
     state: NodeStateFile,
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     pub(super) first: Node,
     /// The objects from a backup. `None` for an empty cluster.
     pub(super) restored: Option<Vec<Object>>,
@@ -93,6 +94,8 @@ impl Swarm {
             lost_volumes: Vec::new(),
             temporary_tokens: Vec::new(),
             lost_logs: Vec::new(),
+            builds: BuildSettings::default(),
+            sealing_key: SecretBytes::new(rand::random::<[u8; 32]>().to_vec()),
             version: crate::supported_version(),
             spec,
         };

@@ -110,6 +110,9 @@ impl Swarm {
             data_path_port: if init.data_path_port == 0 { settings.data_path_port } else { init.data_path_port },
             ..init
         })?;
+        if !settings.sealing_key.is_empty() {
+            cluster.cluster.sealing_key = settings.sealing_key;
+        }
         let mut missing_images: Vec<_> =
             summary.missing_images.iter().map(|it| format!("{it}: not in the backup")).collect();
         missing_images.extend(self.import_images(&reader, &backup, summary.images).await?);

@@ -7,6 +7,7 @@
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 mod application;
+mod builds;
 mod daemon;
 mod dashboard;
 mod engine;
@@ -37,7 +38,7 @@ const BOTH: &[Build] = &[Release, Install];
 /// The table that has the benchmark's figures, its name, its function, and the builds that `make bench` measures.
 type Benchmark = (&'static str, &'static str, fn(), &'static [Build]);
 
-const BENCHMARKS: [Benchmark; 28] = [
+const BENCHMARKS: [Benchmark; 30] = [
     ("cluster", "one-node", swarm::one_node, BOTH),
     ("cluster", "leader-killed", swarm::leader_killed, BOTH),
     ("cluster", "leader-cut", swarm::leader_cut, BOTH),
@@ -64,6 +65,8 @@ const BENCHMARKS: [Benchmark; 28] = [
     ("large clusters", "many-volumes", scale::many_volumes, &[Release]),
     ("large clusters", "rejoin", swarm::rejoin, &[]),
     ("logs", "logs", logs::logs, BOTH),
+    ("builds", "pushes", builds::pushes, BOTH),
+    ("builds", "busy-build", builds::busy_build, BOTH),
     ("dashboard", "dashboard", dashboard::dashboard, &[Release]),
     ("dashboard", "metrics", dashboard::metrics, &[Release]),
 ];

@@ -99,7 +99,7 @@ pub(super) async fn until_adopted(client: &Client, name: &str) -> anyhow::Result
         bail!("{name} has not moved: {cause}\nDocker has it again, on its own data.{left}");
     }
     print_line(&format!("Skep runs {name} now. It was away for {}.", format_duration(adoption.downtime.duration())))?;
-    crate::commands::up::addresses::print(client, name, &mut signal(SignalKind::interrupt())?).await
+    crate::commands::up::addresses::print(client, name, &mut signal(SignalKind::interrupt())?).await.map(drop)
 }
 
 /// Deals with an application that is moving or has moved. Returns false if a new adoption can begin.

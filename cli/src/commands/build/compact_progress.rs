@@ -4,6 +4,7 @@
 //! last line of output. The output of a step is only printed if the step fails.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
@@ -17,6 +18,13 @@ const OUTPUT_LEN_MAX: usize = 64 << 10;
 /// Maximum number of characters of an instruction in the title of its step.
 const INSTRUCTION_LEN_MAX: usize = 100;
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
+
+static SHOWS_ALL_OUTPUT: AtomicBool = AtomicBool::new(false);
+
+/// Makes builds print the output of each step, for a log.
+pub(in crate::commands) fn show_all_output() {
+    SHOWS_ALL_OUTPUT.store(true, Ordering::Relaxed);
+}
 
 /// The display of one build.
 pub(in crate::commands) struct CompactProgress {
@@ -49,6 +57,9 @@ impl CompactProgress {
 
     /// Updates the current step. Returns the text to print permanently, if any.
     fn record(&mut self, message: &Progress) -> Option<String> {
+        if !message.status.is_empty() {
+            return Some(format!(" => {}", crate::output::escape_controls(&message.status)));
+        }
         let Some(StepEvent { number, state }) = &message.step else {
             return message.stream.strip_prefix("[Warning] ").map(|text| format!("warning: {}", text.trim_end()));
         };
@@ -65,6 +76,12 @@ impl CompactProgress {
                 // The daemon marks the standard error stream with these colours.
                 let text = message.stream.replace("\x1b[91m", "").replace("\x1b[0m", "");
                 step.output.extend(text.as_bytes());
+                if SHOWS_ALL_OUTPUT.load(Ordering::Relaxed)
+                    && let Some(end) = step.output.iter().rposition(|&byte| byte == b'\n')
+                {
+                    let lines = Vec::from_iter(step.output.drain(..=end));
+                    return Some(format!("    {}", String::from_utf8_lossy(&lines[..end]).replace('\n', "\n    ")));
+                }
                 step.output.drain(..step.output.len().saturating_sub(OUTPUT_LEN_MAX));
                 if let Some(line) = text.rsplit(['\n', '\r']).find(|line| !line.trim().is_empty()) {
                     self.spinner.set_message(line.replace(char::is_control, " "));

@@ -73,7 +73,7 @@ pub(super) async fn build(
     add_in_order(&service.image, section, &mut order);
     for (image, section) in order {
         print_line(&format!("Building image {image}"))?;
-        let built = build_image(client, image, section).await;
+        let built = build_image(client, &project.name, image, section).await;
         id = built.with_context(|| format!("cannot build image {image} of application {}", project.name))?;
     }
     Ok(id)
@@ -112,8 +112,21 @@ fn add_in_order<'a>(image: &'a str, section: &'a BuildSection, order: &mut Vec<(
     }
 }
 
-async fn build_image(client: &Client, image: &str, section: &BuildSection) -> anyhow::Result<Option<String>> {
-    let (args, inputs) = read(image, section)?;
+async fn build_image(
+    client: &Client,
+    application: &str,
+    image: &str,
+    section: &BuildSection,
+) -> anyhow::Result<Option<String>> {
+    let is_sealed = |value: &[u8]| String::from_utf8_lossy(value).contains("SEALED[YWdl");
+    let options = section.options.iter().map(String::as_bytes);
+    anyhow::ensure!(
+        !options.chain(section.secrets.iter().map(|secret| secret.value.expose())).any(is_sealed),
+        "a build cannot use a sealed value: those only work in the variables, commands, secrets and configs of services"
+    );
+
+    let (mut args, inputs) = read(image, section)?;
+    application.clone_into(&mut args.application);
     let mut progress = CompactProgress::new()?;
     let mut id = None;
     let show = |message: &Progress| {

@@ -26,9 +26,13 @@ const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
 const NOTE_DELAY: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Prints the addresses of routes and published ports. First waits for the certificates of the
+/// Prints and returns the addresses of routes and published ports. First waits for the certificates of the
 /// routes, until the user presses Ctrl-C.
-pub(in crate::commands) async fn print(client: &Client, stack: &str, interrupts: &mut Signal) -> anyhow::Result<()> {
+pub(in crate::commands) async fn print(
+    client: &Client,
+    stack: &str,
+    interrupts: &mut Signal,
+) -> anyhow::Result<Vec<String>> {
     let info: Info = client.get("/info").await?;
     let mut services = services(client, stack).await?;
     services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
@@ -52,7 +56,8 @@ pub(in crate::commands) async fn print(client: &Client, stack: &str, interrupts:
             rows.extend(hosts.iter().map(|host| vec![short.to_owned(), address(port, host)]));
         }
     }
-    print_aligned(&rows)
+    print_aligned(&rows)?;
+    Ok(rows.into_iter().filter_map(|mut row| row.pop()).collect())
 }
 
 /// Waits until the selected routes have their certificates, or one of them has a problem. Prints

@@ -49,6 +49,14 @@ impl CgroupDriver {
         }
     }
 
+    /// Returns the name of the root cgroup.
+    pub(crate) const fn root(self) -> &'static str {
+        match self {
+            Self::Cgroupfs => "/",
+            Self::Systemd => "-.slice",
+        }
+    }
+
     /// Returns an error if the host does not support the driver.
     pub fn check(self) -> Result<(), &'static str> {
         match self {
@@ -143,6 +151,24 @@ impl Cgroup {
     /// through systemd.
     pub(crate) fn set_limits_directly(&self, id: &str, limits: &LinuxResources) -> io::Result<()> {
         apply(&self.reader(id)?, limits)
+    }
+
+    /// Gives the cgroup the lowest weights for processors and disks that the kernel has.
+    pub(crate) fn lower_weights(&self) {
+        // Any other process preempts those of an idle cgroup at once (Linux 5.15).
+        let files = [
+            ("cpu", "cpu.shares", "2"),
+            ("cpu", "cpu.weight", "1"),
+            ("cpu", "cpu.idle", "1"),
+            ("blkio", "blkio.bfq.weight", "1"),
+            ("blkio", "io.bfq.weight", "1"),
+            ("blkio", "io.weight", "1"),
+        ];
+        for (controller, file, value) in files {
+            let hierarchy = Path::new(ROOT).join(if has_cgroups_v2() { "" } else { controller });
+            // Ignore errors: each kernel only has some of these files.
+            drop(std::fs::write(self.dir(&hierarchy).join(file), value));
+        }
     }
 
     /// Sends SIGKILL to all processes in the cgroup of the container `id`.

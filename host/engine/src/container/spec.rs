@@ -8,8 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use libcontainer::oci_spec::runtime::{
-    Box as ConsoleSize, BoxBuilder, Capabilities, Capability, Hook, Linux, LinuxCapabilities, LinuxNamespace,
-    LinuxNamespaceType, Mount, PosixRlimit, PosixRlimitBuilder, PosixRlimitType, Process, Root, Spec, User,
+    Box as ConsoleSize, BoxBuilder, Capabilities, Capability, Hook, IOPriorityClass, Linux, LinuxCapabilities,
+    LinuxIOPriority, LinuxIOPriorityBuilder, LinuxNamespace, LinuxNamespaceType, Mount, PosixRlimit,
+    PosixRlimitBuilder, PosixRlimitType, Process, Root, Spec, User,
 };
 use nix::sys::resource::{Resource, getrlimit};
 use serde::Deserialize as _;
@@ -241,6 +242,11 @@ fn base_spec(config: &ContainerConfig, inputs: &OciSpecInputs<'_>) -> io::Result
     Ok(spec)
 }
 
+/// Returns the class whose requests wait for those of all others, if the disk has a scheduler. See `ioprio_set(2)`.
+fn idle_io_priority() -> LinuxIOPriority {
+    LinuxIOPriorityBuilder::default().class(IOPriorityClass::IoprioClassIdle).build().expect(oci::COMPLETE)
+}
+
 fn process(
     config: &ContainerConfig,
     inputs: &OciSpecInputs<'_>,
@@ -269,6 +275,7 @@ fn process(
         // Omit this field unless it is true. Even `false` makes libcontainer load the seccomp
         // filter after dropping the capabilities, which fails.
         .set_no_new_privileges(config.has_no_new_privileges().then_some(true))
+        .set_io_priority(config.is_background.then(idle_io_priority))
         .set_oom_score_adj(Some(oom_score_adj))
         .set_apparmor_profile(inputs.apparmor.map(str::to_owned));
     Ok(process)

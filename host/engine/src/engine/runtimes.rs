@@ -58,9 +58,15 @@ impl Runtimes {
         if let ContainerState::Running(running) = container.state() {
             return running.cgroup;
         }
-        let own = &container.config().cgroup_parent;
-        let parent = if own.is_empty() { &self.config.cgroup_parent } else { own };
-        Cgroup::new(self.config.cgroup_driver, parent, &container.id)
+        let config = container.config();
+        let driver = self.config.cgroup_driver;
+        let parent = match config.cgroup_parent.as_str() {
+            // Weights only count among siblings. At the top, the container also gives way to the proxy and the daemon.
+            "" if config.is_background && self.config.cgroup_parent == driver.default_parent() => driver.root(),
+            "" => &self.config.cgroup_parent,
+            own => own,
+        };
+        Cgroup::new(driver, parent, &container.id)
     }
 
     /// Starts a shim subcommand of this program, with `listener` as its standard input.

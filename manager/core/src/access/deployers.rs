@@ -88,6 +88,7 @@ fn name_of(object: &Object) -> &str {
         Object::CsiVolume(it) => &it.spec.name,
         Object::ManagedVolume(it) => &it.name,
         Object::Application(it) => &it.name,
+        Object::GitSource(it) => &it.spec.url,
         _ => "",
     }
 }

@@ -73,6 +73,11 @@ pub(super) fn grant_and_trust(draft: &mut Draft<'_>) -> Result<(), ControlError>
         let Some(application) = tables.application(owner).filter(|it| it.trust == Trust::Confined) else { continue };
         let Some(reason) = confinement::reason_for_trust(tables, application) else { continue };
         let name = &application.name;
+        if application.preview.is_some() {
+            return Err(ControlError::invalid(format!(
+                "a preview must not reach beyond itself, but {reason}. Change that in compose.preview.yaml"
+            )));
+        }
         let has_deployers = ownership::deployers(tables, owner).next().is_some();
         if has_deployers || !confinement::services_from_deployers(tables, application).is_empty() {
             // The option of a deployment only confirms that for its own application.
@@ -147,6 +152,9 @@ fn add(
 pub(crate) fn update_access(draft: &mut Draft<'_>, name: &str, change: &AccessChange) -> Result<(), ControlError> {
     let found =
         draft.tables().applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
+    if found.copy_of.is_some() {
+        return Err(ControlError::invalid(format!("application {name} is temporary, and gets no further rights")));
+    }
     let mut application = Application::clone(found);
     for domain in &change.remove_domains {
         if !application.grants.domains.remove(domain) {

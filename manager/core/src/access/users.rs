@@ -43,7 +43,10 @@ pub(crate) fn execute(draft: &mut Draft<'_>, id: u128, command: AccessCommand) -
             draft.create(user)?;
         }
         AccessCommand::RemoveUser { id } => {
-            tables.users.get(id).ok_or_else(|| ControlError::not_found("user", id))?;
+            let name = &tables.users.get(id).ok_or_else(|| ControlError::not_found("user", id))?.spec.name;
+            if tables.git_sources.iter().any(|source| [source.deployer, source.preview_deployer].contains(&id)) {
+                return Err(ControlError::invalid(format!("{name} deploys a repository: 'skep git rm' removes it")));
+            }
             draft.delete(ObjectKey::User(id))?;
         }
         AccessCommand::AddJoinToken { token } => {
@@ -66,6 +69,7 @@ fn check_spec(spec: &UserSpec, now: Timestamp) -> Result<(), String> {
             "the name root is reserved for the clients of the daemon's socket"
         }
         _ if spec.has_expired(now) => "the user would already have expired",
+        (Role::Viewer | Role::Admin, _) if spec.previews_only => "only a deployer can be limited to previews",
         (Role::Deployer, true) => "a deployer needs at least one application: add --app NAME",
         (Role::Viewer | Role::Admin, false) => "only a deployer can be limited to applications: remove --app",
         _ => return Ok(()),

@@ -20,7 +20,7 @@ use skep_tables::{Key, Tables};
 
 use super::steps::{enter, go_back};
 use super::takeover::{self, AdoptionRequest};
-use crate::applications::{self, Preview};
+use crate::applications::{self, DryRun};
 use crate::bind_mounts;
 use crate::draft::Draft;
 use crate::managed_volumes::{Catalog, edit, new_copy, stored, unfinished};
@@ -33,7 +33,7 @@ pub struct AdoptionPreview {
     pub copies: Vec<AdoptedCopy>,
     pub warnings: Vec<String>,
     /// The cluster right after the deployment.
-    pub deployed: Preview,
+    pub deployed: DryRun,
 }
 
 fn conflict(message: String) -> ControlError {
@@ -152,11 +152,11 @@ fn add_copies(draft: &mut Draft<'_>, request: &AdoptionRequest) -> Result<Adopti
     let now = draft.now();
     let try_deployment = |trial: &mut Draft<'_>| {
         takeover::prepare(trial, request)?;
-        applications::preview(trial.tables(), Principal::Root, &request.deployment, now)
+        applications::dry_run(trial.tables(), Principal::Root, &request.deployment, now)
     };
 
     // Only the deployment knows the names of its volumes.
-    let Preview { after: specs, tables: deployed_tables, .. } = try_deployment(&mut draft.clone())?;
+    let DryRun { after: specs, tables: deployed_tables, .. } = try_deployment(&mut draft.clone())?;
     let mut copies: Vec<AdoptedCopy> = Vec::new();
     let mut warnings = Vec::new();
     for source in &request.sources {

@@ -31,9 +31,14 @@ pub(crate) fn deploy(
 ) -> Result<(), ControlError> {
     let tables = draft.base();
     let name = &deployment.application;
-    let application = ensure_application(draft, name)?;
+    let application = match deployment.is_preview {
+        true => super::previews::find(tables, name)?,
+        false => ensure_application(draft, name)?,
+    };
     let owner = application.owner();
     rights.require(tables, owner, &format!("application {name}"))?;
+    let adapted = super::previews::adapt(tables, &application, deployment, notes)?;
+    let deployment = adapted.as_ref().unwrap_or(deployment);
     if deployment.trust && application.trust != Trust::Trusted {
         draft.put(Application { trust: Trust::Trusted, ..Application::clone(&application) })?;
     }

@@ -56,6 +56,12 @@ pub struct Deployment {
     /// Whether to make the application trusted.
     pub trust: bool,
     pub options: RolloutOptions,
+    /// Whether the client has read the files for a preview. Only then can it deploy to one.
+    #[added]
+    pub is_preview: bool,
+    /// The names of the `secrets` of a preview whose values the leader generates.
+    #[added]
+    pub generated_secrets: BTreeSet<String>,
 }
 
 /// A service of a [`Deployment`].

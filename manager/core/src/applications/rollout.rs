@@ -257,6 +257,9 @@ fn announce_rollback(
     failure: &ReleaseFailure,
     to: u64,
 ) -> Result<(), ControlError> {
+    if application.preview.is_some() {
+        return Ok(());
+    }
     let event = problems::releases::rollback(application, number, to, failure);
     draft.change(|tables, tx| {
         alert_events::queue(tables, tx, &event);

@@ -7,9 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::anonymous_volumes::REPLICA_SUFFIX;
+use skep_model::container::SecretReference;
 use skep_model::container::{ContainerSpec, Driver, Mount, MountKind, VolumeOptions};
 use skep_model::name::scoped_service_name;
+use skep_model::owner::Author;
 use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::preview::{SECRETS_DIR, counterpart};
 use skep_model::service::{Dependency, EndpointSpec};
 use skep_model::task::{NetworkAttachmentConfig, ResourceRequirements, Slot};
 use skep_model::units::Nanos;
@@ -55,19 +58,30 @@ pub(crate) fn create(
     id: ApplicationId,
     purpose: &str,
 ) -> Result<TemporaryCopy, ControlError> {
-    let tables = draft.base();
     let text = id.to_string();
     let suffix = &text[text.len() - NAME_PART_LENS.1..];
     let name = format!("{:.1$}-{purpose}-{suffix}", original.name.replace('.', "-"), NAME_PART_LENS.0);
     let application = Application { id, copy_of: Some(original.id), ..Application::new(&name) };
     draft.create(application.clone())?;
+    fill(draft, original, application)
+}
+
+/// Gives an empty application the services of `original`.
+pub(crate) fn fill(
+    draft: &mut Draft<'_>,
+    original: &Application,
+    application: Application,
+) -> Result<TemporaryCopy, ControlError> {
+    let tables = draft.base();
+    let name = application.name.clone();
 
     let originals = copied_services(tables, original);
     let prefix = format!("{}_", original.name);
     let rename = |old: &String| (old.clone(), scoped_service_name(&name, old.strip_prefix(&prefix).unwrap_or(old)));
     let services = originals.iter().map(|service| rename(&service.spec.name)).collect();
     let copy = TemporaryCopy { application, services, volumes: BTreeMap::new(), omissions: Vec::new() };
-    let mut copier = Copier { tables, draft, copy, networks: BTreeMap::new(), payloads: BTreeMap::new() };
+    let mut copier =
+        Copier { tables, original: &original.name, draft, copy, networks: BTreeMap::new(), payloads: BTreeMap::new() };
     for service in originals {
         copier.add_service(service).map_err(|error| {
             ControlError::new(error.reason, format!("cannot copy service {}: {error}", service.spec.name))
@@ -85,6 +99,8 @@ pub(crate) fn create(
 struct Copier<'a, 'd> {
     /// The state without the copy.
     tables: &'a Tables,
+    /// The name of the original application.
+    original: &'d str,
     draft: &'d mut Draft<'a>,
     copy: TemporaryCopy,
     /// The new networks, by the original ones. `None` stands for the networks of the hosts.
@@ -215,7 +231,8 @@ impl Copier<'_, '_> {
             tty: old.tty,
             open_stdin: old.open_stdin,
             read_only: old.read_only,
-            stop_grace_period: Some(Nanos(0)),
+            // A preview keeps the data, so its services must get the time to write it.
+            stop_grace_period: self.copy.application.preview.as_ref().map_or(Some(Nanos(0)), |_| old.stop_grace_period),
             healthcheck: old.healthcheck,
             hosts: old.hosts,
             secrets: old.secrets,
@@ -230,17 +247,47 @@ impl Copier<'_, '_> {
         for mount in &old.mounts {
             new.mounts.extend(self.mount(service, mount)?);
         }
+        let generated = self.generated_secrets(&new.secrets)?;
         for used in &mut new.secrets {
             let (id, name) = self.ensure_payload(ObjectKey::Secret(used.secret_id))?;
             used.secret_id = SecretId::from_u128(id);
             used.secret_name = name;
         }
+        new.secrets.extend(generated);
         for used in &mut new.configs {
             let (id, name) = self.ensure_payload(ObjectKey::Config(used.config_id))?;
             used.config_id = ConfigId::from_u128(id);
             used.config_name = name;
         }
         Ok(new)
+    }
+
+    /// For a preview, returns references to the values that it will generate in place of these secrets. The command
+    /// that cleans its data can then set the passwords of a database.
+    fn generated_secrets(&mut self, originals: &[SecretReference]) -> Result<Vec<SecretReference>, ControlError> {
+        let Application { preview: Some(preview), name: application, .. } = &self.copy.application else {
+            return Ok(Vec::new());
+        };
+        let mut references: Vec<SecretReference> = Vec::new();
+        for used in originals {
+            let name = counterpart(self.original, application, &used.secret_name);
+            let id = match self.draft.tables().secrets.by_name(&name) {
+                Some(existing) => existing.id,
+                None => {
+                    let data = preview.generated_secret(&name);
+                    let spec = SecretSpec { name: name.clone(), labels: self.labels(), data, ..SecretSpec::default() };
+                    let secret = Secret::new(SecretId::random(), self.copy.application.owner(), Author::Admin, spec);
+                    let id = secret.id;
+                    self.draft.create(secret).map(|()| id)?
+                }
+            };
+            let mut file = used.file.clone();
+            file.name = format!("{SECRETS_DIR}/{}", &name[application.len() + 1..]);
+            if references.iter().all(|other| other.secret_id != id) {
+                references.push(SecretReference { file, secret_id: id, secret_name: name });
+            }
+        }
+        Ok(references)
     }
 
     fn labels(&self) -> BTreeMap<String, String> {
@@ -319,7 +366,12 @@ impl Copier<'_, '_> {
         };
         originals.retain(|&number, name| number == 1 || *name != first);
 
-        let source = format!("{}_{first}", self.copy.application.name);
+        let application = &self.copy.application;
+        let source = match application.preview {
+            // Its own deployment has to find the volume.
+            Some(_) => counterpart(self.original, &application.name, &first),
+            None => format!("{}_{first}", application.name),
+        };
         let is_numbered = originals.len() > 1;
         for (number, original) in originals {
             let name = if number == 1 { source.clone() } else { format!("{source}.{number}") };
@@ -333,14 +385,21 @@ impl Copier<'_, '_> {
 
 /// Takes the next step in removing a copy with all its data. The application itself goes last.
 pub(crate) fn remove(draft: &mut Draft<'_>, copy: &Application) -> Result<(), ControlError> {
+    clear(draft, copy)?;
+    temporary::delete(draft, copy.owner())?;
+    if ownership::is_in_use(draft.tables(), copy) { Ok(()) } else { draft.delete(ObjectKey::Application(copy.id)) }
+}
+
+/// Takes the next step in removing all objects of a copy apart from its volumes. Returns whether they are gone.
+pub(crate) fn clear(draft: &mut Draft<'_>, copy: &Application) -> Result<bool, ControlError> {
     let tables = draft.tables().clone();
     let key = || Key::Owner(copy.owner());
     for found in tables.services.find(key()).filter(|found| !found.removed) {
         draft.change(|tables, tx| service::remove(tables, tx, found.id))?;
     }
-    temporary::delete(draft, copy.owner())?;
+    tables.releases.find(key()).try_for_each(|found| draft.delete(ObjectKey::Release(found.id)))?;
     if tables.services.has(key()) {
-        return Ok(());
+        return Ok(false);
     }
 
     // Ignore errors: they mean that an object is still in use, and a later step tries again.
@@ -353,5 +412,6 @@ pub(crate) fn remove(draft: &mut Draft<'_>, copy: &Application) -> Result<(), Co
     for found in tables.networks.find(key()) {
         drop(draft.change(|tables, tx| network::remove(tables, tx, found.id)));
     }
-    if ownership::is_in_use(draft.tables(), copy) { Ok(()) } else { draft.delete(ObjectKey::Application(copy.id)) }
+    let left = draft.tables();
+    Ok(!left.secrets.has(key()) && !left.configs.has(key()) && !left.networks.has(key()))
 }

@@ -216,7 +216,7 @@ fn task_without_a_node_is_predicted_and_fails_the_release_after_the_timeout() {
     Arc::make_mut(&mut nowhere.task_template).placement.constraints.push("node.labels.gpu==1".into());
     let services = vec![nowhere, service("db", "pg2")];
     let forecast =
-        preview(&world.tables, skep_model::user::Principal::Root, &deployment(&world, services.clone()), world.now)
+        dry_run(&world.tables, skep_model::user::Principal::Root, &deployment(&world, services.clone()), world.now)
             .unwrap()
             .forecast();
     assert!(forecast["api"].problem.contains("constraint") && forecast["db"].problem.is_empty(), "{forecast:?}");

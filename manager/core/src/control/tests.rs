@@ -1,5 +1,7 @@
 //! Tests what admins, and the deployers of the applications `shop` and `shop_eu`, can do to each other.
 
+mod git;
+mod previews;
 mod random_commands;
 
 use std::sync::Arc;
@@ -35,7 +37,7 @@ impl Lab {
         lab.run(ROOT, Command::CreateNetwork { application: None, spec: NetworkSpec::ingress() }).unwrap();
         for (name, application) in DEPLOYERS {
             let applications = [application.to_owned()].into();
-            let spec = UserSpec { name: name.into(), role: Role::Deployer, applications, expires: None };
+            let spec = UserSpec { name: name.into(), role: Role::Deployer, applications, ..UserSpec::default() };
             let command = AccessCommand::AddUser { spec, token: TokenDigest::default() };
             lab.run(ROOT, Command::Access { command }).unwrap();
         }
@@ -67,6 +69,7 @@ impl Lab {
             self.0.pass(Duration::from_secs(1));
             let (transaction, _) = rollout::plan(&self.0.tables, u64::MAX, self.0.now);
             self.0.write(transaction.actions);
+            self.0.write(crate::previews::plan(&self.0.tables, self.0.now).0.actions);
         }
     }
 

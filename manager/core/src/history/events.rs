@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use skep_model::GitSource;
 use skep_model::alert::AlertReceiver;
 use skep_model::application::{Application, Release, ReleaseReason, ReleaseState};
+use skep_model::git::{GitRunState, short_commit};
 use skep_model::history::{EventKind, HistoryEvent, ReleaseSwitch};
 use skep_model::operation::{Operation, Phase, Request};
 use skep_model::problem::ProblemSubject;
@@ -35,6 +37,7 @@ pub fn of_commit(tables: &Tables, commit: &Commit) -> Vec<HistoryEvent> {
             (Some(Object::Node(old)), None) => recorder.about_node(old, "was removed from the cluster"),
             (Some(Object::Operation(old)), Some(Object::Operation(new))) => recorder.operation(old, new),
             (Some(Object::AlertReceiver(old)), Some(Object::AlertReceiver(new))) => recorder.alerts(old, new),
+            (Some(Object::GitSource(old)), Some(Object::GitSource(new))) => recorder.repository(old, new),
             (Some(Object::RouteSettings(old)), Some(Object::RouteSettings(new))) => {
                 if let Some(holder) = &new.floating_ip_holder
                     && old.floating_ip_holder.as_ref().is_none_or(|before| before.node != holder.node)
@@ -57,6 +60,27 @@ struct Recorder<'a> {
 }
 
 impl<'a> Recorder<'a> {
+    fn repository(&mut self, old: &GitSource, new: &GitSource) {
+        let application = self.tables.application_name(Owner::Application(new.application)).unwrap_or_default();
+        for (name, run) in new.branches.iter().filter_map(|(name, branch)| Some((name, branch.run.as_ref()?))) {
+            if old.branches.get(name).and_then(|branch| branch.run.as_ref()) == Some(run) {
+                continue;
+            }
+            let commit = short_commit(&run.commit);
+            let (kind, text) = match (&run.state, &run.facts.replaces) {
+                (GitRunState::Failed(error), _) => {
+                    let cause = error.lines().next().unwrap_or_default();
+                    (EventKind::Failure, format!("commit {commit} of branch {name} was not deployed: {cause}"))
+                }
+                (GitRunState::Succeeded(_), Some(old)) => {
+                    (EventKind::Change, format!("a forced push to {name} replaced {} with {commit}", short_commit(old)))
+                }
+                _ => continue,
+            };
+            application.clone_into(&mut self.add(kind, text).application);
+        }
+    }
+
     fn add(&mut self, kind: EventKind, text: String) -> &mut HistoryEvent {
         self.events.push_mut(HistoryEvent::new(self.commit.at, kind, format!("{text:.TEXT_LEN_MAX$}")))
     }

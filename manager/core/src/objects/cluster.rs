@@ -119,6 +119,14 @@ fn check_same_key_has_same_subject(old: &IssuerInfo, new: &IssuerInfo) -> Result
     ))
 }
 
+/// Sets the key for sealed values, unless the cluster has one.
+pub(crate) fn add_sealing_key(tables: &Tables, tx: &mut Transaction, sealing_key: SecretBytes) -> Outcome {
+    if let Some(cluster) = tables.cluster().filter(|cluster| cluster.sealing_key.is_empty()) {
+        tx.update(Cluster { sealing_key, ..Cluster::clone(cluster) });
+    }
+    Outcome::Done
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

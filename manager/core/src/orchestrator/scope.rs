@@ -163,6 +163,7 @@ impl Scope {
             | Object::Release(_)
             | Object::Certificate(_)
             | Object::DnsName(_)
+            | Object::GitSource(_)
             | Object::User(_)
             | Object::AlertReceiver(_) => {}
         }

@@ -33,7 +33,7 @@ pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure:
 /// Returns the rollbacks that happened after `skep up` had reported success.
 pub(super) fn late_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for application in tables.applications.iter() {
+    for application in tables.applications.iter().filter(|application| application.preview.is_none()) {
         let releases = || tables.releases.find(Key::Owner(application.owner()));
         for release in releases() {
             let ReleaseState::Failed(failure @ ReleaseFailure { late_rollback_to: Some(to), .. }) = &release.state

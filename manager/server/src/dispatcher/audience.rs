@@ -142,6 +142,7 @@ impl Audience {
                 | Object::Release(_)
                 | Object::User(_)
                 | Object::DnsName(_)
+                | Object::GitSource(_)
                 | Object::AlertReceiver(_) => {}
             }
         }

@@ -2,13 +2,16 @@
 
 use askama::Template;
 use skep_api_types::application::{ServiceState, ServiceStatus};
+use skep_api_types::git::{Branch, BranchState, Repository};
+use skep_api_types::preview::Preview;
 use skep_manager_core::applications::services_of;
+use skep_manager_core::git;
 use skep_model::application::Application;
 use skep_model::application::{ReleaseReason, ReleaseState};
 use skep_raft_store::Tables;
 
 use super::parts::Charts;
-use super::parts::{BAD, BUSY, Badge, GOOD, IDLE, Problems, ServiceTable, Time};
+use super::parts::{BAD, BUSY, Badge, GOOD, IDLE, Problems, ServiceTable, Time, WARN};
 use crate::snapshot::Snapshot;
 
 #[derive(Template)]
@@ -18,6 +21,8 @@ pub(super) struct ApplicationPage<'a> {
     problems: Problems,
     services: ServiceTable,
     rollout: Option<Rollout>,
+    repository: Option<Repository>,
+    previews: Vec<Preview>,
     /// The latest first.
     releases: Vec<ReleaseRow>,
 }
@@ -61,7 +66,8 @@ impl<'a> ApplicationPage<'a> {
         let application = tables.applications.by_name(name)?;
         let services = ServiceTable::new(snapshot, services_of(tables, application));
         let mut stored = skep_http::describe_application(tables, application);
-        if services.rows.is_empty() && stored.releases.is_empty() {
+        let repository = git::source_of(tables, application.id).map(|it| skep_http::describe_repository(tables, it));
+        if services.rows.is_empty() && stored.releases.is_empty() && repository.is_none() {
             return None;
         }
         let mut releases = Vec::<ReleaseRow>::new();
@@ -100,7 +106,26 @@ impl<'a> ApplicationPage<'a> {
             stored.is_rolling_out.then_some(Rollout { release: stored.current, waiting: stored.services, total });
         let problems =
             skep_http::of_services(&snapshot.problems, |name| services.rows.iter().any(|row| row.name == name));
-        Some(Self { name, problems: Problems::new(problems), services, rollout, releases })
+        let mut previews = skep_http::describe_previews(tables);
+        previews.retain(|preview| preview.original == application.name && !preview.is_removing);
+        Some(Self { name, problems: Problems::new(problems), services, rollout, repository, previews, releases })
+    }
+
+    const fn branch_state(branch: &Branch) -> Badge {
+        let tone = match branch.state {
+            BranchState::Deployed => GOOD,
+            BranchState::Waiting | BranchState::Deploying => BUSY,
+            BranchState::Paused => WARN,
+            BranchState::Failed => BAD,
+            BranchState::Expired => IDLE,
+        };
+        Badge(tone, branch.state.as_str())
+    }
+
+    /// Returns the address of the log of a branch's last run.
+    fn log_address(&self, branch: &Branch) -> String {
+        let since = branch.run_started_at.as_nanos() / 1_000_000_000 - 1;
+        format!("/logs?application={}&task={}&git=1&since={since}", skep_model::escape(self.name), branch.run)
     }
 }
 

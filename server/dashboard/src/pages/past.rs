@@ -45,6 +45,8 @@ pub(crate) struct View {
     service: String,
     task: String,
     release: String,
+    /// If not empty, `task` is a deployment from Git.
+    git: String,
     /// Text that each line must contain, in upper or lower case.
     search: String,
     /// If not empty, `search` is a regular expression.
@@ -92,6 +94,7 @@ impl View {
             ("service", &self.service),
             ("task", &self.task),
             ("release", &self.release),
+            ("git", &self.git),
             ("search", &self.search),
             ("regex", &self.regex),
             ("where", &self.condition),
@@ -118,8 +121,10 @@ impl View {
                 .map(|it| escape(it));
         format!(
             "application={application}&services={service}&task={task}&release={release}&grep={grep}&where={condition}\
-             &since={}&until={}",
-            self.since, self.until
+             &since={}&until={}&git={}",
+            self.since,
+            self.until,
+            escape(&self.git)
         )
     }
 
@@ -129,6 +134,7 @@ impl View {
             application: self.application.clone(),
             service: service.to_owned(),
             task: task.to_owned(),
+            git: self.git.clone(),
             ..Self::default()
         };
         view.between(since, until).address("/logs")

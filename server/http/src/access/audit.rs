@@ -23,10 +23,11 @@ const UNRECORDED: [&str; 8] =
 const RECORDED_READS: [&str; 5] = ["/archive", "/attach/ws", "/export", "/backups/key", "/unlockkey"];
 /// The starts of the routes that `skep history` leaves out: they prepare a release, which has its own event, or
 /// change nothing in the cluster.
-const MINOR: [&str; 9] = [
+const MINOR: [&str; 10] = [
     "/applications/{name}/deploy",
     "/applications/{name}/images",
     "/applications/{name}/rollback",
+    "/applications/{name}/seal",
     "/build",
     "/containers/{id}/attach",
     "/dashboard/",
@@ -105,7 +106,10 @@ pub(super) async fn history_subject(state: &DaemonState, call: &Call) -> Option<
     let tables = state.swarm.manager().await.ok()?.stale_view();
     let subject = call.param();
     let find_application = || {
-        if ["/applications/", "/adoptions/", "/backups/tests/"].iter().any(|start| route.starts_with(start)) {
+        if ["/applications/", "/adoptions/", "/backups/tests/", "/git/", "/previews/"]
+            .iter()
+            .any(|start| route.starts_with(start))
+        {
             return Some(subject.to_owned());
         }
         // The name of a task's container ends with the task's ID.

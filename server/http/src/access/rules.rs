@@ -13,6 +13,7 @@ use skep_builder::{BuildRights, ConfinedClient, RootRights};
 use skep_image_spec::name::repository;
 use skep_manager_core::access;
 use skep_manager_core::control::Command;
+use skep_model::Application;
 use skep_model::user::{Principal, Role};
 use skep_model::{Owner, User};
 use skep_raft_store::Tables;
@@ -90,15 +91,19 @@ const RULES: &[Rule] = &[
     ("GET", "/skep/v1/applications/{name}", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/applications/{name}/diff", USERS, Condition::None, Redaction::Differences),
     ("GET", "/skep/v1/backups", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/client", USERS, Condition::None, Redaction::None),
     ("POST", "/skep/v1/connection", USERS, Condition::None, Redaction::None),
     ("POST", "/skep/v1/dashboard/links", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/dns", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/git", USERS, Condition::None, Redaction::None),
     // The handler leaves out the commands of users.
     ("GET", "/skep/v1/history", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/logs", USERS, Condition::PlainLogs, Redaction::None),
     ("GET", "/skep/v1/logs/histogram", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/metrics", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/operations", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/previews", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/previews/{name}/settings", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/problems", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/resolve", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/routes", USERS, Condition::None, Redaction::None),
@@ -119,6 +124,13 @@ const RULES: &[Rule] = &[
     ("POST", "/skep/v1/applications/{name}/images", DEPLOYERS, Condition::OwnApplication, Redaction::None),
     ("POST", "/skep/v1/applications/{name}/plan", DEPLOYERS, Condition::OwnApplication, Redaction::None),
     ("POST", "/skep/v1/applications/{name}/rollback", DEPLOYERS, Condition::OwnApplication, Redaction::None),
+    ("POST", "/skep/v1/applications/{name}/seal", DEPLOYERS, Condition::OwnApplication, Redaction::None),
+    ("POST", "/skep/v1/git/{name}/check", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/git/{name}/pause", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/git/{name}/resume", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/git/{name}/retry", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/previews/{name}/up", DEPLOYERS, Condition::Command, Redaction::None),
+    ("POST", "/skep/v1/previews/{name}/down", DEPLOYERS, Condition::Command, Redaction::None),
     ("POST", "/skep/v1/routes/pause", DEPLOYERS, Condition::Command, Redaction::None),
     ("POST", "/skep/v1/routes/resume", DEPLOYERS, Condition::Command, Redaction::None),
     ("POST", "/services/create", DEPLOYERS, Condition::Command, Redaction::None),
@@ -244,9 +256,11 @@ fn owner_named(tables: &Tables, application: &str) -> Owner {
     tables.applications.by_name(application).map_or(Owner::Cluster, |found| found.owner())
 }
 
-fn may_use_image(tables: &Tables, user: &User, reference: &str) -> bool {
-    let own = user.applications.iter().map(|&id| Owner::Application(id)).filter(|&owner| tables.is_confined(owner));
-    access::may_use_image(tables, &Vec::from_iter(own), reference)
+/// Returns whether a deployer may run, inspect or build on an image.
+pub(crate) fn may_use_image(tables: &Tables, user: &User, reference: &str) -> bool {
+    let owners = tables.applications.iter().map(|application| application.owner());
+    let own: Vec<Owner> = owners.filter(|&owner| access::may_see_details(tables, user, owner)).collect();
+    access::may_use_image(tables, &own, reference)
 }
 
 fn check_task(tables: &Tables, user: &User, call: &Call) -> Result<(), String> {
@@ -294,7 +308,9 @@ impl ImageRights {
                 // An image that the application does not have yet is one that an admin has built by hand.
                 let wanted = repository(tag);
                 let application = access::application_for_tag(tables, user, tag);
-                application.is_some_and(|it| it.grants.images.contains_key(&wanted) || !local.contains(&wanted))
+                // An earlier preview with the same name leaves its images, too.
+                let is_own = |it: &Application| it.preview.is_some() || it.grants.images.contains_key(&wanted);
+                application.is_some_and(|it| is_own(it) || !local.contains(&wanted))
             }
         }
     }

@@ -32,7 +32,9 @@ pub(crate) async fn list(state: State, caller: Caller) -> Result<Json<Vec<api::A
             ports: application.grants.ports.iter().map(ToString::to_string).collect(),
         }
     };
-    Ok(Json(tables.applications.iter().map(|application| describe(application)).collect()))
+    Ok(Json(
+        tables.applications.iter().filter(|it| it.preview.is_none()).map(|application| describe(application)).collect(),
+    ))
 }
 
 pub(crate) async fn update(

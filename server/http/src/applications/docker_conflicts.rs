@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use skep_api_types::docker::{Claim, WorkloadClaim};
-use skep_manager_core::applications::{Deployment, Preview, services_of};
+use skep_manager_core::applications::{Deployment, DryRun, services_of};
 use skep_model::application::ApplicationSpec;
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::project::directory_volume;
@@ -35,10 +35,10 @@ pub(super) async fn check(
     state: &State,
     tables: &Tables,
     deployment: &Deployment,
-    preview: &Preview,
+    dry_run: &DryRun,
     ignores_volumes: bool,
 ) -> Result<(), ApiError> {
-    let mut added = Additions::new(tables, deployment, preview);
+    let mut added = Additions::new(tables, deployment, dry_run);
     if ignores_volumes {
         added.volumes.clear();
     }
@@ -101,7 +101,7 @@ fn mesh_ports(spec: &ApplicationSpec) -> Vec<PortConfig> {
 }
 
 impl Additions {
-    fn new(tables: &Tables, deployment: &Deployment, Preview { before, after, .. }: &Preview) -> Self {
+    fn new(tables: &Tables, deployment: &Deployment, DryRun { before, after, .. }: &DryRun) -> Self {
         let exists = |name: &String| {
             tables.managed_volumes.get(ManagedVolumeId::of(name)).is_some_and(|volume| volume.has_data())
                 || tables.nodes.iter().any(|node| node.description.volume(name).is_some())

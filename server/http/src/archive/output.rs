@@ -37,6 +37,8 @@ pub(crate) struct OutputParams {
     release: Option<u64>,
     /// Whether to add the attributes of the log driver.
     details: String,
+    /// Whether to select the logs of deployments from Git instead. `task` is then the ID of a run.
+    git: String,
 }
 
 /// The names of an application and of one of its services.
@@ -44,6 +46,11 @@ type ServiceName = (String, String);
 
 impl OutputParams {
     async fn select(&self, state: &DaemonState, tables: &Tables) -> Result<Selection, ApiError> {
+        if is_on(&self.git) {
+            let application = Some(self.application.clone()).filter(|name| !name.is_empty());
+            let task = Some(self.task.clone()).filter(|id| !id.is_empty());
+            return Ok(Selection { kind: LogKind::Git, application, task, ..Selection::default() });
+        }
         let mut known = existing(tables);
         let resolved = match self.resolve(&known) {
             Ok(resolved) => resolved,

@@ -277,6 +277,7 @@ impl NodeReader {
         let subject = match (log.kind, log.service.as_str()) {
             (LogKind::Requests, "") => format!("requests on {node}"),
             (LogKind::Requests, service) => format!("requests to {service} on {node}"),
+            (LogKind::Git, _) => format!("lines of deployments from Git on {node}"),
             (LogKind::Output | LogKind::History, service) => format!("lines of {service} on {node}"),
         };
         let cause = match reason {

@@ -23,10 +23,14 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_LEN_MAX: usize = 4096;
 
 impl OfferedAgents {
+    pub(super) fn take_connection(&self, key: &str) -> Result<OnUpgrade, ApiError> {
+        let missing = || ApiError::bad_request(format!("no SSH agent was offered with the key {key:?}"));
+        self.lock().remove(key).ok_or_else(missing)
+    }
+
     /// Hands a connection to a build.
     pub(super) fn take(&self, key: &str) -> Result<ClientAgent, ApiError> {
-        let missing = || ApiError::bad_request(format!("no SSH agent was offered with the key {key:?}"));
-        let connection = self.lock().remove(key).ok_or_else(missing)?;
+        let connection = self.take_connection(key)?;
         let (requests, queue) = mpsc::channel(1);
         Ok(ClientAgent { requests, _relay: AbortOnDropHandle::new(tokio::spawn(relay(connection, queue))) })
     }

@@ -7,7 +7,10 @@ use axum::extract::Request;
 use axum::response::Response;
 use skep_api_types::build::{AdditionalContext, BuildInputs, CONTEXT_DIR, DOCKERFILE_DIR, StepEvent, StepState};
 use skep_builder::{BuildClient, BuildEvent, BuildOptions, NamedContext};
+use skep_model::user::Role;
 
+use super::other_node;
+use super::settings::{self, BuildOrder};
 use super::{
     BuildQuery, PreparedBuild, RequestSecrets, fetch_context, map, read_options, read_query, start, unpack_body,
 };
@@ -17,7 +20,22 @@ use crate::{ApiError, Caller, State};
 pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Result<Response, ApiError> {
     let query: BuildQuery = read_query(request.uri())?;
     let inputs: BuildInputs = map("inputs", &query.inputs)?;
-    let (rights, mut options) = read_options(&state, &query, request.uri(), request.headers(), &caller).await?;
+    let (mut rights, mut options) = read_options(&state, &query, request.uri(), request.headers(), &caller).await?;
+
+    // A manager may already have chosen this node.
+    let mut order = map::<Option<BuildOrder>>("order", &query.order)?.filter(|_| caller.role() == Role::Admin);
+    if let Some(order) = &order {
+        rights = order.rights(rights);
+    } else {
+        order = settings::order(&state, &rights, &inputs.application).await;
+        if let Some(order) = order.as_ref().filter(|_| !inputs.application.is_empty())
+            && let Some(node) = settings::other_node(&state, &inputs.application).await?
+        {
+            let order = order.forwarded(&state, &caller).await?;
+            return other_node::build(&state, node, &order, &inputs, options.tags, request).await;
+        }
+    }
+
     let mut secrets = RequestSecrets::read(request.headers())?;
     for (id, key) in inputs.agents {
         secrets.agents.insert(id, state.build_agents.take(&key)?);
@@ -49,7 +67,7 @@ pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Res
         };
         options.contexts.insert(name, context);
     }
-    start(&state, &query, PreparedBuild { rights, options, root, dirs, reports_steps: true })
+    start(&state, &query, PreparedBuild { rights, options, root, dirs, reports_steps: true, order })
 }
 
 /// Returns the path of a directory at the top of the unpacked archive. Refuses symbolic links,

@@ -64,7 +64,11 @@ impl Containers {
             )));
         }
         container.handle(LifecycleEvent::StartRequested);
-        self.ensure_started(&container).await
+        self.ensure_started(&container).await?;
+        if container.config().is_background {
+            self.runtimes.cgroup(&container).lower_weights();
+        }
+        Ok(())
     }
 
     /// Stops a container if it is running, and starts it again. A container with `--rm` is not

@@ -10,7 +10,7 @@ use skep_model::work::CopyOrigin;
 use super::super::DrainMode;
 use super::super::catalog::stored;
 use super::*;
-use crate::applications::{Deployment, Notes, ServiceRequest, preview};
+use crate::applications::{Deployment, Notes, ServiceRequest, dry_run};
 
 const DATA: &str = "shop_dir.data";
 const SEED: &str = "skep.invalid/files@sha256:1";
@@ -68,7 +68,7 @@ fn with_data(application: &str, host: Option<u128>) -> Deployment {
 
 impl Lab {
     fn notes(&self, deployment: &Deployment) -> Notes {
-        preview(&self.world.tables, Principal::Root, deployment, self.world.now).unwrap().notes
+        dry_run(&self.world.tables, Principal::Root, deployment, self.world.now).unwrap().notes
     }
 
     /// Returns the sources of the predecessors that a deployment would ask about.

@@ -12,6 +12,7 @@ use skep_model::{ObjectKey, SecretBytes, SecretSpec, Service};
 
 use super::*;
 use crate::backup_tests::{self, TestCommand};
+use crate::previews::{self, PreviewCommand, PreviewRequest, SettingsChange};
 
 fn after(service: &str, condition: DependencyCondition) -> Vec<Dependency> {
     vec![Dependency { service: service.into(), condition, optional: false }]
@@ -70,6 +71,7 @@ impl Lab {
     fn run_tests(&mut self, seconds: u32) {
         for _ in 0..seconds {
             self.world.write(backup_tests::plan(&self.world.tables, self.world.now).0.actions);
+            self.world.write(previews::plan(&self.world.tables, self.world.now).0.actions);
             self.pass(1);
         }
     }
@@ -185,4 +187,42 @@ fn schedule_starts_tests_and_a_cancelled_one_has_no_result() {
     lab.test(TestCommand::Schedule(schedule, TestSpec { service: Some("web".into()), ..with_command() })).unwrap();
     lab.run_tests(75);
     assert!(lab.status().contains("last passed a test"), "{}", lab.status());
+}
+
+#[test]
+fn preview_keeps_only_the_cleaned_volumes_of_its_copy() {
+    let mut lab = shop();
+    let run = |lab: &mut Lab, command| lab.execute(Command::Preview { application: "shop".into(), command });
+    let configure =
+        |data| PreviewCommand::Configure(SettingsChange { domain: Some("p.test".into()), data, ..Default::default() });
+    let up = || {
+        PreviewCommand::Up(PreviewRequest { name: "a".into(), data_from: Some("shop".into()), ..Default::default() })
+    };
+    let before = lab.inventory();
+
+    run(&mut lab, configure(None)).unwrap();
+    assert!(run(&mut lab, up()).unwrap_err().contains("may not get the data of shop"));
+    run(&mut lab, configure(Some(("shop".into(), with_command())))).unwrap();
+    run(&mut lab, up()).unwrap();
+
+    // While the copy has personal data and the secrets of production, no deployer gets in.
+    let has_access = |lab: &Lab| {
+        let tables = &lab.world.tables;
+        let spec = skep_model::user::UserSpec { role: skep_model::user::Role::Deployer, ..Default::default() };
+        let applications = [tables.applications.by_name("shop").unwrap().id].into();
+        let id = skep_model::UserId::random();
+        let user = skep_model::User { id, meta: Default::default(), spec, applications, token: Default::default() };
+        crate::access::may_see_details(tables, &user, tables.applications.by_name("shop-preview-a").unwrap().owner())
+    };
+    assert!(!has_access(&lab));
+    lab.run_tests(30);
+    assert!(has_access(&lab));
+    let owner = lab.world.tables.applications.by_name("shop-preview-a").unwrap().owner();
+    let left = lab.world.tables.objects().filter(|object| object.owner() == Some(owner));
+    assert_eq!(left.map(|object| object.key().kind()).collect::<Vec<_>>(), ["application", "volume"]);
+    assert_eq!(lab.copies("shop-preview-a_data"), "n2:Current");
+
+    run(&mut lab, PreviewCommand::Down("a".into())).unwrap();
+    lab.run_tests(10);
+    assert_eq!(lab.inventory(), before);
 }

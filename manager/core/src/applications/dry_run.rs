@@ -20,7 +20,7 @@ use crate::routes;
 
 /// The cluster as it would be right after a deployment.
 #[derive(Debug)]
-pub struct Preview {
+pub struct DryRun {
     /// Whether the deployment would change anything.
     pub is_needed: bool,
     /// The application's services before the deployment.
@@ -34,19 +34,19 @@ pub struct Preview {
 }
 
 /// Checks a deployment as the leader would, without changing anything.
-pub fn preview(
+pub fn dry_run(
     tables: &Tables,
     principal: Principal,
     deployment: &Deployment,
     now: Timestamp,
-) -> Result<Preview, ControlError> {
+) -> Result<DryRun, ControlError> {
     let (transaction, notes) = transaction_for(tables, principal, deployment, now)?;
     let is_needed = !transaction.is_empty();
     let mut after = tables.clone();
     after.apply_to_copy(transaction)?;
     let name = &deployment.application;
     let application = after.applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
-    Ok(Preview {
+    Ok(DryRun {
         is_needed,
         before: services::snapshot(tables, application, &[]),
         after: services::snapshot(&after, application, &[]),
@@ -73,7 +73,7 @@ pub(crate) fn transaction_for(
     Ok((transaction, notes))
 }
 
-impl Preview {
+impl DryRun {
     /// Runs the orchestrator and the scheduler, and returns their decisions by the name of the
     /// service. This can take seconds in a large cluster.
     #[must_use]

@@ -1,0 +1,117 @@
+//! The stories of `docs/guide/previews.md` and `docs/guide/ci.md`, and builds that leave production alone.
+
+use skep_chaos_tests::{Host, Terminal, TestCluster, require_root};
+
+const SHOP: &str = r#"
+x-environments:
+  staging: {context: "unix:///other/cluster.sock"}
+services:
+  web:
+    build: .
+    init: true
+    command: [sh, -c, 'cp /run/secrets/key /data/key; exec httpd -f -p 8000 -h /data']
+    secrets: [key]
+    volumes: ["data:/data"]
+    ports: ["${PORT:-8080}:8000"]
+    x-routes: [{host: "${DOMAIN:-shop.test}", port: 8000, http_only: true}]
+    deploy: {update_config: {monitor: 100ms}, placement: {constraints: [node.hostname==n1]}}
+secrets:
+  key: {x-command: [echo, production-key]}
+volumes:
+  data: {name: customers}
+"#;
+
+fn shop(cluster: &TestCluster) -> Terminal<'_> {
+    cluster.hosts().for_each(Host::import_busybox);
+    let shop = Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
+    shop.write("compose.yaml", SHOP);
+    shop.write("Dockerfile", "FROM busybox\nRUN echo built\n");
+    shop.ok("skep up; skep exec web sh -c 'echo Ann >/data/names; echo 42 >/data/orders'");
+    shop
+}
+
+#[test]
+fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let shop = shop(&cluster);
+    shop.prints("curl -s -H Host:shop.test 127.0.0.1/key", "production-key");
+
+    shop.write(".env.staging", "DOMAIN=staging.test\nPORT=8081");
+    shop.fails("skep up --env staging", "names the cluster unix:///other/cluster.sock");
+    shop.ok("sed -i \"s|unix:///other/cluster.sock|$SKEP_HOST|\" compose.yaml; unset SKEP_HOST; skep up --env staging");
+    shop.prints("curl -s -H Host:staging.test 127.0.0.1/names", "404");
+    shop.prints("skep plan --env staging --format json 2>/dev/null", r#""HasChanges": false"#);
+
+    // The job has only a token, and gets its client from the cluster.
+    shop.ok(
+        "skep backup init n1:$PWD/../backups; skep backup now; skep dashboard --route host=skep.test,http-only=true",
+    );
+    shop.ok("skep user add pr --role deployer --app shop --previews-only >../token 2>/dev/null");
+    let download = "curl -fsS -H Host:skep.test -o ../client \"127.0.0.1/skep/v1/client?arch=$(uname -m)\"";
+    shop.awaits(download, "401");
+    shop.ok(&format!("{download} -H \"Authorization: Bearer $(cat ../token)\"; chmod +x ../client"));
+    let ci = "SKEP_TOKEN=$(cat ../token) SKEP_HOST=unix://$PWD/../run/users.sock ../client";
+    let preview = format!("echo sesame | {ci} preview up Fix/Cart --data-from shop --password-file -");
+    shop.fails(&format!("{ci} up"), "may only change the previews of shop");
+    shop.fails(&preview, "no domain for previews");
+    shop.ok("skep preview settings --domain preview.test");
+    shop.fails(&preview, "may not get the data of shop");
+    shop.ok("skep preview settings --allow-data-from shop -- false");
+    shop.fails(&preview, "has not got its data");
+    shop.ok("skep preview settings --allow-data-from shop -- sh -c 'echo anonymous >/data/names; cp /run/preview-secrets/key /data/new'");
+
+    let summary = shop.ok(&format!("{preview} --format markdown 2>../progress || cat ../progress"));
+    assert!(
+        summary.starts_with("### Preview `fix-cart` of `shop` is running\n\n- <http://fix-cart.preview.test>"),
+        "{summary}"
+    );
+    let visit = "curl -s -H Host:fix-cart.preview.test";
+    shop.prints(&format!("{visit} -I 127.0.0.1/names"), "401");
+    shop.prints(&format!("{visit} -I -u preview:sesame 127.0.0.1/names"), "noindex");
+    let pages = shop.ok(&format!("{visit} -u preview:sesame -w '\\n' '127.0.0.1/{{names,orders,key,new}}'"));
+    let [names, orders, key, new] = pages.split_whitespace().collect::<Vec<_>>()[..] else { panic!("{pages}") };
+    assert_eq!([names, orders, key], ["anonymous", "42", new]);
+    assert_ne!(key, "production-key");
+    shop.prints("curl -s -H Host:shop.test 127.0.0.1/names", "Ann");
+
+    shop.ok(&format!("{ci} preview up fix-cart --expires 15s"));
+    shop.awaits("skep preview ls --format '{{.Name}}' | wc -l", "0");
+    shop.ok("! { skep volume ls; skep secret ls; skep network ls; skep service ls; } | grep preview");
+}
+
+#[test]
+fn builds_take_turns_on_their_node_and_are_killed_first() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let shop = shop(&cluster);
+    let before = cluster.running();
+    shop.ok("skep builder settings --nodes n2 --memory 64m");
+    shop.ok("skep user add ci --role deployer --app shop >../token 2>/dev/null");
+    let ci = "SKEP_TOKEN=$(cat ../token) SKEP_HOST=unix://$PWD/../run/users.sock skep";
+
+    shop.write("Dockerfile", "FROM busybox\nRUN grep -x 1000 /proc/self/oom_score_adj && tail /dev/zero\n");
+    shop.fails("skep up", "killed for lack of memory. To protect the services on node n2, this build could use 64 MiB");
+    assert_eq!(cluster.running(), before);
+
+    // On another node, a deployer's build still cannot read the images of other applications.
+    let blog = Terminal::new(cluster.host(1), cluster.host(1).dir().join("blog"));
+    blog.write("compose.yaml", "services: {web: {build: ., init: true, command: sleep 999}}");
+    blog.write("Dockerfile", "FROM busybox\nRUN true\n");
+    blog.prints("skep up", "Building on node n2");
+    shop.write("Dockerfile", "FROM blog-web\n");
+    shop.fails(&format!("{ci} up"), "not part of your applications");
+
+    blog.write("Dockerfile", "FROM busybox\nRUN sleep 999\n");
+    blog.ok(&format!("{} up >log 2>&1 </dev/null & echo $! >../pid", skep_chaos_tests::program().display()));
+    blog.awaits("cat log", "RUN sleep");
+    shop.write("Dockerfile", "FROM busybox\nRUN echo built\nRUN echo two >/version\n");
+    shop.ok(&format!("({ci} up >../log 2>&1; echo \"exit $?\" >>../log) </dev/null >/dev/null 2>&1 &"));
+    shop.awaits("cat ../log", "Waiting for the build of blog");
+    shop.ok("kill $(cat ../pid)");
+    shop.awaits("cat ../log", "exit 0");
+    shop.prints("skep exec web cat /version", "two");
+
+    shop.ok("skep node update --availability drain n2");
+    shop.fails("skep up --build", "no node can build (n2 is drained)");
+}

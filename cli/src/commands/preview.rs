@@ -1,0 +1,331 @@
+//! `skep preview …`: temporary copies of an application.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use serde::Serialize;
+use skep_api_types::application::Report;
+use skep_api_types::preview::{DataGrant, Preview, PreviewRequest, Settings, SettingsRequest};
+use skep_model::SecretBytes;
+use skep_model::backup_test::{TestPhase, TestSpec};
+use skep_model::preview::{SECRETS_DIR, VISITOR, application_name, name_for};
+use skep_model::units::{Nanos, describe_duration};
+
+use super::report::ReportArg;
+use super::selection::{ApplicationArg, ProjectSelectionArgs};
+use super::service::schedule::format_time;
+use super::up;
+use super::values::lifetime;
+use crate::client::{Client, escape, is_not_found};
+use crate::converge::release::{RolloutArgs, WaitOutcome, short_name};
+use crate::local_files::read_text;
+use crate::operations::get_with_retries;
+use crate::output::{ListArgs, escape_controls, print_line, print_note, print_prose, print_warning};
+
+const PREVIEWS_PATH: &str = "/skep/v1/previews";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the client waits for a removal. That takes longer while a node is down.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const VARIABLE_HINT: &str =
+    "a preview does not read .env, which may have secrets of production, so set it in .env.preview";
+
+#[derive(clap::Subcommand)]
+pub(crate) enum PreviewCommand {
+    /// Deploy the Compose file as a preview, with its own volumes, secrets and domains
+    Up(Box<UpArgs>),
+    /// List the previews of all applications
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Format output: table, json, or a Go template such as '{{.Name}} {{.Host}}'
+        #[arg(long)]
+        format: Option<String>,
+    },
+    /// Remove a preview, and delete its data
+    #[command(visible_alias = "rm")]
+    Down {
+        #[command(flatten)]
+        application: ApplicationArg,
+        /// Name of the preview
+        name: String,
+    },
+    /// Show or change the rules for the previews of an application
+    Settings(SettingsArgs),
+}
+
+#[derive(clap::Args)]
+pub(crate) struct UpArgs {
+    /// Name of the preview, such as pr-12 or that of a branch
+    name: String,
+    #[command(flatten)]
+    select: ProjectSelectionArgs,
+    /// Start a new preview on the last backup of this application. An admin must have allowed that
+    #[arg(long, value_name = "APPLICATION")]
+    data_from: Option<String>,
+    /// Remove it this long after this deployment, such as 12h [default: as in 'skep preview settings']
+    #[arg(long, value_name = "TIME", value_parser = lifetime)]
+    expires: Option<Duration>,
+    /// File with the password that visitors need, or - for standard input
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<String>,
+    /// Build images even if their files and arguments have not changed
+    #[arg(long)]
+    build: bool,
+    #[command(flatten)]
+    rollout: RolloutArgs,
+    #[command(flatten)]
+    report: ReportArg,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct SettingsArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
+    /// Domain of the previews: NAME gets NAME.DOMAIN. Point *.DOMAIN at the cluster
+    #[arg(long)]
+    domain: Option<String>,
+    /// Number of previews that may exist at once; 0 allows no new ones [default: 5]
+    #[arg(long, value_name = "NUMBER")]
+    limit: Option<u32>,
+    /// Longest time for which a preview stays after its last deployment [default: 7d]
+    #[arg(long, value_name = "TIME", value_parser = lifetime)]
+    expires: Option<Duration>,
+    /// File with the password that the visitors of new previews need, or - for standard input
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<String>,
+    /// Let new previews do without a password
+    #[arg(long, conflicts_with = "password_file")]
+    no_password: bool,
+    /// Let deployers start previews on the backups of this application
+    #[arg(long, value_name = "APPLICATION")]
+    allow_data_from: Option<String>,
+    /// Take that permission back
+    #[arg(long, conflicts_with = "allow_data_from")]
+    no_data: bool,
+    /// Service in which the command runs [default: the only one that writes to a volume]
+    #[arg(long, value_name = "NAME", requires = "command")]
+    service: Option<String>,
+    /// Time that the services have to start on the backup, and the command after that [default: 10m]
+    #[arg(long, value_name = "TIME", value_parser = lifetime, requires = "command")]
+    timeout: Option<Duration>,
+    /// Command that removes personal data. It runs in an isolated copy of that application, before the preview starts
+    #[arg(last = true, requires = "allow_data_from")]
+    command: Vec<String>,
+}
+
+impl PreviewCommand {
+    /// Returns the context that the project in this directory names.
+    pub(crate) fn context(&self) -> anyhow::Result<Option<String>> {
+        match self {
+            Self::Up(args) => args.select.context(),
+            Self::Ls { .. } => ProjectSelectionArgs::default().context(),
+            Self::Down { application, .. } | Self::Settings(SettingsArgs { application, .. }) => application.context(),
+        }
+    }
+}
+
+pub(crate) async fn run(client: &Client, command: PreviewCommand) -> anyhow::Result<()> {
+    match command {
+        PreviewCommand::Up(args) => args.report.collect(async |report| deploy(client, &args, report).await).await,
+        PreviewCommand::Ls { format } => list(client, format).await,
+        PreviewCommand::Down { application, name } => remove(client, &application.name()?, name).await,
+        PreviewCommand::Settings(args) => settings(client, args).await,
+    }
+}
+
+fn path(original: &str, operation: &str) -> String {
+    format!("{PREVIEWS_PATH}/{}/{operation}", escape(original))
+}
+
+fn nanos(duration: Duration) -> Nanos {
+    Nanos(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
+}
+
+fn read_password(file: &str) -> anyhow::Result<SecretBytes> {
+    let text = read_text(file)?;
+    anyhow::ensure!(!text.trim().is_empty(), "the password is empty");
+    Ok(SecretBytes::new(text.trim_end_matches(['\r', '\n']).into()))
+}
+
+async fn find(client: &Client, application: &str) -> anyhow::Result<Option<Preview>> {
+    let all: Vec<Preview> = get_with_retries(client, PREVIEWS_PATH).await?.unwrap_or_default();
+    Ok(all.into_iter().find(|preview| preview.application.eq_ignore_ascii_case(application)))
+}
+
+async fn deploy(client: &Client, args: &UpArgs, report: &mut Report) -> anyhow::Result<()> {
+    // Read the files first, so that a mistake in them costs neither a preview nor a restore.
+    let original = args.select.application()?;
+    let name = name_for(&original, &args.name);
+    let application = application_name(&original, &name);
+    let Settings { domain, .. } = client.get(&path(&original, "settings")).await?;
+    let host = find(client, &application).await?.map_or_else(|| format!("{name}.{domain}"), |found| found.host);
+    let project = match domain.is_empty() {
+        // The cluster says what is missing.
+        true => None,
+        false => Some(
+            args.select.convert(&args.select.open_preview(&name, &application, &host)?, &[], Some(VARIABLE_HINT))?.0,
+        ),
+    };
+
+    let request = PreviewRequest {
+        name,
+        lifetime: args.expires.map(nanos),
+        password: args.password_file.as_deref().map(read_password).transpose()?,
+        data_from: args.data_from.clone(),
+    };
+    let created: Preview = client.post_json(&path(&original, "up"), &request).await?;
+    let project = project.context("the settings of previews have changed in the meantime: try again")?;
+    report.preview = Some(created.clone());
+    let preview = await_data(client, created).await?;
+    report.preview = Some(preview.clone());
+
+    let generated: Vec<&str> = project.generated_secrets.iter().map(|name| short_name(&application, name)).collect();
+    if !generated.is_empty() && preview.release == 0 {
+        print_note(format!("note: these secrets get random values in the preview: {}", generated.join(", ")));
+    }
+    if preview.backup_time.is_some() && !preview.has_password {
+        print_warning("the preview has data from a backup, but no password: add --password-file");
+    }
+    let needs_passwords = preview.backup_time.is_some() && !generated.is_empty() && preview.release == 0;
+
+    let options = args.select.rollout_options(&args.rollout, &project)?;
+    let outcome = up::deploy_preview(client, project, (options, &args.rollout), args.build, report).await;
+    if outcome.is_err() && report.release > 0 && needs_passwords {
+        print_note(format!(
+            "hint: a restored database still has the password of production. The command that removes personal \
+             data can set the new one, from {SECRETS_DIR}."
+        ));
+    }
+    report.urls.sort_by_key(|url| !url.ends_with(&format!("://{}", preview.host)));
+    if outcome? == WaitOutcome::Succeeded {
+        let login = if preview.has_password { format!(" Visitors log in as {VISITOR}.") } else { String::new() };
+        let expires = format_time(preview.expires);
+        print_prose(&format!(
+            "Preview {} is the application {application}. It expires at {expires}.{login}",
+            preview.name
+        ))?;
+    }
+    Ok(())
+}
+
+/// Shows the preparation of a preview's data, and returns the preview once that has succeeded.
+async fn await_data(client: &Client, mut preview: Preview) -> anyhow::Result<Preview> {
+    let mut shown = None;
+    while let Some(phase) = preview.preparation {
+        preview.omissions.iter().for_each(|text| print_warning(escape_controls(text)));
+        if shown.replace(phase) != Some(phase) {
+            print_line(match phase {
+                TestPhase::Restoring => "Restoring the backups",
+                TestPhase::Starting => "Starting an isolated copy on them",
+                TestPhase::Checking => "Removing personal data",
+                TestPhase::Removing => "Removing the isolated copy",
+            })?;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let found = find(client, &preview.application).await?.filter(|found| !found.is_removing);
+        preview = found.context("the preview was removed")?;
+    }
+    if let Some(error) = &preview.data_error {
+        anyhow::bail!("the preview has not got its data, which is deleted again: {}", escape_controls(error));
+    }
+    if let Some(time) = preview.backup_time.filter(|_| shown.is_some()) {
+        print_line(&format!("The preview starts on the backup of {}.", format_time(time)))?;
+    }
+    Ok(preview)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct PreviewRow {
+    name: String,
+    of: String,
+    application: String,
+    host: String,
+    commit: String,
+    data: String,
+    expires: String,
+}
+
+async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
+    let row = |preview: Preview| PreviewRow {
+        data: match (preview.preparation, preview.backup_time) {
+            _ if preview.data_error.is_some() => "failed".to_owned(),
+            (Some(_), _) => "being prepared".to_owned(),
+            (None, Some(time)) => format!("backup of {}", format_time(time)),
+            (None, None) => "own".to_owned(),
+        },
+        expires: if preview.is_removing { "being removed".to_owned() } else { format_time(preview.expires) },
+        name: preview.name,
+        of: preview.original,
+        application: preview.application,
+        host: preview.host,
+        commit: escape_controls(&preview.commit),
+    };
+    let rows: Vec<PreviewRow> = client.get::<Vec<Preview>>(PREVIEWS_PATH).await?.into_iter().map(row).collect();
+    let columns = [
+        ("Name", "NAME"),
+        ("Of", "OF"),
+        ("Host", "HOST"),
+        ("Commit", "COMMIT"),
+        ("Data", "DATA"),
+        ("Expires", "EXPIRES"),
+    ];
+    ListArgs::with_format(format).print(&columns, &rows)
+}
+
+async fn remove(client: &Client, original: &str, name: String) -> anyhow::Result<()> {
+    let name = name_for(original, &name);
+    let application = application_name(original, &name);
+    let request = PreviewRequest { name: name.clone(), ..PreviewRequest::default() };
+    match client.update(&path(original, "down"), &request).await {
+        // The job for a closed pull request must not fail because the preview has expired.
+        Err(error) if is_not_found(&error) => {
+            return print_prose(&format!("{original} has no preview {name}: there is nothing to remove."));
+        }
+        result => result?,
+    }
+
+    let deadline = Instant::now() + REMOVAL_TIMEOUT;
+    while find(client, &application).await?.is_some_and(|found| found.is_removing) {
+        if Instant::now() >= deadline {
+            return print_prose("The removal continues in the cluster. 'skep preview ls' shows it.");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    print_prose(&format!("Removed preview {name} of {original}, with its data."))
+}
+
+async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
+    let name = args.application.name()?;
+    let cleaning = TestSpec { command: args.command, service: args.service, timeout: args.timeout.map(nanos) };
+    let password = args.password_file.as_deref().map(read_password).transpose()?;
+    let request = SettingsRequest {
+        domain: args.domain,
+        limit: args.limit,
+        lifetime: args.expires.map(nanos),
+        password: password.or_else(|| args.no_password.then(SecretBytes::default)),
+        data: args
+            .allow_data_from
+            .or_else(|| args.no_data.then(String::new))
+            .map(|source| DataGrant { source, cleaning }),
+    };
+    if !matches!(request, SettingsRequest { domain: None, limit: None, lifetime: None, password: None, data: None }) {
+        client.update(&path(&name, "settings"), &request).await?;
+    }
+
+    let settings: Settings = client.get(&path(&name, "settings")).await?;
+    if settings.domain.is_empty() {
+        return print_prose(&format!("{name} cannot have previews yet: choose their domain with --domain."));
+    }
+    print_line(&format!("Hosts:     NAME.{}", settings.domain))?;
+    print_line(&format!("Limit:     {}", settings.limit))?;
+    print_line(&format!("Expire:    {} after their last deployment", describe_duration(settings.lifetime.duration())))?;
+    print_line(&format!("Password:  {}", if settings.has_password { "yes" } else { "no" }))?;
+    let Some(DataGrant { source, cleaning }) = settings.data else { return print_line("Data:      only their own") };
+    if cleaning.command.is_empty() {
+        print_warning(format!(
+            "whoever can deploy a preview can read all data of {source}: add '-- COMMAND' to clean it"
+        ));
+        return print_line(&format!("Data:      the backups of {source}, unchanged"));
+    }
+    print_line(&format!("Data:      the backups of {source}, after: {}", escape_controls(&cleaning.command.join(" "))))
+}

@@ -1,0 +1,81 @@
+//! `skep secret seal`
+
+use std::io::IsTerminal as _;
+use std::path::Path;
+
+use anyhow::Context as _;
+use skep_api_types::application::{SealRequest, Sealed};
+use skep_compose::environment::parse_file;
+use skep_compose::host::FileReader as _;
+use skep_model::SecretBytes;
+
+use super::selection::ApplicationArg;
+use crate::client::Client;
+use crate::converge::release::application_path;
+use crate::local_files::{LocalFiles, read_text};
+use crate::output::{print_line, print_note};
+
+#[derive(clap::Args)]
+pub(crate) struct SealArgs {
+    #[command(flatten)]
+    pub(crate) application: ApplicationArg,
+    /// Seal for the previews of the application. Whoever can push a branch can then read the value
+    #[arg(long)]
+    previews: bool,
+    /// Seal each value of this env file, and print the new file
+    #[arg(long, value_name = "FILE", conflicts_with = "file")]
+    env_file: Option<String>,
+    /// Print the public key for 'age --recipient' instead
+    #[arg(long, conflicts_with_all = ["file", "env_file"])]
+    recipient: bool,
+    /// File with the value [default: standard input, without the line break after a single line]
+    file: Option<String>,
+}
+
+pub(super) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
+    let name = args.application.name()?;
+    let seal = async |values: Vec<Vec<u8>>| {
+        let values = values.into_iter().map(SecretBytes::new).collect();
+        let request = SealRequest { values, for_previews: args.previews };
+        client.post_json::<Sealed>(&format!("{}/seal", application_path(&name)), &request).await
+    };
+    if args.recipient {
+        return print_line(&seal(Vec::new()).await?.recipient);
+    }
+
+    let lines = if let Some(path) = &args.env_file {
+        let entries = parse_file(&read_text(path)?).with_context(|| format!("cannot parse {path}"))?;
+        // With '>', the shell empties a file before the command reads it.
+        anyhow::ensure!(!entries.is_empty(), "{path} has no variables");
+        let values = entries.iter().filter_map(|(_, value)| value.clone()).map(String::into_bytes);
+        let mut sealed = seal(values.collect()).await?.values.into_iter();
+        let line = |(name, value): (String, Option<String>)| match value.and_then(|_| sealed.next()) {
+            Some(value) => format!("{name}={value}"),
+            None => name,
+        };
+        entries.into_iter().map(line).collect()
+    } else {
+        seal(vec![read_value(args.file.as_deref().unwrap_or("-"))?]).await?.values
+    };
+
+    lines.iter().try_for_each(|line| print_line(line))?;
+    let audience = if args.previews { "the previews" } else { "the deployments" };
+    print_note(format!("Only {audience} of {name} on this cluster can use this. It is safe to commit."));
+    Ok(())
+}
+
+/// Reads a file as it is, or else standard input. A line that was typed or echoed loses its line break.
+fn read_value(path: &str) -> anyhow::Result<Vec<u8>> {
+    let mut value = if path == "-" && std::io::stdin().is_terminal() {
+        let terminal = console::Term::stderr();
+        terminal.write_str("Value: ")?;
+        terminal.read_secure_line()?.into_bytes()
+    } else {
+        LocalFiles.read(Path::new(path)).with_context(|| format!("cannot read {path}"))?
+    };
+    if path == "-" && value.iter().position(|&byte| byte == b'\n').is_some_and(|index| index + 1 == value.len()) {
+        value.pop();
+    }
+    anyhow::ensure!(!value.is_empty(), "the value is empty");
+    Ok(value)
+}

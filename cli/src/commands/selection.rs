@@ -1,0 +1,160 @@
+//! The options that select a project, its environment, and the application that results from them.
+
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use skep_api_types::application::RolloutOptions;
+use skep_compose::files::{ComposeSources, MergedComposeFiles};
+use skep_compose::project::ComposeProject;
+use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
+use skep_compose::variant::SecretCommands;
+
+use super::build::compact_progress;
+use super::stack::{ComposeProjectArgs, check_name, load_files};
+use crate::converge::release::RolloutArgs;
+use crate::local_files::open_sources;
+use crate::names::current_application;
+
+/// Options that select the Compose files and the project name.
+#[derive(Default, clap::Args)]
+pub(crate) struct ProjectSelectionArgs {
+    /// Compose file; later files override earlier ones (repeatable) [default: compose.yaml in this
+    /// directory or a parent]
+    #[arg(short, long, value_name = "FILE")]
+    file: Vec<PathBuf>,
+    /// Name of the application [default: 'name' in the Compose file, or the name of its directory]
+    #[arg(short, long, value_name = "NAME")]
+    pub(crate) project_name: Option<String>,
+    /// Environment, such as staging: adds compose.NAME.yaml and .env.NAME, and is the separate application PROJECT-NAME
+    #[arg(long, value_name = "NAME")]
+    env: Option<String>,
+    #[command(flatten)]
+    pub(super) project: ComposeProjectArgs,
+    /// The commit, if the cluster runs this command on a checkout. It has no `git` there, and nobody reads warnings.
+    #[arg(long, hide = true)]
+    pub(super) git_commit: Option<String>,
+    #[arg(long, hide = true, default_value = "")]
+    git_subject: String,
+}
+
+impl ProjectSelectionArgs {
+    /// Selects the project in this directory.
+    pub(super) fn of_environment(env: Option<String>) -> Self {
+        Self { env, ..Self::default() }
+    }
+
+    /// Returns the sources without the files of `--env-file`, which may be pipes that can only be read once.
+    fn outline(&self) -> anyhow::Result<ComposeSources> {
+        let sources = open_sources(&self.file, &[])?;
+        if let Some(name) = &self.env { sources.with_environment(name, &[]) } else { Ok(sources) }
+    }
+
+    /// Returns the context that the project names for the environment.
+    pub(crate) fn context(&self) -> anyhow::Result<Option<String>> {
+        // The command itself reports the files that it cannot find.
+        let Some(sources) = self.outline().ok().filter(|_| self.git_commit.is_none()) else { return Ok(None) };
+        Ok(sources.environment_entry(self.env.as_deref())?.and_then(|entry| entry.context))
+    }
+
+    /// Returns the name of the application, without converting the files.
+    pub(super) fn application(&self) -> anyhow::Result<String> {
+        self.project_name.clone().map_or_else(|| self.outline()?.application_name(self.env.as_deref()), Ok)
+    }
+
+    pub(super) fn open(&self) -> anyhow::Result<ComposeSources> {
+        let env_files = &self.project.env_file;
+        let sources = match &self.env {
+            None => open_sources(&self.file, env_files)?.with_project_name(self.project_name.clone()),
+            Some(name) => {
+                let sources = open_sources(&self.file, &[])?.with_environment(name, env_files)?;
+                sources.with_project_name(Some(self.application()?))
+            }
+        };
+        Ok(self.restrict(sources))
+    }
+
+    /// Like [`open`](Self::open), for the preview `name`, which is the application `application` at `host`.
+    pub(super) fn open_preview(&self, name: &str, application: &str, host: &str) -> anyhow::Result<ComposeSources> {
+        let sources = self.outline()?.for_preview(name, host, &self.project.env_file)?;
+        Ok(self.restrict(sources.with_project_name(Some(application.to_owned()))))
+    }
+
+    fn restrict(&self, mut sources: ComposeSources) -> ComposeSources {
+        if self.git_commit.is_some() {
+            sources.variant.secret_commands = SecretCommands::Refuse;
+            sources.variant.renames_images = true;
+            compact_progress::show_all_output();
+        }
+        sources
+    }
+
+    /// Reads the project. `services` are enabled even if their profiles are not. With `hint`, a variable that is not
+    /// set is an error, which ends with that advice.
+    pub(super) fn convert(
+        &self,
+        sources: &ComposeSources,
+        services: &[String],
+        hint: Option<&str>,
+    ) -> anyhow::Result<(ComposeProject, MergedComposeFiles)> {
+        let loaded = if hint.is_some() { sources.load(true)? } else { load_files(sources, true)? };
+        if let Some((variable, hint)) = loaded.unset_variables.first().zip(hint) {
+            anyhow::bail!("variable {variable} is not set: {hint}. If it may be empty, write ${{{variable}:-}}");
+        }
+        loaded.warnings.iter().for_each(crate::output::print_warning);
+        let name = sources.project_name(None, Some(&loaded))?;
+        check_name(&name)?;
+
+        let mut profiles = self.project.profiles(sources);
+        loaded.enable_services(services, &mut profiles)?;
+        let settings = ComposeConversionSettings { default_restart: DefaultRestartCondition::OnFailure, profiles };
+        Ok((ComposeProject::read(&name, sources, &settings, &loaded)?, loaded))
+    }
+
+    /// Returns the options for a release of the project.
+    pub(super) fn rollout_options(
+        &self,
+        args: &RolloutArgs,
+        project: &ComposeProject,
+    ) -> anyhow::Result<RolloutOptions> {
+        let Some(commit) = &self.git_commit else { return args.options(Some(&project.dir)) };
+        let mut options = args.options(None)?;
+        options.origin.commit.clone_from(commit);
+        options.origin.subject.clone_from(&self.git_subject);
+        Ok(options)
+    }
+}
+
+/// The options that select an application, for commands that need no files.
+#[derive(clap::Args)]
+pub(crate) struct ApplicationArg {
+    /// Name of the application [default: that of the Compose file in this directory]
+    #[arg(short, long, value_name = "NAME")]
+    project_name: Option<String>,
+    /// Environment of the project in this directory, such as staging
+    #[arg(long, value_name = "NAME", conflicts_with = "project_name")]
+    env: Option<String>,
+}
+
+impl ApplicationArg {
+    fn selection(&self) -> ProjectSelectionArgs {
+        ProjectSelectionArgs::of_environment(self.env.clone())
+    }
+
+    /// Returns the context that the project in this directory names, if it is the one that the command means.
+    pub(crate) fn context(&self) -> anyhow::Result<Option<String>> {
+        let is_other = self.project_name.is_some() && self.project_name != current_application();
+        if is_other { Ok(None) } else { self.selection().context() }
+    }
+
+    /// Returns `None` if there is neither an option nor a Compose file.
+    pub(super) fn find(&self) -> anyhow::Result<Option<String>> {
+        match &self.env {
+            Some(_) => self.selection().application().map(Some),
+            None => Ok(self.project_name.clone().or_else(current_application)),
+        }
+    }
+
+    pub(super) fn name(&self) -> anyhow::Result<String> {
+        self.find()?.context("there is no Compose file in this directory: name the application with -p NAME")
+    }
+}

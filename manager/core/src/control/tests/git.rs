@@ -1,0 +1,184 @@
+//! Tests which commits of a repository are deployed. The tests take the part of the leader's daemon.
+
+use skep_model::GitSource;
+use skep_model::git::{CommitFacts, GitRunId, GitRunState, GitSpec};
+
+use super::previews::up;
+use super::*;
+use crate::git::{CheckResult, Lane, next_branch};
+
+impl Lab {
+    fn with_repository() -> Self {
+        let mut lab = Self::new();
+        let previews = vec!["f/*".to_owned()];
+        let spec = GitSpec { url: "git@git.test:shop".into(), branch: "main".into(), previews, ..GitSpec::default() };
+        let add = || GitCommand::Add(Box::new(spec.clone()), Box::default());
+        assert!(lab.git("ci", add()).contains("only admins"));
+        assert_eq!(lab.git(ROOT, add()), "");
+        lab
+    }
+
+    fn git(&mut self, user: &str, command: GitCommand) -> String {
+        let result = self.run(user, Command::Git { application: "shop".into(), command });
+        result.err().map(|error| error.message).unwrap_or_default()
+    }
+
+    fn source(&self) -> Arc<GitSource> {
+        self.0.tables.git_sources.iter().next().unwrap().clone()
+    }
+
+    fn report(&mut self, report: GitReport) {
+        self.run(ROOT, Command::ReportGit { source: self.source().id, report }).unwrap();
+    }
+
+    /// Reports a check. `heads` is a list such as `main=a f/x=b`, or an error.
+    fn check(&mut self, heads: &str) {
+        self.pass(1);
+        let pairs = heads.split(' ').filter_map(|pair| pair.split_once('='));
+        self.report(GitReport::Checked(CheckResult {
+            heads: pairs.map(|(name, commit)| (name.to_owned(), commit.to_owned())).collect(),
+            error: (!heads.contains('=')).then(|| heads.to_owned()),
+            spec_version: self.source().meta.spec_version,
+            ..CheckResult::default()
+        }));
+    }
+
+    /// Starts the next run of a lane, and returns it with its commit.
+    fn start(&mut self, lane: Lane) -> Option<(GitRunId, String)> {
+        let branch = next_branch(&self.0.tables, &self.source(), lane)?.to_owned();
+        let id = GitRunId::random();
+        self.report(GitReport::Start { branch: branch.clone(), run: id });
+        self.source().branches[&branch].run.clone().filter(|run| run.id == id).map(|run| (id, run.commit))
+    }
+
+    fn end(&mut self, run: GitRunId, state: GitRunState) {
+        self.report(GitReport::End { run, state, facts: CommitFacts::default() });
+    }
+
+    /// Creates a release as the `skep up` of a run does.
+    fn release(&mut self, commit: &str) {
+        let mut deployment = deployment("shop", vec![spec("shop_web", &format!("web:{commit}"), "", "", "")]);
+        deployment.options.origin.commit = commit.to_owned();
+        self.deploy("git:shop", deployment).unwrap();
+    }
+
+    fn deploy_head(&mut self) {
+        let (run, commit) = self.start(Lane::Main).unwrap();
+        self.release(&commit);
+        self.pass(20);
+        self.end(run, GitRunState::Succeeded(self.0.tables.applications.by_name("shop").unwrap().current));
+    }
+
+    fn state(&self) -> GitRunState {
+        self.source().branches["main"].run.clone().unwrap().state
+    }
+
+    fn problems(&self) -> String {
+        let problems = crate::problems::lasting(&self.0.tables, &BTreeSet::new(), self.0.now);
+        problems.into_iter().map(|problem| problem.cause + "\n").collect()
+    }
+}
+
+#[test]
+fn failed_commit_is_a_problem_and_is_only_tried_again_on_request() {
+    let mut lab = Lab::with_repository();
+    assert_eq!(lab.start(Lane::Main), None);
+    lab.check("main=a");
+    let (run, _) = lab.start(Lane::Main).unwrap();
+    lab.end(run, GitRunState::Failed("no Dockerfile".into()));
+    lab.check("main=a");
+    assert_eq!(lab.start(Lane::Main), None);
+    assert!(lab.problems().contains("commit a of branch main of shop was not deployed: no Dockerfile"));
+
+    assert!(lab.git("eu", GitCommand::Retry(None)).contains("may only change"));
+    assert_eq!(lab.git("ci", GitCommand::Retry(None)), "");
+    lab.deploy_head();
+    assert!(!lab.problems().contains("not deployed"));
+}
+
+#[test]
+fn later_push_cancels_a_build_but_not_a_rollout() {
+    let mut lab = Lab::with_repository();
+    lab.check("main=a");
+    let (first, _) = lab.start(Lane::Main).unwrap();
+    lab.check("main=b");
+    lab.end(first, GitRunState::Failed("killed".into()));
+    assert_eq!(lab.state(), GitRunState::Withdrawn);
+
+    assert_eq!(lab.start(Lane::Main).unwrap().1, "b");
+    lab.release("b");
+    lab.0.outcome = |_| TaskState::Starting;
+    lab.check("main=c");
+    assert_eq!((lab.state(), lab.start(Lane::Main)), (GitRunState::Running, None));
+}
+
+#[test]
+fn new_leader_repeats_a_build_but_not_a_release_and_not_for_ever() {
+    let mut lab = Lab::with_repository();
+    lab.check("main=a");
+    lab.deploy_head();
+
+    lab.check("main=bad");
+    lab.start(Lane::Main).unwrap();
+    lab.start(Lane::Main).unwrap();
+    lab.release("bad");
+    lab.pass(60);
+    assert_eq!(lab.start(Lane::Main), None);
+    assert!(matches!(lab.state(), GitRunState::Failed(error) if error.starts_with("release 2 failed")));
+
+    lab.check("main=c");
+    assert_eq!(std::iter::from_fn(|| lab.start(Lane::Main)).take(9).count(), 3);
+    assert!(lab.problems().contains("3 attempts were interrupted"));
+}
+
+#[test]
+fn rollback_and_removal_pause_the_deployments() {
+    let mut lab = Lab::with_repository();
+    for heads in ["main=a", "main=b"] {
+        lab.check(heads);
+        lab.deploy_head();
+    }
+    lab.check("main=c");
+    lab.start(Lane::Main).unwrap();
+    lab.run("ci", Command::RollBackApplication { name: "shop".into(), to: None, options: Default::default() }).unwrap();
+    lab.pass(20);
+    assert_eq!((lab.state(), lab.start(Lane::Main)), (GitRunState::Withdrawn, None));
+    assert!(lab.git("ci", GitCommand::Retry(None)).contains("skep git resume"));
+    lab.git("ci", GitCommand::Resume);
+    lab.deploy_head();
+
+    lab.run("ci", Command::RemoveApplication { name: "shop".into(), volumes: BTreeSet::new() }).unwrap();
+    lab.pass(20);
+    lab.check("main=d");
+    assert_eq!(lab.start(Lane::Main), None);
+}
+
+#[test]
+fn previews_wait_for_room_and_end_with_their_branches() {
+    let mut lab = Lab::with_repository();
+    lab.check("main=a f/x=b other=c");
+    assert_eq!(lab.start(Lane::Previews), None);
+    lab.allow_previews(ROOT, 1);
+    lab.check("main=a f/x=b f/X=d");
+    let names: BTreeSet<_> = lab.source().branches.values().filter_map(|branch| branch.preview.clone()).collect();
+    assert_eq!(names.len(), 2);
+
+    let (run, commit) = lab.start(Lane::Previews).unwrap();
+    assert_eq!(commit, "d");
+    let name = lab.source().branches["f/X"].preview.clone().unwrap();
+    assert_eq!(lab.preview("git:shop:previews", up(&name)), "");
+    lab.end(run, GitRunState::Succeeded(1));
+    assert_eq!(lab.start(Lane::Previews), None);
+
+    // A repository that cannot be read, or that is empty, has not lost its branches.
+    for heads in ["permission denied", "f/x=b"] {
+        lab.check(heads);
+        lab.pass(5);
+        assert!(lab.problems().contains("cannot read the repository of shop"));
+        assert_eq!(lab.0.tables.applications.find(skep_tables::Key::Preview).count(), 1);
+    }
+    lab.check("main=a f/x=b");
+    lab.pass(5);
+    assert_eq!(lab.0.tables.applications.find(skep_tables::Key::Preview).count(), 0);
+    assert_eq!(lab.start(Lane::Previews).unwrap().1, "b");
+}

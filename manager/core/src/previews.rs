@@ -1,0 +1,307 @@
+//! Creates previews, and removes them when they expire (ADR 76).
+//!
+//! A preview is a temporary application. It exists before its first deployment, so that it can own images and get
+//! its data. `applications::previews` adapts its deployments, and `backup_tests` prepares its data.
+
+use std::sync::Arc;
+
+use skep_model::backup_test::TestSpec;
+use skep_model::name::check_object_name;
+use skep_model::owner::Grants;
+use skep_model::preview::{self, DataGrant, Preview, PreviewData, PreviewSettings};
+use skep_model::route::check_host;
+use skep_model::units::{Nanos, describe_duration};
+use skep_model::{Application, ApplicationId, Extensible, SecretBytes, Timestamp, with_causes};
+use skep_tables::{Key, Tables, Transaction};
+
+use crate::applications::temporary;
+use crate::backup_tests;
+use crate::draft::Draft;
+use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::ownership::previews_of;
+use crate::wakeup::NextWakeup;
+
+/// The highest value of [`PreviewSettings::limit`].
+const LIMIT_MAX: u32 = 100;
+
+/// A command for the previews of an application.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum PreviewCommand {
+    /// Creates a preview, or extends its life.
+    Up(PreviewRequest),
+    /// Removes the preview with this name, and its data.
+    Down(String),
+    Configure(SettingsChange),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct PreviewRequest {
+    /// A result of [`preview::name_for`].
+    pub name: String,
+    pub lifetime: Option<Nanos>,
+    pub password: Option<SecretBytes>,
+    /// The name of the application on whose backups a new preview starts.
+    pub data_from: Option<String>,
+    /// Random bytes for a new preview.
+    pub seed: SecretBytes,
+}
+
+/// A change of [`PreviewSettings`]. `None` keeps a value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct SettingsChange {
+    pub domain: Option<String>,
+    pub limit: Option<u32>,
+    pub lifetime: Option<Nanos>,
+    pub password: Option<SecretBytes>,
+    /// The name of the application whose backups previews may get, and the command that cleans them. An empty name
+    /// takes the permission back.
+    pub data: Option<(String, TestSpec)>,
+}
+
+/// Makes the changes of a command for the application `name`. `id` becomes the ID of a new preview.
+pub(crate) fn execute(
+    draft: &mut Draft<'_>,
+    id: u128,
+    name: &str,
+    command: PreviewCommand,
+) -> Result<Outcome, ControlError> {
+    let tables = draft.base();
+    let original = find_original(tables, name)?;
+    match command {
+        PreviewCommand::Up(request) => up(draft, original, ApplicationId::from_u128(id), request)?,
+        PreviewCommand::Down(name) => {
+            let found = find(tables, original.id, &name).ok_or_else(|| ControlError::not_found("preview", &name))?;
+            start_removal(draft, found)?;
+        }
+        PreviewCommand::Configure(change) => {
+            let preview_settings = Some(changed_settings(tables, original, change)?);
+            draft.put(Application { preview_settings, ..Application::clone(original) })?;
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+fn find_original<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Application>, ControlError> {
+    let found = tables.applications.by_name(name).filter(|found| found.copy_of.is_none());
+    found.ok_or_else(|| ControlError::not_found("application", name))
+}
+
+/// Returns the application that is the preview `name` of `original`.
+#[must_use]
+pub fn find<'a>(tables: &'a Tables, original: ApplicationId, name: &str) -> Option<&'a Arc<Application>> {
+    previews_of(tables, original).find(|(_, preview)| preview.name == name).map(|(application, _)| application)
+}
+
+/// Returns the reason why an application cannot get a further preview, if there is one.
+#[must_use]
+pub fn obstacle(tables: &Tables, original: &Application) -> Option<String> {
+    let name = &original.name;
+    let Some(settings) = &original.preview_settings else {
+        return Some(format!(
+            "{name} has no domain for previews: an admin can run 'skep preview settings -p {name} --domain DOMAIN'"
+        ));
+    };
+    let count = previews_of(tables, original.id).filter(|(_, preview)| !preview.is_removing()).count();
+    (count >= settings.limit as usize).then(|| {
+        format!(
+            "{name} has reached its limit for previews ({}): remove one with 'skep preview down', or ask an admin \
+             to run 'skep preview settings -p {name} --limit NUMBER'",
+            settings.limit
+        )
+    })
+}
+
+fn up(
+    draft: &mut Draft<'_>,
+    original: &Application,
+    id: ApplicationId,
+    request: PreviewRequest,
+) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let name = &request.name;
+    let conflict = |reason: &str| ControlError::new(ControlErrorKind::Conflict, format!("preview {name} {reason}"));
+    let existing = find(tables, original.id, name);
+    let refusal = obstacle(tables, original);
+    let Some(settings) = original.preview_settings.as_ref().filter(|_| existing.is_some() || refusal.is_none()) else {
+        return Err(ControlError::invalid(refusal.unwrap_or_default()));
+    };
+
+    let lifetime = request.lifetime.unwrap_or(settings.lifetime);
+    if !(1..=settings.lifetime.0).contains(&lifetime.0) {
+        let longest = describe_duration(settings.lifetime.duration());
+        return Err(ControlError::invalid(format!("a preview of {} can stay for at most {longest}", original.name)));
+    }
+    request.password.as_ref().map_or(Ok(()), check_password)?;
+
+    let mut application = match existing {
+        Some(existing) => Application::clone(existing),
+        None => new_preview(tables, original, settings, id, &request)?,
+    };
+    let is_preparing = application.test_run.is_some();
+    let preview = application.preview.as_mut().expect("both are previews");
+    if preview.is_removing() {
+        return Err(conflict("is still being removed: try again in a moment"));
+    }
+    preview.expires = draft.now().plus(lifetime.duration());
+    if let Some(password) = request.password.filter(|password| !password.is_empty()) {
+        preview.password = password;
+    }
+
+    // Only a preview that has never run can get other data.
+    let has_failed = matches!(preview.data, PreviewData::Failed(_)) && !is_preparing;
+    let is_empty = existing.is_none() || has_failed;
+    let grant = match &request.data_from {
+        Some(source) if is_empty => Some(find_grant(tables, original, settings, source)?),
+        Some(_) if preview.data == PreviewData::Own => {
+            return Err(conflict("already has its own data: remove it first with 'skep preview down'"));
+        }
+        Some(_) | None => None,
+    };
+    if is_empty {
+        preview.data = if grant.is_some() { PreviewData::Preparing } else { PreviewData::Own };
+    }
+    draft.put(application.clone())?;
+    // Writing the original makes one of two commands fail that would exceed the limit together.
+    draft.put(original.clone())?;
+
+    let Some((source, cleaning)) = grant else { return Ok(()) };
+    let prepare = |draft: &mut Draft<'_>| {
+        let copy = temporary::fill(draft, source, application)?;
+        backup_tests::start_restore(draft, source, copy, cleaning.clone())
+    };
+    prepare(draft)
+        .map_err(|error| ControlError::new(error.reason, format!("cannot get the data of {}: {error}", source.name)))
+}
+
+fn new_preview(
+    tables: &Tables,
+    original: &Application,
+    settings: &PreviewSettings,
+    id: ApplicationId,
+    PreviewRequest { name, seed, .. }: &PreviewRequest,
+) -> Result<Application, ControlError> {
+    let application = preview::application_name(&original.name, name);
+    let host = format!("{name}.{}", settings.domain);
+    if preview::name_for(&original.name, name) != *name || check_host(&host).is_err() {
+        return Err(ControlError::invalid(format!("invalid name {name:?} for a preview")));
+    }
+    check_object_name("application", &application).map_err(ControlError::invalid)?;
+    if tables.applications.by_name(&application).is_some() {
+        let message = format!("there is already an application {application}: give the preview another name");
+        return Err(ControlError::new(ControlErrorKind::Conflict, message));
+    }
+
+    let grants = Grants { domains: [format!("*.{host}"), host.clone()].into(), ..Grants::default() };
+    let preview = Preview {
+        name: name.clone(),
+        host,
+        expires: Timestamp::NEVER.plus(settings.lifetime.duration()),
+        password: settings.password.clone(),
+        seed: seed.clone(),
+        data: PreviewData::Own,
+    };
+    Ok(Application { id, grants, copy_of: Some(original.id), preview: Some(preview), ..Application::new(&application) })
+}
+
+/// Returns the application `source` and the command that cleans its data, if an admin has allowed that.
+fn find_grant<'a>(
+    tables: &'a Tables,
+    original: &Application,
+    settings: &'a PreviewSettings,
+    source: &str,
+) -> Result<(&'a Application, &'a TestSpec), ControlError> {
+    let found = find_original(tables, source)?;
+    match settings.data.as_ref().filter(|grant| grant.source == found.id) {
+        Some(grant) => Ok((found, &grant.cleaning)),
+        None => Err(ControlError::forbidden(format!(
+            "previews of {0} may not get the data of {source}: an admin can run 'skep preview settings -p {0} \
+             --allow-data-from {source} -- COMMAND', with a command that removes personal data",
+            original.name
+        ))),
+    }
+}
+
+fn check_password(password: &SecretBytes) -> Result<(), ControlError> {
+    match std::str::from_utf8(password.expose()) {
+        Ok(text) if text.len() <= 200 && !text.contains(char::is_control) => Ok(()),
+        Ok(_) | Err(_) => Err(ControlError::invalid("the password must be one line of at most 200 bytes")),
+    }
+}
+
+fn changed_settings(
+    tables: &Tables,
+    original: &Application,
+    change: SettingsChange,
+) -> Result<PreviewSettings, ControlError> {
+    let before = original.preview_settings.clone().unwrap_or_else(|| PreviewSettings {
+        domain: String::new(),
+        limit: preview::LIMIT_DEFAULT,
+        lifetime: preview::LIFETIME_DEFAULT,
+        password: SecretBytes::default(),
+        data: None,
+    });
+    let data = match change.data {
+        None => before.data,
+        Some((source, _)) if source.is_empty() => None,
+        Some((source, cleaning)) => {
+            let source = find_original(tables, &source)?;
+            let refuse = |error| ControlError::invalid(format!("cannot use the data of {}: {error}", source.name));
+            backup_tests::check_spec(tables, source, &cleaning).map_err(refuse)?;
+            Some(DataGrant { source: source.id, cleaning })
+        }
+    };
+    let settings = PreviewSettings {
+        domain: change.domain.unwrap_or(before.domain),
+        limit: change.limit.unwrap_or(before.limit),
+        lifetime: change.lifetime.unwrap_or(before.lifetime),
+        password: change.password.unwrap_or(before.password),
+        data,
+    };
+
+    let domain = &settings.domain;
+    if domain.is_empty() {
+        return Err(ControlError::invalid("previews need a domain: add --domain, such as preview.example.com"));
+    }
+    check_host(domain).map_err(|reason| ControlError::invalid(format!("invalid domain {domain:?}: {reason}")))?;
+    let uses_domain = |other: &&Arc<Application>| {
+        other.id != original.id && other.preview_settings.as_ref().is_some_and(|other| other.domain == *domain)
+    };
+    if let Some(other) = tables.applications.iter().find(uses_domain) {
+        return Err(ControlError::invalid(format!("the previews of {} use {domain}: choose another", other.name)));
+    }
+    if settings.limit > LIMIT_MAX || settings.lifetime.0 <= 0 {
+        return Err(ControlError::invalid(format!("the limit must be at most {LIMIT_MAX}, and the lifetime positive")));
+    }
+    check_password(&settings.password).map(|()| settings)
+}
+
+/// Ends whatever goes on in a preview, and marks it for [`plan`].
+pub(crate) fn start_removal(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
+    let mut marked = Application { rollout: None, probations: Vec::new(), ..application.clone() };
+    marked.preview.iter_mut().for_each(|preview| preview.expires = Timestamp::NEVER);
+    draft.put(marked)
+}
+
+/// Returns the next step in removing one preview that has expired.
+pub fn plan(tables: &Tables, now: Timestamp) -> (Transaction, NextWakeup) {
+    let mut wakeup = NextWakeup::default();
+    for application in tables.applications.find(Key::Preview) {
+        let Some(preview) = &application.preview else { continue };
+        let mut draft = Draft::new(tables, now);
+        let step = if preview.is_removing() {
+            backup_tests::cancel_operations(&mut draft, application)
+                .and_then(|()| temporary::remove(&mut draft, application))
+        } else if preview.expires <= now {
+            start_removal(&mut draft, application)
+        } else {
+            wakeup.request(preview.expires);
+            continue;
+        };
+        match step.map(|()| draft.transaction()) {
+            Ok(transaction) if transaction.is_empty() => {}
+            Ok(transaction) => return (transaction, wakeup),
+            Err(error) => tracing::error!(application.name, error = with_causes(&error), "cannot remove a preview"),
+        }
+    }
+    (Transaction::new(now), wakeup)
+}
