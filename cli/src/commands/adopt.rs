@@ -25,7 +25,7 @@ use self::files::Files;
 use self::routes::Routes;
 use super::deployment::{self, Action, Options, Style};
 use super::init::ensure_cluster;
-use super::stack::{ComposeProjectArgs, check_name};
+use super::selection::{ComposeProjectArgs, check_name};
 use crate::client::Client;
 use crate::confirmation::confirm;
 use crate::converge::release;

@@ -218,7 +218,7 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
         let base = last.trim_end_matches(".git").to_lowercase().replace('.', "-");
         args.env.map_or_else(|| base.clone(), |environment| format!("{base}-{environment}"))
     });
-    super::stack::check_name(&name)?;
+    super::selection::check_name(&name)?;
     let is_new = !client.exists(&application_path(&name)).await?;
 
     let request = AddRequest {

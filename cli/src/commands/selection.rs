@@ -10,10 +10,49 @@ use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use skep_compose::variant::SecretCommands;
 
 use super::build::compact_progress;
-use super::stack::{ComposeProjectArgs, check_name, load_files};
 use crate::converge::release::RolloutArgs;
 use crate::local_files::open_sources;
 use crate::names::current_application;
+use crate::output::{print_note, print_warning};
+
+/// Options of all commands that read Compose files.
+#[derive(Default, clap::Args)]
+pub(crate) struct ComposeProjectArgs {
+    /// File with variables for the Compose files (repeatable) [default: .env]
+    #[arg(long, value_name = "FILE")]
+    pub(super) env_file: Vec<PathBuf>,
+    /// Also use services with this profile; * stands for all profiles (repeatable) [env:
+    /// COMPOSE_PROFILES]
+    #[arg(long, value_name = "PROFILE")]
+    pub(super) profile: Vec<String>,
+}
+
+impl ComposeProjectArgs {
+    /// Returns the names of the enabled profiles.
+    pub(super) fn profiles(&self, sources: &ComposeSources) -> Vec<String> {
+        sources.profiles(&self.profile)
+    }
+}
+
+/// Reads and merges Compose files, and warns about variables that are not set.
+pub(super) fn load_files(sources: &ComposeSources, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
+    let loaded = sources.load(interpolates)?;
+    for name in &loaded.unset_variables {
+        print_note(format!("variable {name} is not set: using an empty string"));
+    }
+    loaded.warnings.iter().for_each(print_warning);
+    Ok(loaded)
+}
+
+/// Returns an error if a stack cannot have this name.
+pub(super) fn check_name(stack: &str) -> anyhow::Result<()> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    anyhow::ensure!(
+        stack.chars().all(is_allowed) && stack.starts_with(|c: char| c.is_ascii_alphanumeric()),
+        "invalid stack name {stack:?}: use letters, digits, - and _, and start with a letter or digit"
+    );
+    Ok(())
+}
 
 /// Options that select the Compose files and the project name.
 #[derive(Default, clap::Args)]
@@ -100,7 +139,7 @@ impl ProjectSelectionArgs {
         if let Some((variable, hint)) = loaded.unset_variables.first().zip(hint) {
             anyhow::bail!("variable {variable} is not set: {hint}. If it may be empty, write ${{{variable}:-}}");
         }
-        loaded.warnings.iter().for_each(crate::output::print_warning);
+        loaded.warnings.iter().for_each(print_warning);
         let name = sources.project_name(None, Some(&loaded))?;
         check_name(&name)?;
 

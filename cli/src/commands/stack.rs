@@ -6,18 +6,18 @@ use std::path::PathBuf;
 use serde::Serialize;
 use skep_api_types::application::Application;
 use skep_api_types::service::Service;
-use skep_compose::files::{ComposeSources, MergedComposeFiles};
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition, NAMESPACE_LABEL};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::deployment::{self, Options, ResolveImagePolicy, Style, removal};
+use super::selection::{ComposeProjectArgs, check_name, load_files};
 use super::service::{self as services, TaskListArgs, print_tasks};
 use crate::client::Client;
 use crate::converge::release;
 use crate::converge::release::{RolloutArgs, application_path, short_name};
 use crate::local_files::open_sources;
-use crate::output::{Filters, ListArgs, print_aligned, print_line, print_note, print_warning};
+use crate::output::{Filters, ListArgs, print_aligned, print_line, print_warning};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum StackCommand {
@@ -69,18 +69,6 @@ pub(crate) struct ComposeFileArgs {
     compose_file: Vec<PathBuf>,
     #[command(flatten)]
     project: ComposeProjectArgs,
-}
-
-/// Options of all commands that read Compose files.
-#[derive(Default, clap::Args)]
-pub(crate) struct ComposeProjectArgs {
-    /// File with variables for the Compose files (repeatable) [default: .env]
-    #[arg(long, value_name = "FILE")]
-    pub(super) env_file: Vec<PathBuf>,
-    /// Also use services with this profile; * stands for all profiles (repeatable) [env:
-    /// COMPOSE_PROFILES]
-    #[arg(long, value_name = "PROFILE")]
-    pub(super) profile: Vec<String>,
 }
 
 #[derive(clap::Args)]
@@ -135,23 +123,6 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> anyhow::Resul
     }
 }
 
-impl ComposeProjectArgs {
-    /// Returns the names of the enabled profiles.
-    pub(super) fn profiles(&self, sources: &ComposeSources) -> Vec<String> {
-        sources.profiles(&self.profile)
-    }
-}
-
-/// Reads and merges Compose files, and warns about variables that are not set.
-pub(super) fn load_files(sources: &ComposeSources, interpolates: bool) -> anyhow::Result<MergedComposeFiles> {
-    let loaded = sources.load(interpolates)?;
-    for name in &loaded.unset_variables {
-        print_note(format!("variable {name} is not set: using an empty string"));
-    }
-    loaded.warnings.iter().for_each(print_warning);
-    Ok(loaded)
-}
-
 async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
     let stack = &args.stack;
     check_name(stack)?;
@@ -189,16 +160,6 @@ fn print_routes(project: &ComposeProject) -> anyhow::Result<()> {
         rows.extend(service.spec.routes.iter().map(|route| vec![short.to_owned(), route.url()]));
     }
     print_aligned(&rows)
-}
-
-/// Returns an error if a stack cannot have this name.
-pub(super) fn check_name(stack: &str) -> anyhow::Result<()> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    anyhow::ensure!(
-        stack.chars().all(is_allowed) && stack.starts_with(|c: char| c.is_ascii_alphanumeric()),
-        "invalid stack name {stack:?}: use letters, digits, - and _, and start with a letter or digit"
-    );
-    Ok(())
 }
 
 /// Returns the user's `--filter` conditions, restricted to the objects of a stack.

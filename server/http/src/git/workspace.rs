@@ -10,6 +10,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use skep_host_files::removal::remove_tree;
+use skep_model::with_causes;
 use skep_sandbox::{HOME, ID, Sandbox};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
@@ -125,7 +126,7 @@ impl Drop for Workspace {
         tokio::task::spawn_blocking(move || {
             // A program that was just killed may still create a file.
             if let Err(error) = remove_tree(&dir).or_else(|_| remove_tree(&dir)) {
-                tracing::warn!(dir = %dir.display(), %error, "cannot delete a checkout");
+                tracing::warn!(dir = %dir.display(), error = with_causes(&error), "cannot delete a checkout");
             }
         });
     }

@@ -3,13 +3,30 @@
 use skep_model::GitSource;
 use skep_model::git::{CommitFacts, GitRunId, GitRunState, GitSpec};
 
-use super::previews::up;
+use super::previews::{allow_previews, preview, up};
 use super::*;
 use crate::git::{CheckResult, Lane, next_branch};
 
-impl Lab {
-    fn with_repository() -> Self {
-        let mut lab = Self::new();
+/// A cluster on which application `shop` follows a repository.
+struct Repository(Lab);
+
+impl std::ops::Deref for Repository {
+    type Target = Lab;
+
+    fn deref(&self) -> &Lab {
+        &self.0
+    }
+}
+
+impl std::ops::DerefMut for Repository {
+    fn deref_mut(&mut self) -> &mut Lab {
+        &mut self.0
+    }
+}
+
+impl Repository {
+    fn new() -> Self {
+        let mut lab = Self(Lab::new());
         let previews = vec!["f/*".to_owned()];
         let spec = GitSpec { url: "git@git.test:shop".into(), branch: "main".into(), previews, ..GitSpec::default() };
         let add = || GitCommand::Add(Box::new(spec.clone()), Box::default());
@@ -24,11 +41,12 @@ impl Lab {
     }
 
     fn source(&self) -> Arc<GitSource> {
-        self.0.tables.git_sources.iter().next().unwrap().clone()
+        self.0.0.tables.git_sources.iter().next().unwrap().clone()
     }
 
     fn report(&mut self, report: GitReport) {
-        self.run(ROOT, Command::ReportGit { source: self.source().id, report }).unwrap();
+        let source = self.source().id;
+        self.run(ROOT, Command::ReportGit { source, report }).unwrap();
     }
 
     /// Reports a check. `heads` is a list such as `main=a f/x=b`, or an error.
@@ -45,7 +63,7 @@ impl Lab {
 
     /// Starts the next run of a lane, and returns it with its commit.
     fn start(&mut self, lane: Lane) -> Option<(GitRunId, String)> {
-        let branch = next_branch(&self.0.tables, &self.source(), lane)?.to_owned();
+        let branch = next_branch(&self.0.0.tables, &self.source(), lane)?.to_owned();
         let id = GitRunId::random();
         self.report(GitReport::Start { branch: branch.clone(), run: id });
         self.source().branches[&branch].run.clone().filter(|run| run.id == id).map(|run| (id, run.commit))
@@ -66,7 +84,7 @@ impl Lab {
         let (run, commit) = self.start(Lane::Main).unwrap();
         self.release(&commit);
         self.pass(20);
-        self.end(run, GitRunState::Succeeded(self.0.tables.applications.by_name("shop").unwrap().current));
+        self.end(run, GitRunState::Succeeded(self.0.0.tables.applications.by_name("shop").unwrap().current));
     }
 
     fn state(&self) -> GitRunState {
@@ -74,14 +92,14 @@ impl Lab {
     }
 
     fn problems(&self) -> String {
-        let problems = crate::problems::lasting(&self.0.tables, &BTreeSet::new(), self.0.now);
+        let problems = crate::problems::lasting(&self.0.0.tables, &BTreeSet::new(), self.0.0.now);
         problems.into_iter().map(|problem| problem.cause + "\n").collect()
     }
 }
 
 #[test]
 fn failed_commit_is_a_problem_and_is_only_tried_again_on_request() {
-    let mut lab = Lab::with_repository();
+    let mut lab = Repository::new();
     assert_eq!(lab.start(Lane::Main), None);
     lab.check("main=a");
     let (run, _) = lab.start(Lane::Main).unwrap();
@@ -98,7 +116,7 @@ fn failed_commit_is_a_problem_and_is_only_tried_again_on_request() {
 
 #[test]
 fn later_push_cancels_a_build_but_not_a_rollout() {
-    let mut lab = Lab::with_repository();
+    let mut lab = Repository::new();
     lab.check("main=a");
     let (first, _) = lab.start(Lane::Main).unwrap();
     lab.check("main=b");
@@ -107,14 +125,14 @@ fn later_push_cancels_a_build_but_not_a_rollout() {
 
     assert_eq!(lab.start(Lane::Main).unwrap().1, "b");
     lab.release("b");
-    lab.0.outcome = |_| TaskState::Starting;
+    lab.0.0.outcome = |_| TaskState::Starting;
     lab.check("main=c");
     assert_eq!((lab.state(), lab.start(Lane::Main)), (GitRunState::Running, None));
 }
 
 #[test]
 fn new_leader_repeats_a_build_but_not_a_release_and_not_for_ever() {
-    let mut lab = Lab::with_repository();
+    let mut lab = Repository::new();
     lab.check("main=a");
     lab.deploy_head();
 
@@ -133,7 +151,7 @@ fn new_leader_repeats_a_build_but_not_a_release_and_not_for_ever() {
 
 #[test]
 fn rollback_and_removal_pause_the_deployments() {
-    let mut lab = Lab::with_repository();
+    let mut lab = Repository::new();
     for heads in ["main=a", "main=b"] {
         lab.check(heads);
         lab.deploy_head();
@@ -155,10 +173,10 @@ fn rollback_and_removal_pause_the_deployments() {
 
 #[test]
 fn previews_wait_for_room_and_end_with_their_branches() {
-    let mut lab = Lab::with_repository();
+    let mut lab = Repository::new();
     lab.check("main=a f/x=b other=c");
     assert_eq!(lab.start(Lane::Previews), None);
-    lab.allow_previews(ROOT, 1);
+    allow_previews(&mut lab, ROOT, 1);
     lab.check("main=a f/x=b f/X=d");
     let names: BTreeSet<_> = lab.source().branches.values().filter_map(|branch| branch.preview.clone()).collect();
     assert_eq!(names.len(), 2);
@@ -166,7 +184,7 @@ fn previews_wait_for_room_and_end_with_their_branches() {
     let (run, commit) = lab.start(Lane::Previews).unwrap();
     assert_eq!(commit, "d");
     let name = lab.source().branches["f/X"].preview.clone().unwrap();
-    assert_eq!(lab.preview("git:shop:previews", up(&name)), "");
+    assert_eq!(preview(&mut lab, "git:shop:previews", up(&name)), "");
     lab.end(run, GitRunState::Succeeded(1));
     assert_eq!(lab.start(Lane::Previews), None);
 
@@ -175,10 +193,10 @@ fn previews_wait_for_room_and_end_with_their_branches() {
         lab.check(heads);
         lab.pass(5);
         assert!(lab.problems().contains("cannot read the repository of shop"));
-        assert_eq!(lab.0.tables.applications.find(skep_tables::Key::Preview).count(), 1);
+        assert_eq!(lab.0.0.tables.applications.find(skep_tables::Key::Preview).count(), 1);
     }
     lab.check("main=a f/x=b");
     lab.pass(5);
-    assert_eq!(lab.0.tables.applications.find(skep_tables::Key::Preview).count(), 0);
+    assert_eq!(lab.0.0.tables.applications.find(skep_tables::Key::Preview).count(), 0);
     assert_eq!(lab.start(Lane::Previews).unwrap().1, "b");
 }

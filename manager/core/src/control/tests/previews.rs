@@ -8,27 +8,25 @@ use crate::previews::{PreviewRequest, SettingsChange};
 
 const PREVIEW: &str = "shop-preview-a";
 
-impl Lab {
-    pub(super) fn preview(&mut self, user: &str, command: PreviewCommand) -> String {
-        let result = self.run(user, Command::Preview { application: "shop".into(), command });
-        result.err().map(|error| error.message).unwrap_or_default()
-    }
+pub(super) fn preview(lab: &mut Lab, user: &str, command: PreviewCommand) -> String {
+    let result = lab.run(user, Command::Preview { application: "shop".into(), command });
+    result.err().map(|error| error.message).unwrap_or_default()
+}
 
-    pub(super) fn allow_previews(&mut self, user: &str, limit: u32) -> String {
-        let change = SettingsChange {
-            domain: Some("p.test".into()),
-            limit: Some(limit),
-            lifetime: Some(Nanos::from_secs(100)),
-            ..SettingsChange::default()
-        };
-        self.preview(user, PreviewCommand::Configure(change))
-    }
+pub(super) fn allow_previews(lab: &mut Lab, user: &str, limit: u32) -> String {
+    let change = SettingsChange {
+        domain: Some("p.test".into()),
+        limit: Some(limit),
+        lifetime: Some(Nanos::from_secs(100)),
+        ..SettingsChange::default()
+    };
+    preview(lab, user, PreviewCommand::Configure(change))
+}
 
-    fn deploy_preview(&mut self, user: &str, services: Vec<ServiceSpec>) -> String {
-        let result = self.deploy(user, Deployment { is_preview: true, ..deployment(PREVIEW, services) });
-        self.pass(10);
-        result.err().map(|error| error.message).unwrap_or_default()
-    }
+fn deploy_preview(lab: &mut Lab, user: &str, services: Vec<ServiceSpec>) -> String {
+    let result = lab.deploy(user, Deployment { is_preview: true, ..deployment(PREVIEW, services) });
+    lab.pass(10);
+    result.err().map(|error| error.message).unwrap_or_default()
 }
 
 pub(super) fn up(name: &str) -> PreviewCommand {
@@ -46,12 +44,12 @@ fn preview_is_small_and_leaves_nothing_behind_when_it_expires() {
     let owned = |lab: &Lab| lab.0.tables.objects().filter(|object| object.owner().is_some()).count();
     let before = owned(&lab);
 
-    assert!(lab.preview("ci", up("a")).contains("no domain for previews"));
-    assert!(lab.allow_previews("ci", 1).contains("only admins"));
-    assert_eq!(lab.allow_previews(ROOT, 1), "");
-    assert!(lab.preview("eu", up("a")).contains("not a deployer of shop"));
-    assert_eq!(lab.preview("ci", up("a")), "");
-    assert!(lab.preview("ci", up("b")).contains("limit"));
+    assert!(preview(&mut lab, "ci", up("a")).contains("no domain for previews"));
+    assert!(allow_previews(&mut lab, "ci", 1).contains("only admins"));
+    assert_eq!(allow_previews(&mut lab, ROOT, 1), "");
+    assert!(preview(&mut lab, "eu", up("a")).contains("not a deployer of shop"));
+    assert_eq!(preview(&mut lab, "ci", up("a")), "");
+    assert!(preview(&mut lab, "ci", up("b")).contains("limit"));
 
     let mut web = preview_web(&volume("shop-preview-a_data"), &(route("shop.test", "") + &port(8080)));
     web.mode = ServiceMode::Replicated { replicas: 5 };
@@ -60,7 +58,7 @@ fn preview_is_small_and_leaves_nothing_behind_when_it_expires() {
         schedule: Some(Schedule { cron: "* * * * *".into(), ..Schedule::default() }),
         ..spec("shop-preview-a_mail", "web:1", "", "", "")
     };
-    assert_eq!(lab.deploy_preview("ci", vec![web, job]), "");
+    assert_eq!(deploy_preview(&mut lab, "ci", vec![web, job]), "");
     let web = lab.0.tables.services.by_name("shop-preview-a_web").unwrap();
     assert_eq!((web.spec.mode, web.endpoint.ports.len()), (ServiceMode::Replicated { replicas: 1 }, 0));
     assert_eq!(web.spec.routes[0].host, "a.p.test");
@@ -69,7 +67,7 @@ fn preview_is_small_and_leaves_nothing_behind_when_it_expires() {
 
     lab.pass(150);
     assert_eq!(owned(&lab), before);
-    assert!(lab.deploy_preview(ROOT, vec![preview_web("", "")]).contains("has expired"));
+    assert!(deploy_preview(&mut lab, ROOT, vec![preview_web("", "")]).contains("has expired"));
 }
 
 #[test]
@@ -79,19 +77,19 @@ fn preview_reaches_nothing_of_production_whoever_deploys_it() {
         lab.run(ROOT, Command::CreateSecret { application: Some("shop".into()), spec: secret("shop_key", "a") });
     let Ok(Outcome::Created(id)) = created else { panic!("{created:?}") };
     assert_eq!(lab.up(ROOT, "shop", vec![web(&volume("shop_data"), "", "")]), "");
-    lab.allow_previews(ROOT, 1);
+    allow_previews(&mut lab, ROOT, 1);
     let applications = ["shop".to_owned()].into();
     let spec = UserSpec { name: "pr".into(), role: Role::Deployer, applications, expires: None, previews_only: true };
     lab.run(ROOT, Command::Access { command: AccessCommand::AddUser { spec, token: TokenDigest::default() } }).unwrap();
-    assert_eq!(lab.preview("pr", up("a")), "");
+    assert_eq!(preview(&mut lab, "pr", up("a")), "");
 
     for user in [ROOT, "ci", "pr"] {
         for container in [BIND.to_owned(), volume("shop_data"), secret_reference(id.parse().unwrap(), "shop_key")] {
-            assert_ne!(lab.deploy_preview(user, vec![preview_web(&container, "")]), "", "{user} {container}");
+            assert_ne!(deploy_preview(&mut lab, user, vec![preview_web(&container, "")]), "", "{user} {container}");
         }
     }
     assert!(lab.up(ROOT, PREVIEW, vec![preview_web("", "")]).contains("is a preview"));
     assert!(lab.up("pr", "shop", vec![web("", "", "")]).contains("only change the previews of shop"));
-    assert!(lab.deploy_preview("eu", vec![preview_web("", "")]).contains("may only change"));
-    assert_eq!(lab.deploy_preview("pr", vec![preview_web("", "")]), "");
+    assert!(deploy_preview(&mut lab, "eu", vec![preview_web("", "")]).contains("may only change"));
+    assert_eq!(deploy_preview(&mut lab, "pr", vec![preview_web("", "")]), "");
 }
