@@ -49,7 +49,17 @@ fn convert(metadata: &Metadata) -> FileMetadata {
         _ => FileKind::Special,
     };
     let mode = metadata.mode() & 0o7777;
-    FileMetadata { kind, len_bytes: metadata.len(), uid: metadata.uid(), gid: metadata.gid(), mode }
+    let (uid, gid) = owner(metadata);
+    FileMetadata { kind, len_bytes: metadata.len(), uid, gid, mode }
+}
+
+/// Returns the user ID and the group ID of a file. The cluster's own checkouts count as root's.
+pub(crate) fn owner(metadata: &Metadata) -> (u32, u32) {
+    #[cfg(feature = "daemon")]
+    if metadata.uid() == skep_sandbox::ID && nix::unistd::geteuid().as_raw() == skep_sandbox::ID {
+        return (0, 0);
+    }
+    (metadata.uid(), metadata.gid())
 }
 
 /// Selects Compose files and env files of this host. Empty lists select the default files.

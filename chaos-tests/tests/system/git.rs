@@ -86,7 +86,8 @@ fn each_push_is_deployed_or_says_why_not() {
     let shop = Shop::new(&cluster);
     let admin = shop.on(1);
     admin.ok("skep dashboard --route host=skep.test,http-only=true");
-    admin.ok("echo WORD=sesame | skep secret seal --env-file - >.env 2>/dev/null; ! grep sesame .env");
+    admin.ok("echo WORD=sesame | skep secret seal --env-file - -o .env; ! grep sesame .env");
+    admin.fails("skep secret seal --env-file .env -o .env", "cannot create .env");
     admin.ok("echo WORD=preview >.env.preview");
     shop.push("one", "");
 
@@ -95,6 +96,7 @@ fn each_push_is_deployed_or_says_why_not() {
     assert!(added.contains("cannot be read yet") && added.contains("http://skep.test/hooks/git/shop"), "{added}");
     let key = added.lines().find(|line| line.starts_with("ssh-ed25519 ")).expect(&added);
     let secret = added.lines().find_map(|line| line.strip_prefix("Secret:")).expect(&added).trim();
+    admin.fails(&format!("skep git add {} --branch develop", shop.url), "follows branch main");
     shop.server.write("keys", key);
     admin.prints("skep git check; skep git logs -f", "The commit runs as release 1.");
     shop.clone.prints("curl -s -H Host:shop.test 127.0.0.1/greeting", "hello sesame");
@@ -193,7 +195,8 @@ fn revoked_key_and_https(shop: &Shop<'_>) {
     admin.prints("skep why", "cannot read the repository of shop");
 
     shop.push("five", "");
-    let add = format!("skep git add https://{}:8443/shop.git --ca-file ../git/cert.pem", shop.cluster.host(4).addr());
+    let add =
+        format!("skep git add --yes https://{}:8443/shop.git --ca-file ../git/cert.pem", shop.cluster.host(4).addr());
     admin.prints(&format!("echo wrong | {add} --token-file -"), "has refused the login");
     admin.ok(&format!("echo open-sesame | {add} --token-file -; skep git logs -f"));
     shop.serves("shop.test", "five");

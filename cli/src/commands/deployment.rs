@@ -200,7 +200,7 @@ pub(super) async fn prepare(
         configs: requests(&project.configs),
         external_volumes: project.external_volumes.iter().filter(|_| is_up).cloned().collect(),
         has_host_files,
-        answers: options.predecessors.first_answers(&project.name, &with_directories),
+        answers: Default::default(),
         project: Project { id: options.project_id.clone(), ..with_directories },
         answers_questions: is_up,
         ignores_docker_volumes: options.predecessors.new_volumes,
@@ -236,6 +236,7 @@ pub(super) async fn prepare(
         });
     }
 
+    options.predecessors.add_first_answers(&project.name, &mut request);
     Ok(Prepared { request, warnings: project.warnings, file_warnings: files.warnings })
 }
 

@@ -98,6 +98,9 @@ pub(crate) struct AddArgs {
     /// Accept the SSH key that the server has now
     #[arg(long)]
     new_host_key: bool,
+    /// Do not ask before another branch or other files replace the present ones
+    #[arg(short, long)]
+    yes: bool,
 }
 
 #[derive(clap::Args)]
@@ -213,12 +216,11 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
         environment: args.env.clone().unwrap_or_default(),
     };
     spec.validate().map_err(anyhow::Error::msg)?;
-    let name = args.project_name.unwrap_or_else(|| {
-        let last = spec.url.trim_end_matches('/').rsplit(['/', ':']).next().unwrap_or_default();
-        let base = last.trim_end_matches(".git").to_lowercase().replace('.', "-");
-        args.env.map_or_else(|| base.clone(), |environment| format!("{base}-{environment}"))
-    });
+    let name = args.project_name.map_or_else(|| default_name(&spec), Ok)?;
     super::selection::check_name(&name)?;
+    if let Some(before) = list(client).await?.iter().find(|it| it.application.eq_ignore_ascii_case(&name)) {
+        confirm_change(&name, &before.spec, &spec, args.yes)?;
+    }
     let is_new = !client.exists(&application_path(&name)).await?;
 
     let request = AddRequest {
@@ -252,6 +254,41 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
         print_warning(format!("previews wait for a domain: run 'skep preview settings -p {name} --domain DOMAIN'"));
     }
     print_first_check(await_check(client, &name).await?)
+}
+
+/// Returns the name of the repository, with the suffix of the environment. Fails if the project in this directory has
+/// another name.
+fn default_name(spec: &GitSpec) -> anyhow::Result<String> {
+    let last = spec.url.trim_end_matches('/').rsplit(['/', ':']).next().unwrap_or_default();
+    let base = last.trim_end_matches(".git").to_lowercase().replace('.', "-");
+    if let Some(local) = crate::names::current_application().filter(|local| *local != base) {
+        anyhow::bail!(
+            "the repository is called {base}, but the project here {local}: name the application with -p NAME"
+        );
+    }
+    Ok(if spec.environment.is_empty() { base } else { format!("{base}-{}", spec.environment) })
+}
+
+/// Asks before the application gets other code, or loses previews.
+fn confirm_change(name: &str, before: &GitSpec, after: &GitSpec, is_confirmed: bool) -> anyhow::Result<()> {
+    let source = |spec: &GitSpec| format!("branch {} of {}", spec.branch, spec.url);
+    let files = |spec: &GitSpec| (spec.directory.clone(), spec.files.clone(), spec.environment.clone());
+    let mut changes = Vec::new();
+    if source(before) != source(after) {
+        changes.push(format!(
+            "Application {name} follows {}. It would run {} at once, on the same data. For a second application, add \
+             --env NAME.",
+            source(before),
+            source(after)
+        ));
+    }
+    if files(before) != files(after) {
+        changes.push(format!("Application {name} would be deployed from other Compose files at once."));
+    }
+    for pattern in before.previews.iter().filter(|pattern| !after.previews.contains(pattern)) {
+        changes.push(format!("Without --previews '{pattern}', the previews of those branches end, with their data."));
+    }
+    crate::confirmation::confirm(is_confirmed || changes.is_empty(), &changes.join("\n"))
 }
 
 fn print_first_check(repository: Repository) -> anyhow::Result<()> {

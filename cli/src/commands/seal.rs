@@ -1,6 +1,7 @@
 //! `skep secret seal`
 
-use std::io::IsTerminal as _;
+use std::fs::File;
+use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -15,6 +16,8 @@ use crate::converge::release::application_path;
 use crate::local_files::{LocalFiles, read_text};
 use crate::output::{print_line, print_note};
 
+const REDIRECTION_HINT: &str = ". With '>', the shell empties a file before the command reads it: use --output";
+
 #[derive(clap::Args)]
 pub(crate) struct SealArgs {
     #[command(flatten)]
@@ -25,6 +28,9 @@ pub(crate) struct SealArgs {
     /// Seal each value of this env file, and print the new file
     #[arg(long, value_name = "FILE", conflicts_with = "file")]
     env_file: Option<String>,
+    /// Write the result to this new file. An existing file is never replaced
+    #[arg(short, long, value_name = "FILE", conflicts_with = "recipient")]
+    output: Option<String>,
     /// Print the public key for 'age --recipient' instead
     #[arg(long, conflicts_with_all = ["file", "env_file"])]
     recipient: bool,
@@ -45,12 +51,12 @@ pub(super) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
 
     let lines = if let Some(path) = &args.env_file {
         let entries = parse_file(&read_text(path)?).with_context(|| format!("cannot parse {path}"))?;
-        // With '>', the shell empties a file before the command reads it.
-        anyhow::ensure!(!entries.is_empty(), "{path} has no variables");
-        let values = entries.iter().filter_map(|(_, value)| value.clone()).map(String::into_bytes);
-        let mut sealed = seal(values.collect()).await?.values.into_iter();
-        let line = |(name, value): (String, Option<String>)| match value.and_then(|_| sealed.next()) {
-            Some(value) => format!("{name}={value}"),
+        anyhow::ensure!(!entries.is_empty(), "{path} has no variables{REDIRECTION_HINT}");
+        let secrets = entries.iter().filter_map(|(name, value)| value.clone().filter(|value| is_secret(name, value)));
+        let mut sealed = seal(secrets.map(String::into_bytes).collect()).await?.values.into_iter();
+        let line = |(name, value): (String, Option<String>)| match value {
+            Some(value) if is_secret(&name, &value) => format!("{name}={}", sealed.next().unwrap_or_default()),
+            Some(value) => format!("{name}='{}'", value.replace('\'', "\\'")),
             None => name,
         };
         entries.into_iter().map(line).collect()
@@ -58,10 +64,20 @@ pub(super) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
         seal(vec![read_value(args.file.as_deref().unwrap_or("-"))?]).await?.values
     };
 
-    lines.iter().try_for_each(|line| print_line(line))?;
+    match &args.output {
+        Some(path) => File::create_new(path)
+            .and_then(|mut file| writeln!(file, "{}", lines.join("\n")))
+            .with_context(|| format!("cannot create {path}"))?,
+        None => lines.iter().try_for_each(|line| print_line(line))?,
+    }
     let audience = if args.previews { "the previews" } else { "the deployments" };
     print_note(format!("Only {audience} of {name} on this cluster can use this. It is safe to commit."));
     Ok(())
+}
+
+/// Returns whether a variable is sealed. The client has to see that a value is empty, and the settings of Compose.
+fn is_secret(name: &str, value: &str) -> bool {
+    !value.is_empty() && !name.starts_with("COMPOSE_")
 }
 
 /// Reads a file as it is, or else standard input. A line that was typed or echoed loses its line break.
@@ -76,6 +92,6 @@ fn read_value(path: &str) -> anyhow::Result<Vec<u8>> {
     if path == "-" && value.iter().position(|&byte| byte == b'\n').is_some_and(|index| index + 1 == value.len()) {
         value.pop();
     }
-    anyhow::ensure!(!value.is_empty(), "the value is empty");
+    anyhow::ensure!(!value.is_empty(), "the value is empty{REDIRECTION_HINT}");
     Ok(value)
 }

@@ -505,6 +505,10 @@ fn apply(
         Command::Preview { application, command } => previews::execute(draft, new, &application, command),
         Command::Git { application, command } => git::execute(draft, new, &application, command),
         Command::ReportGit { source, report } => git::report(draft, source, report),
+        Command::StopService { id } => {
+            git::hold_for_stop(draft, id)?;
+            draft.change(|tables, tx| fill(tables, tx, quorum, new, Command::StopService { id }))
+        }
         other => draft.change(|tables, tx| fill(tables, tx, quorum, new, other)),
     }
 }

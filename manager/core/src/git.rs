@@ -19,7 +19,7 @@ use skep_model::{Application, ApplicationId, Extensible, GitSource, GitSourceId,
 use skep_tables::{Key, Tables};
 
 pub use self::commands::GitCommand;
-pub(crate) use self::commands::{execute, pause};
+pub(crate) use self::commands::{execute, hold_for_stop, pause};
 pub use self::runs::{Lane, next_branch, waiting_reason};
 use crate::draft::Draft;
 use crate::outcome::{ControlError, Outcome};

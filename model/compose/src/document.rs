@@ -525,6 +525,20 @@ pub(crate) fn interpolate(
         }
     };
     let text = expanded.map_err(|error| node.error_here(path, error.into_message()))?;
+    if text.contains(SEALED_START) && !may_be_sealed(path) {
+        return Err(
+            node.error_here(path, "this setting cannot be secret: give its variable a value that is not sealed")
+        );
+    }
     node.kind = YamlValue::Scalar(text.into());
     Ok(())
+}
+
+/// The start of each value that `skep secret seal` prints.
+const SEALED_START: &str = "SEALED[YWdl";
+
+/// Returns whether a setting may be one in which the cluster opens sealed values.
+fn may_be_sealed(path: &str) -> bool {
+    let is_opened = |key: &str| ["environment", "command", "entrypoint", "healthcheck"].contains(&key);
+    !path.starts_with("services.") || path.split(['.', '[']).any(is_opened)
 }

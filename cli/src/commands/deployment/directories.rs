@@ -17,7 +17,7 @@ use skep_model::project::{FILES_REPOSITORY, FILES_SUBPATH};
 
 use crate::client::Client;
 use crate::file_tree::{self, HashWriter, TreeEntry, plain_header};
-use crate::local_files::LocalFiles;
+use crate::local_files::{LocalFiles, owner};
 use crate::output::{bytes, print_line};
 use crate::pipes::streamed_body;
 use crate::progress::for_each_message;
@@ -179,8 +179,9 @@ fn portable_header(entry: &TreeEntry) -> anyhow::Result<tar::Header> {
     let mode = entry.metadata.mode();
     if mode & 0o004 == 0 {
         header.set_mode(mode & 0o777);
-        header.set_uid(entry.metadata.uid().into());
-        header.set_gid(entry.metadata.gid().into());
+        let (uid, gid) = owner(&entry.metadata);
+        header.set_uid(uid.into());
+        header.set_gid(gid.into());
     } else if mode & 0o100 != 0 {
         header.set_mode(0o755);
     }
@@ -192,8 +193,9 @@ fn portable_header(entry: &TreeEntry) -> anyhow::Result<tar::Header> {
 fn exact_header(entry: &TreeEntry) -> anyhow::Result<tar::Header> {
     let mut header = plain_header(0);
     header.set_mode(entry.metadata.mode() & 0o7777);
-    header.set_uid(entry.metadata.uid().into());
-    header.set_gid(entry.metadata.gid().into());
+    let (uid, gid) = owner(&entry.metadata);
+    header.set_uid(uid.into());
+    header.set_gid(gid.into());
     header.set_mtime(entry.metadata.mtime().max(0).try_into()?);
     Ok(header)
 }

@@ -1,6 +1,6 @@
 //! Gives the leader what it needs to create volumes: the user's answers, and the content of directories (ADR 64).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,8 @@ pub(in crate::commands) struct PredecessorArgs {
     /// If a new volume seems to replace one with data, as after a rename, continue with that data
     #[arg(long)]
     keep_data: bool,
-    /// Create such a volume without that data or Docker's, which stays where it is; also accepts a replaced ./data
+    /// Create such a volume without that data or Docker's, which stays where it is; also accepts a replaced ./data,
+    /// and the return to an earlier volume
     #[arg(long, conflicts_with = "keep_data")]
     pub(super) new_volumes: bool,
 }
@@ -93,10 +94,12 @@ impl PredecessorArgs {
         self.keep_data || self.new_volumes
     }
 
-    /// Returns the answers that need no question: whether a directory may take the place of a lost one.
-    pub(super) fn first_answers(self, application: &str, project: &Project) -> BTreeMap<String, Option<String>> {
-        let directories = project.directories.iter().filter(|_| self.new_volumes);
-        directories.map(|directory| (directory_volume(application, &directory.path), None)).collect()
+    /// Adds the answers that need no question: whether a directory may take the place of a lost one, and whether a
+    /// service may go back to an earlier volume.
+    pub(super) fn add_first_answers(self, application: &str, request: &mut DeployRequest) {
+        let directories = request.project.directories.iter().map(|it| directory_volume(application, &it.path));
+        let named = request.services.iter().flat_map(|service| service.spec.named_volumes().into_keys());
+        request.answers.extend(directories.chain(named).filter(|_| self.new_volumes).map(|volume| (volume, None)));
     }
 
     /// Adds the answers to the request. Without an option or a terminal, fails with the commands for both choices.
@@ -106,7 +109,10 @@ impl PredecessorArgs {
                 _ if self.new_volumes => None,
                 [only] if self.keep_data => Some(only.source.clone()),
                 _ if io::stdin().is_terminal() => ask(question).await?,
-                _ => bail!("nothing was deployed\n{}", questions.iter().map(explain).collect::<Vec<_>>().join("\n")),
+                _ => bail!(
+                    "nothing was deployed, because a new volume would lack existing data\n{}",
+                    questions.iter().map(explain).collect::<Vec<_>>().join("\n")
+                ),
             };
             let volume = &question.volume;
             let is_repeated = request.answers.insert(volume.clone(), answer).is_some();

@@ -76,6 +76,14 @@ pub(super) fn resolve(
 ) -> Result<KeptData, ControlError> {
     let tables = draft.base();
     let search = Search { tables, application, deployment, spec };
+    for message in search.returns_to_old_volumes() {
+        if deployment.answers_questions {
+            let advice = "Correct the Compose files, or run 'skep up --new-volumes' once to go back";
+            return Err(ControlError::new(ControlErrorKind::Conflict, format!("{message}. {advice}")));
+        }
+        notes.warnings.push(message);
+    }
+
     let new_volumes = search.new_volumes();
     let mut all = Vec::new();
     for new in &new_volumes {
@@ -150,6 +158,32 @@ impl<'a> Search<'a> {
             !catalog.get(name).is_some_and(ManagedVolume::has_data) && catalog.unrecorded(name).is_empty()
         });
         mounts.into_iter().map(|(name, mounts)| NewVolume { name, mounts }).collect()
+    }
+
+    /// Describes each mount that would go back to the volume that it had before its present one, as in files that
+    /// lack an upgrade. Leaves out those that the user has accepted.
+    fn returns_to_old_volumes(&self) -> Vec<String> {
+        let unmounted = self.unmounted(self.application);
+        let mut messages = Vec::new();
+        for service in self.spec.services.iter().map(|service| &service.spec) {
+            let Some(running) = self.tables.services.by_name(&service.name) else { continue };
+            for (present, mount) in running.spec.named_volumes() {
+                let target = &mount.target;
+                let is_old = |name: &String| {
+                    let mut own = self.tables.managed_volumes.find(Key::Owner(self.application.owner()));
+                    own.any(|it| it.name == *name && it.has_data() && it.targets.get(&service.name) == Some(target))
+                };
+                let mut wanted = service.named_volumes().into_iter();
+                let Some((old, _)) = wanted.find(|(name, it)| it.target == *target && is_old(name)) else { continue };
+                if unmounted.iter().any(|it| it.name == present) && !self.deployment.answers.contains_key(&old) {
+                    messages.push(format!(
+                        "{} would go back to its earlier volume {old}, which lacks what it has written to {present}",
+                        service.name
+                    ));
+                }
+            }
+        }
+        messages
     }
 
     /// Returns the volumes of an application that have data, and that the new spec does not mount.

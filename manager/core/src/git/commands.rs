@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use skep_model::git::{GitCheck, GitCredentials, GitRunState, GitSpec};
 use skep_model::owner::Trust;
 use skep_model::user::{Role, TokenDigest, UserSpec};
-use skep_model::{Application, Extensible, GitSource, GitSourceId, Meta, ObjectKey, User, UserId};
+use skep_model::{Application, Extensible, GitSource, GitSourceId, Meta, ObjectKey, Owner, ServiceId, User, UserId};
 
 use super::{branches, runs, source_of};
 use crate::confinement;
@@ -143,6 +143,18 @@ pub(crate) fn pause(draft: &mut Draft<'_>, name: &str, reason: String) -> Result
     let tables = draft.base();
     let Some(found) = tables.applications.by_name(name).and_then(|it| source_of(tables, it.id)) else { return Ok(()) };
     let mut source = GitSource { pause: Some(reason), ..GitSource::clone(found) };
+    if let Some(branch) = source.branches.get_mut(&found.spec.branch) {
+        runs::withdraw_build(tables, found, branch);
+    }
+    draft.put(source)
+}
+
+/// Cancels the build of the main branch of a service's application, because its release would start the service.
+pub(crate) fn hold_for_stop(draft: &mut Draft<'_>, service: ServiceId) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let Some(Owner::Application(application)) = tables.services.get(service).map(|it| it.owner) else { return Ok(()) };
+    let Some(found) = source_of(tables, application) else { return Ok(()) };
+    let mut source = GitSource::clone(found);
     if let Some(branch) = source.branches.get_mut(&found.spec.branch) {
         runs::withdraw_build(tables, found, branch);
     }

@@ -9,7 +9,7 @@ use skep_tables::Tables;
 
 use super::target;
 use crate::previews;
-use crate::releases::releases;
+use crate::releases::{releases, services_of};
 
 /// The number of attempts after which an interrupted commit counts as failed.
 const ATTEMPTS_MAX: u32 = 3;
@@ -61,6 +61,10 @@ pub fn waiting_reason(tables: &Tables, source: &GitSource, branch: &GitBranch) -
         Some(found) if found.removal.is_some() || found.preview.as_ref().is_some_and(|it| it.is_removing()) => {
             Some(format!("{} is being removed", found.name))
         }
+        // A release would start it, perhaps in the middle of a recovery.
+        Some(found) if branch.preview.is_none() => services_of(tables, found)
+            .find(|service| service.stopped && !service.spec.mode.is_job())
+            .map(|service| format!("service {} is stopped", service.spec.name)),
         Some(_) => None,
     }
 }

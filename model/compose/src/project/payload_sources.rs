@@ -89,6 +89,9 @@ impl ComposeContext<'_> {
         let Some(program) = words.first() else {
             return Err(field.error_here("expected a command, such as [op, read, \"op://shop/db/password\"]"));
         };
+        if words.iter().any(|word| ["|", "&&", "||", ";", ">", "<"].contains(&word.as_str())) {
+            return Err(field.error_here("this command runs without a shell: write [sh, -c, \"COMMAND\"]"));
+        }
         let mut output = match self.variant.secret_commands {
             SecretCommands::Skip => return Ok(PLACEHOLDER.to_vec()),
             SecretCommands::Refuse => {

@@ -125,7 +125,6 @@ fn later_push_cancels_a_build_but_not_a_rollout() {
 
     assert_eq!(lab.start(Lane::Main).unwrap().1, "b");
     lab.release("b");
-    lab.0.0.outcome = |_| TaskState::Starting;
     lab.check("main=c");
     assert_eq!((lab.state(), lab.start(Lane::Main)), (GitRunState::Running, None));
 }
@@ -199,4 +198,20 @@ fn previews_wait_for_room_and_end_with_their_branches() {
     lab.pass(5);
     assert_eq!(lab.0.0.tables.applications.find(skep_tables::Key::Preview).count(), 0);
     assert_eq!(lab.start(Lane::Previews).unwrap().1, "b");
+}
+
+#[test]
+fn push_waits_while_a_service_is_stopped() {
+    let mut lab = Repository::new();
+    lab.check("main=a");
+    lab.deploy_head();
+    lab.check("main=b");
+    lab.start(Lane::Main).unwrap();
+    let id = lab.0.0.tables.services.by_name("shop_web").unwrap().id;
+    lab.run(ROOT, Command::StopService { id }).unwrap();
+    assert_eq!((lab.state(), lab.start(Lane::Main)), (GitRunState::Withdrawn, None));
+
+    lab.release("by-hand");
+    lab.pass(20);
+    assert_eq!(lab.start(Lane::Main).unwrap().1, "b");
 }

@@ -90,6 +90,7 @@ fn preview_reaches_nothing_of_production_whoever_deploys_it() {
     }
     assert!(lab.up(ROOT, PREVIEW, vec![preview_web("", "")]).contains("is a preview"));
     assert!(lab.up("pr", "shop", vec![web("", "", "")]).contains("only change the previews of shop"));
-    assert!(deploy_preview(&mut lab, "eu", vec![preview_web("", "")]).contains("may only change"));
+    let refusal = deploy_preview(&mut lab, "eu", vec![preview_web("", "")]);
+    assert!(refusal.contains("may only change"), "{refusal}");
     assert_eq!(deploy_preview(&mut lab, "pr", vec![preview_web("", "")]), "");
 }

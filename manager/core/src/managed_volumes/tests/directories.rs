@@ -255,6 +255,18 @@ fn new_volume_asks_for_what_looks_like_its_predecessor() {
 }
 
 #[test]
+fn outdated_files_only_go_back_to_an_old_volume_at_the_users_word() {
+    let with = |volume: &str| deployment("shop", None, &[], &[service("shop_db", &[&format!("{volume}:/data")])]);
+    let accepted = |volume: &str| Deployment { answers: [(volume.to_owned(), None)].into(), ..with(volume) };
+    let mut lab = Lab::new();
+    lab.deploy(with("shop_old")).unwrap();
+    lab.deploy(accepted("shop_new")).unwrap();
+    assert!(lab.deploy(with("shop_old")).unwrap_err().contains("lacks what it has written to shop_new"));
+    lab.deploy(accepted("shop_old")).unwrap();
+    assert_eq!(lab.mounts("shop_db"), ["shop_old/:/data"]);
+}
+
+#[test]
 fn kept_data_survives_a_rollback() {
     let mut lab = Lab::new();
     lab.deploy(deployment("shop", None, &[], &[service("shop_db", &["shop_old:/data"])])).unwrap();
