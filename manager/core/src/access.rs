@@ -14,11 +14,12 @@ mod users;
 use std::sync::Arc;
 
 use skep_model::owner::{Author, Trust};
+use skep_model::preview::PreviewData;
 use skep_model::user::{Principal, Role};
 use skep_model::{Application, Owner, ServiceSpec, Task, Timestamp, User};
 use skep_tables::{Action, Tables, Transaction};
 
-pub use self::deployers::{application_for_tag, may_use_image};
+pub use self::deployers::{application_for_tag, may_use_image, preview_image_prefix};
 pub(crate) use self::deployers::{claim_image, has_image_from_deployer};
 pub use self::grants::AccessChange;
 pub(crate) use self::grants::{grant_built_image, grant_names, update_access};
@@ -161,6 +162,10 @@ pub fn check_change(tables: &Tables, user: &User, owner: Owner, subject: &str) -
     // Its volumes still have personal data, and its services have the secrets of the original.
     if application.test_run.is_some() {
         return Err(format!("only admins have access to {name} while its data is prepared"));
+    }
+    // The next attempt would meet whatever a deployer has left there.
+    if application.preview.as_ref().is_some_and(|preview| matches!(preview.data, PreviewData::Failed(_))) {
+        return Err(format!("{name} has not got its data: run 'skep preview up' again"));
     }
     if application.trust == Trust::Confined {
         return Ok(());

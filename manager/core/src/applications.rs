@@ -18,7 +18,7 @@ mod directory_mounts;
 mod dry_run;
 mod host_files;
 mod predecessors;
-mod previews;
+pub(crate) mod previews;
 mod probation;
 pub(crate) mod removal;
 mod request;

@@ -30,6 +30,7 @@ use skep_tables::{Tables, Transaction};
 use crate::access::{self, AccessChange, AccessCommand, Rights};
 use crate::adoptions::{self, AdoptionRequest};
 use crate::alerts::{self, AlertCommand};
+use crate::applications::previews::check_service;
 use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal, rotation};
 use crate::autoscaling::{self, ServiceLoad};
 use crate::backup_tests::{self, TestCommand};
@@ -434,11 +435,13 @@ fn apply(
     match command {
         Command::CreateService { application, mut spec } => {
             let owner = rights.owner_for(draft, application.as_deref(), &spec.name)?;
+            check_service(draft.tables(), owner, &spec)?;
             spec.author = rights.author_of(draft.tables(), &spec);
             draft.change(|tables, tx| service::create(tables, tx, ServiceId::from_u128(new), owner, spec))
         }
         Command::UpdateService { id, version, mut change } => {
             if let (ServiceChange::Spec(spec), Some(before)) = (&mut change, draft.tables().services.get(id)) {
+                check_service(draft.tables(), before.owner, spec)?;
                 // An admin who keeps the image still runs what a deployer may have chosen.
                 let keeps_image = spec.task_template.container.image == before.spec.task_template.container.image;
                 spec.author = if keeps_image && rights.author() == Author::Admin {

@@ -359,7 +359,7 @@ fn start(state: &State, query: &BuildQuery, build: PreparedBuild) -> Result<Resp
                 }
             };
             tokio::select! {
-                taken = state.build_queue.wait(&order.application, order.parallel, tell) => turn = Some(taken),
+                taken = state.build_queue.wait(&order.application, order.is_preview, order.parallel, tell) => turn = Some(taken),
                 () = lines.closed() => return,
             }
             order.limit(&mut options);

@@ -160,7 +160,24 @@ pub fn may_use_image(tables: &Tables, owners: &[Owner], reference: &str) -> bool
     }
     let wanted = repository_of(reference);
     let mut builders = tables.applications.iter().filter(|it| it.grants.images.contains_key(&wanted)).peekable();
-    builders.peek().is_none() || builders.any(|application| owners.contains(&application.owner()))
+    if builders.peek().is_some() {
+        return builders.any(|application| owners.contains(&application.owner()));
+    }
+
+    // The images of a preview outlast it on the nodes.
+    let has_left = |it: &&Arc<Application>| preview_image_prefix(it).is_some_and(|prefix| wanted.starts_with(&prefix));
+    let mut own = owners.iter().filter_map(|&owner| tables.application(owner));
+    let original = tables.applications.iter().filter(has_left).max_by_key(|it| it.name.len());
+    original.is_none_or(|original| own.any(|it| it.copy_of.unwrap_or(it.id) == original.id))
+}
+
+/// Returns the start of the repositories that are built for the previews of an application, if it can have any. It
+/// ends with a hyphen, which no repository does.
+#[must_use]
+pub fn preview_image_prefix(application: &Application) -> Option<String> {
+    application.preview_settings.as_ref()?;
+    let name = skep_model::preview::application_name(&application.name.to_lowercase(), "");
+    Some(format!("docker.io/library/{name}"))
 }
 
 /// Returns the repository in the reference to an image, such as `docker.io/library/shop-web`.

@@ -45,6 +45,7 @@ pub(crate) fn deploy(
 
     // Change the services.
     let mut spec = request::complete(tables, &application, deployment, rights.author(), notes)?;
+    super::previews::check_images(tables, &application, &spec)?;
     if rights.author() == Author::Admin {
         for service in &spec.services {
             access::grant_names(draft, owner, &service.spec)?;

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_model::application::ApplicationSpec;
 use skep_model::preview::{Preview, PreviewData, VISITOR};
 use skep_model::route::{Route, RouteSecret};
-use skep_model::{Application, SecretBytes, SecretSpec, ServiceMode, ServiceSpec};
+use skep_model::{Application, Owner, SecretBytes, SecretSpec, ServiceMode, ServiceSpec};
 use skep_tables::Tables;
 
 use super::directories::volume_at;
 use super::request::{Deployment, Notes};
+use crate::access::may_use_image;
 use crate::outcome::{ControlError, ControlErrorKind};
 
 /// If a node runs out of memory, the kernel kills the tasks of previews before those of other applications.
@@ -59,6 +61,36 @@ pub(super) fn adapt(
     move_routes(&mut adapted, application, preview, notes);
     fill_secrets(&mut adapted, preview);
     Ok(Some(adapted))
+}
+
+/// Fails if a preview would run an image of another application. Its deployers could then read that image, also if an
+/// admin has deployed their branch.
+pub(super) fn check_images(
+    tables: &Tables,
+    application: &Application,
+    spec: &ApplicationSpec,
+) -> Result<(), ControlError> {
+    let mut images = spec.services.iter().flat_map(|service| service.spec.task_template.images());
+    match images.find(|image| application.preview.is_some() && !may_use_image(tables, &[application.owner()], image)) {
+        Some(image) => Err(ControlError::forbidden(format!(
+            "a preview cannot use image {image}: it is given by ID, or is another application's"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Fails if a command for a single service would give a preview what its deployments leave out.
+pub(crate) fn check_service(tables: &Tables, owner: Owner, spec: &ServiceSpec) -> Result<(), ControlError> {
+    let Some(application) = tables.application(owner).filter(|it| it.preview.is_some()) else { return Ok(()) };
+    let mut allowed = spec.clone();
+    shrink(&mut allowed);
+    if allowed == *spec && spec.schedule.is_none() {
+        return Ok(());
+    }
+    Err(ControlError::forbidden(format!(
+        "{} is a preview, which has no further replicas, ports, labels or reservations: use 'skep preview up'",
+        application.name
+    )))
 }
 
 /// Leaves a service one replica, and removes whatever it would take from other applications.

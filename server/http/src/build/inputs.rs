@@ -24,9 +24,7 @@ pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Res
 
     // A manager may already have chosen this node.
     let mut order = map::<Option<BuildOrder>>("order", &query.order)?.filter(|_| caller.role() == Role::Admin);
-    if let Some(order) = &order {
-        rights = order.rights(rights);
-    } else {
+    if order.is_none() {
         order = settings::order(&state, &rights, &inputs.application).await;
         if let Some(order) = order.as_ref().filter(|_| !inputs.application.is_empty())
             && let Some(node) = settings::other_node(&state, &inputs.application).await?
@@ -34,6 +32,10 @@ pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Res
             let order = order.forwarded(&state, &caller).await?;
             return other_node::build(&state, node, &order, &inputs, options.tags, request).await;
         }
+    }
+    if let Some(order) = &order {
+        rights = order.rights(rights);
+        rights.check_options(&options).map_err(ApiError::forbidden)?;
     }
 
     let mut secrets = RequestSecrets::read(request.headers())?;

@@ -9,12 +9,14 @@ use serde::{Deserialize, Serialize};
 use skep_api_types::build as api;
 use skep_builder::{BuildOptions, BuildRights, ConfinedClient};
 use skep_image_spec::name::repository;
+use skep_manager_core::access::{may_use_image, preview_image_prefix};
 use skep_manager_core::builds;
 use skep_manager_core::control::Command;
 use skep_model::Node;
 use skep_model::build_settings::BuildSettings;
 use skep_model::units::ByteSize;
 use skep_model::user::Role;
+use skep_raft_store::Tables;
 
 use crate::json::{JsonBody, parse};
 use crate::{ApiError, Caller, Identity, State, access, lookup};
@@ -31,7 +33,10 @@ pub(super) struct BuildOrder {
     memory_bytes: Option<i64>,
     /// Whether a manager has passed the build on, and is going to fetch the image.
     pub(super) is_forwarded: bool,
-    /// For a deployer's build that was passed on: the user's ID, and the repositories of other applications.
+    #[serde(default)]
+    pub(super) is_preview: bool,
+    /// For a preview's build, and a deployer's that was passed on: the ID of its cache, and the result of
+    /// [`foreign_images`].
     confinement: Option<(String, BTreeSet<String>)>,
 }
 
@@ -41,13 +46,32 @@ pub(super) async fn order(state: &State, rights: &BuildRights, application: &str
         return None;
     }
     let tables = state.swarm.manager().await.ok().map(|manager| manager.stale_view());
-    let settings = tables.and_then(|tables| Some(tables.cluster()?.builds.clone())).unwrap_or_default();
+    let settings = tables.as_ref().and_then(|tables| Some(tables.cluster()?.builds.clone())).unwrap_or_default();
+
+    // A branch gets neither the caches nor the rights of the person who builds it.
+    let confinement = tables.as_ref().and_then(|tables| {
+        let preview = tables.applications.by_name(application).filter(|found| found.preview.is_some())?;
+        let user = if let BuildRights::Confined(client) = rights { client.id.as_str() } else { "admin" };
+        let foreign = foreign_images(tables, |name| may_use_image(tables, &[preview.owner()], name));
+        Some((format!("{user} for previews of {}", preview.copy_of?), foreign))
+    });
     Some(BuildOrder {
+        is_preview: confinement.is_some(),
+        confinement,
         application: if application.is_empty() { "a deployer".to_owned() } else { format!("{application:.64}") },
         parallel: settings.parallel.map_or(1, |count| count.get() as usize),
         memory_bytes: settings.memory.map(|size| size.0),
-        ..BuildOrder::default()
+        is_forwarded: false,
     })
+}
+
+/// Returns the repositories that applications have built and that `may_use` refuses. An entry that ends with a hyphen
+/// stands for all that start with it.
+fn foreign_images(tables: &Tables, may_use: impl Fn(&str) -> bool) -> BTreeSet<String> {
+    let built = tables.applications.iter().flat_map(|application| application.grants.images.keys());
+    let prefixes = tables.applications.iter().filter_map(|application| preview_image_prefix(application));
+    let of_previews = prefixes.filter(|prefix| !may_use(&format!("{prefix}0")));
+    built.filter(|name| !may_use(name)).cloned().chain(of_previews).collect()
 }
 
 /// Returns the node that builds for an application, unless that is this one.
@@ -65,17 +89,20 @@ impl BuildOrder {
             && user.spec.role != Role::Admin
         {
             let tables = state.swarm.manager().await?.read().await?;
-            let built = tables.applications.iter().flat_map(|application| application.grants.images.keys());
-            let foreign = built.filter(|name| !access::may_use_image(&tables, user, name)).cloned().collect();
-            order.confinement = Some((user.id.to_string(), foreign));
+            let foreign = foreign_images(&tables, |name| access::may_use_image(&tables, user, name));
+            order.confinement.get_or_insert_with(|| (user.id.to_string(), BTreeSet::new())).1.extend(foreign);
         }
         Ok(order)
     }
 
-    /// Returns the rights of the user for whom a manager with the rights `own` has sent this order.
+    /// Returns the rights of the build, which are at most those of its sender, `own`.
     pub(super) fn rights(&self, own: BuildRights) -> BuildRights {
         let Some((id, foreign)) = self.confinement.clone() else { return own };
-        let may_read = move |image: &str| !foreign.contains(&repository(image.split('@').next().unwrap_or(image)));
+        let may_read = move |image: &str| {
+            let name = repository(image.split('@').next().unwrap_or(image));
+            let is_foreign = foreign.iter().any(|it| *it == name || it.ends_with('-') && name.starts_with(it));
+            !is_foreign && if let BuildRights::Confined(client) = &own { (client.may_read)(image) } else { true }
+        };
         BuildRights::Confined(ConfinedClient { id, may_read: Arc::new(may_read) })
     }
 

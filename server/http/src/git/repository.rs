@@ -56,6 +56,9 @@ impl<'a> Repository<'a> {
     async fn git(&self, args: &[&str]) -> Result<String, String> {
         let GitSource { spec, credentials, .. } = self.source;
         let mut settings = vec![("core.hooksPath".to_owned(), "/dev/null".to_owned())];
+        // For the author of a log entry, git would look up the name of the host.
+        settings.push(("core.logAllRefUpdates".to_owned(), "false".to_owned()));
+        settings.push(("user.email".to_owned(), "sandbox".to_owned()));
         // With the address in their names, these settings do not apply to a submodule elsewhere.
         if !credentials.login.is_empty() {
             let header = format!("Authorization: Basic {}", BASE64_STANDARD.encode(credentials.login.expose()));
@@ -175,7 +178,7 @@ fn parse_heads(listing: &str) -> impl Iterator<Item = (&str, &str)> {
 fn summary(stderr: &str) -> String {
     if stderr.contains("HOST IDENTIFICATION HAS CHANGED") {
         return "the server has another SSH key than before. If you have replaced it, repeat 'skep git add' with \
-                --new-host-key"
+                the same options and --new-host-key"
             .to_owned();
     }
     let is_boilerplate = |line: &str| {

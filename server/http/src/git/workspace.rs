@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::{LazyLock, mpsc};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
@@ -13,7 +14,9 @@ use skep_host_files::removal::remove_tree;
 use skep_model::with_causes;
 use skep_sandbox::{HOME, ID, Sandbox};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 
 use crate::DaemonState;
 
@@ -139,7 +142,7 @@ fn is_too_large(top: PathBuf) -> bool {
     while let Some(dir) = unread.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let Ok(metadata) = entry.metadata() else { continue };
-            bytes += metadata.blocks() * 512;
+            bytes += metadata.len().max(metadata.blocks() * 512);
             files += 1;
             if bytes > SIZE_MAX || files > FILES_MAX {
                 return true;
@@ -153,7 +156,7 @@ fn is_too_large(top: PathBuf) -> bool {
 /// Runs a command of a workspace, and passes its standard error to `log` as it arrives. If the future is dropped, the
 /// program is killed with its children.
 pub(super) async fn run(command: &mut Command, mut log: impl FnMut(&[u8])) -> io::Result<Output> {
-    let mut child = command.spawn()?;
+    let mut child = spawn(std::mem::replace(command, Command::new(""))).await?;
     let group = ProcessGroup(child.id().map(|pid| Pid::from_raw(pid.cast_signed())));
     let stdout = child.stdout.take().expect("the output is piped");
     let mut stderr = child.stderr.take().expect("the output is piped");
@@ -180,6 +183,26 @@ pub(super) async fn run(command: &mut Command, mut log: impl FnMut(&[u8])) -> io
     Ok(Output { has_succeeded: status.success(), stdout, stderr })
 }
 
+/// Starts a program from a thread that never ends. Linux kills a sandbox when the thread that has started it ends, as
+/// those of the runtime do when they are idle.
+async fn spawn(mut command: Command) -> io::Result<Child> {
+    type Job = Box<dyn FnOnce() + Send>;
+    static JOBS: LazyLock<mpsc::Sender<Job>> = LazyLock::new(|| {
+        let (sender, jobs) = mpsc::channel::<Job>();
+        std::thread::spawn(move || jobs.into_iter().for_each(|job| job()));
+        sender
+    });
+
+    let (runtime, (sender, child)) = (Handle::current(), oneshot::channel());
+    let job = move || {
+        let _context = runtime.enter();
+        drop(sender.send(command.kill_on_drop(true).spawn()));
+    };
+    // If the job is lost, the receiver fails.
+    drop(JOBS.send(Box::new(job)));
+    child.await.map_err(io::Error::other)?
+}
+
 async fn read_limited(from: impl AsyncRead + Unpin) -> io::Result<String> {
     let mut bytes = Vec::new();
     if from.take(OUTPUT_LEN_MAX).read_to_end(&mut bytes).await? as u64 == OUTPUT_LEN_MAX {
@@ -195,5 +218,27 @@ impl Drop for ProcessGroup {
     fn drop(&mut self) {
         // Ignore errors: the processes may have ended.
         let _ = self.0.map(|group| killpg(group, Signal::SIGKILL));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn program_outlives_the_thread_that_has_asked_for_it() {
+        let mut command = Command::new("setpriv");
+        command
+            .args(["--pdeathsig=KILL", "sh", "-c", "echo; read line; exit 0"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let started = async {
+            let mut child = spawn(command).await.unwrap();
+            child.stdout.as_mut().unwrap().read_u8().await.unwrap();
+            child
+        };
+        let runtime = Handle::current();
+        let asker = move || std::thread::spawn(move || runtime.block_on(started)).join().unwrap();
+        assert!(tokio::task::spawn_blocking(asker).await.unwrap().wait().await.unwrap().success());
     }
 }

@@ -2,9 +2,16 @@
 
 use tokio::sync::watch;
 
-/// The builds that run or wait, oldest first. Each has a random number, and the name of its application.
+/// The builds that run or wait, oldest first.
 #[derive(Default)]
-pub(crate) struct BuildQueue(watch::Sender<Vec<(u64, String)>>);
+pub(crate) struct BuildQueue(watch::Sender<Vec<Build>>);
+
+struct Build {
+    /// A random number.
+    number: u64,
+    application: String,
+    is_preview: bool,
+}
 
 /// The place of a build in the queue. It is given up on drop.
 pub(crate) struct Turn<'a> {
@@ -13,15 +20,23 @@ pub(crate) struct Turn<'a> {
 }
 
 impl BuildQueue {
-    /// Waits until fewer than `parallel` older builds are left. If it has to wait, first calls `on_wait` with the
-    /// application of the oldest one.
-    pub(crate) async fn wait(&self, application: &str, parallel: usize, on_wait: impl FnOnce(&str)) -> Turn<'_> {
+    /// Waits until fewer than `parallel` older builds are left. Those of previews only count for other previews, so
+    /// that no branch can delay a fix. If it has to wait, first calls `on_wait` with the application of the oldest one.
+    pub(crate) async fn wait(
+        &self,
+        application: &str,
+        is_preview: bool,
+        parallel: usize,
+        on_wait: impl FnOnce(&str),
+    ) -> Turn<'_> {
         let turn = Turn { queue: self, number: rand::random() };
-        let is_due = |builds: &Vec<(u64, String)>| builds.iter().take(parallel).any(|build| build.0 == turn.number);
+        let counts = |build: &&Build| is_preview || !build.is_preview;
+        let is_due =
+            |builds: &Vec<Build>| builds.iter().filter(counts).take(parallel).any(|it| it.number == turn.number);
         self.0.send_modify(|builds| {
-            builds.push((turn.number, application.to_owned()));
-            if !is_due(builds) {
-                on_wait(&builds[0].1);
+            builds.push(Build { number: turn.number, application: application.to_owned(), is_preview });
+            if let Some(oldest) = builds.iter().find(counts).filter(|_| !is_due(builds)) {
+                on_wait(&oldest.application);
             }
         });
         drop(self.0.subscribe().wait_for(is_due).await);
@@ -31,6 +46,24 @@ impl BuildQueue {
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        self.queue.0.send_modify(|builds| builds.retain(|(number, _)| *number != self.number));
+        self.queue.0.send_modify(|builds| builds.retain(|build| build.number != self.number));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn previews_wait_for_all_builds_but_delay_only_each_other() {
+        let queue = BuildQueue::default();
+        let start = |is_preview| queue.wait("shop", is_preview, 1, |_| {}).now_or_never();
+        let preview = start(true).unwrap();
+        assert!(start(true).is_none());
+        let _production = start(false).unwrap();
+        drop(preview);
+        assert!(start(true).is_none() && start(false).is_none());
     }
 }

@@ -81,9 +81,9 @@ fn preview_reaches_nothing_of_production_whoever_deploys_it() {
     let applications = ["shop".to_owned()].into();
     let spec = UserSpec { name: "pr".into(), role: Role::Deployer, applications, expires: None, previews_only: true };
     lab.run(ROOT, Command::Access { command: AccessCommand::AddUser { spec, token: TokenDigest::default() } }).unwrap();
-    assert_eq!(preview(&mut lab, "pr", up("a")), "");
 
     for user in [ROOT, "ci", "pr"] {
+        assert_eq!(preview(&mut lab, "pr", up("a")), "");
         for container in [BIND.to_owned(), volume("shop_data"), secret_reference(id.parse().unwrap(), "shop_key")] {
             assert_ne!(deploy_preview(&mut lab, user, vec![preview_web(&container, "")]), "", "{user} {container}");
         }
@@ -93,4 +93,32 @@ fn preview_reaches_nothing_of_production_whoever_deploys_it() {
     let refusal = deploy_preview(&mut lab, "eu", vec![preview_web("", "")]);
     assert!(refusal.contains("may only change"), "{refusal}");
     assert_eq!(deploy_preview(&mut lab, "pr", vec![preview_web("", "")]), "");
+
+    let service = lab.0.tables.services.by_name("shop-preview-a_web").unwrap().clone();
+    let mut labeled = service.spec.clone();
+    labeled.labels.insert("traefik.enable".into(), "true".into());
+    let update = |spec: ServiceSpec| Command::UpdateService {
+        id: service.id,
+        version: service.meta.version,
+        change: ServiceChange::Spec(Box::new(spec)),
+    };
+    assert!(lab.run("pr", update(labeled)).unwrap_err().message.contains("is a preview"));
+    lab.run("pr", update(service.spec.clone())).unwrap();
+}
+
+#[test]
+fn preview_neither_gets_nor_leaves_images_for_others() {
+    let mut lab = Lab::new();
+    lab.run("ci", Command::ClaimImage { tag: "shop-web".into() }).unwrap();
+    allow_previews(&mut lab, ROOT, 1);
+    preview(&mut lab, ROOT, up("a"));
+    let foreign = spec("shop-preview-a_web", "shop-web@sha256:1", "", "", "");
+    assert!(deploy_preview(&mut lab, ROOT, vec![foreign]).contains("a preview cannot use image"));
+
+    let tables = &lab.0.tables;
+    let may = |name: &str| {
+        let owner = tables.applications.by_name(name).unwrap().owner();
+        access::may_use_image(tables, &[owner], "shop-preview-removed-web")
+    };
+    assert_eq!([may("shop"), may(PREVIEW), may(DEPLOYERS[1].1)], [true, true, false]);
 }

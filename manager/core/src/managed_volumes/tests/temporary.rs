@@ -222,6 +222,12 @@ fn preview_keeps_only_the_cleaned_volumes_of_its_copy() {
     assert_eq!(left.map(|object| object.key().kind()).collect::<Vec<_>>(), ["application", "volume"]);
     assert_eq!(lab.copies("shop-preview-a_data"), "n2:Current");
 
+    // A deployer could leave secrets there for the next attempt to clean the data.
+    let mut failed = skep_model::Application::clone(lab.world.tables.application(owner).unwrap());
+    failed.preview.as_mut().unwrap().data = skep_model::preview::PreviewData::Failed("no".into());
+    lab.world.write(vec![Action::Update(failed.into())]);
+    assert!(!has_access(&lab));
+
     run(&mut lab, PreviewCommand::Down("a".into())).unwrap();
     lab.run_tests(10);
     assert_eq!(lab.inventory(), before);
