@@ -192,7 +192,7 @@ fn revoked_key_and_https(shop: &Shop<'_>) {
     let admin = shop.on(2);
     shop.server.write("keys", "");
     admin.fails("skep git check", "does not accept the deploy key");
-    admin.prints("skep why", "cannot read the repository of shop");
+    admin.prints("skep why", "Cannot read the repository of shop");
 
     shop.push("five", "");
     let add =

@@ -11,13 +11,15 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if self.headers["Authorization"] != login:
             self.send_response(401)
             self.send_header("WWW-Authenticate", 'Basic realm="git"')
+            self.send_header("Content-Length", "0")
             return self.end_headers()
         path, _, query = self.path.partition("?")
         variables = dict(os.environ, GIT_PROJECT_ROOT=root, GIT_HTTP_EXPORT_ALL="1", REQUEST_METHOD=self.command)
         variables.update(PATH_INFO=path, QUERY_STRING=query, CONTENT_TYPE=self.headers["Content-Type"] or "")
         body = self.rfile.read(int(self.headers["Content-Length"] or 0))
         answer = subprocess.run(["git", "http-backend"], input=body, env=variables, capture_output=True).stdout
-        self.wfile.write(b"HTTP/1.0 200 OK\r\n" + answer)
+        length = len(answer.partition(b"\r\n\r\n")[2])
+        self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Length: %d\r\n" % length + answer)
 
     do_POST = do_GET
 

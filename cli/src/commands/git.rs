@@ -381,7 +381,7 @@ async fn logs(client: &Client, args: &BranchArgs, follows: bool) -> anyhow::Resu
     let mut printed = (String::new(), 0);
     loop {
         let mut repository = fetch(client, &name).await?;
-        if repository.branches.is_empty() {
+        if repository.branches.is_empty() || follows && repository.check_error.is_some() {
             repository = require_readable(await_check(client, &name).await?)?;
         }
         let wanted = args.branch.as_ref().unwrap_or(&repository.spec.branch);
