@@ -194,7 +194,12 @@ pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
                 None => continue,
             }
         }
+        // An application with a repository or a preview exists before its first release, and a preview after its last.
         let number = application.current;
+        let is_ending = application.preview.as_ref().is_some_and(|preview| preview.is_removing());
+        if is_ending || number == 0 && applications::services_of(tables, application).next().is_none() {
+            continue;
+        }
         let current = applications::release(tables, application, number).ok_or("the current release is missing")?;
         let mut running: Vec<_> = applications::services_of(tables, application).map(|it| &it.spec).collect();
         running.sort_by_key(|spec| &spec.name);
@@ -203,7 +208,10 @@ pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
             return Err(format!("the services differ from release {number}: {running:?}"));
         }
         let is_active = |found: u64| found == number && application.rollout.is_some();
-        if tables.releases.iter().any(|it| it.state == ReleaseState::Deploying && !is_active(it.number)) {
+        if applications::releases(tables, application)
+            .iter()
+            .any(|it| it.state == ReleaseState::Deploying && !is_active(it.number))
+        {
             return Err(format!("a release is being deployed without a rollout: {application:?}"));
         }
     }

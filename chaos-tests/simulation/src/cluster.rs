@@ -46,7 +46,7 @@ impl Cluster {
 
     pub(crate) async fn with(managers: u8, workers: u8, round_trip: Duration) -> Result<Self, String> {
         let now = SystemTime::now();
-        let (root, key_pem) = RootAuthority::generate(now).map_err(|error| error.to_string())?;
+        let (root, _) = RootAuthority::generate(now).map_err(|error| error.to_string())?;
         let id = ClusterId::random();
         let checks = InvariantChecker::default();
         let ca = Arc::new(FakeCa::new(checks.clone()));
@@ -65,7 +65,7 @@ impl Cluster {
         cluster.network.set_delay(Duration::from_millis(5));
         cluster.network.set_round_trip(round_trip);
         cluster.start_daemons();
-        cluster.form_cluster(cluster_object(id, &root, key_pem)).await?;
+        cluster.form_cluster(cluster_object(id, &root)).await?;
         Ok(cluster)
     }
 
@@ -167,7 +167,10 @@ fn identity(root: &RootAuthority, subject: Subject, now: SystemTime) -> Arc<TlsI
     TlsIdentity::new(identity).expect("the identity is usable")
 }
 
-fn cluster_object(id: ClusterId, root: &RootAuthority, key_pem: SecretBytes) -> ClusterObject {
+fn cluster_object(id: ClusterId, root: &RootAuthority) -> ClusterObject {
+    // The leader derives the IDs of copies from this key, and signs nothing with it here. The real one does not depend
+    // on the seed, because `ring` asks the kernel directly.
+    let key_pem = SecretBytes::new(id.to_string().into_bytes());
     let certificate_pem = root.certificate_pem().to_owned();
     let root_ca = RootCa { certificate_pem, key_pem, cross_signed_pem: String::new() };
     ClusterObject { id, root_ca, ..skep_model::cluster::testing::cluster() }
