@@ -49,7 +49,7 @@ pub(crate) enum GitCommand {
     Check(ApplicationArg),
     /// Deploy the latest commit of a branch again
     Retry(BranchArgs),
-    /// Stop deploying the main branch. Previews go on
+    /// Stop deploying the main branch. Previews are still deployed
     Pause(ApplicationArg),
     /// Deploy new commits again, after a pause or a rollback
     Resume(ApplicationArg),

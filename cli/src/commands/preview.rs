@@ -159,7 +159,7 @@ async fn deploy(client: &Client, args: &UpArgs, report: &mut Report) -> anyhow::
     let Settings { domain, .. } = client.get(&path(&original, "settings")).await?;
     let host = find(client, &application).await?.map_or_else(|| format!("{name}.{domain}"), |found| found.host);
     let project = match domain.is_empty() {
-        // The cluster says what is missing.
+        // Without a domain, the cluster refuses the preview, and its error explains how to set one.
         true => None,
         false => Some(
             args.select.convert(&args.select.open_preview(&name, &application, &host)?, &[], Some(VARIABLE_HINT))?.0,
@@ -323,7 +323,7 @@ async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
     let Some(DataGrant { source, cleaning }) = settings.data else { return print_line("Data:      only their own") };
     if cleaning.command.is_empty() {
         print_warning(format!(
-            "whoever can deploy a preview can read all data of {source}: add '-- COMMAND' to clean it"
+            "each deployer of a preview can read all data of {source}: add '-- COMMAND' to clean it"
         ));
         return print_line(&format!("Data:      the backups of {source}, unchanged"));
     }

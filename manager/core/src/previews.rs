@@ -275,7 +275,7 @@ fn changed_settings(
     check_password(&settings.password).map(|()| settings)
 }
 
-/// Ends whatever goes on in a preview, and marks it for [`plan`].
+/// Cancels a preview's rollout, and marks the preview so that [`plan`] removes it.
 pub(crate) fn start_removal(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
     let mut marked = Application { rollout: None, probations: Vec::new(), ..application.clone() };
     marked.preview.iter_mut().for_each(|preview| preview.expires = Timestamp::NEVER);

@@ -38,7 +38,7 @@ pub struct BuildSettings {
     pub nodes: Vec<String>,
     /// The most memory that one build can use, in bytes. 0: it depends on the free memory of the node.
     pub memory: i64,
-    /// The number of builds that a node runs at once. 0 stands for 1.
+    /// The number of builds that a node runs at once. 0 selects the default, which is 1.
     pub parallel: u32,
 }
 

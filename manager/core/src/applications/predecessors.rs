@@ -160,8 +160,8 @@ impl<'a> Search<'a> {
         mounts.into_iter().map(|(name, mounts)| NewVolume { name, mounts }).collect()
     }
 
-    /// Describes each mount that would go back to the volume that it had before its present one, as in files that
-    /// lack an upgrade. Leaves out those that the user has accepted.
+    /// Returns a message for each service that would go back to an earlier volume, unless the user has accepted that.
+    /// This happens if someone deploys Compose files from before a database upgrade.
     fn returns_to_old_volumes(&self) -> Vec<String> {
         let unmounted = self.unmounted(self.application);
         let mut messages = Vec::new();
@@ -177,7 +177,7 @@ impl<'a> Search<'a> {
                 let Some((old, _)) = wanted.find(|(name, it)| it.target == *target && is_old(name)) else { continue };
                 if unmounted.iter().any(|it| it.name == present) && !self.deployment.answers.contains_key(&old) {
                     messages.push(format!(
-                        "{} would go back to its earlier volume {old}, which lacks what it has written to {present}",
+                        "{} would go back to its earlier volume {old}, without the data in {present}",
                         service.name
                     ));
                 }

@@ -138,7 +138,7 @@ pub(super) fn start(tables: &Tables, source: &mut GitSource, name: &str, id: Git
 pub(super) fn end(source: &mut GitSource, id: GitRunId, state: GitRunState, facts: CommitFacts, now: Timestamp) {
     for GitBranch { run, deployed, .. } in source.branches.values_mut() {
         let Some(run) = run.as_mut().filter(|run| run.id == id && run.state == GitRunState::Running) else { continue };
-        // The branch may have moved, which the next check shows at once.
+        // A forced push can interrupt a fetch, so check the repository at once after the first attempt.
         source.check.requested += u64::from(matches!(state, GitRunState::Interrupted(_)) && run.attempt == 1);
         run.state = match state {
             GitRunState::Interrupted(cause) if run.attempt >= ATTEMPTS_MAX => {

@@ -95,7 +95,7 @@ impl BuildOrder {
         Ok(order)
     }
 
-    /// Returns the rights of the build, which are at most those of its sender, `own`.
+    /// Restricts `own`, the rights of the request's sender, as this order demands.
     pub(super) fn rights(&self, own: BuildRights) -> BuildRights {
         let Some((id, foreign)) = self.confinement.clone() else { return own };
         let may_read = move |image: &str| {

@@ -69,7 +69,7 @@ impl Job<'_> {
         }))
     }
 
-    /// Returns the state in which the run ends.
+    /// Checks the commit out and deploys it. Returns the final state of the run, and the facts about the commit.
     pub(super) async fn carry_out(&self, log: &mut RunLog) -> (GitRunState, CommitFacts) {
         let node = skep_engine::host_name();
         log.line(&format!("Fetching commit {} of branch {} on node {node}", short_commit(&self.run.commit), self.name));

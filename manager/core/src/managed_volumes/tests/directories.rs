@@ -261,7 +261,7 @@ fn outdated_files_only_go_back_to_an_old_volume_at_the_users_word() {
     let mut lab = Lab::new();
     lab.deploy(with("shop_old")).unwrap();
     lab.deploy(accepted("shop_new")).unwrap();
-    assert!(lab.deploy(with("shop_old")).unwrap_err().contains("lacks what it has written to shop_new"));
+    assert!(lab.deploy(with("shop_old")).unwrap_err().contains("without the data in shop_new"));
     lab.deploy(accepted("shop_old")).unwrap();
     assert_eq!(lab.mounts("shop_db"), ["shop_old/:/data"]);
 }
