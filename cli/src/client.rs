@@ -394,6 +394,21 @@ pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::NOT_FOUND)
 }
 
+/// Returns whether a request has failed because a node or the leader was unavailable.
+pub(crate) fn is_unavailable(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::SERVICE_UNAVAILABLE)
+}
+
+/// Returns the error that the daemon reports in the middle of a stream, after it has sent the status 200.
+pub(crate) fn streamed_error(message: String, code: Option<i32>) -> anyhow::Error {
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    if code == Some(status.as_u16().into()) {
+        ErrorResponse { status, message }.into()
+    } else {
+        anyhow::anyhow!(message)
+    }
+}
+
 /// Returns whether the daemon has refused a request because the user must confirm it.
 pub(crate) fn needs_confirmation(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::PRECONDITION_REQUIRED)

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use skep_api_types::json;
 use skep_api_types::progress::Progress;
 
+use crate::client::streamed_error;
 use crate::output::{print_line, print_text};
 
 /// Passes every progress message of a response to `each`. Fails if a message reports an error.
@@ -16,7 +17,9 @@ pub(crate) async fn for_each_message(
     mut each: impl FnMut(&Progress) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     for_each_object(response, |step: Progress| {
-        anyhow::ensure!(step.error.is_empty(), "{}", step.error);
+        if !step.error.is_empty() {
+            return Err(streamed_error(step.error, step.error_detail.and_then(|detail| detail.code)));
+        }
         each(&step)
     })
     .await

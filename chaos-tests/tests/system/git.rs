@@ -120,6 +120,7 @@ fn each_push_is_deployed_or_says_why_not() {
         ended.unwrap();
         visitor.join().unwrap();
     });
+    lost_build_node(&shop);
     lost_leader(&shop);
 }
 
@@ -200,6 +201,20 @@ fn revoked_key_and_https(shop: &Shop<'_>) {
     admin.prints(&format!("echo wrong | {add} --token-file -"), "has refused the login");
     admin.ok(&format!("echo open-sesame | {add} --token-file -; skep git logs -f"));
     shop.serves("shop.test", "five");
+}
+
+fn lost_build_node(shop: &Shop<'_>) {
+    let leader = shop.cluster.leader(1);
+    let (admin, builder) = (shop.on(leader), leader % 3 + 1);
+    admin.ok(&format!("skep builder settings --nodes n{builder}"));
+    shop.push("moved", "echo 'echo linking; sleep 5' >build.sh");
+    admin.awaits("skep git check; skep git logs", "linking");
+    shop.cluster.host(builder).power().cut();
+    admin.ok("skep builder settings --nodes n4");
+    admin.awaits("skep git ls", "at attempt 2");
+    shop.serves("shop.test", "moved");
+    shop.cluster.host(builder).reconnect();
+    shop.cluster.host(builder).start_daemon_with_slow_elections();
 }
 
 fn lost_leader(shop: &Shop<'_>) {

@@ -8,6 +8,7 @@ use skep_api_types::application::{FieldChange, Report, ReportStatus, ServiceActi
 use skep_model::Timestamp;
 
 use super::releases::describe_tasks;
+use crate::client::is_unavailable;
 use crate::converge::release::short_name;
 use crate::output::{all_warnings, format_error};
 
@@ -39,6 +40,7 @@ impl ReportArg {
         report.warnings = all_warnings();
         if let Err(error) = &result {
             report.status = ReportStatus::Failed;
+            report.is_transient = is_unavailable(error);
             report.error = Some(console::strip_ansi_codes(&format_error(error)).into_owned());
         }
         let text = match format {

@@ -187,6 +187,8 @@ pub struct Report {
     pub status: ReportStatus,
     /// The cause of a failure.
     pub error: Option<String>,
+    /// Whether a part of the cluster was unavailable, so that the same command may succeed later.
+    pub is_transient: bool,
     /// The number of the release. 0 in a plan, and if a failure has come before the release.
     pub release: u64,
     /// Whether anything has changed, or would change.

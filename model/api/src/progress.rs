@@ -47,7 +47,7 @@ pub struct ProgressDetail {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ErrorDetail {
-    /// The exit code of a build step.
+    /// The exit code of a build step, or 503 if a node that the operation needs was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<i32>,
     pub message: String,

@@ -48,13 +48,22 @@ pub(super) async fn build(
         drop(lines.send(Progress::status(format!("Building on node {name}"))).await);
         tokio::select! {
             relayed = relay(&state, &node, tags, response.into_body(), &lines) => if let Err(error) = relayed {
-                drop(lines.send(Progress::failure(format!("the build on node {name} has failed: {error}"))).await);
+                drop(lines.send(failure(&name, &error)).await);
             },
             // The node cancels the build when its connection is closed.
             () = lines.closed() => {}
         }
     });
     Ok(progress_response(stream))
+}
+
+/// Returns the last message of a failed build. Its code tells a lost node from a fault in the Dockerfile.
+fn failure(node: &str, error: &ApiError) -> Progress {
+    let mut message = Progress::failure(format!("the build on node {node} has failed: {error}"));
+    if let Some(detail) = message.error_detail.as_mut().filter(|_| error.is_unavailable()) {
+        detail.code = Some(StatusCode::SERVICE_UNAVAILABLE.as_u16().into());
+    }
+    message
 }
 
 /// Passes the messages of a build on, and fetches the image for each of `tags`.

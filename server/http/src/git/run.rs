@@ -188,10 +188,11 @@ fn listen(workspace: &Workspace) -> io::Result<UnixListener> {
 
 /// Returns the state that follows from the output of the client.
 fn result(output: &workspace::Output) -> GitRunState {
-    let error = match serde_json::from_str(&output.stdout) {
-        Ok(Report { status: ReportStatus::Succeeded, release, .. }) => return GitRunState::Succeeded(release),
-        Ok(Report { error, .. }) => error.unwrap_or_default(),
-        Err(_) => output.stderr.trim().lines().last().unwrap_or_default().to_owned(),
-    };
-    GitRunState::Failed(format!("{:.ERROR_LEN_MAX$}", error.replace(&format!("{CHECKOUT}/"), "")))
+    let shorten = |error: &str| format!("{:.ERROR_LEN_MAX$}", error.replace(&format!("{CHECKOUT}/"), ""));
+    match serde_json::from_str(&output.stdout) {
+        Ok(Report { status: ReportStatus::Succeeded, release, .. }) => GitRunState::Succeeded(release),
+        Ok(Report { is_transient: true, error, .. }) => GitRunState::Interrupted(shorten(&error.unwrap_or_default())),
+        Ok(Report { error, .. }) => GitRunState::Failed(shorten(&error.unwrap_or_default())),
+        Err(_) => GitRunState::Failed(shorten(output.stderr.trim().lines().last().unwrap_or_default())),
+    }
 }
