@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, program, require_root, wait_until};
+use skep_chaos_tests::{CommandOutput, Host, LIMIT, Terminal, TestCluster, program, require_root, wait_until};
 
 const SHOP: &str = r#"
 name: shop
@@ -90,6 +90,10 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
     first.ok(&["backup", "init", &target]);
     fs::write(&key, first.ok(&["backup", "key"])).unwrap();
     write(first, "old");
+    let project = |host| Terminal::new(host, first.dir().to_owned());
+    project(first).ok("rm word; echo clover | skep secret seal -o word");
+    project(first).fails("skep secret rotate shop_word word", "only a deployment opens");
+    project(first).fails("skep service update --env-add A=$(cat word) shop_db", "only a deployment opens");
     first.ok(&["backup", "now"]);
     let restore = |host: &Host, options: &[&str]| {
         let restore = ["restore", "--from", &target, "--key-file", &key, "--advertise-addr", host.addr()];
@@ -118,6 +122,9 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
     spare.await_replicas("shop_db", "1/1");
     assert_eq!(spare.ok(&["exec", "shop_db", "cat", "/data/orders"]), "real\n");
     spare.ok(&["backup", "now"]);
+
+    // The values that were sealed for the first cluster still work.
+    project(spare).prints("skep up && skep exec db cat /run/secrets/word", "clover");
 }
 
 #[test]

@@ -327,5 +327,6 @@ async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
         ));
         return print_line(&format!("Data:      the backups of {source}, unchanged"));
     }
-    print_line(&format!("Data:      the backups of {source}, after: {}", escape_controls(&cleaning.command.join(" "))))
+    let command = cleaning.command.join(" ").replace('\n', " ");
+    print_line(&format!("Data:      the backups of {source}, after: {}", escape_controls(&command)))
 }

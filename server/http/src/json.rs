@@ -129,7 +129,18 @@ pub(super) fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
         template.networks = networks;
     }
     normalize_service(&mut spec)?;
+    refuse_sealed(&serde_json::to_vec(&spec).map_err(ApiError::internal)?, "service")?;
     Ok(spec)
+}
+
+/// Fails if `data` has a sealed value. Outside of a deployment, a container would get the encrypted text.
+pub(super) fn refuse_sealed(data: &[u8], kind: &str) -> Result<(), ApiError> {
+    if skep_sealed::is_in(data) {
+        return Err(ApiError::bad_request(format!(
+            "the {kind} has a sealed value, which only a deployment opens: run 'skep up', or pass the plain value"
+        )));
+    }
+    Ok(())
 }
 
 /// Gives settings with several spellings a single one, and checks templates and the seccomp profile.

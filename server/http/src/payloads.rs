@@ -13,7 +13,7 @@ use skep_model::owner::requested_application;
 use skep_model::{Config, ConfigSpec, Secret, SecretSpec};
 use skep_raft_store::Table;
 
-use super::json::{JsonBody, parse};
+use super::json::{JsonBody, parse, refuse_sealed};
 use super::nodes::VersionQuery;
 use super::query::Query;
 use super::services::created;
@@ -123,6 +123,7 @@ pub(super) async fn create_secret(
     body: JsonBody,
 ) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: SecretSpec = parse(&body)?;
+    refuse_sealed(spec.data.expose(), "secret")?;
     let name = spec.name.clone();
     let result = state
         .swarm
@@ -177,6 +178,7 @@ pub(super) async fn rotate_secret(
     body: JsonBody,
 ) -> Result<Json<Vec<String>>, ApiError> {
     let RotateRequest { data, mut origin } = parse(&body)?;
+    refuse_sealed(data.expose(), "secret")?;
     crate::applications::sign(&mut origin, &caller);
     let manager = state.swarm.manager().await?;
     let id = find(&manager.read().await?.secrets, &id)?.id;
@@ -202,6 +204,7 @@ pub(super) async fn create_config(
     body: JsonBody,
 ) -> Result<(StatusCode, Json<CreatedObject>), ApiError> {
     let spec: ConfigSpec = parse(&body)?;
+    refuse_sealed(spec.data.expose(), "config")?;
     let name = spec.name.clone();
     let result = state
         .swarm
