@@ -1,7 +1,8 @@
 //! Takes all rights from the proxy process that it does not need.
 //!
 //! Afterwards, it can use its listeners and connect to tasks. It cannot open a file, start a
-//! program, or reach another process.
+//! program, or reach another process. Random numbers must therefore come from `ring`: in a static binary, the crate
+//! `rand` opens `/dev/urandom`.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -130,4 +131,13 @@ fn restrict_system_calls() -> Result<(), SeccompError> {
         }
     }
     filter.load()
+}
+
+#[cfg(test)]
+mod tests {
+    /// System tests cannot notice this, because their binary is not static.
+    #[test]
+    fn the_proxy_does_not_depend_on_rand() {
+        assert!(!include_str!("../Cargo.toml").contains("\nrand."));
+    }
 }

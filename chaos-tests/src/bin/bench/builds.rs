@@ -61,6 +61,7 @@ pub(crate) fn pushes() {
     clone.ok(&format!("skep git add {url} --domain shop.test | grep ^ssh- >{}/keys", server.display()));
     push(0);
     clone.ok("skep git logs -f");
+    host.within_network(|| get(80)).expect("the first commit is served");
 
     let is_done = &AtomicBool::new(false);
     let deadline = Instant::now() + TIMEOUT * PUSHES as u32;
