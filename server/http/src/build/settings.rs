@@ -23,6 +23,8 @@ use crate::{ApiError, Caller, Identity, State, access, lookup};
 
 /// The least memory that a build gets by default, in bytes.
 const MEMORY_MIN: i64 = 256 << 20;
+/// The lowest weight for processors, in the unit of `--cpu-shares`.
+const CPU_SHARES_MIN: u64 = 2;
 
 /// The terms on which a node runs the build of an application.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -113,6 +115,8 @@ impl BuildOrder {
         let wanted = options.limits.memory_bytes;
 
         options.is_background = true;
+        // If systemd manages the cgroup, it only keeps a weight that it was given at the start.
+        options.limits.cpu_shares = CPU_SHARES_MIN;
         options.limits.memory_bytes = if wanted > 0 { wanted.min(allowed) } else { allowed };
         // Swapping would keep the disk busy.
         options.limits.memory_swap_bytes = options.limits.memory_bytes;
