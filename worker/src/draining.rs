@@ -24,6 +24,9 @@ const IN_FLIGHT_TIME: Duration = Duration::from_millis(200);
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// After this many retransmissions, which take at least 6 s, a client counts as gone. The kernel would keep its
+/// connection for 15 minutes, for example after its node has lost power.
+const RETRANSMISSIONS_MAX: u8 = 5;
 
 /// Waits until the withdrawn task with the process `pid` has no open requests, but not longer than `timeout`.
 pub(crate) async fn drain(overlay: &Overlay, task: &Task, pid: i32, timeout: Duration) {
@@ -56,6 +59,12 @@ pub(crate) async fn drain(overlay: &Overlay, task: &Task, pid: i32, timeout: Dur
     }
 }
 
+/// Returns whether the service of a withdrawn task only gets a ready task again once this one has stopped.
+pub(crate) fn blocks_standby(overlay: &Overlay, task: &Task) -> bool {
+    let peers = overlay.with_objects(|objects, silent| Peers::new(task, objects, silent));
+    peers.has_standby && !peers.has_other_task
+}
+
 /// The facts about the rest of the cluster that decide which connections are awaited.
 #[derive(Debug, Default)]
 struct Peers {
@@ -65,6 +74,8 @@ struct Peers {
     /// Whether another task of the service takes new connections. Otherwise, clients that use no proxy are
     /// refused until this task is replaced, and waiting would prolong that.
     has_other_task: bool,
+    /// Whether another task of the service fails its readiness check.
+    has_standby: bool,
 }
 
 impl Peers {
@@ -79,7 +90,9 @@ impl Peers {
                 }
                 NetworkObject::Task(other) if other.service == task.service_id && other.id != task.id => {
                     // A standby only takes over once this task has stopped.
-                    peers.has_other_task |= other.serving && other.readiness != Some(TaskReadiness::NotReady);
+                    let is_standby = other.readiness == Some(TaskReadiness::NotReady);
+                    peers.has_standby |= is_standby;
+                    peers.has_other_task |= other.serving && !is_standby;
                 }
                 _ => {}
             }
@@ -101,7 +114,7 @@ impl OpenRequests {
     fn update(&mut self, connections: &[TcpConnection], peers: &Peers) -> usize {
         let mut proxied = 0;
         let mut direct = BTreeMap::new();
-        for connection in connections {
+        for connection in connections.iter().filter(|it| it.retransmissions < RETRANSMISSIONS_MAX) {
             let key = (connection.local_port, connection.peer);
             if peers.proxies.contains(&connection.peer.ip()) {
                 proxied += 1;
@@ -163,7 +176,7 @@ mod tests {
     /// Returns the numbers of open requests for a series of states of one connection. Each has the received,
     /// the delivered and the queued bytes, and whether the peer has sent last.
     fn open(peer: [u8; 4], has_other_task: bool, states: &[(u64, u64, u32, bool)]) -> Vec<usize> {
-        let peers = Peers { proxies: [PROXY.into()].into(), has_other_task };
+        let peers = Peers { proxies: [PROXY.into()].into(), has_other_task, has_standby: false };
         let (mut requests, peer) = (OpenRequests::default(), SocketAddr::from((peer, 40000)));
         let update = |&(received_bytes, delivered_bytes, queued_bytes, has_peer_sent_last)| {
             let connection = TcpConnection {
@@ -173,6 +186,7 @@ mod tests {
                 delivered_bytes,
                 queued_bytes,
                 has_peer_sent_last,
+                retransmissions: 0,
             };
             requests.update(&[connection], &peers)
         };
@@ -182,6 +196,27 @@ mod tests {
     #[test]
     fn connection_of_a_proxy_is_a_request_until_it_is_closed() {
         assert_eq!(open(PROXY, false, &[(9, 0, 0, true), (9, 5, 0, false)]), [1, 1]);
+    }
+
+    #[test]
+    fn response_to_a_client_that_is_gone_is_not_awaited() {
+        let peers = Peers { proxies: [PROXY.into()].into(), has_other_task: true, has_standby: false };
+        for peer in [PROXY, CLIENT] {
+            let mut requests = OpenRequests::default();
+            let open = [0, RETRANSMISSIONS_MAX - 1, RETRANSMISSIONS_MAX].map(|retransmissions| {
+                let connection = TcpConnection {
+                    local_port: 80,
+                    peer: (peer, 40000).into(),
+                    received_bytes: 9,
+                    delivered_bytes: 5,
+                    queued_bytes: 70,
+                    has_peer_sent_last: false,
+                    retransmissions,
+                };
+                requests.update(&[connection], &peers)
+            });
+            assert_eq!(open, [1, 1, 0]);
+        }
     }
 
     #[test]

@@ -590,8 +590,19 @@ impl TaskRunner {
     }
 
     /// Lets a shutdown of the host wait for the task's open requests. Never returns.
+    ///
+    /// A primary does not wait for the node's other tasks: nobody can use its service until a standby has taken over,
+    /// and their requests may need it.
     async fn drain_before_shutdown(&self) -> ContainerWaitOutcome {
-        self.shutdown.drain_when_confirmed(self.drain(shutdown::DRAIN_TIMEOUT)).await;
+        let drain = async {
+            self.drain(shutdown::DRAIN_TIMEOUT).await;
+            if draining::blocks_standby(&self.overlay, &self.task)
+                && let Err(error) = self.engine.containers().signal_shutdown(&self.name()).await
+            {
+                tracing::warn!(task = self.name(), error = with_causes(&error), "cannot stop a task before the others");
+            }
+        };
+        self.shutdown.drain_when_confirmed(drain).await;
         std::future::pending().await
     }
 

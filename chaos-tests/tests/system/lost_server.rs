@@ -170,7 +170,9 @@ fn reboot_all(cluster: &TestCluster, visitor: &Visitor<'_>) {
         let [since, until] = [pair[0], pair[1]].map(|time| format!("{}s", time.elapsed().as_secs() + 1));
         let show = |command: &[&str]| cluster.host(1).ok(&[command, &["--since", &since, "--until", &until]].concat());
         let log = show(&["logs", "-t", "--grep", "ERROR|WARNING|shut|promot|standby", "shop_db"]);
-        panic!("writes paused for {pause:?}\n{}{log}", show(&["history"]));
+        let logs: String = cluster.hosts().take(3).map(Host::log).collect();
+        let shutdowns: Vec<&str> = logs.lines().filter(|line| line.contains("is_host_stopping=true")).collect();
+        panic!("writes paused for {pause:?}\n{}\n{}{log}", shutdowns.join("\n"), show(&["history"]));
     }
 }
 

@@ -1,12 +1,12 @@
 //! Tests `x-ready` with a service of which one replica serves at a time.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, ErrorKind, Read as _};
+use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_for, within_network_of};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_for, wait_until, within_network_of};
 
-use crate::readiness::await_response;
+use crate::readiness::{await_addresses, await_listening, await_response};
 
 /// Each replica greets with its name, and then keeps the connection open without a word.
 const COMPOSE: &str = r#"
@@ -25,6 +25,19 @@ services:
     init: true
     command: [sleep, "9999"]
     deploy: {placement: {constraints: [node.role==manager]}}
+"#;
+
+/// `api` answers a request of two lines. `db` notes its stop signals, and does not exit.
+const SHUTDOWN: &str = r#"
+services:
+  db:
+    command: [sh, -c, "trap 'echo stop >>/tmp/signals' TERM; while true; do sleep 0.1; done"]
+    stop_grace_period: 2s
+  api:
+    image: busybox
+    init: true
+    command: [nc, -ll, -p, "80", -e, sh, -c, "read first; touch /tmp/begun; read second; echo answer"]
+    deploy: {mode: global, placement: {constraints: [node.role==worker]}}
 "#;
 
 /// Returns the host and the container of a replica.
@@ -93,4 +106,45 @@ fn only_the_ready_replica_serves_and_loses_its_connections_when_it_no_longer_is(
     set_primary(0, "touch");
     assert_cut(streams);
     connect(manager, "db-1");
+}
+
+#[test]
+fn primary_stops_first_while_its_host_waits_for_other_requests_before_a_shutdown() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 1);
+    let manager = cluster.host(1);
+    cluster.hosts().for_each(Host::import_busybox);
+    let [base, changes] = ["compose.yaml", "shutdown.yaml"].map(|name| manager.dir().join(name).display().to_string());
+    fs::write(&base, COMPOSE).unwrap();
+    fs::write(&changes, SHUTDOWN).unwrap();
+    manager.ok(&["up", "--detach", "-f", &base, "-f", &changes]);
+    let (host, primary) = find(&cluster, 1);
+    find(&cluster, 2);
+    host.ok(&["exec", &primary, "touch", "/tmp/primary", "/tmp/signals"]);
+    await_response(&format!("replica 1 on {} serves", host.name()), || manager.ok(&["status"]));
+    manager.await_replicas("shop_api", "2/2");
+    manager.await_replicas("shop_client", "1/1");
+
+    let api = host.running().into_iter().find(|(name, _)| name.starts_with("shop_api.")).unwrap().0;
+    await_listening(host, &api, 80);
+    await_addresses(host, &api, "tasks.api", 2);
+    let address = await_addresses(manager, "shop_client", &api, 1).pop_first().unwrap();
+    let client = u32::try_from(manager.running()[0].1).unwrap();
+    let mut request = within_network_of(client, || TcpStream::connect((address.as_str(), 80))).unwrap();
+    request.set_read_timeout(Some(LIMIT)).unwrap();
+    request.write_all(b"first\n").unwrap();
+    await_response("begun", || host.ok(&["exec", &api, "ls", "/tmp"]));
+
+    let pid = host.running().into_iter().find(|(name, _)| *name == primary).unwrap().1;
+    let signals = fs::File::open(format!("/proc/{pid}/root/tmp/signals")).unwrap();
+    let [data, run] = [host.data(), host.dir().join("run")].map(|path| path.display().to_string());
+    std::thread::scope(|scope| {
+        scope.spawn(|| host.ok(&["shutdown", "--data-root", &data, "--exec-root", &run]));
+        wait_until("the primary has its stop signal", LIMIT, || (signals.metadata().unwrap().len() > 0, host.log()));
+        request.write_all(b"second\n").unwrap();
+        let mut answer = String::new();
+        request.read_to_string(&mut answer).unwrap();
+        assert_eq!(answer, "answer\n");
+    });
+    assert_eq!(std::io::read_to_string(signals).unwrap(), "stop\n", "the primary gets only one signal");
 }

@@ -62,9 +62,12 @@ impl Uninstaller {
         let containers = self.running();
         for container in &containers {
             // Without the marker, the exit only looks like the program's own.
-            drop(fs::File::create(container.dir.join(SHUTDOWN_MARKER)));
+            let marked = fs::File::create_new(container.dir.join(SHUTDOWN_MARKER));
             resume_frozen(&container.cgroups);
-            signal(container.pid, container.stop_signal);
+            // A container with a marker has had its signal. Many programs give up their work at a second one.
+            if !marked.is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists) {
+                signal(container.pid, container.stop_signal);
+            }
         }
         let start = Instant::now();
         for container in &containers {

@@ -43,6 +43,8 @@ pub struct TcpConnection {
     pub queued_bytes: u32,
     /// Whether the latest data came from the peer. The kernel's clock has a resolution of up to 10 ms.
     pub has_peer_sent_last: bool,
+    /// How often in a row the kernel has sent data again, because no acknowledgement came (RFC 6298, section 5).
+    pub retransmissions: u8,
 }
 
 /// Returns the listening sockets.
@@ -118,6 +120,7 @@ fn decode_connection(message: &[u8]) -> Option<TcpConnection> {
         queued_bytes,
         has_peer_sent_last: received_bytes > 0
             && (delivered_bytes == 0 && queued_bytes == 0 || millis_since_received < millis_since_sent),
+        retransmissions: *info.get(2)?,
     })
 }
 

@@ -324,6 +324,17 @@ impl Containers {
         Ok(exit)
     }
 
+    /// Sends the stop signal to one container of a host that is about to stop all of them.
+    /// [`Uninstaller::stop_containers`](crate::Uninstaller::stop_containers) then only waits for it.
+    pub async fn signal_shutdown(&self, name: &str) -> Result<(), EngineError> {
+        let container = self.table.find(name)?;
+        let config = container.config();
+        let marker = self.dirs(&container.id, &config).data.join(SHUTDOWN_MARKER);
+        fs::File::create(&marker).map_err(disk_error(format!("creating {}", marker.display())))?;
+        let signal = if config.stop_signal.is_empty() { "SIGTERM" } else { &config.stop_signal };
+        self.kill_unless_exited(&container, signal).await.inspect_err(|_| drop(fs::remove_file(&marker)))
+    }
+
     /// Sends the stop signal, then SIGKILL if the container is still running after the grace
     /// period.
     async fn stop_or_kill(
