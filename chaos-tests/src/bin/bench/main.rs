@@ -27,6 +27,7 @@ mod volumes;
 mod withdrawal;
 
 use std::fs;
+use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::time::Duration;
 
@@ -73,6 +74,12 @@ const BENCHMARKS: [Benchmark; 30] = [
 
 fn main() {
     assert!(is_root(), "the benchmark creates namespaces and containers and needs root");
+    // With this variable, the first error that a process handles sorts all unwind tables, which takes up to 0.5 s.
+    if std::env::var_os("RUST_BACKTRACE").is_some() {
+        let mut command = Command::new(std::env::current_exe().expect("the path of this program is known"));
+        let error = command.args(std::env::args_os().skip(1)).env_remove("RUST_BACKTRACE").exec();
+        panic!("cannot run the benchmark again: {error}");
+    }
     let Some(wanted) = std::env::args().nth(1) else { return run_all() };
     let Some((.., measure, _)) = BENCHMARKS.iter().find(|(_, name, ..)| *name == wanted) else {
         panic!("unknown benchmark: choose one of {:?}", BENCHMARKS.map(|(_, name, ..)| name));
@@ -108,8 +115,6 @@ fn run(name: &str, build: Build) -> bool {
     fs::write(&unfinished, "").expect("target/ is writable");
     let mut command = Command::new(std::env::current_exe().expect("the path of this program is known"));
     command.arg(name).env("SKEP_BIN", binary).env(results::FILE_VARIABLE, &unfinished);
-    // With this variable, the first error that a process handles sorts all unwind tables, which takes up to 0.15 s.
-    command.env_remove("RUST_BACKTRACE");
     if build == Install {
         command.env(daemon::ONLY_SKEP_VARIABLE, "1");
     }
