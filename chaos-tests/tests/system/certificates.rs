@@ -127,11 +127,16 @@ fn routes(host: &Host) -> String {
     host.run(&["route", "ls", "--format", "{{.Route}} {{.Certificate}} {{.Problem}}"]).stdout
 }
 
+/// Waits until exactly `count` routes have a valid certificate. The time limit is for each 50 of them, because their
+/// rate depends on the other tests that use the processors.
 fn await_valid(host: &Host, count: usize) {
-    wait_until(&format!("{count} routes have a valid certificate"), LIMIT, || {
-        let list = routes(host);
-        (list.lines().filter(|line| line.split(' ').nth(1) == Some("valid")).count() == count, list)
-    });
+    for step in (50..count).step_by(50).chain([count]) {
+        wait_until(&format!("{step} of {count} routes have a valid certificate"), LIMIT, || {
+            let list = routes(host);
+            let valid = list.lines().filter(|line| line.split(' ').nth(1) == Some("valid")).count();
+            ((step..=count).contains(&valid), list)
+        });
+    }
 }
 
 /// Holds up the validation of a new name, and kills the leader in the meantime.

@@ -138,6 +138,12 @@ fn history_outlives_the_manager_that_was_alone_at_first() {
     let (first, second) = (cluster.host(1), cluster.host(2));
     first.ok(&["service", "create", "-d", "--name", "early", "--replicas", "0", "skep/whoami"]);
     first.ok(&["node", "promote", "n2", "n3"]);
+    for host in cluster.hosts() {
+        wait_until("the manager has a vote, so that two of them are a quorum", LIMIT, || {
+            let state = std::fs::read_to_string(host.data().join("swarm/state.json")).unwrap();
+            (state.contains(r#""in_raft": true"#), state)
+        });
+    }
     wait_until("the new manager has copied the history", LIMIT, || {
         let own = second.exec(
             "curl",
