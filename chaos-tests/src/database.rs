@@ -1,9 +1,9 @@
 //! PostgreSQL and an S3 server for the tests and the benchmark of volumes.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
-use crate::{Host, LIMIT, wait_until};
+use crate::{Host, LIMIT, repository, wait_until};
 
 /// Copies PostgreSQL and its libraries from the archive `$1` to the directory `$2`.
 const INSTALL: &str = r#"
@@ -72,8 +72,4 @@ pub(crate) fn debian_archive() -> PathBuf {
     let output = output.expect("the repository has the script");
     assert!(output.status.success(), "cannot create the image: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).trim().into()
-}
-
-pub(crate) fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate is in a workspace")
 }

@@ -8,10 +8,10 @@ use std::sync::Mutex;
 
 use nix::sys::signal::Signal;
 
-use crate::database::{debian_archive, repository};
+use crate::database::debian_archive;
 use crate::host::signal_all;
 use crate::image::install_busybox;
-use crate::{CommandOutput, Host, LIMIT, processes, program, skip, wait_until};
+use crate::{CommandOutput, Host, LIMIT, processes, program, repository, skip, wait_until};
 
 /// Docker on one host. Create it before the host's Skep starts.
 #[derive(Debug)]

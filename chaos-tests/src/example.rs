@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::database::{debian_archive, repository};
-use crate::{Host, program};
+use crate::database::debian_archive;
+use crate::{Host, program, repository};
 
 /// A copy of one directory of `examples/` on a host.
 #[derive(Debug)]

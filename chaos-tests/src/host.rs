@@ -4,6 +4,7 @@ mod power;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
@@ -26,9 +27,6 @@ const PRINTED_LOG_LINES: usize = 60;
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Address of the daemon's metrics. Each host has its own loopback interface.
 const METRICS: &str = "127.0.0.1:9323";
-
-/// Library of the package faketime. The dynamic linker replaces `$LIB`.
-const FAKETIME: &str = "/usr/$LIB/faketime/libfaketimeMT.so.1";
 
 pub(crate) struct HostSettings {
     pub(crate) name: String,
@@ -163,12 +161,7 @@ impl Host {
         let mut daemon =
             self.command(if upgraded_program.exists() { &upgraded_program } else { &self.settings.program });
         if self.clock_file().exists() {
-            daemon
-                .env("LD_PRELOAD", FAKETIME)
-                .env("FAKETIME_TIMESTAMP_FILE", self.clock_file())
-                .env("FAKETIME_NO_CACHE", "1")
-                .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
-                .env("NO_FAKE_STAT", "1");
+            daemon.env("SKEP_TEST_CLOCK_FILE", self.clock_file());
         }
         let cgroup = ["--cgroup-parent", &self.settings.cgroup];
         let child = daemon
@@ -287,15 +280,15 @@ impl Host {
         crate::DistantLink::insert(self.settings.switch, &self.settings.port, round_trip)
     }
 
-    /// Sets the clock of the host's daemons to the current time plus `offset`, such as `+0` or
-    /// `-2h`.
+    /// Sets the clock of the host's daemons to the current time plus some hours.
     ///
     /// The first call only affects daemons that are started later. Further calls change their
-    /// clocks immediately. This needs the package faketime and a dynamically linked daemon.
-    pub fn set_clock(&self, offset: &str) {
-        // Replace the file atomically, as daemons read it at any time.
-        let (file, new) = (self.clock_file(), self.clock_file().with_extension("new"));
-        fs::write(&new, offset).and_then(|()| fs::rename(new, file)).expect("the host's directory is writable");
+    /// clocks immediately.
+    pub fn set_clock_offset_hours(&self, hours: i64) {
+        // Daemons map the file into their memory, so it must not be replaced or truncated.
+        let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(self.clock_file());
+        let seconds = hours * 3600;
+        file.and_then(|mut file| file.write_all(&seconds.to_ne_bytes())).expect("the host's directory is writable");
     }
 
     /// Makes the next daemon start from a new copy of the program, as after an upgrade.
@@ -516,7 +509,7 @@ impl Drop for Host {
 /// tests.
 fn empty_config() -> Stdio {
     let (reader, mut writer) = std::io::pipe().expect("a pipe can be created");
-    std::io::Write::write_all(&mut writer, b"{}").expect("a pipe has space for two bytes");
+    writer.write_all(b"{}").expect("a pipe has space for two bytes");
     reader.into()
 }
 

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::database::repository;
 use crate::{Host, LIMIT, wait_until};
 
 const SECRET: &str = "c2VjcmV0IG9mIHRoZSB0ZXN0cywgMzIgYnl0ZXMgISE=";
@@ -37,8 +36,8 @@ impl<'a> NameServer<'a> {
         for (name, text) in [("knot.conf", config.as_str()), ("zone", &zone), ("secret", SECRET)] {
             fs::write(dir.join(name), text).expect("the host's directory is writable");
         }
-        let tools = repository().join("target/tools/bin");
-        let start = format!("PATH={}:$PATH:/usr/sbin exec knotd -c {path}/knot.conf >{path}/log 2>&1", tools.display());
+
+        let start = format!("exec knotd -c {path}/knot.conf >{path}/log 2>&1");
         host.spawn("sh", &["-c", &start]);
         let server = Self { host, dir };
         wait_until("Knot answers (scripts/bootstrap provides it)", LIMIT, || {

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::host::{Host, HostSettings};
 use crate::namespaces::run_in_namespaces;
@@ -41,7 +40,15 @@ pub fn program() -> PathBuf {
     dir.join("skep")
 }
 
-static CLUSTERS: AtomicU32 = AtomicU32::new(0);
+/// Returns how the names of the directories start that the process `pid` creates for its clusters.
+fn name_prefix(pid: u32) -> String {
+    format!("skep-{pid}-")
+}
+
+/// Returns the cgroup of a cluster, which has the name of its directory.
+fn cgroup_of(dir: &Path) -> String {
+    format!("/{}", dir.file_name().unwrap_or_default().display())
+}
 
 impl TestCluster {
     /// Creates `count` hosts without running daemons. Their names are `n1`, `n2`…, their addresses
@@ -50,10 +57,9 @@ impl TestCluster {
     pub fn new(count: u8) -> Self {
         let program = program();
         assert!(program.exists(), "{} is not built: run 'cargo build' first, or set SKEP_BIN", program.display());
-        let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
-        let cgroup = format!("/skep-test-{}-{number}", std::process::id());
-        let dir =
-            tempfile::Builder::new().prefix("skep-cluster-").tempdir().expect("a temporary directory can be created");
+        let dir = tempfile::Builder::new().prefix(&name_prefix(std::process::id())).tempdir();
+        let dir = dir.expect("a temporary directory can be created");
+        let cgroup = cgroup_of(dir.path());
         // Non-root container users must be able to traverse the test directory, like `/var/lib`.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).expect("this process owns the directory");
         let switch = spawn_namespace_holder(&["--net"]);
@@ -67,7 +73,7 @@ impl TestCluster {
         cluster
     }
 
-    fn add_host(&mut self, number: u8, program: &std::path::Path) {
+    fn add_host(&mut self, number: u8, program: &Path) {
         let holder = spawn_namespace_holder(&["--net", "--mount", "--uts", "--propagation", "slave"]);
         let (pid, switch) = (holder.id(), self.switch.id());
         let port = format!("port{number}");
@@ -94,14 +100,31 @@ impl TestCluster {
         self.hosts.push(Host::new(settings, holder));
     }
 
-    /// Creates one host with a running daemon and a busybox image. Returns `None` if the `docker`
-    /// client is not installed.
+    /// Removes the clusters of the process `pid`, which has ended without dropping them.
+    pub fn remove_all_of(pid: u32) {
+        for entry in fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(&name_prefix(pid)) {
+                processes::kill_by_path(&entry.path());
+                processes::clear_cgroups(&cgroup_of(&entry.path()));
+                // Files that remain only take space.
+                drop(fs::remove_dir_all(entry.path()));
+            }
+        }
+    }
+
+    /// Creates one host with a running daemon and a busybox image.
     #[must_use]
-    pub fn with_docker_and_busybox() -> Option<Self> {
-        let cluster = has_docker().then(|| Self::new(1))?;
+    pub fn with_busybox() -> Self {
+        let cluster = Self::new(1);
         cluster.host(1).start_daemon();
         cluster.host(1).import_busybox();
-        Some(cluster)
+        cluster
+    }
+
+    /// Like [`with_busybox`](Self::with_busybox), but returns `None` if the `docker` client is not installed.
+    #[must_use]
+    pub fn with_docker_and_busybox() -> Option<Self> {
+        has_docker().then(Self::with_busybox)
     }
 
     /// Sets the MTU of all links between the hosts.

@@ -11,6 +11,12 @@ const PAUSE_MAX: Duration = Duration::from_millis(300);
 
 static POLLS_QUICKLY: AtomicBool = AtomicBool::new(false);
 
+/// Returns `promised` in `make soak`, which has the machine to itself. Other runs share it, and only get [`LIMIT`].
+#[must_use]
+pub fn time_limit(promised: Duration) -> Duration {
+    if skep_test_requirements::is_soak() { promised } else { promised.max(LIMIT) }
+}
+
 /// Makes all waits of this process check every 20 ms, for benchmarks that measure how long they take.
 pub fn poll_quickly() {
     POLLS_QUICKLY.store(true, Ordering::Relaxed);

@@ -31,6 +31,7 @@ const LAYERS: [&str; 16] = [
 const LINES_MAX: usize = 1000;
 const METHODS_MAX: usize = 60;
 const FILE_LEN_MAX: u64 = 256 << 10;
+const SCREEN_LINES: usize = 24;
 
 /// Counts all kinds of dependencies, also those of tests.
 #[test]
@@ -135,6 +136,15 @@ fn warnings_and_errors_are_logged_with_their_causes() {
     };
     let files: Vec<_> = source_files().filter(|file| !file.starts_with("lib")).filter(omits_causes).collect();
     assert!(files.is_empty(), "log `error = with_causes(&error)` in {files:#?}");
+}
+
+#[test]
+fn first_screen_of_the_readme_gives_both_commands_with_their_times() {
+    let readme = read(Path::new("README.md"));
+    for command in ["make demo ", "make test "] {
+        let line = readme.lines().take(SCREEN_LINES).find(|line| line.starts_with(command));
+        assert!(line.is_some_and(|line| line.contains(" minutes")), "{command}: {line:?}");
+    }
 }
 
 /// Each version of a large file stays in the history for ever.

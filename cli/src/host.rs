@@ -1,6 +1,7 @@
 //! Everything that only works on a Linux host: the daemon, its helper processes, and the commands
 //! that install and remove it.
 
+pub(crate) mod clock_offset;
 mod daemon_log;
 pub(crate) mod demo;
 pub(crate) mod setup;

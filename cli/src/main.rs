@@ -18,6 +18,8 @@ mod help;
 mod host;
 mod install;
 mod local_files;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod name_service;
 mod names;
 mod operations;
 mod output;
@@ -268,6 +270,11 @@ impl Command {
 }
 
 fn main() -> ExitCode {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    name_service::use_built_in_sources();
+    #[cfg(feature = "daemon")]
+    host::clock_offset::follow_file();
+
     let args: Vec<OsString> = std::env::args_os().collect();
     #[cfg(feature = "daemon")]
     let args = match host::run_helper(&args) {

@@ -118,7 +118,7 @@ fn save(file: &Path, keys: &[SecretBytes]) -> io::Result<()> {
 }
 
 /// Generates a random private key.
-pub(crate) fn new_key() -> SecretBytes {
+fn new_key() -> SecretBytes {
     SecretBytes::new(rand::random::<[u8; KEY_LEN]>().to_vec())
 }
 

@@ -115,6 +115,7 @@ struct DesiredOverlayState {
 }
 
 /// The overlay networks of this node.
+#[derive(skep_thread_safe::ThreadSafe)]
 pub struct Overlay {
     config: OverlayConfig,
     keys: Mutex<KeyRing>,

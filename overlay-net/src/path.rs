@@ -5,6 +5,7 @@
 mod batch_socket;
 pub(crate) mod batches;
 pub(crate) mod client;
+mod control;
 mod fit;
 mod frame;
 mod merge;
@@ -13,7 +14,6 @@ pub(crate) mod mtu;
 pub(crate) mod peers;
 mod queue;
 pub(crate) mod tickle;
-pub(crate) mod traffic;
 mod tunnels;
 
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -29,13 +29,14 @@ use serde::{Deserialize, Serialize};
 use skep_host_net::Netns;
 use skep_name_server::NameServers;
 use tokio::net::{UnixListener, UnixStream};
-pub use traffic::DATA_PATH_QUEUES_MAX;
 use tunnels::Tunnels;
 
 use crate::sys;
 
 /// Name of the TAP device through which packets enter and leave the encrypted tunnels.
 pub(crate) const DEVICE: &str = "wire0";
+/// Maximum number of parallel queues of the tunnel device.
+pub const DATA_PATH_QUEUES_MAX: u8 = 8;
 
 /// Delay after an error while accepting a connection of the daemon.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -337,8 +337,7 @@ fn data_path_state(input: &DataPlaneInputs<'_>) -> DataPathState {
     let mut members = input.members();
     let path_mtu_bytes_max = u16::try_from(input.mtus.overlay_bytes + OVERHEAD_BYTES).unwrap_or(u16::MAX);
     let peers = input.peers().take_while(|_| input.parts.is_none()).map(|(index, peer, endpoint)| {
-        let allows_aes_gcm = peer.encryption == skep_model::cluster::OverlayEncryption::AesGcm;
-        (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint, path_mtu_bytes_max, allows_aes_gcm })
+        (index, PeerConfig { node: peer.node, keys: peer.keys.clone(), endpoint, path_mtu_bytes_max })
     });
     // Unencrypted networks also use the tunnel to a peer if the path is too small for VXLAN.
     let remote = input.container_addresses().filter(|(node, ..)| *node != input.own);

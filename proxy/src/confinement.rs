@@ -1,8 +1,7 @@
 //! Takes all rights from the proxy process that it does not need.
 //!
 //! Afterwards, it can use its listeners and connect to tasks. It cannot open a file, start a
-//! program, or reach another process. Random numbers must therefore come from `ring`: in a static binary, the crate
-//! `rand` opens `/dev/urandom`.
+//! program, or reach another process.
 
 use std::fs::{DirBuilder, File};
 use std::io;

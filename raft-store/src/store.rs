@@ -72,7 +72,7 @@ pub enum UpdateError<E> {
 }
 
 /// A handle to the replicated store. Clones refer to the same store.
-#[derive(Clone)]
+#[derive(Clone, skep_thread_safe::ThreadSafe)]
 pub struct Store {
     raft: Raft,
     published: Arc<PublishedState>,

@@ -39,9 +39,12 @@ mod worker;
 
 use std::fmt;
 
+pub use self::scenario::Scenario;
+
 /// The result of a run. Two runs with the same seed have the same summary.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
+    pub scenarios: Vec<Scenario>,
     /// Number of writes that were acknowledged to a client.
     pub acknowledged: u64,
     /// Number of reads.
@@ -63,12 +66,12 @@ pub struct Violation {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, description } = self;
-        write!(f, "seed {seed}: {description}\nto repeat this run: cargo run -p skep-simulation -- --seed {seed}")
+        write!(f, "seed {seed}: {description}")
     }
 }
 
 /// Simulates one cluster: creates it, causes faults while clients use it, and waits until it has
-/// recovered.
+/// recovered. The seed chooses the scenarios, unless `only` names some.
 ///
 /// To repeat a run exactly, start a new process for it: some libraries initialize global state with
 /// random numbers when it is first used.
@@ -76,6 +79,7 @@ impl fmt::Display for Violation {
 /// # Errors
 ///
 /// Fails if an invariant did not hold at some moment, or if the cluster did not recover.
-pub fn run(seed: u64) -> Result<Summary, Violation> {
-    thread::simulate(seed, || async { scenario::run().await }).map_err(|description| Violation { seed, description })
+pub fn run(seed: u64, only: &[Scenario]) -> Result<Summary, Violation> {
+    thread::simulate(seed, || async { scenario::run(only).await })
+        .map_err(|description| Violation { seed, description })
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use clap::Parser;
+use skep_simulation::Scenario;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
@@ -18,13 +19,16 @@ struct Args {
     /// The number of seeds.
     #[arg(long, default_value_t = 1)]
     count: u64,
+    /// Run this scenario, instead of those that the seed chooses (repeatable).
+    #[arg(long, conflicts_with = "count")]
+    only: Vec<Scenario>,
     /// Do not write a log.
     #[arg(long)]
     quiet: bool,
 }
 
 fn main() -> ExitCode {
-    let Args { seed, count, quiet } = Args::parse();
+    let Args { seed, count, only, quiet } = Args::parse();
     if count > 1 {
         return run_all(seed, count);
     }
@@ -34,13 +38,14 @@ fn main() -> ExitCode {
         let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
         tracing_subscriber::registry().with(lines.with_filter(levels)).init();
     }
-    match skep_simulation::run(seed) {
+    match skep_simulation::run(seed, &only) {
         Ok(summary) => {
             println!("{summary:?}");
             ExitCode::SUCCESS
         }
         Err(violation) => {
-            println!("{violation}");
+            let arguments: Vec<String> = std::env::args().filter(|argument| argument != "--quiet").collect();
+            println!("{violation}\nto repeat this run: {}", arguments.join(" "));
             ExitCode::FAILURE
         }
     }

@@ -19,74 +19,102 @@ const CLIENTS: usize = 4;
 const FAULTS_DURATION: Duration = Duration::from_secs(15);
 /// Duration of the phase in which daemons restart, but services must stay available.
 const RESTARTS_DURATION: Duration = Duration::from_secs(6);
-/// One in this many runs has the phase with restarts. It makes a run much longer.
-const RUNS_PER_RESTART_PHASE: u32 = 4;
-/// One in this many runs deploys releases of an application.
-const RUNS_PER_APPLICATION: u32 = 10;
-/// One in this many runs deploys from a repository.
-const RUNS_PER_REPOSITORY: u32 = 12;
-/// One in this many runs has a database and exclusive services.
-const RUNS_PER_DATABASE: u32 = 10;
-/// One in this many runs removes a node.
-const RUNS_PER_REMOVAL: u32 = 6;
-/// One in this many runs has hosts that are far apart.
-const RUNS_PER_DISTANT_RUN: u32 = 8;
-/// One in this many runs has a scheduled job.
-const RUNS_PER_SCHEDULED_JOB: u32 = 4;
-/// One in this many runs orders certificates. It does so first, while the clocks of all hosts agree.
-const RUNS_PER_CERTIFICATES: u32 = 16;
-/// One in this many runs has a release that crashes late. It also needs clocks that agree: a leader whose clock is
-/// minutes ahead ends the probation.
-const RUNS_PER_CRASHING_RELEASE: u32 = 40;
-/// One in this many runs sends alerts.
-const RUNS_PER_ALERTS: u32 = 12;
-/// One in this many runs with three managers or more reboots all nodes. It needs clocks that agree, too.
-const RUNS_PER_REBOOTS: u32 = 16;
 const ROUND_TRIP_MILLIS: Range<u64> = 40..301;
 /// Duration of the phase in which distant managers must work without any error.
 const DISTANCE_DURATION: Duration = Duration::from_secs(8);
 const CHANGE_PAUSE_MILLIS: Range<u64> = 50..600;
 
-pub(crate) async fn run() -> Result<Summary, String> {
+/// A part that only some runs have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Scenario {
+    /// The hosts are far apart.
+    Distance,
+    /// The cluster orders certificates. It does so first, while the clocks of all hosts agree.
+    Certificates,
+    /// A release crashes late. This also needs clocks that agree: a leader whose clock is minutes ahead ends the
+    /// probation.
+    CrashingRelease,
+    Alerts,
+    /// All nodes reboot. This needs three managers, and clocks that agree.
+    Reboots,
+    ScheduledJob,
+    /// Daemons restart, but services must stay available. This makes a run much longer.
+    Restarts,
+    /// An application gets several releases.
+    Application,
+    /// The cluster deploys from a Git repository.
+    Repository,
+    /// The cluster has a database and exclusive services.
+    Database,
+    NodeRemoval,
+}
+
+impl Scenario {
+    /// Returns N if one in N runs has this scenario.
+    const fn rarity(self) -> u32 {
+        match self {
+            Self::ScheduledJob | Self::Restarts => 4,
+            Self::NodeRemoval => 6,
+            Self::Distance => 8,
+            Self::Application | Self::Database => 10,
+            Self::Alerts | Self::Repository => 12,
+            Self::Certificates | Self::Reboots => 16,
+            Self::CrashingRelease => 40,
+        }
+    }
+}
+
+/// Runs the scenarios that the seed chooses. If `only` names some, runs those instead.
+pub(crate) async fn run(only: &[Scenario]) -> Result<Summary, String> {
+    let mut scenarios = Vec::new();
+    let mut choose = |scenario: Scenario| {
+        let is_drawn = rand::random_ratio(1, scenario.rarity());
+        let is_chosen = if only.is_empty() { is_drawn } else { only.contains(&scenario) };
+        if is_chosen {
+            scenarios.push(scenario);
+        }
+        is_chosen
+    };
+
     let start = Instant::now();
-    let is_distant = rand::random_ratio(1, RUNS_PER_DISTANT_RUN);
+    let is_distant = choose(Scenario::Distance);
     let round_trip = Duration::from_millis(if is_distant { rand::random_range(ROUND_TRIP_MILLIS) } else { 0 });
     let cluster = Arc::new(Cluster::create(round_trip).await?);
     if is_distant {
         distance::check_stable(&cluster, DISTANCE_DURATION).await?;
     }
-    let mut faults = if rand::random_ratio(1, RUNS_PER_CERTIFICATES) { certificates::run(&cluster).await? } else { 0 };
-    if rand::random_ratio(1, RUNS_PER_CRASHING_RELEASE) {
+    let mut faults = if choose(Scenario::Certificates) { certificates::run(&cluster).await? } else { 0 };
+    if choose(Scenario::CrashingRelease) {
         faults += applications::run_crashing_release(&cluster).await?;
     }
-    if rand::random_ratio(1, RUNS_PER_ALERTS) {
+    if choose(Scenario::Alerts) {
         faults += alerts::run(&cluster).await?;
     }
     let created = services::create(&cluster.first_manager().await?).await;
     created.map_err(|error| format!("cannot create the services: {error}"))?;
-    if cluster.hosts.iter().filter(|host| host.is_manager()).count() >= 3 && rand::random_ratio(1, RUNS_PER_REBOOTS) {
+    if cluster.hosts.iter().filter(|host| host.is_manager()).count() >= 3 && choose(Scenario::Reboots) {
         faults += reboots::run(&cluster).await?;
     }
-    if rand::random_ratio(1, RUNS_PER_SCHEDULED_JOB) {
+    if choose(Scenario::ScheduledJob) {
         let created = schedule::create(&cluster.first_manager().await?).await;
         created.map_err(|error| format!("cannot create the scheduled job: {error}"))?;
     }
-    let restarts = if rand::random_ratio(1, RUNS_PER_RESTART_PHASE) { restart_phase(&cluster).await? } else { 0 };
+    let restarts = if choose(Scenario::Restarts) { restart_phase(&cluster).await? } else { 0 };
     let clients = Clients::start(&cluster, CLIENTS).await?;
     faults += restarts + faults::inject(&cluster, FAULTS_DURATION).await;
     let history = clients.stop().await;
     faults::end(&cluster);
     cluster.recover().await?;
-    if rand::random_ratio(1, RUNS_PER_APPLICATION) {
+    if choose(Scenario::Application) {
         faults += applications::run(&cluster).await?;
     }
-    if rand::random_ratio(1, RUNS_PER_REPOSITORY) {
+    if choose(Scenario::Repository) {
         faults += crate::git::run(&cluster).await?;
     }
-    if rand::random_ratio(1, RUNS_PER_DATABASE) {
+    if choose(Scenario::Database) {
         faults += data::run(&cluster).await?;
     }
-    if cluster.hosts.len() > 1 && rand::random_ratio(1, RUNS_PER_REMOVAL) {
+    if cluster.hosts.len() > 1 && choose(Scenario::NodeRemoval) {
         faults += removal::run(&cluster).await?;
     }
     let freed = allocations::check_freed(&cluster.first_manager().await?).await;
@@ -94,6 +122,7 @@ pub(crate) async fn run() -> Result<Summary, String> {
     history.check()?;
     let entries = cluster.hosts.iter().find_map(|host| Some(host.manager()?.0.stale_view().index));
     Ok(Summary {
+        scenarios,
         acknowledged: history.acknowledged(),
         reads: history.reads(),
         faults,

@@ -4,21 +4,39 @@
 
 use std::process::Command;
 
-/// The control plane is not optimized in tests. `make soak` optimizes it, and runs many more seeds.
-const SEEDS: &str = "100";
+use clap::ValueEnum as _;
+use skep_simulation::Scenario;
 
 /// Runs the simulation and returns its standard output. Panics if it fails.
 #[track_caller]
 fn simulate(arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_skep-simulation")).args(arguments).output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success(), "{stdout}");
+    // A task that panics does not end the process.
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let panic = stderr.split_once("panicked at").map(|(_, message)| message);
+    assert!(output.status.success() && panic.is_none(), "{stdout}{}", panic.unwrap_or_default());
     stdout
 }
 
 #[test]
+fn every_scenario_passes_with_a_fixed_seed() {
+    for scenario in Scenario::value_variants() {
+        let value = scenario.to_possible_value().unwrap();
+        let has_run = |seed: u32| {
+            let summary = simulate(&["--quiet", "--seed", &seed.to_string(), "--only", value.get_name()]);
+            summary.contains(&format!("[{scenario:?}]"))
+        };
+        // The cluster of a seed can be too small for a scenario.
+        assert!((1..10).any(has_run), "no seed has run {scenario:?}");
+    }
+}
+
+/// The control plane is hardly optimized in tests. `make soak` optimizes it, and runs many more seeds.
+#[test]
+#[cfg(feature = "many-seeds")]
 fn clusters_recover_from_faults_and_lose_no_data() {
-    simulate(&["--count", SEEDS]);
+    simulate(&["--count", "100"]);
 }
 
 #[test]

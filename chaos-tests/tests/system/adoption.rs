@@ -1,7 +1,6 @@
 //! Tests the story of `docs/guide/move-from-docker.md`, with a real Docker Engine.
 //!
-//! `make soak` runs these tests with 1 GB of data (`SKEP_ADOPTION_MB`), and with each fault in each phase
-//! (`SKEP_ALL_FAULTS`).
+//! `make soak` runs these tests with 1 GB of data, and with each fault in each phase.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -88,7 +87,7 @@ fn shop_moves_in_under_load_goes_back_and_moves_in_again() {
     in_shop("sed -i 's/, start_interval: 500ms//; s/interval: 10s/interval: 1s/' compose.yaml");
     in_shop("openssl rand -hex 16 >password.txt; docker compose build --quiet; docker compose up --detach");
     await_page(host, "http://127.0.0.1:8080/health", "{}\n");
-    let megabytes: u32 = std::env::var("SKEP_ADOPTION_MB").map_or(5, |text| text.parse().unwrap());
+    let megabytes: u32 = if skep_chaos_tests::is_soak() { 1024 } else { 5 };
     let fill =
         format!("CREATE TABLE archive AS SELECT repeat(md5(n::text), 32) FROM generate_series(1, {megabytes} * 900) n");
     in_shop(&format!("docker compose exec -T db psql -c '{fill}' -c 'VACUUM FREEZE' -c CHECKPOINT"));
@@ -363,7 +362,7 @@ fn exactly_one_side_runs_after_a_crash_in_any_phase() {
     host.ok(&["init"]);
     let phases = ["copying", "stopping", "finishing", "starting", "removing", "returning"];
     let mut cases = vec![("stopping", "skep"), ("stopping", "docker")];
-    if std::env::var_os("SKEP_ALL_FAULTS").is_some() {
+    if skep_chaos_tests::is_soak() {
         cases = phases.iter().flat_map(|&phase| [(phase, "skep"), (phase, "docker")]).collect();
     }
 

@@ -491,7 +491,7 @@ fn apparmor_restricts_containers_with_extra_capabilities() {
         return skip("this kernel has no AppArmor");
     }
     // This test unloads the default profile, which the containers of all other tests use.
-    require_root!(alone);
+    require_root!();
     let fixture = SecurityFixture::new(1);
     let host = fixture.host();
     let label = ["busybox", "cat", "/proc/self/attr/current"];

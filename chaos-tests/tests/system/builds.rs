@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use skep_chaos_tests::{Host, LIMIT, SharedHost, TestCluster, program, require_root, wait_until};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_until};
 
 /// Creates a host with a busybox image, and a build context that contains a Dockerfile.
 fn fixture(dockerfile: &str) -> (TestCluster, tempfile::TempDir) {
@@ -65,7 +65,8 @@ fn independent_stages_are_built_concurrently() {
 #[test]
 fn small_dockerfiles_build_or_fail_as_expected() {
     require_root!();
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     check_heredoc_with_shebang(host);
     check_invalid_mounts_are_named_in_errors(host);
     check_patterns_of_official_images(host);
@@ -253,7 +254,8 @@ const BUILDKIT_CASES: &[(&str, &str)] = &[
 #[test]
 fn dockerfiles_build_like_with_buildkit() {
     require_root!();
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     let context = build_context("");
     for (lines, want) in BUILDKIT_CASES {
         std::fs::write(context.path().join("Dockerfile"), lines).unwrap();
@@ -282,7 +284,8 @@ fn dockerfiles_build_like_with_buildkit() {
 #[test]
 fn owners_modes_and_dates_are_kept() {
     require_root!();
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     let context = build_context("");
     let served = host.dir().join("served");
     std::fs::create_dir(&served).unwrap();
@@ -326,7 +329,8 @@ fn copy_supports_parents_exclude_and_chmod() {
         "COPY --exclude=*.md --chmod=u=rwX,go=rX --parents=false src /all",
         "CMD cd /lists && find . -type f | sort && cd /all && find . -type f -exec stat -c '%a %n' {} + | sort",
     ];
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     let context = build_context(&lines.join("\n"));
     for (path, mode) in [("src/a/package.json", 0o600), ("src/b/c/package.json", 0o600), ("src/run", 0o700)] {
         let path = context.path().join(path);
@@ -427,7 +431,8 @@ CMD ["cat", "/first"]
 #[test]
 fn cache_mounts_are_initialized_from_their_source() {
     require_root!();
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     let context = build_context(SEEDED_CACHE);
     let build = |lines: &str, who: &str| {
         std::fs::write(context.path().join("Dockerfile"), lines).unwrap();
@@ -475,7 +480,8 @@ COPY --from=two /bin/busybox /two
 #[test]
 fn locked_cache_mounts_do_not_deadlock() {
     require_root!();
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     for dockerfile in [LOCKED_CACHES, LOCKED_CACHE_WITH_MUCH_OUTPUT] {
         let context = build_context(dockerfile);
         let (skep, dir) = (program().display().to_string(), context.path().display().to_string());

@@ -176,6 +176,7 @@ fn service_flags_add_and_remove_settings() {
     assert!(host.ok(&["service", "ls", "--format", "{{.Name}}"]).contains(&id[..12]));
     for (args, want) in [
         (&["swarm", "update", "--external-ca", "protocol=cfssl,url=https://ca"][..], "an external CA is not supported"),
+        (&["swarm", "update", "--overlay-encryption", "aes-gcm"][..], "always use WireGuard"),
         (&["swarm", "unlock-key"], "no unlock key is set"),
     ] {
         let stderr = host.fails(args);
@@ -409,8 +410,7 @@ fn client_accepts_the_commands_and_flags_of_docker() {
     };
     let version = run("docker".as_ref(), &["--version"]);
     if !version.contains("version 28.") {
-        eprintln!("SKIPPED: this test needs version 28 of the docker client, not {version}");
-        return;
+        return skep_chaos_tests::skip(&format!("this test needs version 28 of the docker client, not {version}"));
     }
     let skep = program();
     let (mut queue, mut missing, mut supported, mut flag_count) = (vec![String::new()], Vec::new(), Vec::new(), 0);

@@ -208,7 +208,10 @@ fn volume_is_detached_from_a_lost_node_before_another_gets_it() {
     wait_until("the reconnected node has unmounted the volume", LIMIT, || {
         (mounts_of_volumes(second) == 0, second.log())
     });
-    assert_eq!(nodes_with(&swarm.volume("data")), 1);
+    wait_until("the manager has received the node's report", LIMIT, || {
+        let volume = swarm.volume("data");
+        (nodes_with(&volume) == 1, volume.to_string())
+    });
     // A node that leaves the swarm also unmounts its volumes.
     third.ok(&["swarm", "leave"]);
     assert_eq!(mounts_of_volumes(third), 0, "{}", third.log());
@@ -265,19 +268,10 @@ fn storage_driver_can_run_in_a_container() {
     host.import_busybox();
     host.ok(&["swarm", "init", "--advertise-addr", host.addr()]);
     let context = host.dir().join("driver");
-    std::fs::create_dir_all(context.join("lib")).unwrap();
+    std::fs::create_dir_all(&context).unwrap();
     let program = env!("CARGO_BIN_EXE_csi-test-driver");
     std::fs::copy(program, context.join("csi-test-driver")).unwrap();
-    let linked = std::process::Command::new("ldd").arg(program).output().unwrap().stdout;
-    let linked = String::from_utf8(linked).unwrap();
-    let libraries = linked.split_whitespace().filter(|word| word.starts_with('/'));
-    let mut copies = String::new();
-    for library in libraries {
-        let name = library.rsplit('/').next().unwrap();
-        std::fs::copy(library, context.join("lib").join(name)).unwrap();
-        copies += &format!("COPY lib/{name} {library}\n");
-    }
-    std::fs::write(context.join("Dockerfile"), format!("FROM busybox\n{copies}COPY csi-test-driver /\n")).unwrap();
+    std::fs::write(context.join("Dockerfile"), "FROM busybox\nCOPY csi-test-driver /\n").unwrap();
     host.ok(&["build", "-t", "csi", context.to_str().unwrap()]);
     let run = ["run", "-d", "--name", "disks", "--privileged", "-v"];
     let sockets = format!("{}:/csi", host.dir().join("run/csi").display());

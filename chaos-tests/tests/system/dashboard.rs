@@ -3,20 +3,26 @@
 //! With `SKEP_SCREENSHOTS=DIRECTORY`, the test also takes the screenshots for the documentation.
 //! `SKEP_CHART_SECONDS=200` gives the charts time to fill.
 
-use skep_chaos_tests::{TestCluster, require_root};
+use skep_chaos_tests::{TestCluster, has_program, require_root};
 
 #[test]
 fn team_watches_and_repairs_an_application_in_a_browser() {
-    require_root!(alone);
+    require_root!();
+    if !has_program("chromium") {
+        return;
+    }
     run_script(&TestCluster::swarm(3, 3), "dashboard.py");
 }
 
 #[test]
 fn team_finds_last_night_s_crash_among_twenty_applications() {
-    require_root!(alone);
+    require_root!();
+    if !has_program("chromium") {
+        return;
+    }
     let cluster = TestCluster::new(if std::env::var_os("SKEP_SCREENSHOTS").is_some() { 10 } else { 2 });
     for host in cluster.hosts() {
-        host.set_clock("-9h");
+        host.set_clock_offset_hours(-9);
         host.start_daemon();
     }
     cluster.form_swarm(1);

@@ -58,8 +58,8 @@ def make_a_past():
 
     # The next morning.
     for directory in sys.argv[2::3]:
-        (pathlib.Path(directory) / "clock.new").write_text("+0")
-        (pathlib.Path(directory) / "clock.new").rename(pathlib.Path(directory) / "clock")
+        with open(pathlib.Path(directory) / "clock", "r+b") as offset:
+            offset.write(bytes(8))
     with concurrent.futures.ThreadPoolExecutor(3) as pool:
         list(pool.map(deploy, OTHERS))
     deploy("shop", node="n2")

@@ -1,4 +1,4 @@
-//! Tests the traffic between tasks on different nodes, with all encryption modes, various MTUs and
+//! Tests the traffic between tasks on different nodes, with and without encryption, various MTUs and
 //! changing keys.
 
 use std::io::{Read as _, Write as _};
@@ -6,9 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
-use skep_chaos_tests::{
-    Host, LIMIT, TestCluster, has_aes_instructions, require_root, skip, wait_until, within_network_of,
-};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, skip, wait_until, within_network_of};
 
 use crate::readiness::{await_addresses, await_diagnosis, await_response};
 
@@ -107,7 +105,7 @@ fn large_datagrams_and_streams_arrive_with_any_mtu() {
 
 #[test]
 fn key_rotation_loses_no_packets() {
-    require_root!(alone);
+    require_root!();
     let cluster = TestCluster::new(2);
     let (first, second) = (cluster.host(1), cluster.host(2));
     cluster.hosts().for_each(|host| host.start_daemon_with(&["--overlay-key-period", "6s"]));
@@ -162,11 +160,8 @@ fn upgraded_daemon_replaces_the_data_path_and_keeps_connections() {
 }
 
 #[test]
-fn aes_gcm_is_used_on_request_and_encrypts_in_parallel_queues() {
+fn data_arrives_through_parallel_queues() {
     require_root!();
-    if !has_aes_instructions() {
-        return skip("this processor has no AES instructions");
-    }
     let cluster = TestCluster::new(2);
     let (first, second) = (cluster.host(1), cluster.host(2));
     for (host, queues) in [(first, "3"), (second, "2")] {
@@ -176,50 +171,18 @@ fn aes_gcm_is_used_on_request_and_encrypts_in_parallel_queues() {
     create_global_service(first, "a", "wide", &[]);
     let pids = [pid_of(first, "a"), pid_of(second, "a")];
     let addresses = [addresses_of(first, "a")[0], addresses_of(second, "a")[0]];
-    // Capture the packets that are encrypted with AES-GCM, which have message type 5.
-    let capture = first.dir().join("capture");
-    let script =
-        format!("exec tcpdump -lnn -i eth0 'udp dst port 4789 and udp[8:4] = 0x05000000' > {} 2>&1", capture.display());
-    first.spawn("sh", &["-c", &script]);
-    let captured = || std::fs::read_to_string(&capture).unwrap_or_default();
-    wait_until("tcpdump is capturing", Duration::from_secs(10), || (captured().contains("listening on"), captured()));
-    // Returns the addresses and ports from which packets were sent.
-    let senders = || {
-        let lines = captured();
-        let sender = |line: &str| Some(line.split_once("IP ")?.1.split_once(" > ")?.0.to_owned());
-        lines.lines().filter_map(sender).collect::<std::collections::BTreeSet<String>>()
-    };
-    let sent_by =
-        |host: &Host| senders().iter().filter(|sender| sender.starts_with(&format!("{}.", host.addr()))).count();
-    let only_wireguard_is_used = || {
-        let (before, start) = (captured(), Instant::now());
-        // With AES-GCM, a key would be in use after a fraction of this time.
-        while start.elapsed() < Duration::from_secs(2) {
-            assert_stream_arrives(pids[0], pids[1], addresses[1]);
-        }
-        (captured() == before, format!("{:?}", senders()))
-    };
-    assert!(only_wireguard_is_used().0);
-    first.ok(&["swarm", "update", "--overlay-encryption", "aes-gcm"]);
-    if skep_chaos_tests::has_docker() {
-        // Docker's client does not know the setting, and must not reset it.
-        first.docker(&["swarm", "update", "--task-history-limit", "3"]);
+    // TCP retries until the tunnel is open, whereas a datagram would be lost.
+    assert_stream_arrives(pids[0], pids[1], addresses[1]);
+    // Do not send datagrams together with streams, which fill the queues until packets are dropped.
+    let checks: [fn(u32, u32, IpAddr); 2] = [assert_datagram_arrives, assert_stream_arrives];
+    for check in checks {
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(move || check(pids[0], pids[1], addresses[1]));
+                scope.spawn(move || check(pids[1], pids[0], addresses[0]));
+            }
+        });
     }
-    wait_until("both hosts send from all of their queues", Duration::from_secs(60), || {
-        // Do not send datagrams together with streams, which fill the queues until packets are dropped.
-        let checks: [fn(u32, u32, IpAddr); 2] = [assert_datagram_arrives, assert_stream_arrives];
-        for check in checks {
-            std::thread::scope(|scope| {
-                for _ in 0..4 {
-                    scope.spawn(move || check(pids[0], pids[1], addresses[1]));
-                    scope.spawn(move || check(pids[1], pids[0], addresses[0]));
-                }
-            });
-        }
-        ((sent_by(first), sent_by(second)) == (3, 2), format!("{:?}", senders()))
-    });
-    first.ok(&["swarm", "update", "--overlay-encryption", "wireguard"]);
-    wait_until("AES-GCM is no longer used", LIMIT, only_wireguard_is_used);
 }
 
 /// Creates a network and a global service in it. Waits until each node runs a task.
@@ -271,7 +234,7 @@ fn has_fast_path(host: &Host) -> bool {
 
 #[test]
 fn traffic_between_nodes_uses_the_fast_path_while_daemons_run() {
-    require_root!(alone);
+    require_root!();
     let cluster = TestCluster::swarm(2, 1);
     let (first, second) = (cluster.host(1), cluster.host(2));
     // Use a long heartbeat period, so that tasks are not replaced while the test restarts daemons.

@@ -5,7 +5,6 @@ use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::pty::{Winsize, openpty};
 use regex::Regex;
@@ -37,9 +36,10 @@ const OPTIONAL: [&str; 2] = [
 ];
 
 /// Only one demo can run on a machine.
-fn lock_demo() -> MutexGuard<'static, ()> {
-    static DEMO: Mutex<()> = Mutex::new(());
-    DEMO.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_demo() -> File {
+    let file = File::open(program()).unwrap();
+    file.lock().unwrap();
+    file
 }
 
 #[test]

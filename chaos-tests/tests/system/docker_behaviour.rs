@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use skep_chaos_tests::{Host, LIMIT, SharedHost, TestCluster, has_docker, require_root, wait_until};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root, wait_until};
 
 pub(crate) fn run(host: &Host, args: &[&str]) -> String {
     host.docker(&[&["run", "--rm"], args].concat())
@@ -79,7 +79,8 @@ fn containers_start_with_the_requested_directory_command_and_hosts() {
     if !has_docker() {
         return;
     }
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     // A missing working directory is created, also in a volume.
     assert_eq!(run(host, &["-w", "/not/there/yet", "busybox", "pwd"]).trim(), "/not/there/yet");
     assert_eq!(run(host, &["-v", "workdirs:/data", "-w", "/data/below", "busybox", "pwd"]).trim(), "/data/below");
@@ -215,7 +216,8 @@ fn copied_files_are_those_that_the_container_sees() {
     if !has_docker() {
         return;
     }
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     // Copy a mounted file, the target of a link, and the content of a directory.
     let copied = host.dir().join("copied");
     std::fs::create_dir(&copied).unwrap();
@@ -283,7 +285,8 @@ fn operations_complete_although_the_container_or_client_exits() {
     if !has_docker() {
         return;
     }
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     let archive = host.dir().join("archive").display().to_string();
     for number in 0..10 {
         let name = format!("short-{number}");
@@ -326,7 +329,8 @@ fn ipv6_subnet_enables_ipv6_and_can_reserve_addresses() {
     if !has_docker() {
         return;
     }
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     let subnet = ["--subnet", "fd00:5::/64", "--ip-range", "fd00:5::100/120"];
     host.docker(&[&["network", "create"], &subnet[..], &["--aux-address", "router=fd00:5::100", "green"]].concat());
     let address = "{{(index .NetworkSettings.Networks \"green\").GlobalIPv6Address}}";

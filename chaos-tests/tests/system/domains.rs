@@ -78,7 +78,7 @@ fn holders(cluster: &TestCluster, among: &[usize]) -> Vec<usize> {
 
 #[test]
 fn floating_address_moves_within_five_seconds_and_a_route_can_be_paused() {
-    require_root!(alone);
+    require_root!();
     let cluster = three_nodes_and_the_internet();
     let (first, visitor) = (cluster.host(1), cluster.host(4));
     let file = |name: &str| visitor.dir().join(name).display().to_string();
@@ -109,7 +109,10 @@ fn floating_address_moves_within_five_seconds_and_a_route_can_be_paused() {
         let began = Instant::now();
         cluster.host(holder).disconnect();
         while !get("0.2", skep_model::route::HEALTH_PATH).contains("200 OK") {
-            assert!(began.elapsed() < TAKEOVER_MAX, "nobody has taken over from n{holder}");
+            assert!(
+                began.elapsed() < skep_chaos_tests::time_limit(TAKEOVER_MAX),
+                "nobody has taken over from n{holder}"
+            );
         }
         eprintln!("the floating address was away for {:?}", began.elapsed());
         let successor = await_holder(&others);

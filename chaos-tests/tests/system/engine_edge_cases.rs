@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use skep_chaos_tests::{Host, LIMIT, SharedHost, TestCluster, has_docker, require_root};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root};
 
 /// Creates a build context that only contains a Dockerfile, and returns its path.
 fn build_context(host: &Host, dockerfile: &str) -> String {
@@ -20,7 +20,8 @@ fn build_context(host: &Host, dockerfile: &str) -> String {
 #[test]
 fn killed_or_stopped_container_does_not_start_again() {
     require_root!();
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     // The container exits immediately on its first start, and keeps running after the restart.
     let script = "[ -e /exited ] && exec sleep 1000; touch /exited";
     for request in [&["kill", "flaky"][..], &["stop", "-t", "0", "flaky"]] {
@@ -39,7 +40,8 @@ fn killed_or_stopped_container_does_not_start_again() {
 #[test]
 fn connecting_a_network_keeps_links_in_etc_hosts() {
     require_root!();
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     host.ok(&["run", "-d", "--name", "db", "busybox", "sleep", "600"]);
     host.ok(&["run", "-d", "--name", "app", "--link", "db:my-db", "busybox", "sleep", "600"]);
     host.ok(&["network", "create", "second"]);
@@ -53,7 +55,8 @@ fn connecting_a_network_keeps_links_in_etc_hosts() {
 #[test]
 fn cached_workdir_has_the_same_history() {
     require_root!();
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     let context = build_context(host, "FROM busybox\nWORKDIR /new\nCOPY Dockerfile .\n");
     let layer_sizes = |name: &str| {
         // The label makes the builder store a new image even if all steps are cached.
@@ -126,7 +129,8 @@ fn copies_respect_the_root_directory_and_mounts() {
     if !has_docker() {
         return;
     }
-    let host = &SharedHost::acquire();
+    let cluster = TestCluster::with_busybox();
+    let host = cluster.host(1);
     let local = |name: &str| host.dir().join(name).display().to_string();
     host.ok(&["run", "-d", "--name", "box", "-v", "notes:/data", "busybox", "sleep", "1000"]);
     host.ok(&["exec", "box", "sh", "-c", "echo 1 >/first && ln /first /second"]);

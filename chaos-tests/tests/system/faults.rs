@@ -12,15 +12,10 @@ use crate::readiness::await_response;
 /// certificates causes errors that mention the clocks, until the clock is corrected.
 #[test]
 fn clock_jumps_stop_no_task_and_are_named_in_errors() {
-    const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime";
     require_root!();
-    if !std::path::Path::new(FAKETIME).exists() {
-        eprintln!("SKIPPED: {FAKETIME} is not installed (scripts/bootstrap installs it)");
-        return;
-    }
     let cluster = TestCluster::new(3);
     for host in cluster.hosts() {
-        host.set_clock("+0");
+        host.set_clock_offset_hours(0);
         // The clock of n1 only causes errors while n1 is the leader.
         host.start_daemon_with_slow_elections();
     }
@@ -29,18 +24,18 @@ fn clock_jumps_stop_no_task_and_are_named_in_errors() {
     first.ok(&["service", "create", "-d", "--name", "web", "--replicas", "6", "skep/whoami"]);
     first.await_replicas("web", "6/6");
     let before = cluster.running();
-    for (number, offset) in [(1, "+1h"), (1, "-1h"), (2, "-1h"), (2, "+1h")] {
-        cluster.host(number).set_clock(offset);
+    for (number, hours) in [(1, 1), (1, -1), (2, -1), (2, 1)] {
+        cluster.host(number).set_clock_offset_hours(hours);
         std::thread::sleep(Duration::from_secs(2));
-        third.ok(&["config", "create", &format!("n{number}{}", offset.replace('+', "")), "/etc/hostname"]);
-        cluster.host(number).set_clock("+0");
+        third.ok(&["config", "create", &format!("n{number}_{hours}h"), "/etc/hostname"]);
+        cluster.host(number).set_clock_offset_hours(0);
     }
-    first.set_clock("+400d");
+    first.set_clock_offset_hours(400 * 24);
     wait_until("the error mentions the clocks", LIMIT, || {
         let refused = third.run(&["config", "create", "late", "/etc/hostname"]);
         (!refused.success && refused.stderr.contains("check the clocks"), format!("{refused:?}"))
     });
-    first.set_clock("+0");
+    first.set_clock_offset_hours(0);
     third.ok(&["config", "create", "late", "/etc/hostname"]);
     // Wait for longer than the heartbeat timeout, after which a node would be marked as down.
     std::thread::sleep(Duration::from_secs(4));

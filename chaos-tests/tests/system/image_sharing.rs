@@ -60,7 +60,7 @@ fn image_of_one_node_runs_on_all_nodes() {
     let output = if has_docker() { host.docker(&create) } else { host.ok(&create) };
     assert!(!output.contains("could not be accessed") && !output.contains("cannot resolve"), "{output}");
     assert!(
-        start.elapsed() < Duration::from_secs(5),
+        start.elapsed() < skep_chaos_tests::time_limit(Duration::from_secs(5)),
         "the command must not wait for a registry: {:?}",
         start.elapsed()
     );

@@ -65,17 +65,10 @@ fn output_is_stored_in_rotated_files() {
     assert!(reason.contains("no log driver named 'etwlogs'"), "{reason}");
 }
 
-fn with_busybox() -> TestCluster {
-    let cluster = TestCluster::new(1);
-    cluster.host(1).start_daemon();
-    cluster.host(1).import_busybox();
-    cluster
-}
-
 #[test]
 fn output_is_sent_to_syslog_and_the_journal_and_stored_locally() {
     require_root!();
-    let cluster = with_busybox();
+    let cluster = TestCluster::with_busybox();
     let host = cluster.host(1);
     // Log to the host's syslog server and to a remote one. The daemon also keeps the lines, so that
     // `docker logs` works.
@@ -150,7 +143,7 @@ fn start_tls_server(host: &Host) -> (String, std::path::PathBuf) {
 #[test]
 fn syslog_by_tls_requires_a_trusted_server_certificate() {
     require_root!();
-    let cluster = with_busybox();
+    let cluster = TestCluster::with_busybox();
     let host = cluster.host(1);
     let (authority, received) = start_tls_server(host);
     let address = "--log-opt=syslog-address=tcp+tls://127.0.0.1:6514";
@@ -181,7 +174,7 @@ fn syslog_by_tls_requires_a_trusted_server_certificate() {
 #[test]
 fn output_is_sent_to_graylog_and_fluentd() {
     require_root!();
-    let cluster = with_busybox();
+    let cluster = TestCluster::with_busybox();
     let host = cluster.host(1);
     // Use GELF without compression, so that the test can parse it.
     let udp = host.within_network(|| UdpSocket::bind("127.0.0.1:0").unwrap());
@@ -254,7 +247,7 @@ fn serve(client: &mut TcpStream, status: &str) -> Option<(String, String)> {
 #[test]
 fn output_is_sent_to_a_splunk_collector() {
     require_root!();
-    let cluster = with_busybox();
+    let cluster = TestCluster::with_busybox();
     let host = cluster.host(1);
     let listener = host.within_network(|| TcpListener::bind("127.0.0.1:0").unwrap());
     let address = format!("--log-opt=splunk-url=http://{}", listener.local_addr().unwrap());

@@ -176,16 +176,16 @@ fn reboot_all(cluster: &TestCluster, visitor: &Visitor<'_>) {
     }
 }
 
-/// `SKEP_ALL_FAULTS` makes the test use the default TTL, for which it has to wait six times.
+/// In `make soak`, the test uses the default TTL, for which it has to wait six times.
 #[test]
 fn shop_outlives_each_of_its_servers_and_their_reboots() {
-    require_root!(alone);
+    require_root!();
     let cluster = three_nodes_and_the_internet();
     let (first, internet) = (cluster.host(1), cluster.host(4));
     let knot = NameServer::start(internet, "");
     let pebble = Pebble::next_to_name_server(internet);
     pebble.select(first);
-    knot.connect(first, if std::env::var_os("SKEP_ALL_FAULTS").is_some() { &[] } else { &["--ttl=3s"] });
+    knot.connect(first, if skep_chaos_tests::is_soak() { &[] } else { &["--ttl=3s"] });
     first.import_debian();
     Example::new(first, "postgresql-ha")
         .shell("openssl rand -hex 16 >password.txt; openssl rand -hex 16 >admin-password.txt");

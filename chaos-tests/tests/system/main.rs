@@ -71,10 +71,12 @@ mod returning_nodes;
 mod routes;
 mod runtimes;
 mod scaling;
+#[cfg(feature = "sdk")]
 mod sdk;
 mod service_data;
 mod services;
 mod stacks;
+mod static_binary;
 mod storage;
 mod swarm;
 mod swarm_init;

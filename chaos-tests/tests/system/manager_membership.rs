@@ -69,7 +69,7 @@ fn cluster_is_recovered_after_the_certificate_of_its_manager_has_expired() {
     first.ok(&["swarm", "init", "--advertise-addr", first.addr()]);
     first.stop_daemon();
     for host in cluster.hosts() {
-        host.set_clock("+100d");
+        host.set_clock_offset_hours(100 * 24);
         host.start_daemon();
     }
     first.ok(&["swarm", "init", "--force-new-cluster", "--advertise-addr", first.addr()]);
@@ -77,7 +77,7 @@ fn cluster_is_recovered_after_the_certificate_of_its_manager_has_expired() {
     second.ok(&["swarm", "join", "--token", token.trim(), first.addr()]);
     first.ok(&["service", "create", "-d", "--name", "web", "--mode", "global", "skep/whoami"]);
     first.await_replicas("web", "2/2");
-    assert!(first.log().contains("had_expired=true"), "is faketime installed?");
+    assert!(first.log().contains("had_expired=true"), "{}", first.log());
 }
 
 #[test]

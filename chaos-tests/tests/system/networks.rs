@@ -246,7 +246,11 @@ fn traffic_flows_without_daemons_and_damaged_networks_are_repaired() {
         wait_until(case, LIMIT, || (responds() && repairs() > before, second.log()));
         eprintln!("{case}: responded after {:?}", start.elapsed());
         // The daemon checks every 2 s, a failed request takes 3 s, and a busy machine adds more.
-        assert!(start.elapsed() < Duration::from_secs(10), "{case}: {:?}", start.elapsed());
+        assert!(
+            start.elapsed() < skep_chaos_tests::time_limit(Duration::from_secs(10)),
+            "{case}: {:?}",
+            start.elapsed()
+        );
     }
 }
 

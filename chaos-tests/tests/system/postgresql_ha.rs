@@ -1,10 +1,9 @@
-//! Tests `examples/postgresql-ha` as `docs/guide/postgresql.md` uses it. Only `make soak` runs the
-//! power cuts and partitions (`SKEP_ALL_FAULTS`).
+//! Tests `examples/postgresql-ha` as `docs/guide/postgresql.md` uses it. Only `make soak` runs them.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use skep_chaos_tests::{Example, Host, TestCluster, require_root, skip, wait_for, wait_until};
+use skep_chaos_tests::{Example, Host, TestCluster, require_root, wait_for, wait_until};
 
 /// The longest pause of the writes after the loss of the primary, and after its planned stop.
 const FAILOVER_MAX: Duration = Duration::from_secs(30);
@@ -181,8 +180,7 @@ impl<'a> Shop<'a> {
 
 #[test]
 fn included_database_is_updated_and_recovered_to_a_point_in_time() {
-    // The three databases and their images keep two processors busy. Next to other tests, they take minutes to start.
-    require_root!(alone);
+    require_root!();
     let cluster = TestCluster::swarm(3, 3);
     let manager = cluster.host(1);
     let shop = Shop::deploy(&cluster, manager);
@@ -195,7 +193,6 @@ fn included_database_is_updated_and_recovered_to_a_point_in_time() {
     // The backup is older than the switchover, so the recovery has to follow that.
     manager.ok(&["backup", "init", &format!("n1:{}/backups", manager.dir().display())]);
     manager.ok(&["backup", "now", "shop_db-data"]);
-    // The simulation runs at the same time, so the limit for a switchover would be too strict.
     shop.survives_an_update(FAILOVER_MAX);
 
     let last_good = shop.await_write();
@@ -237,10 +234,7 @@ fn archive_now(shop: &Shop<'_>) {
 
 #[test]
 fn power_cuts_and_partitions_lose_no_acknowledged_write() {
-    if std::env::var_os("SKEP_ALL_FAULTS").is_none() {
-        return skip("only make soak runs this test");
-    }
-    require_root!(alone);
+    require_root!();
     let cluster = TestCluster::swarm(4, 3);
     let shop = Shop::deploy(&cluster, cluster.host(4));
     shop.in_client(PGBENCH);

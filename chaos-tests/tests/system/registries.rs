@@ -3,7 +3,6 @@
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -394,12 +393,7 @@ fn check_multi_platform_image(host: &Host, name: &dyn Fn(&str) -> String, dir: &
 
 /// Returns whether the tools are installed. Prints a message if one is missing.
 fn has_tools(tools: &[&str]) -> bool {
-    let missing = |tool: &&&str| !Command::new("which").arg(tool).output().is_ok_and(|found| found.status.success());
-    let missing = tools.iter().find(missing);
-    if let Some(tool) = missing {
-        eprintln!("SKIPPED: {tool} is not installed (scripts/bootstrap installs it)");
-    }
-    missing.is_none()
+    tools.iter().all(|tool| skep_chaos_tests::has_program(tool))
 }
 
 /// Imports an image with `len` bytes of random data, which cannot be compressed.

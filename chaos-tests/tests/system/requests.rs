@@ -107,7 +107,7 @@ fn container_reaches_its_published_port_through_the_host_address() {
     for filters in ["0", "1"] {
         let set = host.exec("sysctl", &["-w", &format!("net.bridge.bridge-nf-call-iptables={filters}")]);
         if !set.success {
-            eprintln!("SKIPPED: the kernel has no br_netfilter");
+            skep_chaos_tests::skip("this kernel has no br_netfilter");
             continue;
         }
         let serve = "nc -ll -p 80 -e echo it works";

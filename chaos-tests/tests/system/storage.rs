@@ -123,8 +123,7 @@ fn btrfs_driver_gives_the_same_files_as_overlay2() {
         format!("mkdir -p {data} && truncate -s 600M {disk} && mkfs.btrfs -q {disk} && mount -o loop {disk} {data}");
     let ran = host.exec("sh", &["-c", &mount]);
     if !ran.success {
-        eprintln!("SKIPPED: this machine cannot mount btrfs from a file: {}", ran.stderr);
-        return;
+        return skep_chaos_tests::skip(&format!("this machine cannot mount btrfs from a file: {}", ran.stderr));
     }
     compare(host, "btrfs");
     // Removing the last image also removes the btrfs snapshots of its layers.

@@ -254,7 +254,7 @@ fn cleanup_removes_unused_images_and_keeps_releases_and_volumes() {
     let cluster = TestCluster::new(1);
     let host = cluster.host(1);
     // Only images that are older than ten minutes are removed.
-    host.set_clock("-1h");
+    host.set_clock_offset_hours(-1);
     host.start_daemon();
     cluster.form_swarm(1);
     let file = host.dir().join("compose.yaml");
@@ -268,7 +268,7 @@ fn cleanup_removes_unused_images_and_keeps_releases_and_volumes() {
     }
     skep(host, "container prune -f");
     skep(host, "volume create data");
-    host.set_clock("+0");
+    host.set_clock_offset_hours(0);
 
     skep(host, "swarm update --cleanup-threshold 1");
     wait_until("the node is cleaned up", LIMIT, || {

@@ -31,7 +31,7 @@ pub(crate) struct SealArgs {
     /// Write the result to this new file. An existing file is never replaced
     #[arg(short, long, value_name = "FILE", conflicts_with = "recipient")]
     output: Option<String>,
-    /// Print the public key for 'age --recipient' instead
+    /// Print the public key for libsodium's sealed box instead
     #[arg(long, conflicts_with_all = ["file", "env_file"])]
     recipient: bool,
     /// File with the value [default: standard input, without the line break after a single line]

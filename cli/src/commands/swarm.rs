@@ -9,7 +9,7 @@ use skep_api_types::node::{Node, ReconnectRequest};
 use skep_api_types::swarm::{ExternalCa, InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey};
 use skep_api_types::system::Info;
 use skep_api_types::team::{Credential, JoinTokenRequest};
-use skep_model::cluster::OverlayEncryption;
+use skep_model::cluster::AES_GCM_REMOVED;
 use skep_model::units::Nanos;
 
 use super::values::{fields, lifetime, nanos};
@@ -166,8 +166,8 @@ pub(crate) struct SwarmSettingsArgs {
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     autolock: Option<bool>,
-    /// Encryption of overlay networks. aes-gcm is faster, but has not been reviewed [default: wireguard]
-    #[arg(long, value_name = "PROTOCOL", value_parser = ["wireguard", "aes-gcm"])]
+    /// Obsolete: encrypted networks always use WireGuard
+    #[arg(long, hide = true, value_name = "PROTOCOL", value_parser = ["wireguard", "aes-gcm"])]
     overlay_encryption: Option<String>,
     /// Specification of an external certificate signing endpoint (not supported) (repeatable)
     #[arg(long = "external-ca", value_name = "protocol=cfssl,url=URL")]
@@ -193,11 +193,9 @@ impl SwarmSettingsArgs {
         set(&mut spec.orchestration.auto_rebalance, nanos(self.auto_rebalance.as_ref())?);
         set(&mut spec.raft.snapshot_interval, self.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.max_snapshots);
-        let encryption = self.overlay_encryption.as_deref().map(|name| match name {
-            "aes-gcm" => OverlayEncryption::AesGcm,
-            _ => OverlayEncryption::WireGuard,
-        });
-        set(&mut spec.encryption_config.overlay_encryption, encryption);
+        if self.overlay_encryption.as_deref() == Some("aes-gcm") {
+            anyhow::bail!("{AES_GCM_REMOVED}");
+        }
         if let Some(locked) = self.autolock {
             spec.encryption_config.auto_lock_managers = locked;
         }

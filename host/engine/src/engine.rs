@@ -74,6 +74,7 @@ use crate::container::config::StorageDriver;
 pub const BUILD_IMAGE: &str = "<build>";
 
 /// The engine of one host: manages its containers, images, volumes and local networks.
+#[derive(skep_thread_safe::ThreadSafe)]
 pub struct Engine {
     config: Arc<EngineConfig>,
     files: Arc<Files>,

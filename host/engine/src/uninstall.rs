@@ -302,8 +302,7 @@ mod tests {
         fs::write(others.join("file"), "kept").unwrap();
         let point = data.join("volumes/one");
         if mount(Some(&others), &point, None::<&str>, MsFlags::MS_BIND, None::<&str>).is_err() {
-            eprintln!("SKIPPED: mounting needs root");
-            return;
+            return skep_test_requirements::skip("this process may not mount");
         }
         let refused = delete_tree(&data).unwrap_err().to_string();
         unmount(&point).unwrap();

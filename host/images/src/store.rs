@@ -168,7 +168,7 @@ pub struct HistoryEntry {
 }
 
 /// The images and layers in one directory.
-#[derive(Debug)]
+#[derive(Debug, skep_thread_safe::ThreadSafe)]
 pub struct ImageStore {
     dir: PathBuf,
     layers: LayerStore,

@@ -37,7 +37,7 @@ pub enum LogConfigError {
     /// An unknown driver. Clients match on the text of this error.
     #[error("logger: no log driver named '{0}' is registered")]
     Driver(String),
-    #[error("this build of Skep has no log driver {0}: install a package, or run 'make install PROFILE=release'")]
+    #[error("this build of Skep has no log driver {0}: install a package, or run 'make install'")]
     NotBuilt(String),
     #[error("unknown log opt '{key}' for {driver} log driver (value {value:?}): known options are {known}")]
     Unknown { driver: &'static str, key: String, value: String, known: String },

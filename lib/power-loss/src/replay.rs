@@ -53,8 +53,11 @@ pub struct Cuts {
 ///
 /// # Panics
 ///
-/// Panics if `strace` is missing, the recorded test fails, or there are too few cuts.
+/// Panics if the recorded test fails, or there are too few cuts. Without `strace`, the check is skipped.
 pub fn check_power_cuts(writer: &str, cuts: Cuts, mut check: impl FnMut(&Path, &[String])) {
+    if !skep_test_requirements::has_program("strace") {
+        return;
+    }
     let variable = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("it is a number"));
     let first = variable("SKEP_TEST_SEED", 1);
     for seed in first..first + variable("SKEP_TEST_RUNS", cuts.runs) {

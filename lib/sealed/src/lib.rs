@@ -1,14 +1,21 @@
-//! Encrypts values with [age](https://age-encryption.org/v1), so that they can be kept in a repository.
+//! Encrypts values with libsodium's [sealed box], so that they can be kept in a repository.
 //!
-//! A sealed value is `SEALED[…]`, with an age file in Base64 between the brackets. It may be part of a longer text.
+//! A sealed value is `SEALED[box1.<key ID>.<sealed box in Base64>]`. It may be part of a longer text.
+//!
+//! [sealed box]: https://doc.libsodium.org/public-key_cryptography/sealed_boxes
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use crypto_box::aead::OsRng;
 use ring::hmac;
 
-const START: &str = "SEALED[";
-/// The beginning of each age file, `age-encryption.org`, in Base64. Other text after [`START`] is left alone.
-const AGE_HEADER: &str = "YWdlLWVuY3J5cHRpb24ub3Jn";
+const START: &str = "SEALED[box1.";
+/// The start of a value from an earlier build, which used age: `age-encryption.org` in Base64.
+const OLD_START: &str = "SEALED[YWdlLWVuY3J5cHRpb24ub3Jn";
+/// The output of a script for the old format when age rejects a new public key. It must not become a password.
+const OLD_EMPTY: &str = "SEALED[]";
+/// The number of characters of the public key that form the key ID.
+const KEY_ID_LEN: usize = 8;
 
 /// The reason why a sealed value cannot be opened.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,10 +24,12 @@ pub enum OpenError {
     OtherKey,
     #[error("it is incomplete or damaged")]
     Damaged,
+    #[error("it was sealed by an earlier build of Skep or with age, and that format is no longer supported")]
+    OldFormat,
 }
 
-/// An X25519 identity of age.
-pub struct SealingKey(age::x25519::Identity);
+/// An X25519 private key.
+pub struct SealingKey(crypto_box::SecretKey);
 
 impl std::fmt::Debug for SealingKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -33,30 +42,37 @@ impl SealingKey {
     #[must_use]
     pub fn derive(root: &[u8], purpose: &str) -> Self {
         let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, root), purpose.as_bytes());
-        let prefix = bech32::Hrp::parse_unchecked("AGE-SECRET-KEY-");
-        let text = bech32::encode_upper::<bech32::Bech32>(prefix, secret.as_ref()).expect("32 bytes fit into Bech32");
-        Self(text.parse().expect("any 32 bytes are an identity"))
+        Self(crypto_box::SecretKey::from_slice(secret.as_ref()).expect("any 32 bytes are a key"))
     }
 
-    /// Returns the public key for `age --recipient`.
+    /// Returns the public key in Base64.
     #[must_use]
     pub fn recipient(&self) -> String {
-        self.0.to_public().to_string()
+        BASE64_STANDARD.encode(self.0.public_key())
+    }
+
+    /// Returns the start of the public key. It protects nothing: it only tells a wrong key from a damaged value.
+    fn id(&self) -> String {
+        self.recipient()[..KEY_ID_LEN].to_owned()
     }
 
     /// Returns `SEALED[…]` for a value.
     #[must_use]
     pub fn seal(&self, value: &[u8]) -> String {
-        let file = age::encrypt(&self.0.to_public(), value).expect("encryption in memory cannot fail");
-        format!("{START}{}]", BASE64_STANDARD.encode(file))
+        let sealed_box = self.0.public_key().seal(&mut OsRng, value).expect("encryption in memory cannot fail");
+        format!("{START}{}.{}]", self.id(), BASE64_STANDARD.encode(sealed_box))
     }
 
     /// Replaces each sealed value in a text. If the text is one sealed value and a line break, as in a file,
     /// returns only the value.
     pub fn open_all(&self, text: &[u8]) -> Result<Vec<u8>, OpenError> {
+        if has_old_format(text) {
+            return Err(OpenError::OldFormat);
+        }
+
         let mut opened = Vec::new();
         let mut rest = text;
-        while let Some(start) = find(rest) {
+        while let Some(start) = find(rest, START) {
             let is_first_word = start == 0 && rest.len() == text.len();
             opened.extend(&rest[..start]);
 
@@ -74,28 +90,45 @@ impl SealingKey {
     }
 
     fn open(&self, encoded: &[u8]) -> Result<Vec<u8>, OpenError> {
-        let file = BASE64_STANDARD.decode(encoded).map_err(|_| OpenError::Damaged)?;
-        age::decrypt(&self.0, &file).map_err(|error| match error {
-            age::DecryptError::NoMatchingKeys => OpenError::OtherKey,
-            _ => OpenError::Damaged,
-        })
+        let Some((key_id, [b'.', base64 @ ..])) = encoded.split_at_checked(KEY_ID_LEN) else {
+            return Err(OpenError::Damaged);
+        };
+        if key_id != self.id().as_bytes() {
+            return Err(OpenError::OtherKey);
+        }
+        let sealed_box = BASE64_STANDARD.decode(base64).map_err(|_| OpenError::Damaged)?;
+        self.0.unseal(&sealed_box).map_err(|_| OpenError::Damaged)
     }
 }
 
-/// Returns whether a text contains a sealed value.
+/// Returns whether a text contains a sealed value, in the current or the old format.
 #[must_use]
 pub fn is_in(text: &[u8]) -> bool {
-    find(text).is_some()
+    find(text, START).is_some() || has_old_format(text)
 }
 
-fn find(text: &[u8]) -> Option<usize> {
-    let marker = [START, AGE_HEADER].concat();
+/// Returns whether a text contains a value that was sealed with age. No key can open such a value.
+#[must_use]
+pub fn has_old_format(text: &[u8]) -> bool {
+    find(text, OLD_START).is_some() || find(text, OLD_EMPTY).is_some()
+}
+
+fn find(text: &[u8], marker: &str) -> Option<usize> {
     text.windows(marker.len()).position(|window| window == marker.as_bytes())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// "hunter2" for the key of "root" and "shop", from libsodium's `crypto_box_seal` through PyNaCl.
+    const FROM_LIBSODIUM: &str =
+        "SEALED[box1.0ajmLzGz.+H49lSs3lnDWgwNFDg+v0oDNrdX76r2yfBz8jO79P3+vzPmRvMmzwoePZ6Sq2suJX+m8iAsHoQ==]";
+    /// The same value for the same key, from age.
+    const FROM_AGE: &str = "SEALED[YWdlLWVuY3J5cHRpb24ub3JnL3YxCi0+IFgyNTUxOSBZdndYTGtRR1pRTS84Ym0yUnlpajNweHlqS2E2OUw\
+        4a1ZBUDNHNmpUd0hjCjhlVnR5Y2tJRHBHczV1a25yUk9CY05scjhXYUFSUjYyWER0U3oyU25yRk0KLT4gJT0pOyY5P\
+        C1ncmVhc2UKcW5KVzBUNzlMMVIrCi0tLSBkWnR3WDJJcUZza1gySVNZQjdyMFNWNmplck13Sko0K1VJL3p0eUdSMkF\
+        3CkvyM50GEhMBLUrtqV+CLchptsMZ6UZ8U1VWBNMkpov/0HpJOMYqnw==]";
 
     #[test]
     fn values_are_opened_wherever_they_are_and_only_with_their_key() {
@@ -114,11 +147,55 @@ mod tests {
     }
 
     #[test]
+    fn keys_and_values_are_those_of_libsodium() {
+        let key = SealingKey::derive(b"root", "shop");
+        assert_eq!(key.recipient(), "0ajmLzGzkuyeCzdSRQlQswWBGk++1ivSIE9CAor8AWk=");
+        assert_eq!(key.open_all(FROM_LIBSODIUM.as_bytes()).unwrap(), b"hunter2");
+    }
+
+    #[test]
+    fn equal_values_look_different() {
+        let key = SealingKey::derive(b"root", "shop");
+        assert_ne!(key.seal(b"hunter2"), key.seal(b"hunter2"));
+    }
+
+    #[test]
+    fn changing_the_key_id_does_not_give_a_value_to_another_application() {
+        let shop = SealingKey::derive(b"root", "shop");
+        let blog = SealingKey::derive(b"root", "blog");
+        let stolen = FROM_LIBSODIUM.replace(&shop.id(), &blog.id());
+        assert_eq!(blog.open_all(stolen.as_bytes()), Err(OpenError::Damaged));
+    }
+
+    #[test]
+    fn changed_and_shortened_values_are_refused() {
+        let key = SealingKey::derive(b"root", "shop");
+        for index in START.len()..FROM_LIBSODIUM.len() - 1 {
+            let mut changed = FROM_LIBSODIUM.as_bytes().to_vec();
+            changed[index] ^= 1;
+            assert!(key.open_all(&changed).is_err(), "changed at {index}");
+
+            let shortened = format!("{}]", &FROM_LIBSODIUM[..index]);
+            assert_eq!(key.open_all(shortened.as_bytes()), Err(OpenError::Damaged), "{shortened}");
+        }
+    }
+
+    #[test]
+    fn old_values_are_refused_instead_of_used_as_text() {
+        let key = SealingKey::derive(b"root", "shop");
+        for text in [FROM_AGE, "SEALED[]", &format!("db://{FROM_LIBSODIUM}:{FROM_AGE}@db")] {
+            assert!(is_in(text.as_bytes()));
+            assert_eq!(key.open_all(text.as_bytes()), Err(OpenError::OldFormat));
+        }
+    }
+
+    #[test]
     fn fuzz_sealed_values() {
         let key = SealingKey::derive(b"root", "shop");
         let key = std::panic::AssertUnwindSafe(&key);
         bolero::check!().with_iterations(100).for_each(|bytes: &[u8]| {
-            drop(key.open_all(&[START.as_bytes(), AGE_HEADER.as_bytes(), bytes].concat()));
+            drop(key.open_all(&[START.as_bytes(), bytes].concat()));
+            drop(key.open_all(format!("{START}{}.{}]", key.id(), BASE64_STANDARD.encode(bytes)).as_bytes()));
         });
     }
 }

@@ -162,7 +162,7 @@ fn recover(tables: &Tables, node: NodeId, own: &RaftMember) -> Transaction {
 }
 
 /// A handle to a running manager.
-#[derive(Clone)]
+#[derive(Clone, skep_thread_safe::ThreadSafe)]
 pub struct Manager {
     context: Arc<ManagerContext>,
     raft_id: u64,

@@ -229,7 +229,7 @@ pub struct SealRequest {
 pub struct Sealed {
     /// `SEALED[…]` for each value. A value that is already sealed stays as it is.
     pub values: Vec<String>,
-    /// The public key, for `age --recipient`.
+    /// The public key for libsodium's sealed box, in Base64.
     pub recipient: String,
 }
 

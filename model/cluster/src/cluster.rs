@@ -143,23 +143,24 @@ pub const NODE_CERT_EXPIRY_MIN: Nanos = Nanos::from_secs(3600);
 pub struct EncryptionConfig {
     /// Whether managers need the unlock key after a restart.
     pub auto_lock_managers: bool,
-    /// The encryption of traffic between containers on different nodes. `None`: WireGuard. Not part
-    /// of Docker's API, so Docker's clients omit it.
+    /// A setting of older versions, which is ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overlay_encryption: Option<OverlayEncryption>,
 }
 
-/// A protocol that encrypts the packets of overlay networks.
+/// The protocol that older versions selected for overlay networks. Every value now means WireGuard.
+/// The type remains so that stored data and messages of older nodes can be decoded (ADR 79).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
 pub enum OverlayEncryption {
     #[default]
     #[serde(rename = "wireguard")]
     WireGuard,
-    /// Skep's own protocol, which is faster but has not been reviewed. Nodes without AES
-    /// instructions still use WireGuard.
     #[serde(rename = "aes-gcm")]
     AesGcm,
 }
+
+/// The error for a user who asks for [`OverlayEncryption::AesGcm`].
+pub const AES_GCM_REMOVED: &str = "overlay encryption \"aes-gcm\" was removed: encrypted networks always use WireGuard";
 
 /// Defaults for tasks whose service does not set a value.
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]

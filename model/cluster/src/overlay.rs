@@ -171,7 +171,7 @@ pub struct Peer {
     pub addresses: Vec<IpAddr>,
     /// The TCP port of the node's manager. `None` for a worker.
     pub control_port: Option<u16>,
-    /// The protocol that encrypts the packets to and from the node.
+    /// The protocol that older nodes use for this peer. This version ignores the field.
     pub encryption: crate::cluster::OverlayEncryption,
 }
 

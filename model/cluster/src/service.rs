@@ -36,6 +36,7 @@ const MEMORY_BYTES_MIN: i64 = 4 << 20;
 /// The settings of a service, chosen by the user.
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[derive(skep_thread_safe::ThreadSafe)]
 pub struct ServiceSpec {
     pub name: String,
     /// Set by the leader. It is part of the spec, so that a rollback restores it.

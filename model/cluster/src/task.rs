@@ -174,6 +174,7 @@ pub struct PortStatus {
 /// The settings of a service's tasks. Service and tasks share one copy in memory.
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[derive(skep_thread_safe::ThreadSafe)]
 pub struct TaskSpec {
     #[serde(rename = "ContainerSpec")]
     pub container: ContainerSpec,

@@ -13,7 +13,7 @@ use serde_saphyr::Tagged;
 use skep_model::suggestion::suggest;
 use skep_model::units::{ByteSize, Nanos};
 
-use crate::environment::ComposeEnvironment;
+use crate::environment::{ComposeEnvironment, has_sealed_value};
 use crate::interpolation::{VariableLookup, expand};
 use crate::values::{duration, size};
 
@@ -525,7 +525,7 @@ pub(crate) fn interpolate(
         }
     };
     let text = expanded.map_err(|error| node.error_here(path, error.into_message()))?;
-    if text.contains(SEALED_START) && !may_be_sealed(path) {
+    if has_sealed_value(&text) && !may_be_sealed(path) {
         return Err(
             node.error_here(path, "this setting cannot be secret: give its variable a value that is not sealed")
         );
@@ -533,9 +533,6 @@ pub(crate) fn interpolate(
     node.kind = YamlValue::Scalar(text.into());
     Ok(())
 }
-
-/// The start of each value that `skep secret seal` prints.
-const SEALED_START: &str = "SEALED[YWdl";
 
 /// Returns whether a setting may be one in which the cluster opens sealed values.
 fn may_be_sealed(path: &str) -> bool {

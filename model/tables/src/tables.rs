@@ -148,6 +148,7 @@ macro_rules! tables {
         /// The complete replicated state at one log index, with a table for each kind in
         /// [`skep_model::with_object_kinds`].
         #[derive(Clone, Debug, Default)]
+        #[derive(skep_thread_safe::ThreadSafe)]
         pub struct Tables {
             /// Index of the last log entry included in this state.
             pub index: u64,

@@ -19,7 +19,7 @@ use skep_model::{NetworkId, OverlayIpv6, Subnet};
 
 use super::disable_ipv6_by_default;
 use crate::path::batches::{SEGMENTS_MAX, SEND_LEN_MAX};
-use crate::path::traffic::ENCRYPTION_OVERHEAD;
+use crate::path::peers::ENCRYPTION_OVERHEAD;
 
 /// A container's endpoint in a network, with all settings that its interface needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

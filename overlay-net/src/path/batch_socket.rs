@@ -26,11 +26,6 @@ impl BatchSocket {
         (0..count).map(|_| Self::new(bind(number, count > 1)?)).collect()
     }
 
-    /// Opens a socket on a random port.
-    pub(crate) fn with_random_port() -> io::Result<Self> {
-        Self::new(bind(0, false)?)
-    }
-
     fn new(socket: UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
         for resized in [

@@ -9,8 +9,7 @@ use super::batch_socket::BatchSocket;
 use super::frame::{ETHERNET_LEN, ethertype};
 use super::merge::MergedFrame;
 use super::message::PeerIndex;
-use super::peers::{THIS_NODE, mac};
-use crate::path::traffic::ENCRYPTION_OVERHEAD;
+use super::peers::{ENCRYPTION_OVERHEAD, THIS_NODE, mac};
 
 /// Maximum number of datagrams per system call.
 pub(crate) const SEGMENTS_MAX: usize = 64;
@@ -38,13 +37,11 @@ impl<'a> SendBatch<'a> {
         Self { buffer: vec![0; SEND_LEN_MAX + SCRATCH_LEN], to: nowhere, socket, len: 0, size: 0, count: 0 }
     }
 
-    /// Sets the destination and the socket for the next datagrams. If either changes, sends the
-    /// queued datagrams first.
-    pub(crate) fn set_destination(&mut self, to: SocketAddr, socket: &'a BatchSocket) {
-        if self.to != to || !std::ptr::eq(self.socket, socket) {
+    /// Sets the destination of the next datagrams. If it changes, sends the queued datagrams first.
+    pub(crate) fn set_destination(&mut self, to: SocketAddr) {
+        if self.to != to {
             self.flush();
             self.to = to;
-            self.socket = socket;
         }
     }
 

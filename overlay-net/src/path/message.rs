@@ -27,8 +27,6 @@ pub(crate) struct PeerConfig {
     pub(crate) endpoint: SocketAddr,
     /// The size of the largest probe. No packet of a container needs a larger path MTU.
     pub(crate) path_mtu_bytes_max: u16,
-    /// Whether the cluster allows AES-GCM instead of WireGuard's own encryption.
-    pub(crate) allows_aes_gcm: bool,
 }
 
 /// The key of a DNS zone.
@@ -238,7 +236,6 @@ mod tests {
             keys: vec![[1; 32]],
             endpoint: SocketAddr::new([127, 0, 0, 1].into(), port),
             path_mtu_bytes_max: 1500,
-            allows_aes_gcm: true,
         };
         let before = DataPathState {
             peers: [(1, peer(1))].into(),

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -18,11 +18,10 @@ use skep_model::{IpSubnet, NodeId, SecretBytes};
 use super::frame;
 use super::message::{DataPathState, PeerConfig, PeerIndex, TunnelStatus};
 use super::mtu::{ASSUMED_BYTES, PathMtu, udp_headers_len};
-use super::traffic::{
-    self, DATA_PATH_QUEUES_MAX, ENCRYPTION_OVERHEAD, KeyNumber, QueueNumber, ReceivingKeys, SendingKeys,
-};
 use crate::keys::private_key;
 
+/// Bytes that WireGuard adds to a packet: type, receiver index, counter and tag.
+pub(crate) const ENCRYPTION_OVERHEAD: usize = 32;
 /// Interval of keepalive packets, in seconds. They keep the mappings of NAT gateways alive while
 /// there is no traffic.
 const KEEPALIVE_SECS: u16 = 25;
@@ -61,8 +60,6 @@ pub(crate) struct TunnelPeer {
     /// active keys; more pairs exist only during a key rotation.
     pairs: Vec<Arc<TunnelPair>>,
     path_mtu_bytes_max: u16,
-    /// Whether this node offers, accepts and uses AES-GCM keys.
-    pub(crate) uses_aes_gcm: bool,
     state: Arc<PeerState>,
 }
 
@@ -78,9 +75,6 @@ pub(crate) struct TunnelPair {
     number: u8,
     outbound: Mutex<Tunn>,
     inbound: Mutex<Tunn>,
-    /// The AES-GCM keys for sending to the peer, one set per queue.
-    outgoing: [Mutex<SendingKeys>; DATA_PATH_QUEUES_MAX as usize],
-    incoming: [Mutex<ReceivingKeys>; DATA_PATH_QUEUES_MAX as usize],
 }
 
 /// The state of a peer that is preserved across key rotations, such as its UDP address.
@@ -92,9 +86,6 @@ struct PeerState {
     /// The last time this node started its own handshake because the peer had started one. Used to
     /// limit such handshakes to one per `HANDSHAKE_INTERVAL_MIN`.
     handshake_answered: Mutex<Option<Instant>>,
-    /// Whether the peer has accepted an AES-GCM key from this node. Reset when the peer starts a
-    /// handshake, because it may have restarted.
-    supports_traffic_keys: AtomicBool,
     sent: AtomicU64,
     received: AtomicU64,
     known_since: Instant,
@@ -121,22 +112,7 @@ impl TunnelPair {
             number,
             outbound: tunnel(Some(KEEPALIVE_SECS), TunnelDirection::Outbound),
             inbound: tunnel(None, TunnelDirection::Inbound),
-            outgoing: Default::default(),
-            incoming: Default::default(),
         }
-    }
-
-    pub(crate) fn outgoing(&self, queue: QueueNumber) -> MutexGuard<'_, SendingKeys> {
-        self.outgoing[usize::from(queue)].lock().expect("no thread panics while holding the lock")
-    }
-
-    pub(crate) fn incoming(&self, queue: QueueNumber) -> MutexGuard<'_, ReceivingKeys> {
-        self.incoming[usize::from(queue)].lock().expect("no thread panics while holding the lock")
-    }
-
-    /// Deletes expired AES-GCM decryption keys.
-    pub(crate) fn expire(&self, now: Instant) {
-        (0..DATA_PATH_QUEUES_MAX).for_each(|queue| self.incoming(queue).expire(now));
     }
 
     pub(crate) fn tunnel(&self, direction: TunnelDirection) -> MutexGuard<'_, Tunn> {
@@ -175,7 +151,6 @@ impl TunnelPeer {
                     endpoint: Mutex::new(config.endpoint),
                     announced: Mutex::new(config.endpoint),
                     handshake_answered: Mutex::default(),
-                    supports_traffic_keys: AtomicBool::new(false),
                     sent: AtomicU64::new(0),
                     received: AtomicU64::new(0),
                     known_since: Instant::now(),
@@ -185,15 +160,7 @@ impl TunnelPeer {
             },
             |before| before.state.clone(),
         );
-        let uses_aes_gcm = config.allows_aes_gcm && traffic::has_aes_instructions();
-        let peer = Self {
-            node: config.node,
-            index,
-            pairs,
-            path_mtu_bytes_max: config.path_mtu_bytes_max,
-            uses_aes_gcm,
-            state,
-        };
+        let peer = Self { node: config.node, index, pairs, path_mtu_bytes_max: config.path_mtu_bytes_max, state };
         // If the managers report a new address for the peer, send packets there from now on.
         if peer.announced() != config.endpoint {
             peer.announce(config.endpoint);
@@ -208,34 +175,6 @@ impl TunnelPeer {
             [only] => Some(only),
             pairs => pairs.iter().find(|pair| pair.last_handshake().is_some()).or_else(|| pairs.first()),
         }
-    }
-
-    pub(crate) fn pairs(&self) -> impl Iterator<Item = &Arc<TunnelPair>> {
-        self.pairs.iter()
-    }
-
-    /// Discards the AES-GCM keys for sending, because the peer may have restarted and lost them.
-    /// Packets use WireGuard encryption until the peer confirms a new key.
-    pub(crate) fn discard_traffic_keys(&self) {
-        self.state.supports_traffic_keys.store(false, Ordering::Relaxed);
-        for pair in self.pairs() {
-            (0..DATA_PATH_QUEUES_MAX).for_each(|queue| pair.outgoing(queue).clear());
-        }
-    }
-
-    /// Records that the peer has accepted an AES-GCM key from this node.
-    pub(crate) fn record_confirmation(&self) {
-        self.state.supports_traffic_keys.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn supports_traffic_keys(&self) -> bool {
-        self.state.supports_traffic_keys.load(Ordering::Relaxed)
-    }
-
-    /// Returns the id that the peer must put in its AES-GCM message headers, so that this node can
-    /// find the decryption key. The id encodes `pair`, `queue` and `key`.
-    pub(crate) fn receiver(&self, pair: &TunnelPair, queue: QueueNumber, key: KeyNumber) -> u32 {
-        tunnel_number(self.index, pair.number, TunnelDirection::Inbound) << 8 | traffic::receiver(queue, key)
     }
 
     /// Returns the tunnel pair for the active keys of this node and of the peer.
@@ -518,7 +457,6 @@ mod tests {
             keys: vec![[number; 32]],
             endpoint: SocketAddr::from(([127, 0, 0, 1], 1)),
             path_mtu_bytes_max: 1500,
-            allows_aes_gcm: true,
         }
     }
 
@@ -572,7 +510,6 @@ mod tests {
             keys: peer_key.iter().map(|&number| [number; 32]).collect(),
             endpoint: SocketAddr::from(([127, 0, 0, 1], 1)),
             path_mtu_bytes_max: 1500,
-            allows_aes_gcm: true,
         };
         let keys = own.iter().map(|&number| key(number)).collect();
         DataPathState { keys, peers: [(300, config)].into(), ..DataPathState::default() }

@@ -1,9 +1,8 @@
 //! One of the parallel queues of the tunnel device. Each queue has a thread that encrypts packets
 //! from the device, and one that decrypts packets for the device.
 //!
-//! The kernel assigns each connection to one queue. Each queue has its own traffic keys and its own
-//! UDP port for sending, so that the peer's kernel and network card assign its datagrams to one
-//! queue, too. So packets are not reordered, and threads do not wait for each other.
+//! The kernel assigns each connection to one queue, so its packets are not reordered. Queues work in
+//! parallel for different peers. For the same peer, they share the lock of one tunnel.
 //!
 //! Packets are processed in batches. All segments of a large packet from the kernel are encrypted
 //! under one lock and sent in one system call. Datagrams that arrive together are decrypted
@@ -26,10 +25,10 @@ use quinn_udp::RecvMeta;
 
 use super::batch_socket::{BatchSocket, wait};
 use super::batches::{ReceiveBatch, SCRATCH_LEN, SendBatch};
+use super::control::ControlMessage;
 use super::fit::segment_to_fit;
 use super::frame::{HEAD_LEN, PACKET_LEN_MAX, VNET_LEN, VnetHeader, ethertype};
-use super::peers::{PeerTable, TunnelDirection, TunnelPair, TunnelRef, peer_of_mac};
-use super::traffic::{ControlMessage, DataMessage, FIRST_QUEUE, QueueNumber};
+use super::peers::{PeerTable, TunnelDirection, TunnelRef, peer_of_mac};
 use super::tunnels::Tunnels;
 
 /// Maximum number of buffers received per system call. A buffer holds one datagram, or several that
@@ -37,7 +36,7 @@ use super::tunnels::Tunnels;
 const RECEIVED_MAX: usize = 8;
 
 pub(crate) struct TapQueue {
-    pub(crate) number: QueueNumber,
+    pub(crate) number: u8,
     pub(crate) tap: File,
     pub(crate) tunnels: Arc<Tunnels>,
 }
@@ -79,7 +78,7 @@ impl TapQueue {
     }
 
     /// Encrypts and sends a frame from the kernel.
-    fn encrypt<'a>(&'a self, frame: &mut [u8], scratch: &mut [u8], batch: &mut SendBatch<'a>) {
+    fn encrypt(&self, frame: &mut [u8], scratch: &mut [u8], batch: &mut SendBatch<'_>) {
         let Some(header) = VnetHeader::read(frame) else { return };
         if frame.len() <= HEAD_LEN || frame[VNET_LEN + 12..HEAD_LEN] != ethertype(&frame[HEAD_LEN..]) {
             return;
@@ -94,30 +93,20 @@ impl TapQueue {
         let Some(pair) = peer.in_use() else { return };
         let mut sent = 0;
         let len_max = peer.packet_len_max();
-        let mut outgoing = pair.outgoing(self.number);
-        if let Some(sending_key) = peer.uses_aes_gcm.then(|| outgoing.sending_key()).flatten() {
-            batch.set_destination(peer.endpoint(), self.tunnels.send_socket(self.number));
-            segment_to_fit(header, packet, scratch, len_max, |part| {
-                sent += part.len();
-                batch.add(part.len(), |buffer| sending_key.encrypt(part, buffer));
+        batch.set_destination(peer.endpoint());
+        let mut tunnel = pair.tunnel(TunnelDirection::Outbound);
+        segment_to_fit(header, packet, scratch, len_max, |part| {
+            sent += part.len();
+            batch.add(part.len(), |buffer| match tunnel.encapsulate(part, buffer) {
+                // `message` is normally the encrypted packet. Without a session, boringtun
+                // queues the packet and returns a handshake instead.
+                TunnResult::WriteToNetwork(message) => message.len(),
+                TunnResult::Done
+                | TunnResult::Err(_)
+                | TunnResult::WriteToTunnelV4(..)
+                | TunnResult::WriteToTunnelV6(..) => 0,
             });
-        } else {
-            drop(outgoing);
-            batch.set_destination(peer.endpoint(), self.tunnels.main_socket());
-            let mut tunnel = pair.tunnel(TunnelDirection::Outbound);
-            segment_to_fit(header, packet, scratch, len_max, |part| {
-                sent += part.len();
-                batch.add(part.len(), |buffer| match tunnel.encapsulate(part, buffer) {
-                    // `message` is normally the encrypted packet. Without a session, boringtun
-                    // queues the packet and returns a handshake instead.
-                    TunnResult::WriteToNetwork(message) => message.len(),
-                    TunnResult::Done
-                    | TunnResult::Err(_)
-                    | TunnResult::WriteToTunnelV4(..)
-                    | TunnResult::WriteToTunnelV6(..) => 0,
-                });
-            });
-        }
+        });
         peer.count_sent(sent);
     }
 
@@ -152,65 +141,49 @@ impl TapQueue {
     /// Decrypts a datagram.
     fn decrypt(&self, datagram: &[u8], from: SocketAddr, batch: &mut ReceiveBatch) {
         let peers = self.tunnels.peers();
-        if let Some(message) = DataMessage::parse(datagram) {
-            if let Some(tunnel) = peers.by_receiver(message.receiver) {
-                let decrypt = |pair: &TunnelPair, buffer: &mut [u8]| {
-                    let len = pair.incoming(message.queue()).decrypt(message, buffer)?;
-                    // Only the peer's first queue sends from the peer's listening port, so only its
-                    // source address is usable for replies.
-                    if message.queue() == FIRST_QUEUE {
-                        tunnel.0.set_endpoint(from);
-                    }
-                    Some(len)
-                };
-                self.decrypt_data(&peers, tunnel, datagram.len(), batch, decrypt);
-            }
-            return;
-        }
         let Ok(parsed) = Tunn::parse_incoming_packet(datagram) else { return };
         let Packet::PacketData(data) = parsed else {
             return self.tunnels.handle_handshake(&parsed, datagram, from, &mut batch.scratch);
         };
         let Some(tunnel) = peers.by_receiver(data.receiver_idx) else { return };
-        let decrypt = |pair: &TunnelPair, buffer: &mut [u8]| {
-            let decrypted = pair.tunnel(tunnel.2).decapsulate(Some(from.ip()), datagram, buffer);
-            let (TunnResult::WriteToTunnelV4(packet, _) | TunnResult::WriteToTunnelV6(packet, _)) = decrypted else {
-                // WireGuard produced no IP packet, for example because the datagram is invalid or
-                // replayed.
-                return None;
-            };
-            // Do not learn the peer's address from key exchange messages or pings: the peer may
-            // send them from a port on which it does not listen.
-            if !ControlMessage::matches(packet) {
-                tunnel.0.set_endpoint(from);
-            }
-            Some(packet.len())
-        };
-        self.decrypt_data(&peers, tunnel, datagram.len(), batch, decrypt);
+        self.decrypt_data(&peers, tunnel, datagram, from, batch);
     }
 
-    /// Decrypts a message of `len` bytes with `decrypt`, and adds the packet to `batch` if it
-    /// passes the anti-spoofing check.
+    /// Decrypts a data message, and adds the packet to `batch` if it passes the anti-spoofing check.
     fn decrypt_data(
         &self,
         peers: &PeerTable,
         tunnel: TunnelRef<'_>,
-        len: usize,
+        datagram: &[u8],
+        from: SocketAddr,
         batch: &mut ReceiveBatch,
-        decrypt: impl FnOnce(&TunnelPair, &mut [u8]) -> Option<usize>,
     ) {
-        let (peer, pair, _) = tunnel;
-        let position = batch.choose_position(len, &self.tap);
-        let Some(len) = decrypt(pair, batch.buffer(position)) else { return batch.discard(position) };
+        let (peer, pair, direction) = tunnel;
+        let position = batch.choose_position(datagram.len(), &self.tap);
+        let decrypted = pair.tunnel(direction).decapsulate(Some(from.ip()), datagram, batch.buffer(position));
+        let (TunnResult::WriteToTunnelV4(packet, _) | TunnResult::WriteToTunnelV6(packet, _)) = decrypted else {
+            // WireGuard produced no IP packet, for example because the datagram is invalid or replayed.
+            return batch.discard(position);
+        };
+        let len = packet.len();
         peer.count_received(len);
-        if peers.accepts(peer.index, batch.packet(position, len)) {
-            return batch.push(position, peer.index, len, &self.tap);
+
+        // Do not learn the peer's address from control messages: an older node may send them from a
+        // port on which it does not listen.
+        if ControlMessage::matches(packet) {
+            if let Some(message) = ControlMessage::decode(packet) {
+                self.tunnels.handle_control_message(tunnel, message, &mut batch.scratch);
+            }
+            return batch.discard(position);
         }
-        match ControlMessage::decode(batch.packet(position, len)) {
-            Some(message) => self.tunnels.handle_control_message(tunnel, message, &mut batch.scratch),
-            None => drop(self.tunnels.drops.refused.fetch_add(1, Ordering::Relaxed)),
+
+        peer.set_endpoint(from);
+        if peers.accepts(peer.index, packet) {
+            batch.push(position, peer.index, len, &self.tap);
+        } else {
+            self.tunnels.drops.refused.fetch_add(1, Ordering::Relaxed);
+            batch.discard(position);
         }
-        batch.discard(position);
     }
 }
 

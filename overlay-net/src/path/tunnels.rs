@@ -5,19 +5,17 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::{Packet, Tunn, TunnResult};
-use skep_model::SecretBytes;
 
 use super::batch_socket::BatchSocket;
 use super::batches::SCRATCH_LEN;
+use super::control::ControlMessage;
 use super::message::{DataPathState, PeerIndex};
 use super::peers::{KeyPair, PeerTable, TunnelDirection, TunnelPair, TunnelPeer, TunnelRef};
-use super::traffic::{ControlMessage, FIRST_QUEUE, QueueNumber};
-use crate::keys::new_key;
 
 /// Length of the longest handshake message (WireGuard §5.4).
 const HANDSHAKE_LEN: usize = 148;
@@ -37,9 +35,6 @@ pub(crate) struct DropCounters {
 pub(crate) struct Tunnels {
     /// The UDP sockets that receive tunnel traffic, one per packet queue, all on the same port.
     receive_sockets: Vec<BatchSocket>,
-    /// The UDP sockets from which packet queues 1 and up send AES-GCM packets. Queue 0 sends from
-    /// the listening socket.
-    send_sockets: Vec<BatchSocket>,
     peers: ArcSwap<PeerTable>,
     pub(crate) drops: DropCounters,
 }
@@ -48,8 +43,7 @@ impl Tunnels {
     /// Opens the sockets. Each queue has its own socket on `port`.
     pub(crate) fn listen(port: u16, queues: u8) -> io::Result<Arc<Self>> {
         let receive_sockets = BatchSocket::shared(port, queues)?;
-        let send_sockets = (1..queues).map(|_| BatchSocket::with_random_port()).collect::<io::Result<_>>()?;
-        Ok(Arc::new(Self { receive_sockets, send_sockets, peers: ArcSwap::default(), drops: DropCounters::default() }))
+        Ok(Arc::new(Self { receive_sockets, peers: ArcSwap::default(), drops: DropCounters::default() }))
     }
 
     /// Starts the timer thread, which runs until the process exits.
@@ -59,22 +53,13 @@ impl Tunnels {
         Ok(())
     }
 
-    /// Returns the UDP socket for WireGuard handshakes and WireGuard-encrypted packets.
+    /// Returns the UDP socket from which all datagrams are sent.
     pub(crate) fn main_socket(&self) -> &BatchSocket {
         &self.receive_sockets[0]
     }
 
-    pub(crate) fn receive_socket(&self, queue: QueueNumber) -> &BatchSocket {
+    pub(crate) fn receive_socket(&self, queue: u8) -> &BatchSocket {
         &self.receive_sockets[usize::from(queue)]
-    }
-
-    /// Returns the UDP socket from which `queue` sends AES-GCM packets.
-    pub(crate) fn send_socket(&self, queue: QueueNumber) -> &BatchSocket {
-        usize::from(queue).checked_sub(1).map_or_else(|| self.main_socket(), |at| &self.send_sockets[at])
-    }
-
-    fn queues(&self) -> impl Iterator<Item = QueueNumber> {
-        (0..).take(self.receive_sockets.len())
     }
 
     pub(crate) fn peers(&self) -> arc_swap::Guard<Arc<PeerTable>> {
@@ -123,24 +108,11 @@ impl Tunnels {
         scratch: &mut [u8],
     ) {
         match message {
-            ControlMessage::Offer { queue, number, key } if peer.uses_aes_gcm => {
-                let Some(key_number) = pair.incoming(queue).accept(&key, Instant::now()) else { return };
-                let receiver = peer.receiver(pair, queue, key_number);
-                let answer = ControlMessage::Confirm { queue, number, receiver };
-                self.send_control_message(&answer, peer, (pair, direction), self.main_socket(), scratch);
-            }
-            // AES-GCM is unavailable, so ignore the offered key. Without a confirmation, the peer
-            // keeps using WireGuard's own encryption.
-            ControlMessage::Offer { .. } => {}
             ControlMessage::Ping { probe_bytes } => {
                 let answer = ControlMessage::Pong { probe_bytes };
-                self.send_control_message(&answer, peer, (pair, direction), self.main_socket(), scratch);
+                self.send_control_message(answer, peer, (pair, direction), scratch);
             }
             ControlMessage::Pong { probe_bytes } => peer.record_pong(probe_bytes),
-            ControlMessage::Confirm { queue, number, receiver } => {
-                peer.record_confirmation();
-                pair.outgoing(queue).handle_confirmation(number, receiver);
-            }
         }
     }
 
@@ -160,7 +132,6 @@ impl Tunnels {
             peer.set_endpoint(from);
             if matches!(message, Packet::HandshakeInit(_)) {
                 drop(tunnel);
-                peer.discard_traffic_keys();
                 self.answer_handshake(peer, scratch);
                 return;
             }
@@ -226,7 +197,6 @@ impl Tunnels {
                         self.main_socket().send(endpoint, message, message.len());
                     }
                 }
-                self.renew_traffic_keys(peer, &mut scratch);
                 // Ping only a share of the peers on each timer tick, to avoid a burst of pings.
                 self.ping(peer, peer.index % PING_PERIODS == round, &mut scratch);
             }
@@ -238,59 +208,26 @@ impl Tunnels {
         let Some(pair) = peer.in_use() else { return };
         for probe_bytes in is_due.then_some(0).into_iter().chain(peer.poll_probes(is_due)) {
             let ping = ControlMessage::Ping { probe_bytes };
-            self.send_control_message(&ping, peer, (pair, TunnelDirection::Outbound), self.main_socket(), scratch);
-        }
-    }
-
-    fn renew_traffic_keys(&self, peer: &TunnelPeer, scratch: &mut [u8]) {
-        let now = Instant::now();
-        peer.pairs().for_each(|pair| pair.expire(now));
-        let Some(pair) = peer.in_use().filter(|_| peer.uses_aes_gcm) else { return };
-        // Until the peer has accepted an AES-GCM key, only the first queue offers one.
-        let ready = if peer.supports_traffic_keys() { usize::MAX } else { 1 };
-        if self.queues().any(|queue| pair.outgoing(queue).is_key_wanted()) {
-            pair.outgoing(FIRST_QUEUE).request_key();
-        }
-        for queue in self.queues().take(ready) {
-            let offer = pair.outgoing(queue).poll_offer(now, new_key);
-            if let Some((number, key)) = offer {
-                // Send the key offer from the port that the data packets will use. If a firewall
-                // blocks that port, the key is never confirmed and stays unused.
-                let offer = ControlMessage::Offer { queue, number, key };
-                self.send_control_message(
-                    &offer,
-                    peer,
-                    (pair, TunnelDirection::Outbound),
-                    self.send_socket(queue),
-                    scratch,
-                );
-            }
+            self.send_control_message(ping, peer, (pair, TunnelDirection::Outbound), scratch);
         }
     }
 
     /// Sends a control message to a peer through a tunnel.
     fn send_control_message(
         &self,
-        message: &ControlMessage,
+        message: ControlMessage,
         peer: &TunnelPeer,
         (pair, direction): (&TunnelPair, TunnelDirection),
-        socket: &BatchSocket,
         scratch: &mut [u8],
     ) {
         let mut packet = message.encode();
-        if let ControlMessage::Ping { probe_bytes: bytes @ 1.. } = *message {
+        if let ControlMessage::Ping { probe_bytes: bytes @ 1.. } = message {
             // The receiver's WireGuard removes everything after the length in the IP header.
-            let mut padded = packet.expose().to_vec();
-            padded.resize(peer.packet_len(bytes), 0);
-            packet = SecretBytes::new(padded);
+            packet.resize(peer.packet_len(bytes), 0);
         }
-        let encrypted = pair.tunnel(direction).encapsulate(packet.expose(), scratch);
+        let encrypted = pair.tunnel(direction).encapsulate(&packet, scratch);
         if let TunnResult::WriteToNetwork(message) = encrypted {
-            // Without a session, WireGuard produces a handshake instead of a data packet. Send a
-            // handshake from the listening socket, so that the response can be received.
-            let has_session = matches!(Tunn::parse_incoming_packet(message), Ok(Packet::PacketData(_)));
-            let socket = if has_session { socket } else { self.main_socket() };
-            socket.send(peer.endpoint(), message, message.len());
+            self.main_socket().send(peer.endpoint(), message, message.len());
         }
     }
 }

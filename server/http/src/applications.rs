@@ -38,7 +38,7 @@ use crate::{ApiError, Caller, State, networks, routes, services, volumes};
 
 /// The query of the operations that return differences.
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(super) struct ValuesQuery {
     /// Whether to show the values of variables, commands and labels. Only for admins.
@@ -452,7 +452,7 @@ pub(super) async fn roll_back(
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub(super) struct DiffQuery {
     from: u64,
     to: u64,
@@ -498,7 +498,7 @@ pub fn summarize_release(application: &str, before: &ApplicationSpec, after: &Ap
 }
 
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(super) struct RemoveQuery {
     /// The volumes of the application to put into the trash, separated by commas. Their backups stay.

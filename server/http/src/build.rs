@@ -44,7 +44,7 @@ use crate::filters::Filters;
 const QUEUED_LINES_MAX: usize = 256;
 
 #[derive(Deserialize, Default)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(super) struct BuildQuery {
     dockerfile: String,
@@ -78,7 +78,7 @@ pub(super) struct BuildQuery {
     /// Only for `POST /skep/v1/build`: the additional contexts and SSH agents, as `BuildInputs` in JSON.
     inputs: String,
     /// Only for calls of a manager to the node that builds.
-    #[cfg_attr(test, schemars(skip))]
+    #[cfg_attr(feature = "schema", schemars(skip))]
     order: String,
 }
 

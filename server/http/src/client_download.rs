@@ -12,7 +12,7 @@ use crate::query::Query;
 const CHUNK_LEN: usize = 256 << 10;
 
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(crate) struct ClientQuery {
     /// The client's processor, as `uname -m` prints it. If the binary is for another one, the status is 404.

@@ -108,7 +108,7 @@ fn add_missing(state: &DaemonState, query: &HistoryQuery, events: Vec<HistoryEve
 }
 
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(crate) struct HistoryQuery {
     /// The name of an application. Events of the whole cluster, such as the loss of a node, are always listed.

@@ -18,7 +18,7 @@ pub(crate) const QUEUED_FRAMES_MAX: usize = 256;
 
 /// The query parameters of a request for logs.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(crate) struct LogParams {
     follow: String,

@@ -16,7 +16,7 @@ use crate::query::{Query, is_on};
 use crate::{ApiError, State};
 
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct ResolveQuery {
     name: String,

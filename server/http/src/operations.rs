@@ -48,7 +48,7 @@ fn parse_id(text: &str) -> Result<OperationId, ApiError> {
 }
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub(super) struct BatchQuery {
     /// The batch to list. By default, all operations that have not ended are listed.
     batch: Option<String>,

@@ -30,7 +30,7 @@ const LOGS_MAX: usize = 10;
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(super) struct ProblemQuery {
     /// The name of a service, an application or a node. Empty for the whole cluster.

@@ -40,6 +40,11 @@ impl Audience {
 
 pub(crate) async fn seal(state: State, Path(name): Path<String>, body: JsonBody) -> Result<Json<Sealed>, ApiError> {
     let SealRequest { values, for_previews } = parse(&body)?;
+    if values.iter().any(|value| skep_sealed::has_old_format(value.expose())) {
+        let reason = OpenError::OldFormat;
+        return Err(ApiError::bad_request(format!("cannot seal a value again: {reason}. Seal the original value")));
+    }
+
     let manager = state.swarm.manager().await?;
     let mut tables = manager.read().await?;
     let mut audience = Audience::of_deployment(&tables, &name);
@@ -91,6 +96,13 @@ impl Opener {
             Err(OpenError::OtherKey) => format!(
                 "it is not for application {application} on this cluster. Seal it with 'skep secret seal -p {application}'"
             ),
+            Err(error @ OpenError::OldFormat) => {
+                let flag = if *is_previews { " --previews" } else { "" };
+                format!(
+                    "{error}. Seal the original value again with 'skep secret seal -p {application}{flag}'. Public \
+                     keys that start with 'age1' no longer work: add --recipient to get the key for libsodium"
+                )
+            }
             Err(error @ OpenError::Damaged) => error.to_string(),
         };
         Err(ApiError::bad_request(format!("cannot open the sealed value in {place}: {reason}")))

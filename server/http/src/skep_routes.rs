@@ -1,15 +1,16 @@
 //! The routes that Docker does not have, below `/skep/v1`.
 //!
 //! One table defines both the router and `docs/openapi.json`. After a change, run
-//! `SKEP_UPDATE_DOCS=1 cargo test -p skep-http openapi`.
+//! `SKEP_UPDATE_DOCS=1 cargo test -p skep-http --features schema openapi`.
 
 #[cfg(test)]
+#[cfg(feature = "schema")]
 mod openapi;
 
 use std::sync::Arc;
 
 use axum::Router;
-#[cfg(test)]
+#[cfg(all(test, feature = "schema"))]
 use skep_api_types as api;
 
 use crate::access::{audit, connections, sessions, users};
@@ -31,7 +32,7 @@ macro_rules! routes {
             Router::new()$(.route(&format!("{PREFIX}{}", $path), axum::routing::$method($handler)))*
         }
 
-        #[cfg(test)]
+        #[cfg(all(test, feature = "schema"))]
         fn describe_routes(document: &mut openapi::Document) {
             $(document.operation(stringify!($method), $path, $summary)$(.$part$(::<$data>)?())*.add();)*
         }

@@ -34,6 +34,7 @@ use crate::state::links::Links;
 const LOG_SEARCHES_MAX: usize = 128;
 
 /// The state shared by all request handlers.
+#[derive(skep_thread_safe::ThreadSafe)]
 pub struct DaemonState {
     /// The configuration at startup. See [`ReloadableSettings`] for settings that may have changed since.
     pub config: DaemonConfig,

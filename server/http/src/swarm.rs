@@ -9,6 +9,7 @@ use skep_api_types::swarm::{JoinTokens, Swarm, SwarmSpec, UnlockKey};
 use skep_api_types::{Version, swarm as api};
 use skep_manager_core::control::Command;
 use skep_membership::{InitRequest, JoinRequest};
+use skep_model::cluster::{AES_GCM_REMOVED, OverlayEncryption};
 use skep_model::node::TlsInfo;
 use skep_model::{Cluster, ClusterSpec, SecretBytes};
 use skep_pki::IssuerInfo;
@@ -57,7 +58,10 @@ fn text(secret: &SecretBytes) -> String {
     String::from_utf8_lossy(secret.expose()).into_owned()
 }
 
-fn reject_external_ca(spec: &SwarmSpec) -> Result<(), ApiError> {
+fn reject_unsupported_settings(spec: &SwarmSpec) -> Result<(), ApiError> {
+    if spec.encryption_config.overlay_encryption == Some(OverlayEncryption::AesGcm) {
+        return Err(ApiError::unsupported(AES_GCM_REMOVED));
+    }
     if spec.ca_config.external_cas.is_empty() {
         return Ok(());
     }
@@ -68,7 +72,7 @@ fn reject_external_ca(spec: &SwarmSpec) -> Result<(), ApiError> {
 
 pub(super) async fn init(state: State, caller: Caller, body: JsonBody) -> Result<Json<String>, ApiError> {
     let mut body: api::InitRequest = parse(&body)?;
-    reject_external_ca(&body.spec)?;
+    reject_unsupported_settings(&body.spec)?;
     body.spec.encryption_config.auto_lock_managers |= body.auto_lock_managers;
     check_pools(&body.default_addr_pool, body.subnet_size)?;
     // A new swarm first generates its own root certificate, then rotates to the certificate in the
@@ -208,7 +212,7 @@ pub(super) async fn update(
     body: JsonBody,
 ) -> Result<(), ApiError> {
     let requested: SwarmSpec = parse(&body)?;
-    reject_external_ca(&requested)?;
+    reject_unsupported_settings(&requested)?;
     let root_key = requested.ca_config.root_key();
     let command = Command::UpdateCluster {
         version: query.version,
@@ -229,4 +233,18 @@ pub(super) async fn unlock_key(state: State) -> Result<Json<UnlockKey>, ApiError
 
 pub(super) async fn unlock(state: State, body: JsonBody) -> Result<(), ApiError> {
     Ok(state.swarm.unlock(&parse::<UnlockKey>(&body)?.unlock_key).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_for_aes_gcm_is_refused() {
+        for (protocol, is_accepted) in [("wireguard", true), ("aes-gcm", false)] {
+            let body = serde_json::json!({"EncryptionConfig": {"OverlayEncryption": protocol}});
+            let spec: SwarmSpec = serde_json::from_value(body).unwrap();
+            assert_eq!(reject_unsupported_settings(&spec).is_ok(), is_accepted, "{protocol}");
+        }
+    }
 }

@@ -167,6 +167,7 @@ pub enum Inactive {
 }
 
 /// This node's membership in a swarm, if any.
+#[derive(skep_thread_safe::ThreadSafe)]
 pub struct Swarm {
     config: SwarmConfig,
     engine: Arc<Engine>,

@@ -6,14 +6,14 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use skep_chaos_tests::{ApiClient, Host, LIMIT, program, wait_for, wait_until};
+use skep_chaos_tests::{ApiClient, Host, LIMIT, program, repository, wait_for, wait_until};
 
-use crate::results::{SKEP, repository};
+use crate::results::SKEP;
 
 /// Address of the registry that `Host::start_registry` starts.
 pub(crate) const REGISTRY: &str = "10.77.0.1:5000";
 /// The variable that leaves out the baselines, which take most of the time.
-pub(crate) const ONLY_SKEP_VARIABLE: &str = "SKEP_BENCH_ONLY_SKEP";
+const ONLY_SKEP_VARIABLE: &str = "SKEP_BENCH_ONLY_SKEP";
 /// Timeout for swarm operations. Without a leader, dockerd needs much longer than Skep.
 const SWARM_TIMEOUT: Duration = Duration::from_secs(240);
 

@@ -1,7 +1,7 @@
 //! Measures whole-system performance on simulated hosts.
 //!
 //! - `bench NAME` runs one benchmark with the binary in `SKEP_BIN`.
-//! - `bench`, which `make bench` runs, runs all of them with both builds, and writes `docs/PERFORMANCE.md`. It continues
+//! - `bench`, which `make bench` runs, runs all of them, and writes `docs/PERFORMANCE.md`. It continues
 //!   where an interrupted run has stopped.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
@@ -31,45 +31,45 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-use results::Build::{self, Install, Release};
 use skep_chaos_tests::{is_root, program};
 
-const BOTH: &[Build] = &[Release, Install];
+/// The table that has the benchmark's figures, its name, and its function.
+type Benchmark = (&'static str, &'static str, fn());
 
-/// The table that has the benchmark's figures, its name, its function, and the builds that `make bench` measures.
-type Benchmark = (&'static str, &'static str, fn(), &'static [Build]);
+/// The benchmarks that have no figures in a table, and only run when they are named.
+const ON_REQUEST: [&str; 2] = ["packet-paths", "rejoin"];
 
 const BENCHMARKS: [Benchmark; 30] = [
-    ("cluster", "one-node", swarm::one_node, BOTH),
-    ("cluster", "leader-killed", swarm::leader_killed, BOTH),
-    ("cluster", "leader-cut", swarm::leader_cut, BOTH),
-    ("cluster", "leader-stopped", swarm::clean_stop, BOTH),
-    ("cluster", "lost-node", swarm::lost_node, BOTH),
-    ("cluster", "writes", swarm::writes, BOTH),
-    ("cluster", "withdrawal", withdrawal::withdrawal, BOTH),
-    ("cluster", "application", application::application, BOTH),
-    ("cluster", "image-sharing", image_sharing::image_sharing, &[Release]),
-    ("one host", "engine", engine::engine, BOTH),
-    ("one host", "pull", engine::pull, BOTH),
-    ("networks", "overlay", overlay::overlay, BOTH),
-    ("networks", "mesh", mesh::mesh, BOTH),
-    ("networks", "proxy", proxy::proxy, BOTH),
-    ("networks", "packet-paths", packet_paths::packet_paths, &[]),
-    ("volumes", "volumes", volumes::volumes, BOTH),
-    ("volumes", "idle-volume", volume_costs::idle_volume, &[Release]),
-    ("volumes", "many-files", volume_costs::many_files, &[Release]),
-    ("volumes", "database-on-xfs", volume_costs::database_on_xfs, &[Release]),
-    ("large clusters", "scale", scale::scale, &[Release]),
-    ("large clusters", "stored-tasks", swarm::stored_tasks, &[Release]),
-    ("large clusters", "large-mesh", scale::large_mesh, &[Release]),
-    ("large clusters", "full-node", scale::full_node, &[Release]),
-    ("large clusters", "many-volumes", scale::many_volumes, &[Release]),
-    ("large clusters", "rejoin", swarm::rejoin, &[]),
-    ("logs", "logs", logs::logs, BOTH),
-    ("builds", "pushes", builds::pushes, BOTH),
-    ("builds", "busy-build", builds::busy_build, BOTH),
-    ("dashboard", "dashboard", dashboard::dashboard, &[Release]),
-    ("dashboard", "metrics", dashboard::metrics, &[Release]),
+    ("cluster", "one-node", swarm::one_node),
+    ("cluster", "leader-killed", swarm::leader_killed),
+    ("cluster", "leader-cut", swarm::leader_cut),
+    ("cluster", "leader-stopped", swarm::clean_stop),
+    ("cluster", "lost-node", swarm::lost_node),
+    ("cluster", "writes", swarm::writes),
+    ("cluster", "withdrawal", withdrawal::withdrawal),
+    ("cluster", "application", application::application),
+    ("cluster", "image-sharing", image_sharing::image_sharing),
+    ("one host", "engine", engine::engine),
+    ("one host", "pull", engine::pull),
+    ("networks", "overlay", overlay::overlay),
+    ("networks", "mesh", mesh::mesh),
+    ("networks", "proxy", proxy::proxy),
+    ("networks", "packet-paths", packet_paths::packet_paths),
+    ("volumes", "volumes", volumes::volumes),
+    ("volumes", "idle-volume", volume_costs::idle_volume),
+    ("volumes", "many-files", volume_costs::many_files),
+    ("volumes", "database-on-xfs", volume_costs::database_on_xfs),
+    ("large clusters", "scale", scale::scale),
+    ("large clusters", "stored-tasks", swarm::stored_tasks),
+    ("large clusters", "large-mesh", scale::large_mesh),
+    ("large clusters", "full-node", scale::full_node),
+    ("large clusters", "many-volumes", scale::many_volumes),
+    ("large clusters", "rejoin", swarm::rejoin),
+    ("logs", "logs", logs::logs),
+    ("builds", "pushes", builds::pushes),
+    ("builds", "busy-build", builds::busy_build),
+    ("dashboard", "dashboard", dashboard::dashboard),
+    ("dashboard", "metrics", dashboard::metrics),
 ];
 
 fn main() {
@@ -81,7 +81,7 @@ fn main() {
         panic!("cannot run the benchmark again: {error}");
     }
     let Some(wanted) = std::env::args().nth(1) else { return run_all() };
-    let Some((.., measure, _)) = BENCHMARKS.iter().find(|(_, name, ..)| *name == wanted) else {
+    let Some((.., measure)) = BENCHMARKS.iter().find(|(_, name, ..)| *name == wanted) else {
         panic!("unknown benchmark: choose one of {:?}", BENCHMARKS.map(|(_, name, ..)| name));
     };
     skep_chaos_tests::poll_quickly();
@@ -92,11 +92,9 @@ fn main() {
 fn run_all() {
     fs::create_dir_all(results::directory()).expect("target/ is writable");
     let mut failed = Vec::new();
-    for (_, name, _, builds) in BENCHMARKS {
-        for &build in builds {
-            if !run(name, build) {
-                failed.push(format!("{name} ({})", build.profile()));
-            }
+    for (_, name, _) in BENCHMARKS {
+        if !ON_REQUEST.contains(&name) && !run(name) {
+            failed.push(name);
         }
     }
     assert!(failed.is_empty(), "these benchmarks have failed: {failed:?}. Run the same command again to repeat them");
@@ -105,20 +103,16 @@ fn run_all() {
 }
 
 /// Runs a benchmark, unless it has figures that are newer than the binary. Returns whether it has figures now.
-fn run(name: &str, build: Build) -> bool {
-    let binary = results::repository().join("target").join(build.profile()).join("skep");
+fn run(name: &str) -> bool {
     let modified = |path: &std::path::Path| fs::metadata(path).and_then(|file| file.modified()).ok();
-    if modified(&build.file(name)) > modified(&binary) {
+    if modified(&results::file(name)) > modified(&program()) {
         return true;
     }
     let unfinished = results::directory().join("unfinished.jsonl");
     fs::write(&unfinished, "").expect("target/ is writable");
     let mut command = Command::new(std::env::current_exe().expect("the path of this program is known"));
-    command.arg(name).env("SKEP_BIN", binary).env(results::FILE_VARIABLE, &unfinished);
-    if build == Install {
-        command.env(daemon::ONLY_SKEP_VARIABLE, "1");
-    }
-    command.status().is_ok_and(|status| status.success()) && fs::rename(unfinished, build.file(name)).is_ok()
+    command.arg(name).env(results::FILE_VARIABLE, &unfinished);
+    command.status().is_ok_and(|status| status.success()) && fs::rename(unfinished, results::file(name)).is_ok()
 }
 
 /// Prints times that the tables do not show.

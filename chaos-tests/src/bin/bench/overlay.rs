@@ -15,8 +15,7 @@ pub(crate) const HOST_ADDRS: [&str; 2] = ["10.97.0.1", "10.97.0.2"];
 /// Flags that make iperf3 send datagrams of 1,300 bytes as fast as possible.
 pub(crate) const UDP_FLAGS: &[&str] = &["-u", "-b", "0", "-l", "1300"];
 
-const WIREGUARD: &str = "WireGuard (the default)";
-const AES_GCM: &str = "`aes-gcm`";
+const WIREGUARD: &str = "WireGuard";
 const UNENCRYPTED: &str = "no encryption";
 const WIREGUARD_GO: &str = "newest wireguard-go";
 const VXLAN: &str = "VXLAN between the hosts";
@@ -69,8 +68,7 @@ pub(crate) fn overlay() {
     let [client_host, server_host] = &holders;
     let hosts = |name, addr: &str| (name, client_host.clone(), server_host.clone(), addr.to_owned());
     let containers = |name, service| (name, pid_of(first, service), pid_of(second, service), address_of(service));
-    let mut paths =
-        vec![containers(WIREGUARD, "green"), containers(AES_GCM, "green"), containers(UNENCRYPTED, "plain")];
+    let mut paths = vec![containers(WIREGUARD, "green"), containers(UNENCRYPTED, "plain")];
     if measures_baselines() {
         paths.extend([hosts(WIREGUARD_GO, "10.96.0.2"), hosts(VXLAN, "10.98.0.2")]);
     }
@@ -79,14 +77,9 @@ pub(crate) fn overlay() {
     for server in paths.iter().map(|(_, _, server, _)| server).collect::<std::collections::BTreeSet<_>>() {
         serve_iperf(second, server);
     }
-    let select_encryption = |name: &str, client: &str, server: &str, addr: &str| {
-        first.ok(&["swarm", "update", "--overlay-encryption", if name == AES_GCM { "aes-gcm" } else { "wireguard" }]);
-        // AES-GCM keys are only exchanged once there is traffic.
-        round_trip_times(client, server, addr);
-        std::thread::sleep(Duration::from_secs(1));
-    };
     for (name, client, server, addr) in &paths {
-        select_encryption(name, client, server, addr);
+        // Warm up.
+        round_trip_times(client, server, addr);
         let mut times = round_trip_times(client, server, addr);
         times.sort();
         record_path("round trip", name, times[times.len() / 2].as_secs_f64(), Unit::Seconds);
@@ -94,8 +87,9 @@ pub(crate) fn overlay() {
     for (kind, args) in [("TCP", [].as_slice()), ("UDP", UDP_FLAGS)] {
         let mut measured = vec![Vec::new(); paths.len()];
         for _ in 0..ROUNDS {
-            for ((name, client, server, addr), measured) in paths.iter().zip(&mut measured) {
-                select_encryption(name, client, server, addr);
+            for ((_, client, _, addr), measured) in paths.iter().zip(&mut measured) {
+                // The iperf3 server needs time to listen again after a measurement.
+                std::thread::sleep(Duration::from_secs(1));
                 measured.push(run_iperf(client, addr, "3", args));
             }
         }
@@ -114,7 +108,7 @@ pub(crate) fn overlay() {
 
 /// Records a figure of one of Skep's paths, or of a baseline for each path that is compared with it.
 fn record_path(what: &str, path: &str, value: f64, unit: Unit) {
-    for (own, baseline) in [(WIREGUARD, WIREGUARD_GO), (AES_GCM, WIREGUARD_GO), (UNENCRYPTED, VXLAN)] {
+    for (own, baseline) in [(WIREGUARD, WIREGUARD_GO), (UNENCRYPTED, VXLAN)] {
         if path == own || path == baseline {
             record(&format!("{what}, {own}"), if path == own { SKEP } else { baseline }, value, unit);
         }

@@ -6,22 +6,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use skep_chaos_tests::{Host, LIMIT, has_aes_instructions, wait_for};
+use skep_chaos_tests::{Host, LIMIT, wait_for};
 
 use crate::overlay::{UDP_FLAGS, pid_of, round_trip_times, run_iperf, serve_iperf, two_hosts};
 
 const DEFAULT_ROUNDS: usize = 7;
 const TCP_SECONDS: &str = "3";
 const UDP_SECONDS: &str = "1";
-/// Time that the nodes need to exchange AES-GCM keys after the first overlay packets.
-const KEY_EXCHANGE_DELAY: Duration = Duration::from_secs(1);
 /// Time for the iperf3 server to listen again after a measurement.
 const SERVER_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Encapsulation {
     Boringtun,
-    AesGcm,
     Vxlan,
 }
 
@@ -31,22 +28,15 @@ struct PacketPath {
     uses_ebpf: bool,
 }
 
-const PATHS: [PacketPath; 6] = [
+const PATHS: [PacketPath; 4] = [
     PacketPath { name: "boringtun", encapsulation: Encapsulation::Boringtun, uses_ebpf: false },
     PacketPath { name: "boringtun-ebpf", encapsulation: Encapsulation::Boringtun, uses_ebpf: true },
-    PacketPath { name: "aes-gcm", encapsulation: Encapsulation::AesGcm, uses_ebpf: false },
-    PacketPath { name: "aes-gcm-ebpf", encapsulation: Encapsulation::AesGcm, uses_ebpf: true },
     PacketPath { name: "vxlan", encapsulation: Encapsulation::Vxlan, uses_ebpf: false },
     PacketPath { name: "vxlan-ebpf", encapsulation: Encapsulation::Vxlan, uses_ebpf: true },
 ];
 
 /// Pairs of paths to compare. Each pair shows the gain of one optimization.
-const COMPARISONS: [(&str, &str); 4] = [
-    ("aes-gcm", "boringtun"),
-    ("aes-gcm-ebpf", "boringtun-ebpf"),
-    ("aes-gcm-ebpf", "aes-gcm"),
-    ("vxlan-ebpf", "vxlan"),
-];
+const COMPARISONS: [(&str, &str); 2] = [("boringtun-ebpf", "boringtun"), ("vxlan-ebpf", "vxlan")];
 
 /// The results of one path in one round.
 struct Sample {
@@ -98,14 +88,8 @@ impl PacketPath {
     /// Benchmarks this packet path in a new cluster. Fails if this machine does not support the
     /// path.
     fn measure(&self) -> Result<Sample, &'static str> {
-        if self.encapsulation == Encapsulation::AesGcm && !has_aes_instructions() {
-            return Err("this processor has no AES instructions");
-        }
         let cluster = two_hosts(|host| self.start_daemon(host));
         let (first, second) = (cluster.host(1), cluster.host(2));
-        if self.encapsulation == Encapsulation::AesGcm {
-            first.ok(&["swarm", "update", "--overlay-encryption", "aes-gcm"]);
-        }
         let encrypted = format!("encrypted={}", self.encapsulation != Encapsulation::Vxlan);
         first.ok(&["network", "create", "-d", "overlay", "--opt", &encrypted, "net"]);
         first.ok(&["service", "create", "-d", "--name", "web", "--mode", "global", "--network", "net", "skep/whoami"]);
@@ -115,9 +99,8 @@ impl PacketPath {
         let (client, server) = (pid_of(first, "web"), pid_of(second, "web"));
         let address = second.inside("web", &["hostname", "-I"]).trim().to_owned();
         serve_iperf(second, &server);
-        // Warm up: AES-GCM keys are only exchanged once there is traffic.
+        // Warm up.
         round_trip_times(&client, &server, &address);
-        std::thread::sleep(KEY_EXCHANGE_DELAY);
 
         let mut times = round_trip_times(&client, &server, &address);
         times.sort();

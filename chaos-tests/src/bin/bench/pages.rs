@@ -4,7 +4,9 @@ use std::fmt::Write as _;
 use std::fs;
 use std::process::Command;
 
-use crate::results::{Build, Figure, SKEP, repository, rounded};
+use skep_chaos_tests::repository;
+
+use crate::results::{Figure, SKEP, figures, rounded};
 
 /// The figures in the chart, with their shorter titles.
 const CHARTED: [(&str, &str); 6] = [
@@ -22,24 +24,21 @@ const PAIR_HEIGHT: usize = 44;
 /// One measurement of Skep, next to one baseline.
 struct Row {
     benchmark: &'static str,
-    release: Figure,
-    install: Option<Figure>,
+    skep: Figure,
     baseline: Option<Figure>,
 }
 
 fn rows_of(benchmark: &'static str) -> Vec<Row> {
-    let (own, baselines): (Vec<_>, Vec<_>) =
-        Build::Release.figures(benchmark).into_iter().partition(|figure| figure.subject == SKEP);
+    let (own, baselines): (Vec<_>, Vec<_>) = figures(benchmark).into_iter().partition(|figure| figure.subject == SKEP);
     let mut rows = Vec::new();
-    for release in own {
-        let is_same = |figure: &Figure| figure.what == release.what;
-        let install = Build::Install.figures(benchmark).into_iter().find(|it| it.subject == SKEP && is_same(it));
+    for skep in own {
+        let is_same = |figure: &Figure| figure.what == skep.what;
         let mut compared: Vec<_> = baselines.iter().filter(|it| is_same(it)).cloned().map(Some).collect();
         if compared.is_empty() {
             compared.push(None);
         }
         for baseline in compared {
-            rows.push(Row { benchmark, release: release.clone(), install: install.clone(), baseline });
+            rows.push(Row { benchmark, skep: skep.clone(), baseline });
         }
     }
     rows
@@ -76,24 +75,22 @@ fn describe_machine() -> String {
 }
 
 fn table(rows: &[Row]) -> String {
-    let has_install = rows.iter().any(|row| row.install.is_some());
     let has_baseline = rows.iter().any(|row| row.baseline.is_some());
-    let line = |cells: [String; 6]| {
-        let is_shown = [true, true, has_install, has_baseline, has_baseline, true];
+    let line = |cells: [String; 5]| {
+        let is_shown = [true, true, has_baseline, has_baseline, true];
         let shown: Vec<String> = cells.into_iter().zip(is_shown).filter(|it| it.1).map(|it| it.0).collect();
         format!("| {} |\n", shown.join(" | "))
     };
-    let mut text = line(["measurement", "release", "`make install`", "baseline", "ratio", "benchmark"].map(Into::into));
-    text += &line(["---"; 6].map(Into::into));
-    for Row { benchmark, release, install, baseline } in rows {
-        let ratio = baseline.as_ref().map(|baseline| match release.advantage_over(baseline) {
+    let mut text = line(["measurement", "Skep", "baseline", "ratio", "benchmark"].map(Into::into));
+    text += &line(["---"; 5].map(Into::into));
+    for Row { benchmark, skep, baseline } in rows {
+        let ratio = baseline.as_ref().map(|baseline| match skep.advantage_over(baseline) {
             worse @ ..0.995 => format!("**{worse:.2}**"),
             better => rounded(better),
         });
         text += &line([
-            release.what.clone(),
-            release.to_string(),
-            install.as_ref().map(ToString::to_string).unwrap_or_default(),
+            skep.what.clone(),
+            skep.to_string(),
             baseline.as_ref().map(|it| format!("{it} ({})", it.subject)).unwrap_or_default(),
             ratio.unwrap_or_default(),
             format!("`{benchmark}`"),
@@ -110,9 +107,8 @@ fn chart(rows: &[Row]) -> String {
          font-family='sans-serif' font-size='13' fill='#768390'>\n"
     );
     for (index, (what, title)) in CHARTED.into_iter().enumerate() {
-        let row = rows.iter().find(|row| row.release.what == what).unwrap_or_else(|| panic!("{what} is missing"));
-        // People have the binary of `make install`.
-        let own = row.install.as_ref().unwrap_or(&row.release);
+        let row = rows.iter().find(|row| row.skep.what == what).unwrap_or_else(|| panic!("{what} is missing"));
+        let own = &row.skep;
         let baseline = row.baseline.as_ref().unwrap_or_else(|| panic!("{what} has no baseline"));
         let top = index * PAIR_HEIGHT + 4;
         // Writing to a string cannot fail.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use skep_chaos_tests::repository;
 
 /// The variable with the file to which a benchmark appends its figures.
 pub(crate) const FILE_VARIABLE: &str = "SKEP_BENCH_RESULTS";
@@ -86,37 +87,14 @@ pub(crate) fn record_median(what: &str, subject: &str, mut times: Vec<Duration>)
     println!("  worst of {}: {:.1?}", times.len(), times[times.len() - 1]);
 }
 
-/// A build of Skep.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Build {
-    /// The binary of `make dist`. The baselines are measured together with it.
-    Release,
-    /// The binary of `make install`.
-    Install,
+/// Returns the file with the figures of a benchmark that has completed.
+pub(crate) fn file(benchmark: &str) -> PathBuf {
+    directory().join(format!("{benchmark}.jsonl"))
 }
 
-impl Build {
-    /// Returns the name of Cargo's profile.
-    pub(crate) const fn profile(self) -> &'static str {
-        match self {
-            Self::Release => "release",
-            Self::Install => "quick",
-        }
-    }
-
-    /// Returns the file with the figures of a benchmark that has completed.
-    pub(crate) fn file(self, benchmark: &str) -> PathBuf {
-        directory().join(format!("{benchmark}.{}.jsonl", self.profile()))
-    }
-
-    pub(crate) fn figures(self, benchmark: &str) -> Vec<Figure> {
-        let text = fs::read_to_string(self.file(benchmark)).unwrap_or_default();
-        text.lines().map(|line| serde_json::from_str(line).expect("a figure")).collect()
-    }
-}
-
-pub(crate) fn repository() -> PathBuf {
-    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+pub(crate) fn figures(benchmark: &str) -> Vec<Figure> {
+    let text = fs::read_to_string(file(benchmark)).unwrap_or_default();
+    text.lines().map(|line| serde_json::from_str(line).expect("a figure")).collect()
 }
 
 pub(crate) fn directory() -> PathBuf {

@@ -9,6 +9,7 @@ use clap::Parser as _;
 use skep_api_types::image::Image;
 use skep_api_types::progress::{Aux, Progress};
 use skep_compose::builds::BuildSection;
+use skep_compose::environment::has_sealed_value;
 use skep_compose::project::ComposeProject;
 use skep_compose::service::ComposeService;
 use skep_image_spec::name::with_default_tag;
@@ -118,7 +119,7 @@ async fn build_image(
     image: &str,
     section: &BuildSection,
 ) -> anyhow::Result<Option<String>> {
-    let is_sealed = |value: &[u8]| String::from_utf8_lossy(value).contains("SEALED[YWdl");
+    let is_sealed = |value: &[u8]| has_sealed_value(&String::from_utf8_lossy(value));
     let options = section.options.iter().map(String::as_bytes);
     anyhow::ensure!(
         !options.chain(section.secrets.iter().map(|secret| secret.value.expose())).any(is_sealed),

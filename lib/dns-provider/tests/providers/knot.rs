@@ -1,4 +1,4 @@
-//! RFC 2136 and the example script, against a real Knot. `scripts/bootstrap` provides `knotd` and `kdig`.
+//! RFC 2136 and the example script, against a real Knot. `make test-all` provides `knotd` and `kdig`.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use hickory_proto::op::Message;
 use skep_dns_provider::RecordType::{A, Cname, Txt};
 use skep_dns_provider::{Config, Error, Provider};
+use skep_test_requirements::has_program;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
@@ -42,16 +43,14 @@ impl Knot {
         std::fs::write(directory.path().join("knot.conf"), config).unwrap();
         std::fs::write(directory.path().join("zone"), ZONE_FILE).unwrap();
 
-        let tools = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/bin");
         let mut command = Command::new("knotd");
-        command.env("PATH", format!("{tools}:{}:/usr/sbin", std::env::var("PATH").unwrap()));
         if clock_offset != 0 {
             command
                 .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1")
                 .env("FAKETIME", format!("+{clock_offset}"));
         }
         command.arg("--config").arg(directory.path().join("knot.conf")).stdout(Stdio::piped()).kill_on_drop(true);
-        let mut process = command.spawn().expect("knotd is missing: run scripts/bootstrap");
+        let mut process = command.spawn().unwrap();
         let mut log = BufReader::new(process.stdout.as_mut().unwrap()).lines();
         while !log.next_line().await.unwrap().expect("Knot has stopped").contains("server started") {}
         Self { port, _process: process, _directory: directory }
@@ -78,6 +77,9 @@ fn rfc2136(server: &str, key_name: &str, key: &str) -> Result<Provider, Error> {
 
 #[tokio::test]
 async fn dynamic_updates_change_records() {
+    if !has_program("knotd") {
+        return;
+    }
     let knot = Knot::start(0).await;
     let provider = knot.provider("Skep.", &format!("{SECRET}\n"));
     assert!(provider.check().await.unwrap().is_empty());
@@ -97,6 +99,9 @@ async fn dynamic_updates_change_records() {
 
 #[tokio::test]
 async fn waiting_ends_when_the_value_is_served() {
+    if !has_program("knotd") {
+        return;
+    }
     let knot = Knot::start(0).await;
     let provider = knot.provider("skep", SECRET);
     let zone = example_zone(&provider).await;
@@ -109,6 +114,9 @@ async fn waiting_ends_when_the_value_is_served() {
 
 #[tokio::test]
 async fn errors_say_what_to_fix() {
+    if !has_program("knotd") {
+        return;
+    }
     let knot = Knot::start(0).await;
     assert_fails(knot.provider("skep", "d3Jvbmc=").zone_of("example.com").await, "the secret is wrong");
     assert_fails(knot.provider("other", SECRET).zone_of("example.com").await, "check the key's name");
@@ -151,6 +159,9 @@ async fn forged_responses_are_rejected() {
 
 #[tokio::test]
 async fn example_script_changes_records() {
+    if !has_program("knotd") {
+        return;
+    }
     let knot = Knot::start(0).await;
     let provider = knot.script(SECRET);
     assert_eq!(provider.check().await.unwrap(), ["example.com", "sub.example.com"]);

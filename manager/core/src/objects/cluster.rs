@@ -44,8 +44,6 @@ pub(crate) fn update(
     orchestration.log_disk_share = orchestration.log_disk_share.or(cluster.spec.orchestration.log_disk_share);
     orchestration.manager_down_delay =
         orchestration.manager_down_delay.or(cluster.spec.orchestration.manager_down_delay);
-    let encryption = &mut spec.encryption_config.overlay_encryption;
-    *encryption = encryption.or(cluster.spec.encryption_config.overlay_encryption);
     let mut cluster = (**cluster).clone();
     cluster.next_root = next_root(&cluster, &spec, rotate)?;
     cluster.spec = spec;

@@ -78,9 +78,10 @@ impl Audience {
                 return;
             }
             (Some(Object::Cluster(before)), Some(Object::Cluster(after))) => {
-                let [before, after] =
-                    [before, after].map(|it| ((&it.spec.encryption_config, it.version), (&it.root_ca, &it.next_root)));
-                self.for_all.everything |= before.0 != after.0;
+                self.for_all.everything |= before.version != after.version;
+                let [before, after] = [before, after].map(|cluster| {
+                    (&cluster.spec.encryption_config, cluster.version, &cluster.root_ca, &cluster.next_root)
+                });
                 self.are_settings_new |= before != after;
                 return;
             }
@@ -174,7 +175,7 @@ impl Audience {
         let tables = &*next.tables;
         let key = NetworkObjectKey::Peer(id);
         let [before, after] =
-            [earlier, tables].map(|tables| tables.nodes.get(id).map(|node| (peer(tables, node), for_tasks(node))));
+            [earlier, tables].map(|tables| tables.nodes.get(id).map(|node| (peer(node), for_tasks(node))));
         self.assigned.insert(id);
         if before == after {
             return;

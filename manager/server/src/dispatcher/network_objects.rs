@@ -165,7 +165,7 @@ impl SentObjects {
             let is_common = announced.common_peers.as_ref().is_some_and(|common| common.contains(&id));
             let is_needed =
                 self.interests.has_all_peers || is_common || id == node || self.neighbours.contains_key(&id);
-            let found = tables.nodes.get(id).filter(|_| is_needed).and_then(|node| peer(tables, node));
+            let found = tables.nodes.get(id).filter(|_| is_needed).and_then(|node| peer(node));
             self.set(NetworkObjectKey::Peer(id), found.map(NetworkObject::Peer), &mut parts);
         }
         let parts = parts.finish();
@@ -321,7 +321,7 @@ pub(super) fn network_object(network: &Network) -> OverlayNetwork {
     }
 }
 
-pub(super) fn peer(tables: &Tables, node: &Node) -> Option<Peer> {
+pub(super) fn peer(node: &Node) -> Option<Peer> {
     let path = node.description.data_path.as_ref()?;
     let addr = if path.addr.is_empty() { &node.status.addr } else { &path.addr };
     let addr: IpAddr = addr.parse().ok()?;
@@ -335,10 +335,8 @@ pub(super) fn peer(tables: &Tables, node: &Node) -> Option<Peer> {
         endpoint: SocketAddr::new(addr, path.port).to_string(),
         addresses: addresses.into_iter().collect(),
         control_port: control.map(|control| control.port()),
-        encryption: tables
-            .cluster()
-            .and_then(|cluster| cluster.spec.encryption_config.overlay_encryption)
-            .unwrap_or_default(),
+        // Older nodes stop using AES-GCM when they receive this value.
+        encryption: skep_model::cluster::OverlayEncryption::WireGuard,
     })
 }
 

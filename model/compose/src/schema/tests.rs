@@ -2,8 +2,6 @@
 
 use std::fmt::Write as _;
 
-use serde_json::Value;
-
 use super::*;
 use crate::files::ComposeSources;
 use crate::host::ComposeHost;
@@ -102,10 +100,13 @@ fn check(text: &str, is_valid: bool) {
     let project = sources.load(true).and_then(|loaded| ComposeProject::read("shop", &sources, &settings, &loaded));
     assert_eq!(project.is_ok(), is_valid, "the parser: {text}\n{:?}", project.err());
 
-    let schema = serde_json::to_value(Schema::of_compose_file(false)).unwrap();
-    let document: Value = serde_saphyr::from_str(text).unwrap();
-    let verdict = jsonschema::validate(&schema, &document);
-    assert_eq!(verdict.is_ok(), is_valid, "the schema: {text}\n{verdict:?}");
+    #[cfg(feature = "validation")]
+    {
+        let schema = serde_json::to_value(Schema::of_compose_file(false)).unwrap();
+        let document: serde_json::Value = serde_saphyr::from_str(text).unwrap();
+        let verdict = jsonschema::validate(&schema, &document);
+        assert_eq!(verdict.is_ok(), is_valid, "the schema: {text}\n{verdict:?}");
+    }
 }
 
 #[test]

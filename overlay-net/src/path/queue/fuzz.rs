@@ -16,10 +16,9 @@ use super::super::frame::{
     is_ipv6, protocol, segment, sum, u16_at,
 };
 use super::super::message::{DataPathState, PeerConfig, PeerIndex};
-use super::super::traffic::SendingKeys;
 use super::*;
-use crate::keys::new_key;
-use crate::path::traffic::ENCRYPTION_OVERHEAD;
+use crate::path::control::tests::message_of_older_node;
+use crate::path::peers::ENCRYPTION_OVERHEAD;
 
 const OWN_KEY: [u8; 32] = [7; 32];
 const PEER_KEY: [u8; 32] = [8; 32];
@@ -41,7 +40,7 @@ struct DataPathFixture {
 struct FuzzState {
     batch: ReceiveBatch,
     /// Encrypts packets in the role of the peer.
-    peer: SendingKeys,
+    peer: Tunn,
 }
 
 impl DataPathFixture {
@@ -51,7 +50,6 @@ impl DataPathFixture {
             keys: vec![*PublicKey::from(&StaticSecret::from(PEER_KEY)).as_bytes()],
             endpoint: PEER_ENDPOINT,
             path_mtu_bytes_max: 1500,
-            allows_aes_gcm: true,
         };
         let state = DataPathState {
             keys: vec![SecretBytes::new(OWN_KEY.to_vec())],
@@ -65,13 +63,13 @@ impl DataPathFixture {
         tunnels.replace_peers(&state);
         let (kernel, tap) = UnixDatagram::pair().unwrap();
         kernel.set_nonblocking(true).unwrap();
-        let used = Mutex::new(FuzzState { batch: ReceiveBatch::new(), peer: agree_on_key(&tunnels) });
-        Self { queue: TapQueue { number: FIRST_QUEUE, tap: File::from(OwnedFd::from(tap)), tunnels }, kernel, used }
+        let used = Mutex::new(FuzzState { batch: ReceiveBatch::new(), peer: connect_peer(&tunnels) });
+        Self { queue: TapQueue { number: 0, tap: File::from(OwnedFd::from(tap)), tunnels }, kernel, used }
     }
 
     /// Encrypts packets with `encrypt`, passes them to the data path, and returns the frames for
     /// the kernel.
-    fn decrypt(&self, packets: &[Vec<u8>], encrypt: impl Fn(&mut SendingKeys, &[u8]) -> Vec<u8>) -> Vec<Vec<u8>> {
+    fn decrypt(&self, packets: &[Vec<u8>], encrypt: impl Fn(&mut Tunn, &[u8]) -> Vec<u8>) -> Vec<Vec<u8>> {
         // Ignore poisoning: after a panic, the fuzzer reruns the test to shrink the input.
         let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         let FuzzState { batch, peer } = &mut *used;
@@ -85,28 +83,39 @@ impl DataPathFixture {
     }
 }
 
-/// Installs a new AES-GCM key in `tunnels`, and returns the simulated peer's copy for encrypting.
-fn agree_on_key(tunnels: &Tunnels) -> SendingKeys {
-    let (peers, now) = (tunnels.peers(), Instant::now());
-    let peer = peers.get(PEER).unwrap();
-    let pair = peer.preferred().unwrap();
-    let mut outgoing = SendingKeys::default();
-    outgoing.request_key();
-    let (offer, key) = outgoing.poll_offer(now, new_key).unwrap();
-    let key_number = pair.incoming(FIRST_QUEUE).accept(&key, now).unwrap();
-    outgoing.handle_confirmation(offer, peer.receiver(pair, FIRST_QUEUE, key_number));
-    outgoing
+/// Completes a handshake with `tunnels`, and returns the simulated peer's end of the tunnel. The
+/// session never expires, because no timers run.
+fn connect_peer(tunnels: &Tunnels) -> Tunn {
+    let node_key = PublicKey::from(&StaticSecret::from(OWN_KEY));
+    let mut outbound = Tunn::new(StaticSecret::from(PEER_KEY), node_key, None, None, 1, None);
+    let [mut request, mut reply, mut keepalive] = [[0; 148]; 3];
+    let TunnResult::WriteToNetwork(request) = outbound.format_handshake_initiation(&mut request, true) else {
+        panic!("no handshake")
+    };
+    let peers = tunnels.peers();
+    let mut inbound = peers.get(PEER).unwrap().preferred().unwrap().tunnel(TunnelDirection::Inbound);
+    let TunnResult::WriteToNetwork(reply) = inbound.decapsulate(None, request, &mut reply) else { panic!("no reply") };
+    assert!(matches!(outbound.decapsulate(None, reply, &mut keepalive), TunnResult::WriteToNetwork(_)));
+    outbound
+}
+
+fn encrypted(peer: &mut Tunn, packet: &[u8]) -> Vec<u8> {
+    let mut datagram = vec![0; packet.len() + ENCRYPTION_OVERHEAD];
+    assert!(matches!(peer.encapsulate(packet, &mut datagram), TunnResult::WriteToNetwork(_)));
+    datagram
+}
+
+/// Returns the length of an IP packet according to its header.
+fn declared_len(packet: &[u8]) -> Option<usize> {
+    ip_header_len(packet)?;
+    Some(if is_ipv6(packet) { IPV6_LEN + u16_at(packet, 4) } else { u16_at(packet, 2) })
 }
 
 /// Splits the input into IP packets, according to the lengths in their headers.
 fn packets(mut bytes: &[u8]) -> Vec<Vec<u8>> {
     let mut packets = Vec::new();
     while !bytes.is_empty() && packets.len() < PACKETS_MAX {
-        let len = match ip_header_len(bytes) {
-            Some(_) if is_ipv6(bytes) => IPV6_LEN + u16_at(bytes, 4),
-            Some(_) => u16_at(bytes, 2),
-            None => bytes.len(),
-        };
+        let len = declared_len(bytes).unwrap_or(bytes.len());
         let (packet, rest) = bytes.split_at(len.clamp(1, bytes.len()));
         packets.push(with_checksum(packet));
         bytes = rest;
@@ -186,6 +195,40 @@ fn flood_of_forged_handshakes_does_not_redirect_a_tunnel() {
     (0..300).for_each(|_| check_ignored(&node, response));
 }
 
+/// Returns an ICMP packet from a task of the peer.
+fn packet_of_task() -> Vec<u8> {
+    let mut packet = vec![0x45, 0, 0, 28, 0, 0, 0, 0, 64, 1, 0, 0, 10, 0, 1, 2, 10, 0, 1, 9];
+    packet.extend_from_slice(b"a packet");
+    packet
+}
+
+#[test]
+fn message_is_only_accepted_once_and_unmodified() {
+    let node = DataPathFixture::new();
+    let datagram = encrypted(&mut node.used.lock().unwrap().peer, &packet_of_task());
+    assert!(!datagram.windows(8).any(|part| part == b"a packet"));
+    for at in 0..datagram.len() {
+        let mut changed = datagram.clone();
+        changed[at] ^= 1;
+        check_ignored(&node, &changed);
+        check_ignored(&node, &datagram[..at]);
+    }
+    let frames = node.decrypt(&[datagram.clone(), datagram], |_, datagram| datagram.to_vec());
+    assert_eq!(frames.len(), 1);
+}
+
+#[test]
+fn older_node_that_offers_an_aes_gcm_key_keeps_its_wireguard_tunnel() {
+    let node = DataPathFixture::new();
+    let offer = message_of_older_node(1);
+    assert!(node.decrypt(&[offer], encrypted).is_empty());
+    let status = node.queue.tunnels.peers().reports().remove(0);
+    assert_eq!(status.received_bytes, 58, "the offer was decrypted");
+    assert_eq!(status.endpoint, PEER_ENDPOINT, "the peer does not listen on the source port of an offer");
+    assert_eq!(node.queue.tunnels.drops.refused.load(Ordering::Relaxed), 0);
+    assert_eq!(node.decrypt(&[packet_of_task()], encrypted).len(), 1);
+}
+
 #[test]
 fn fuzz_datagrams() {
     static NODE: LazyLock<DataPathFixture> = LazyLock::new(DataPathFixture::new);
@@ -200,13 +243,8 @@ fn fuzz_datagrams() {
 fn fuzz_packets_of_peers() {
     static NODE: LazyLock<DataPathFixture> = LazyLock::new(DataPathFixture::new);
     bolero::check!().with_iterations(1_000).for_each(|bytes: &[u8]| {
-        // Skip control messages, because they could replace the traffic keys that the test uses.
-        let packets: Vec<_> = packets(bytes).into_iter().filter(|packet| !ControlMessage::matches(packet)).collect();
-        let frames = NODE.decrypt(&packets, |peer, packet| {
-            let mut encrypted = vec![0; packet.len() + ENCRYPTION_OVERHEAD];
-            peer.sending_key().unwrap().encrypt(packet, &mut encrypted);
-            encrypted
-        });
+        let packets = packets(bytes);
+        let frames = NODE.decrypt(&packets, encrypted);
         let mut arrived = Vec::new();
         for mut frame in frames {
             let header = VnetHeader::read(&frame).unwrap();
@@ -214,7 +252,9 @@ fn fuzz_packets_of_peers() {
             segment(header, &mut frame[HEAD_LEN..], &mut scratch, |packet| arrived.push(normalized(packet)));
         }
         let peers = NODE.queue.tunnels.peers();
-        let admitted = packets.iter().filter(|packet| peers.accepts(PEER, packet));
+        // WireGuard drops truncated packets.
+        let complete = packets.iter().filter(|packet| declared_len(packet) == Some(packet.len()));
+        let admitted = complete.filter(|packet| peers.accepts(PEER, packet));
         let mut sent: Vec<_> = admitted.map(|packet| normalized(packet)).collect();
         // Sort before comparing, because merging may reorder packets of different streams.
         sent.sort();

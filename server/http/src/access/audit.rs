@@ -166,7 +166,7 @@ pub(crate) fn record(state: &DaemonState, entry: AuditEntry, status: StatusCode)
 
 /// The entries that a client wants.
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(crate) struct AuditQuery {
     /// The number of entries, at most 10,000. Default: 100.

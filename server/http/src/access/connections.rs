@@ -22,7 +22,7 @@ pub(super) const ROUTE: &str = "/skep/v1/connection";
 const BUFFER_LEN: usize = 64 << 10;
 
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(crate) struct ConnectionQuery {
     /// If set, the connection serves the dashboard for this value of `Host`, instead of the API.

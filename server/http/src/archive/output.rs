@@ -24,7 +24,7 @@ const NAMES_MAX: usize = 100_000;
 
 /// The tasks whose output a client wants. Without any parameter, these are all tasks.
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(crate) struct OutputParams {
     /// The name of an application, which may have been removed.

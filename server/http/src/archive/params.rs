@@ -12,7 +12,7 @@ use crate::query::is_on;
 const TAIL_MAX: usize = 100_000;
 
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(crate) struct SearchParams {
     /// A time in RFC 3339 or in seconds since 1970, or a duration before now such as `10m`.

@@ -17,7 +17,7 @@ use crate::{ApiError, State};
 const KEYS: [&str; 8] = ["id", "client", "method", "host", "path", "status", "ms", "service"];
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub(crate) struct HostParams {
     /// The host name whose requests are wanted, or a wildcard. A path may follow. Default: all.
     #[serde(default)]

@@ -10,7 +10,7 @@ use crate::query::Query;
 use crate::{ApiError, State};
 
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub(crate) struct DiagnoseQuery {
     #[serde(default)]
     name: String,

@@ -83,6 +83,9 @@ fn check_names_the_damaged_backups_and_the_next_backup_repairs_them() {
     assert_eq!(setup.verify(), Damage::default());
 
     fs::remove_file(setup.file(pack)).unwrap();
+    if !skep_test_requirements::has_program("restic") {
+        return;
+    }
     let mut restic = Command::new("restic");
     restic.args(["--no-cache", "--repo", "repository", "check", "--read-data"]).current_dir(setup.dir.path());
     let output = restic.env("RESTIC_PASSWORD", "the key").output().expect("restic is installed");

@@ -124,7 +124,7 @@ fn peer_has_all_addresses_of_its_node() {
     node.description.addresses = vec!["fd00::2".parse().unwrap()];
     node.status.addr = "10.0.0.2".into();
     node.raft = Some(RaftMember { raft_id: 1, addr: "10.2.0.2:3377".into() });
-    let peer = peer(&Tables::default(), &node).unwrap();
+    let peer = peer(&node).unwrap();
     assert_eq!(format!("{:?}", peer.addresses), "[10.0.0.2, 10.1.0.2, 10.2.0.2, fd00::2]");
     assert_eq!(peer.control_port, Some(3377));
 }
@@ -220,4 +220,9 @@ fn nodes_that_are_not_woken_miss_nothing() {
             sessions.apply(|tables, tx| change_at_random(&mut random, tables, tx));
         }
     }
+}
+
+#[test]
+fn older_nodes_are_told_to_use_wireguard() {
+    assert_eq!(peer(&node(1)).unwrap().encryption, skep_model::cluster::OverlayEncryption::WireGuard);
 }
