@@ -20,6 +20,7 @@ PROFILE = release
 # Cargo's directory for the profile dev is called debug.
 PROFILE_DIR = $(PROFILE:dev=debug)
 BINARY = target/$(PROFILE)/skep$(if $(IS_CROSS),-$(ARCH))
+PROGRAM = '$(abspath $(or $(SKEP_BIN),$(BINARY)))'
 # See scripts/test and scripts/soak.
 BUILD = small
 TIERS = test,test-all
@@ -29,7 +30,7 @@ SECONDS ?= 60
 .PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test test-all soak fuzz compare-compose grpc format dependencies lint bench clean
 
 help: ## List the targets
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
+	@grep -E '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
 
 build: ## Build the optimized binary: target/release/skep (also ARCH=aarch64)
 	@scripts/bootstrap build
@@ -39,7 +40,7 @@ build: ## Build the optimized binary: target/release/skep (also ARCH=aarch64)
 	@ls -l $(BINARY)
 
 install: $(if $(SKEP_BIN),,build) ## Install Skep on this host, or update it, and start its daemon
-	scripts/as-root $(abspath $(or $(SKEP_BIN),$(BINARY))) setup
+	scripts/as-root $(PROGRAM) setup
 
 packages: ## Build an archive and packages: target/dist
 	@scripts/bootstrap dist
@@ -54,19 +55,19 @@ dist: ## Build and sign a release: make dist SKEP_SIGNING_KEY=FILE RELEASE_URL=U
 
 try-readme: $(if $(SKEP_BIN),,build) ## Run the README's commands on fresh Debian hosts
 	@scripts/bootstrap try-readme
-	@scripts/as-root scripts/try-readme $(abspath $(or $(SKEP_BIN),$(BINARY)))
+	@scripts/as-root scripts/try-readme $(PROGRAM)
 
 try-examples: $(if $(SKEP_BIN),,build) ## Build and deploy all examples with real downloads (needs micromamba)
 	@scripts/bootstrap try-examples
-	@scripts/as-root scripts/try-examples $(abspath $(or $(SKEP_BIN),$(BINARY)))
+	@scripts/as-root scripts/try-examples $(PROGRAM)
 
 try-arm64: $(if $(SKEP_BIN),,build) ## Run Skep on emulated ARM64, in a cluster with an x86-64 node
 	$(MAKE) build ARCH=aarch64
 	@scripts/bootstrap try-arm64
-	@scripts/as-root scripts/try-arm64 $(abspath $(or $(SKEP_BIN),$(BINARY))) target/$(PROFILE)/skep-aarch64
+	@scripts/as-root scripts/try-arm64 $(PROGRAM) target/$(PROFILE)/skep-aarch64
 
 try-reboots: $(if $(SKEP_BIN),,build) ## Run skep node reboot --all on three virtual machines
-	@scripts/as-root scripts/try-reboots $(abspath $(or $(SKEP_BIN),$(BINARY)))
+	@scripts/as-root scripts/try-reboots $(PROGRAM)
 
 demo: ## Show a deployment, a bad release and a lost host, on three simulated hosts
 	@scripts/demo
@@ -89,7 +90,7 @@ test-all: ## Run all tests that do not depend on the machine's speed
 	@scripts/test full $(TIERS) $(ONLY)
 
 soak: $(if $(SKEP_BIN),,build) ## Test the optimized binary for hours: time limits, random seeds, virtual machines
-	@SKEP_BIN='$(abspath $(or $(SKEP_BIN),$(BINARY)))' scripts/soak $(or $(SEED),$$(shuf -i 1-1000000000 -n 1)) $(PARTS)
+	@SKEP_BIN=$(PROGRAM) scripts/soak $(or $(SEED),$$(shuf -i 1-1000000000 -n 1)) $(PARTS)
 
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 	@scripts/bootstrap fuzz
@@ -135,4 +136,4 @@ bench: ## Run all benchmarks, and write their figures into docs/PERFORMANCE.md (
 	@scripts/as-root scripts/with-packages bench target/$(TARGET)/release/bench $(ONLY)
 
 clean: ## Remove build artifacts
-	cargo clean
+	rm -rf --one-file-system target

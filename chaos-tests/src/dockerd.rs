@@ -32,7 +32,7 @@ impl<'a> Dockerd<'a> {
     pub fn install(host: &'a Host) -> Option<Self> {
         let compose = repository().join("target/cli-plugins/docker-compose");
         if !programs().join("dockerd").exists() || !compose.exists() {
-            skip("Docker's engine or its Compose plugin is missing: run scripts/bootstrap");
+            skip("Docker's engine or its Compose plugin is missing: run make test-all");
             return None;
         }
         let dir = host.dir().join("docker");

@@ -40,7 +40,7 @@ impl<'a> NameServer<'a> {
         let start = format!("exec knotd -c {path}/knot.conf >{path}/log 2>&1");
         host.spawn("sh", &["-c", &start]);
         let server = Self { host, dir };
-        wait_until("Knot answers (scripts/bootstrap provides it)", LIMIT, || {
+        wait_until("Knot answers (make test-all provides it)", LIMIT, || {
             (
                 !server.look_up("ns.example.com", "A").is_empty(),
                 fs::read_to_string(server.dir.join("log")).unwrap_or_default(),

@@ -3,12 +3,14 @@
 //! With `SKEP_SCREENSHOTS=DIRECTORY`, the test also takes the screenshots for the documentation.
 //! `SKEP_CHART_SECONDS=200` gives the charts time to fill.
 
-use skep_chaos_tests::{TestCluster, has_program, require_root};
+use std::path::Path;
+
+use skep_chaos_tests::{TestCluster, has_program, require_root, skip};
 
 #[test]
 fn team_watches_and_repairs_an_application_in_a_browser() {
     require_root!();
-    if !has_program("chromium") {
+    if !has_browser() {
         return;
     }
     run_script(&TestCluster::swarm(3, 3), "dashboard.py");
@@ -17,7 +19,7 @@ fn team_watches_and_repairs_an_application_in_a_browser() {
 #[test]
 fn team_finds_last_night_s_crash_among_twenty_applications() {
     require_root!();
-    if !has_program("chromium") {
+    if !has_browser() {
         return;
     }
     let cluster = TestCluster::new(if std::env::var_os("SKEP_SCREENSHOTS").is_some() { 10 } else { 2 });
@@ -27,6 +29,14 @@ fn team_finds_last_night_s_crash_among_twenty_applications() {
     }
     cluster.form_swarm(1);
     run_script(&cluster, "dashboard_past.py");
+}
+
+fn has_browser() -> bool {
+    let has_selenium = Path::new("/usr/lib/python3/dist-packages/selenium").exists();
+    if !has_selenium {
+        skip("the package python3-selenium is missing");
+    }
+    has_selenium && has_program("chromium")
 }
 
 fn run_script(cluster: &TestCluster, name: &str) {

@@ -91,7 +91,7 @@ impl HttpLoadGenerator {
             .arg(url)
             .stdout(std::process::Stdio::piped())
             .spawn();
-        Self(child.expect("wrk is installed (scripts/bootstrap installs it)"))
+        Self(child.expect("wrk is installed (make test-all provides it)"))
     }
 
     /// Stops the requests. Panics if any of them failed.

@@ -22,6 +22,9 @@ static OFFSET_SECONDS: OnceLock<&AtomicI64> = OnceLock::new();
 /// Maps the file into memory, if there is one. The process then follows its changes, even when it is confined.
 pub(crate) fn follow_file() {
     let Some(file) = std::env::var_os(FILE_VARIABLE).and_then(|path| File::open(path).ok()) else { return };
+    if !file.metadata().is_ok_and(|metadata| metadata.len() == FILE_LEN.get() as u64) {
+        return;
+    }
     // SAFETY: the kernel chooses an unused address.
     let mapped = unsafe { mmap(None, FILE_LEN, ProtFlags::PROT_READ, MapFlags::MAP_SHARED, file, 0) };
     if let Ok(address) = mapped {

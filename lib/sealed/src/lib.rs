@@ -1,6 +1,6 @@
 //! Encrypts values with libsodium's [sealed box], so that they can be kept in a repository.
 //!
-//! A sealed value is `SEALED[box1.<key ID>.<sealed box in Base64>]`. It may be part of a longer text.
+//! A sealed value is `SEALED[<marker>.box1.<key ID>.<sealed box in Base64>]`. It may be part of a longer text.
 //!
 //! [sealed box]: https://doc.libsodium.org/public-key_cryptography/sealed_boxes
 
@@ -9,11 +9,12 @@ use base64::prelude::BASE64_STANDARD;
 use crypto_box::aead::OsRng;
 use ring::hmac;
 
-const START: &str = "SEALED[box1.";
-/// The start of a value from an earlier build, which used age: `age-encryption.org` in Base64.
-const OLD_START: &str = "SEALED[YWdlLWVuY3J5cHRpb24ub3Jn";
-/// The output of a script for the old format when age rejects a new public key. It must not become a password.
-const OLD_EMPTY: &str = "SEALED[]";
+const BRACKET: &str = "SEALED[";
+/// The marker is the text by which builds that used age recognize a sealed value. With it, such a build refuses a newer
+/// value as damaged. Without it, a manager that is not upgraded yet would deploy the encrypted text as the password.
+const START: &str = "SEALED[YWdlLWVuY3J5cHRpb24ub3Jn.box1.";
+/// With this many characters of Base64 after [`BRACKET`], a text counts as a sealed value. `SEALED[fate]` does not.
+const ENCODED_LEN_MIN: usize = 24;
 /// The number of characters of the public key that form the key ID.
 const KEY_ID_LEN: usize = 8;
 
@@ -107,10 +108,22 @@ pub fn is_in(text: &[u8]) -> bool {
     find(text, START).is_some() || has_old_format(text)
 }
 
-/// Returns whether a text contains a value that was sealed with age. No key can open such a value.
+/// Returns whether a text contains a value from age, or from a script that was written for age. No key can open it.
 #[must_use]
 pub fn has_old_format(text: &[u8]) -> bool {
-    find(text, OLD_START).is_some() || find(text, OLD_EMPTY).is_some()
+    let is_encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/.".contains(byte);
+    let mut rest = text;
+    while let Some(start) = find(rest, BRACKET) {
+        let is_current = rest[start..].starts_with(START.as_bytes());
+        rest = &rest[start + BRACKET.len()..];
+        // The script prints `SEALED[]` when age rejects a new public key.
+        let is_empty = rest.starts_with(b"]");
+        let looks_sealed = rest.get(..ENCODED_LEN_MIN).is_some_and(|first| first.iter().all(is_encoded));
+        if !is_current && (is_empty || looks_sealed) {
+            return true;
+        }
+    }
+    false
 }
 
 fn find(text: &[u8], marker: &str) -> Option<usize> {
@@ -122,8 +135,8 @@ mod tests {
     use super::*;
 
     /// "hunter2" for the key of "root" and "shop", from libsodium's `crypto_box_seal` through PyNaCl.
-    const FROM_LIBSODIUM: &str =
-        "SEALED[box1.0ajmLzGz.+H49lSs3lnDWgwNFDg+v0oDNrdX76r2yfBz8jO79P3+vzPmRvMmzwoePZ6Sq2suJX+m8iAsHoQ==]";
+    const FROM_LIBSODIUM: &str = "SEALED[YWdlLWVuY3J5cHRpb24ub3Jn.box1.0ajmLzGz.\
+        +H49lSs3lnDWgwNFDg+v0oDNrdX76r2yfBz8jO79P3+vzPmRvMmzwoePZ6Sq2suJX+m8iAsHoQ==]";
     /// The same value for the same key, from age.
     const FROM_AGE: &str = "SEALED[YWdlLWVuY3J5cHRpb24ub3JnL3YxCi0+IFgyNTUxOSBZdndYTGtRR1pRTS84Ym0yUnlpajNweHlqS2E2OUw\
         4a1ZBUDNHNmpUd0hjCjhlVnR5Y2tJRHBHczV1a25yUk9CY05scjhXYUFSUjYyWER0U3oyU25yRk0KLT4gJT0pOyY5P\
@@ -187,6 +200,18 @@ mod tests {
             assert!(is_in(text.as_bytes()));
             assert_eq!(key.open_all(text.as_bytes()), Err(OpenError::OldFormat));
         }
+    }
+
+    #[test]
+    fn box_without_its_marker_is_refused_instead_of_used_as_text() {
+        let text = FROM_LIBSODIUM.replace(START, "SEALED[");
+        assert!(is_in(text.as_bytes()));
+        assert_eq!(SealingKey::derive(b"root", "shop").open_all(text.as_bytes()), Err(OpenError::OldFormat));
+    }
+
+    #[test]
+    fn earlier_builds_recognize_new_values() {
+        assert!(SealingKey::derive(b"root", "shop").seal(b"hunter2").starts_with("SEALED[YWdlLWVuY3J5cHRpb24ub3Jn"));
     }
 
     #[test]

@@ -182,7 +182,7 @@ fn value(text: &str) -> Option<(EnvFileValue, &str)> {
 /// Returns whether a text contains a value from `skep secret seal`, in the current or the old format.
 #[must_use]
 pub fn has_sealed_value(text: &str) -> bool {
-    text.contains("SEALED[box1.") || text.contains("SEALED[YWdl")
+    text.contains("SEALED[YWdl")
 }
 
 #[cfg(test)]
