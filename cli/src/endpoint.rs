@@ -225,6 +225,9 @@ mod tests {
 
     #[test]
     fn ssh_forwards_nothing_whatever_its_configuration_says() {
+        if !skep_test_requirements::has_program("ssh") {
+            return;
+        }
         let config = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&config, "ForwardAgent yes\nForwardX11 yes\nRemoteForward /tmp/far /tmp/agent\n").unwrap();
         let mut ssh = std::process::Command::new("ssh");
