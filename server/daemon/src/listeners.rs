@@ -277,7 +277,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sock");
         std::fs::create_dir(&path).unwrap();
-        let bind = || bind_unix(&path, Some("0"));
+        let own_group = dir.path().metadata().unwrap().gid().to_string();
+        let bind = || bind_unix(&path, Some(&own_group));
         drop(bind().unwrap());
         drop(bind().unwrap());
         std::fs::remove_file(&path).unwrap();
