@@ -97,7 +97,7 @@ impl HttpServer {
             peer = source;
         }
         let (transport, tls_name) = if is_tls {
-            let stream = Box::new(self.tls.accept(socket).await?);
+            let stream = Box::new(self.tls.accept_with(socket, tls::avoid_broken_http2).await?);
             let name = stream.get_ref().1.server_name().unwrap_or_default().trim_end_matches('.').to_owned();
             (Either::Right(stream), Some(name))
         } else {

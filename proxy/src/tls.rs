@@ -12,7 +12,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, NoServerSessionStorage, ProducesTickets, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{ClientConfig, NamedGroup, ServerConfig};
 use skep_insecure_tls::AcceptAnyServerCert;
 use skep_tls_acceptor::TlsAcceptor;
 use tokio_rustls::TlsConnector;
@@ -41,6 +41,24 @@ pub(crate) fn acceptor(
         Ok(config)
     };
     TlsAcceptor::new(&provider(), configure).map_err(io::Error::other)
+}
+
+/// Offers only HTTP/1.1 to libcurl with `GnuTLS`, which `git` uses on Debian and Ubuntu.
+///
+/// Version 7.88 damages uploads over HTTP/2: if its socket is full, it may send a block twice. A window of 64 KiB, as
+/// in nginx, rarely fills the socket. But it slows down distant clients, and some pushes still fail near their end.
+/// The handshake does not show the version of libcurl, so later versions get HTTP/1.1, too.
+pub(crate) fn avoid_broken_http2(hello: &ClientHello<'_>, mut config: Arc<ServerConfig>) -> Arc<ServerConfig> {
+    // Browsers list X25519 before the other curves.
+    const GNUTLS_GROUPS: [NamedGroup; 5] =
+        [NamedGroup::secp256r1, NamedGroup::secp384r1, NamedGroup::secp521r1, NamedGroup::X25519, NamedGroup::X448];
+    const LIBCURL_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+
+    let is_gnutls = hello.named_groups().is_some_and(|groups| groups.starts_with(&GNUTLS_GROUPS));
+    if is_gnutls && hello.alpn().is_some_and(|protocols| protocols.eq(LIBCURL_PROTOCOLS)) {
+        Arc::make_mut(&mut config).alpn_protocols.retain(|protocol| protocol != b"h2");
+    }
+    config
 }
 
 /// Creates the certificate for clients that send no name (SNI), such as load balancers. These do not

@@ -11,7 +11,7 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
-use rustls::server::{Accepted, Acceptor};
+use rustls::server::{Accepted, Acceptor, ClientHello};
 use rustls::{NamedGroup, ServerConfig};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio_rustls::StartHandshake;
@@ -43,7 +43,16 @@ impl TlsAcceptor {
     }
 
     /// Performs the handshake. The caller has to limit its time.
-    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, mut stream: S) -> io::Result<TlsStream<S>> {
+    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<TlsStream<S>> {
+        self.accept_with(stream, |_, config| config).await
+    }
+
+    /// Performs the handshake like [`Self::accept`], and lets `adapt` replace the configuration for this client.
+    pub async fn accept_with<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        mut stream: S,
+        adapt: fn(&ClientHello<'_>, Arc<ServerConfig>) -> Arc<ServerConfig>,
+    ) -> io::Result<TlsStream<S>> {
         let (accepted, shares) = read_hello(&mut stream).await?;
         let hello = accepted.client_hello();
         // TLS 1.2 has no key shares. Then, or if none of them is usable, the client's order decides.
@@ -51,7 +60,8 @@ impl TlsAcceptor {
         let found = wanted.find_map(|group| self.0.iter().find(|(name, _)| name == group));
         // Without a common group, any configuration sends the right alert.
         let (_, config) = found.unwrap_or(&self.0[0]);
-        StartHandshake::from_parts(accepted, stream).into_stream(Arc::clone(config)).await
+        let config = adapt(&hello, Arc::clone(config));
+        StartHandshake::from_parts(accepted, stream).into_stream(config).await
     }
 }
 

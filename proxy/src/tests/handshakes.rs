@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
-use rustls::crypto::{CryptoProvider, SupportedKxGroup};
+use rustls::crypto::{ActiveKeyExchange, CryptoProvider, SupportedKxGroup};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, HandshakeKind, ServerConfig, SupportedProtocolVersion};
+use rustls::{ClientConfig, HandshakeKind, NamedGroup, ServerConfig, SupportedProtocolVersion};
 use skep_insecure_tls::AcceptAnyServerCert;
 use skep_model::SecretBytes;
 use skep_model::route::{HEALTH_PATH, Route};
@@ -51,6 +51,39 @@ async fn key_share_of_the_client_is_accepted() {
             assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full), "{groups:?}");
             assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), groups[0].name());
         }
+    }
+}
+
+/// A group that a client lists, but that rustls does not implement.
+#[derive(Debug)]
+struct ListedGroup(NamedGroup);
+
+impl SupportedKxGroup for ListedGroup {
+    fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, rustls::Error> {
+        Err(rustls::Error::General("the group is not implemented".into()))
+    }
+
+    fn name(&self) -> NamedGroup {
+        self.0
+    }
+}
+
+#[tokio::test]
+async fn git_of_debian_gets_http1_and_other_clients_get_http2() {
+    let proxy = start_secure().await;
+    // The first case was recorded from git on Debian 12.
+    let gnutls = [SECP256R1, SECP384R1, &ListedGroup(NamedGroup::secp521r1), X25519, &ListedGroup(NamedGroup::X448)];
+    for (groups, offered, expected) in [
+        (&gnutls[..], "h2 http/1.1", "http/1.1"),
+        (&gnutls, "h2", "h2"),
+        (&gnutls, "h2 http/1.1 http/1.0", "h2"),
+        (&gnutls[..3], "h2 http/1.1", "h2"),
+        (&[X25519, SECP256R1, SECP384R1], "h2 http/1.1", "h2"),
+    ] {
+        let mut config = client(&TLS13, groups);
+        Arc::make_mut(&mut config).alpn_protocols = offered.split(' ').map(Vec::from).collect();
+        let stream = proxy.connect_tls_with("a.test", config).await.unwrap();
+        assert_eq!(stream.get_ref().1.alpn_protocol(), Some(expected.as_bytes()), "{groups:?} {offered}");
     }
 }
 
