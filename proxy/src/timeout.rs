@@ -47,6 +47,8 @@ impl ServerTimeouts {
 pub(crate) struct RouteTimeouts {
     /// The time from the end of a request to the headers of its response.
     pub(crate) response: Duration,
+    /// Replaces `response` for gRPC, whose servers only send the headers with the first message of a stream.
+    pub(crate) grpc_response: Duration,
     /// The time for which a client may stop sending or reading a body.
     pub(crate) client_idle: Duration,
     /// The time for which a task may stop sending or reading a body, and a stream may be silent.
@@ -58,16 +60,20 @@ pub(crate) struct RouteTimeouts {
 impl RouteTimeouts {
     pub(crate) const DEFAULT: Self = Self {
         response: Duration::from_secs(60),
+        grpc_response: Duration::from_secs(3600),
         client_idle: Duration::from_secs(60),
         stream_idle: Duration::from_secs(3600),
         drain: Duration::ZERO,
     };
 
     pub(crate) fn new(route: &Route) -> Self {
+        let stream_idle = route.idle_timeout.map_or(Self::DEFAULT.stream_idle, Nanos::duration);
+        let grpc_default = stream_idle.max(Self::DEFAULT.response);
         Self {
             response: route.response_timeout.map_or(Self::DEFAULT.response, Nanos::duration),
+            grpc_response: route.response_timeout.map_or(grpc_default, Nanos::duration),
             client_idle: route.idle_timeout.map_or(Self::DEFAULT.client_idle, Nanos::duration),
-            stream_idle: route.idle_timeout.map_or(Self::DEFAULT.stream_idle, Nanos::duration),
+            stream_idle,
             drain: Self::DEFAULT.drain,
         }
     }

@@ -178,7 +178,8 @@ impl Upstream<'_> {
                 },
             }
         }
-        let mut time_left = self.timeouts.response;
+        // Only gRPC calls reach a task with HTTP/2.
+        let mut time_left = if self.is_http2 { self.timeouts.grpc_response } else { self.timeouts.response };
         while !time_left.is_zero() {
             let wait = time_left.min(LOSS_CHECK_INTERVAL);
             match timeout(wait, &mut response).await {

@@ -1,12 +1,16 @@
 //! TLS, the versions of HTTP, streams, and hostile clients.
 
+use std::time::Duration;
+
 use http::Request;
 use http_body_util::BodyExt as _;
 use rustls::version::{TLS12, TLS13};
 use skep_model::certificate::Challenge;
 use skep_model::proxy::ServedCertificate;
 use skep_model::route::{Route, RouteSecret};
+use skep_model::units::Nanos;
 use skep_model::{CertificateId, SecretBytes};
+use tokio::time::{self, Instant};
 
 use super::fixture::{
     ManualTask, SHORT, TASK_1, TestProxy, check, full, plain, read_to_end, read_until, soon, start_echo, write,
@@ -57,6 +61,46 @@ async fn http2_reaches_the_task_as_http1_unless_it_is_grpc() {
         let body = soon(response.collect()).await.unwrap();
         assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
         assert_eq!(body.to_bytes(), "message");
+    }
+}
+
+#[tokio::test]
+async fn grpc_stream_may_be_silent_before_its_first_message() {
+    let nanos = |minutes: i64| Nanos(minutes * 60_000_000_000);
+    for (content_type, response_minutes, idle_minutes, expected_minutes) in [
+        ("application/json", None, None, 1),
+        ("application/grpc", None, None, 60),
+        ("application/grpc", None, Some(90), 90),
+        ("application/grpc", Some(5), Some(90), 5),
+    ] {
+        let task = ManualTask::new().await;
+        let route = Route {
+            port: task.port,
+            response_timeout: response_minutes.map(nanos),
+            idle_timeout: idle_minutes.map(nanos),
+            ..Route::at("a.test")
+        };
+        let mut proxy = TestProxy::start([route]).await;
+        proxy.issue("a.test").await;
+        let call = Request::post("https://a.test/S/Watch").header("content-type", content_type);
+        let mut sender = proxy.connect_http2("a.test").await;
+        let start = Instant::now();
+        let response = sender.send_request(call.body(full("message")).unwrap());
+        let (mut silent_server, _) = task.accept().await;
+        read_until(&mut silent_server, "message").await;
+
+        // A paused clock jumps to the next timer. Short steps keep it from running ahead of the sockets.
+        time::pause();
+        let mut response = std::pin::pin!(response);
+        let status = loop {
+            if let Ok(response) = time::timeout(Duration::from_secs(1), &mut response).await {
+                break response.unwrap().status();
+            }
+            assert!(start.elapsed().as_secs() / 60 <= expected_minutes, "{content_type} did not time out");
+        };
+        time::resume();
+        assert_eq!(status, 504);
+        assert_eq!(start.elapsed().as_secs() / 60, expected_minutes, "{content_type}");
     }
 }
 
