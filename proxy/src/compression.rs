@@ -7,13 +7,13 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{
-    ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG,
+    ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE,
     RANGE, VARY,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::headers;
+use crate::{entity_tag, headers};
 
 /// Shorter bodies fit into one packet anyway.
 const LEN_MIN: u64 = 1024;
@@ -46,6 +46,18 @@ fn is_compressible(status: StatusCode, headers: &HeaderMap) -> bool {
         && text(CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok()).is_none_or(|len| len >= LEN_MIN)
 }
 
+fn vary_by_encoding(headers: &mut HeaderMap) {
+    if !headers::has_item(headers, &VARY, "accept-encoding") {
+        headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
+    }
+}
+
+/// Gives status 304 the `ETag` and `Vary` of the compressed response that it confirms (RFC 9110, section 15.4.5).
+pub(crate) fn adapt_not_modified(headers: &mut HeaderMap) {
+    entity_tag::mark_compressed(headers);
+    vary_by_encoding(headers);
+}
+
 /// The compression of one response.
 pub(crate) struct Encoder {
     gzip: GzEncoder<Vec<u8>>,
@@ -59,18 +71,12 @@ impl Encoder {
         if !is_compressible(status, headers) {
             return None;
         }
-        if !headers::has_item(headers, &VARY, "accept-encoding") {
-            headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
-        }
+        vary_by_encoding(headers);
         let permit = is_accepted.then(|| ENCODERS.try_acquire().ok()).flatten()?;
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         headers.remove(CONTENT_LENGTH);
         headers.remove(ACCEPT_RANGES);
-        // A strong tag promises identical bytes.
-        let strong_tag = headers.get(ETAG).map(HeaderValue::as_bytes).filter(|tag| tag.starts_with(b"\""));
-        if let Some(weak_tag) = strong_tag.and_then(|tag| HeaderValue::from_bytes(&[b"W/", tag].concat()).ok()) {
-            headers.insert(ETAG, weak_tag);
-        }
+        entity_tag::mark_compressed(headers);
         let gzip = GzEncoder::new(Vec::new(), Compression::new(LEVEL));
         Some(Box::new(Self { gzip, has_unflushed_input: false, _permit: permit }))
     }

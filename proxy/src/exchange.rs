@@ -26,7 +26,7 @@ use crate::state::SharedState;
 use crate::targets::RouteTargets;
 use crate::tasks::{Lease, Preference, TaskSet};
 use crate::upstream::Upstream;
-use crate::{error_page, headers, tunnel};
+use crate::{entity_tag, error_page, headers, tunnel};
 
 const FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
@@ -120,7 +120,10 @@ impl Exchange<'_> {
             host => return redirect(format!("{}://{host}{}", self.origin.scheme(), self.target.path_and_query)),
         }
         let is_grpc = head.version == Version::HTTP_2 && headers::is_grpc(&head.headers);
-        let may_compress = route.compress && head.method != Method::HEAD && compression::is_accepted(&head.headers);
+        let accepts_gzip = route.compress && compression::is_accepted(&head.headers);
+        let may_compress = accepts_gzip && head.method != Method::HEAD;
+        // Clients keep their tags after a route has stopped compressing, so this applies to all routes.
+        let cached = entity_tag::translate_conditions(&head.method, &mut head.headers, accepts_gzip);
         let sticky = self.sticky_task(&head.headers);
         let mut request = self.task_request(options, head, body, is_grpc)?;
         if request.headers().contains_key(TRANSFER_ENCODING)
@@ -143,6 +146,9 @@ impl Exchange<'_> {
         let (mut response, lease) = upstream.send(request, adapt).await?;
         if !route.sticky_cookie.is_empty() && sticky != Some(lease.task.address) {
             response.headers_mut().append(SET_COOKIE, self.sticky_cookie(&lease)?);
+        }
+        if response.status() == StatusCode::NOT_MODIFIED && cached.has_compressed(response.headers()) {
+            compression::adapt_not_modified(response.headers_mut());
         }
         match upgrade {
             Some((protocol, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {

@@ -1,13 +1,13 @@
 //! Fuzzes the parsers that see the bytes of a client or a task before or after hyper.
 
-use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, COOKIE, UPGRADE};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, COOKIE, ETAG, IF_MATCH, UPGRADE};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use skep_model::route::{Route, RouteSecret};
 
 use crate::framing::FramingCheck;
 use crate::origin::{Origin, Peer};
 use crate::proxy_protocol::{self, Preamble};
-use crate::{basic_auth, compression, headers, path, response_head, route_table};
+use crate::{basic_auth, compression, entity_tag, headers, path, response_head, route_table};
 
 #[test]
 fn fuzz_requests() {
@@ -24,6 +24,7 @@ fn fuzz_requests() {
         }
         if let Ok(value) = HeaderValue::from_bytes(input) {
             check_headers(&value);
+            check_entity_tag(&value);
         }
     });
 }
@@ -50,6 +51,17 @@ fn check_path(original: &str) {
         assert!(is_restricted || !path::is_below(forwarded, "/admin"));
         assert!(!forwarded.starts_with("//") && !forwarded.split('/').any(|segment| segment == ".."));
     }
+}
+
+/// Checks that a task gets its own tag back.
+fn check_entity_tag(value: &HeaderValue) {
+    let tag = HeaderValue::from_bytes(&[b"\"", value.as_bytes(), b"\""].concat()).unwrap();
+    let mut response = HeaderMap::from_iter([(ETAG, tag.clone())]);
+    entity_tag::mark_compressed(&mut response);
+    let mut request = HeaderMap::from_iter([(IF_MATCH, response[ETAG].clone())]);
+    entity_tag::translate_conditions(&Method::PUT, &mut request, true);
+    // A valid tag has no quote inside.
+    assert!(request[IF_MATCH] == tag || value.as_bytes().contains(&b'"'));
 }
 
 fn check_headers(value: &HeaderValue) {

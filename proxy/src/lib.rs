@@ -11,7 +11,7 @@
 //! - The way of a request: `connection`, `request`, `exchange`, and `upstream`, which picks one of
 //!   the `tasks`, its `targets` and a connection from its `pool`. That connection uses a `task_socket`.
 //! - Decisions without I/O: `path`, `route_table`, `balancer`, `origin`, `headers`, `admission`,
-//!   `client_limits`, `framing`, `response_head` and `proxy_protocol`.
+//!   `client_limits`, `entity_tag`, `framing`, `response_head` and `proxy_protocol`.
 
 mod activity;
 mod admission;
@@ -24,6 +24,7 @@ mod compression;
 mod config;
 mod confinement;
 mod connection;
+mod entity_tag;
 mod error_page;
 mod exchange;
 mod framing;

@@ -145,7 +145,7 @@ async fn compressed_response_arrives_piece_by_piece() {
     write(&mut server, "HTTP/1.1 200 OK|Content-Type: text/html|ETag: \"1\"|Transfer-Encoding: chunked||3|one|").await;
     let mut response = soon(response).await.unwrap();
     let headers = ["content-encoding", "etag", "vary"].map(|name| response.headers()[name].clone());
-    assert_eq!(headers, ["gzip", "W/\"1\"", "Accept-Encoding"]);
+    assert_eq!(headers, ["gzip", "\"1-skep-gzip\"", "Accept-Encoding"]);
     let mut decoder = flate2::write::GzDecoder::new(Vec::new());
     while decoder.get_ref() != b"one" {
         decoder.write_all(soon(response.frame()).await.unwrap().unwrap().data_ref().unwrap()).unwrap();
@@ -154,6 +154,45 @@ async fn compressed_response_arrives_piece_by_piece() {
     write(&mut server, "3|two|0||").await;
     decoder.write_all(&soon(response.collect()).await.unwrap().to_bytes()).unwrap();
     assert_eq!(decoder.finish().unwrap(), b"onetwo");
+}
+
+#[tokio::test]
+async fn tag_of_a_compressed_response_works_in_conditions() {
+    let task = ManualTask::new().await;
+    let proxy = TestProxy::start([Route { compress: true, ..plain("a.test", task.port) }]).await;
+    // Returns the request that the task gets, and the response that the client gets.
+    let exchange = async |method: &str, headers: &str, status: &str| {
+        let mut client = proxy.send(&format!("{method} / HTTP/1.1|Host: a.test|Connection: close|{headers}||")).await;
+        let (mut server, request) = task.accept().await;
+        write(&mut server, &format!("HTTP/1.0 {status}|Content-Type: text/plain|ETag: \"1\"||")).await;
+        drop(server);
+        (request, read_to_end(&mut client).await)
+    };
+    let (_, response) = exchange("GET", "Accept-Encoding: gzip", "200 OK").await;
+    check(&response, &["Content-Encoding: gzip|"]);
+    let tag = response.split('|').find_map(|line| line.strip_prefix("ETag: ")).unwrap();
+
+    for (method, sent, expected) in [
+        ("PUT", "If-Match: TAG", r#"If-Match: "1"|"#),
+        ("PUT", r#"If-Match: "a,b", TAG, TAG|If-Match: TAG"#, r#"If-Match: "a,b", "1", "1"|If-Match: "1"|"#),
+        ("PUT", r#"If-Match: W/"1", "1-gzip""#, r#"If-Match: W/"1", "1-gzip"|"#),
+        ("PUT", "If-None-Match: TAG", r#"If-None-Match: "1"|"#),
+        ("MOVE", "If: </a> (<urn:lock> [TAG]) (Not [TAG])", r#"If: </a> (<urn:lock> ["1"]) (Not ["1"])|"#),
+        ("GET", "If-None-Match: TAG", r#"!"1""#),
+        ("GET", "Range: bytes=5-|If-Range: TAG", "!Range"),
+        ("GET", r#"Range: bytes=5-|If-Range: "1""#, "|Range: bytes=5-|"),
+    ] {
+        let (request, _) = exchange(method, &sent.replace("TAG", tag), "200 OK").await;
+        check(&request, &[expected]);
+    }
+
+    // Status 304 names the version that the client has stored.
+    for (method, stored) in [("GET", tag), ("HEAD", tag), ("GET", "\"1\"")] {
+        let headers = format!("Accept-Encoding: gzip|If-None-Match: {stored}");
+        let (request, response) = exchange(method, &headers, "304 Not Modified").await;
+        check(&request, &["If-None-Match: \"1\"|"]);
+        check(&response, &["304 ", &format!("ETag: {stored}|")]);
+    }
 }
 
 #[tokio::test]
