@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, require_root};
+use skep_chaos_tests::{Host, LIMIT, TestCluster, has_docker, program, require_root};
 
 /// Creates a build context that only contains a Dockerfile, and returns its path.
 fn build_context(host: &Host, dockerfile: &str) -> String {
@@ -15,6 +15,32 @@ fn build_context(host: &Host, dockerfile: &str) -> String {
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("Dockerfile"), dockerfile).unwrap();
     dir.display().to_string()
+}
+
+#[test]
+fn containers_do_not_inherit_the_signals_that_the_daemon_ignores() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    // A host prefers the program in its own directory.
+    let wrapper = format!("#!/bin/sh\ntrap '' HUP INT QUIT\nexec '{}' \"$@\"", program().display());
+    let path = host.dir().join("skep").display().to_string();
+    assert!(host.exec("sh", &["-ec", r#"echo "$1" >"$0"; chmod +x "$0""#, &path, &wrapper]).success);
+    host.start_daemon();
+    host.import_busybox();
+
+    // Returns the bits of the signals 1 to 16. The C library uses some of the higher ones.
+    let ignored = |status: &str| {
+        let set = status.lines().find_map(|line| line.strip_prefix("SigIgn:\t")).unwrap();
+        u64::from_str_radix(set, 16).unwrap() & 0xffff
+    };
+    let daemon = fs::read_to_string(format!("/proc/{}/status", host.daemon_pid())).unwrap();
+    assert_ne!(ignored(&daemon) & (1 << (nix::libc::SIGQUIT - 1)), 0);
+
+    host.ok(&["run", "-d", "--name", "box", "busybox", "sleep", "1000"]);
+    for status in ["/proc/1/status", "/proc/self/status"] {
+        assert_eq!(ignored(&host.ok(&["exec", "box", "cat", status])), 0, "{status}");
+    }
 }
 
 #[test]

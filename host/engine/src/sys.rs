@@ -160,13 +160,21 @@ fn with_short_path<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> 
     act(&Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name))
 }
 
-/// Sets what happens when this process writes to a closed pipe: SIGPIPE terminates the process
-/// (`true`), or the write fails (`false`). Rust programs start with `false`. Child processes
-/// inherit the setting, so set `true` before starting programs that expect the usual SIGPIPE.
-pub(crate) fn set_default_sigpipe(terminates: bool) {
-    let action = if terminates { libc::SIG_DFL } else { libc::SIG_IGN };
-    // SAFETY: `action` is `SIG_DFL` or `SIG_IGN`, so no signal handler is installed.
-    unsafe { libc::signal(libc::SIGPIPE, action) };
+/// Restores the default action of the signals that this process may ignore, so that a container does not inherit that.
+///
+/// Rust ignores SIGPIPE, `nohup` ignores SIGHUP, and `skep daemon &` in a script ignores SIGINT and SIGQUIT. A shell
+/// cannot trap a signal that was ignored at its start, so it would miss its stop signal.
+pub(crate) fn reset_ignored_signals() {
+    for signal in [libc::SIGPIPE, libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
+        // SAFETY: `SIG_DFL` installs no signal handler.
+        unsafe { libc::signal(signal, libc::SIG_DFL) };
+    }
+}
+
+/// Makes a write to a closed pipe fail, instead of terminating this process.
+pub(crate) fn ignore_sigpipe() {
+    // SAFETY: `SIG_IGN` installs no signal handler.
+    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
 }
 
 /// Takes ownership of a file descriptor that this process inherited.

@@ -160,7 +160,7 @@ fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
         lease::check_before_start(&config.run_dir)?;
     }
     let stdio = ContainerStdio::new(config.stdio, dir, config.owner)?;
-    sys::set_default_sigpipe(true);
+    sys::reset_ignored_signals();
     let result = match &config.runtime {
         None => create_container(&config, &stdio),
         Some(runtime) => {
@@ -171,7 +171,7 @@ fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
                 .map_err(|message| StartFailure::from_external_runtime(message, &config.bundle.join("config.json")))
         }
     };
-    sys::set_default_sigpipe(false);
+    sys::ignore_sigpipe();
     let pid = result?;
     let fds = stdio.finish()?;
     send_response(&ShimResponse::Started { pid: pid.as_raw() });
@@ -481,7 +481,7 @@ pub fn exec_main(dir: &Path) -> i32 {
 fn exec(dir: &Path) -> Result<(Pid, StdioFds, Option<Duration>), StartFailure> {
     let config: ExecConfig = read_json(&dir.join("exec.json"))?;
     let stdio = ContainerStdio::new(config.stdio, dir, config.owner)?;
-    sys::set_default_sigpipe(true);
+    sys::reset_ignored_signals();
     let result = match &config.runtime {
         None => create_exec_process(&config, &stdio),
         Some(runtime) => {
@@ -491,7 +491,7 @@ fn exec(dir: &Path) -> Result<(Pid, StdioFds, Option<Duration>), StartFailure> {
                 .map_err(|message| StartFailure::from_external_runtime(message, &config.process_path))
         }
     };
-    sys::set_default_sigpipe(false);
+    sys::ignore_sigpipe();
     Ok((Pid::from_raw(result?), stdio.finish()?, config.limit))
 }
 
