@@ -66,9 +66,14 @@ impl Host {
     }
 }
 
-/// Returns the archive with the packages of all examples. The first call downloads them from Debian.
+/// Returns the archive with the packages of the small examples. The first call downloads them from Debian.
 pub(crate) fn debian_archive() -> PathBuf {
-    let output = Command::new(repository().join("scripts/debian-image")).arg("preinstalled").output();
+    debian_archive_of("preinstalled")
+}
+
+/// Returns the archive that `scripts/debian-image` creates for `kind`.
+pub(crate) fn debian_archive_of(kind: &str) -> PathBuf {
+    let output = Command::new(repository().join("scripts/debian-image")).arg(kind).output();
     let output = output.expect("the repository has the script");
     assert!(output.status.success(), "cannot create the image: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).trim().into()

@@ -78,6 +78,12 @@ impl<'a> Dockerd<'a> {
         wait_until("Docker responds", LIMIT, || (self.run("docker version").success, self.log()));
     }
 
+    /// Returns the URL of the daemon's socket.
+    #[must_use]
+    pub fn socket(&self) -> String {
+        format!("unix://{}/sock", self.dir.display())
+    }
+
     fn log(&self) -> String {
         let log = fs::read_to_string(self.dir.join("log")).unwrap_or_default();
         log.lines().rev().take(10).collect::<Vec<_>>().join("\n")

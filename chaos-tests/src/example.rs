@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::database::debian_archive;
-use crate::{Host, program, repository};
+use crate::database::{debian_archive, debian_archive_of};
+use crate::{Host, Terminal, program, repository};
 
 /// A copy of one directory of `examples/` on a host.
 #[derive(Debug)]
@@ -22,6 +22,12 @@ impl<'a> Example<'a> {
         let copied = Command::new("cp").arg("-R").arg(source).arg(host.dir()).status();
         assert!(copied.is_ok_and(|status| status.success()), "cannot copy the example {name}");
         Self { host, dir: host.dir().join(name) }
+    }
+
+    /// Returns a shell in the directory of the copy.
+    #[must_use]
+    pub fn into_terminal(self) -> Terminal<'a> {
+        Terminal::new(self.host, self.dir)
     }
 
     /// Creates or replaces a file of the copy.
@@ -46,5 +52,12 @@ impl Host {
     /// their builds need no network. The first call downloads the packages from Debian.
     pub fn import_debian(&self) {
         self.ok(&["import", &debian_archive().display().to_string(), "debian:bookworm-slim"]);
+    }
+}
+
+impl Example<'_> {
+    /// Like [`Host::import_debian`], for a large example that has its own base image: `django` or `wordpress`.
+    pub fn import_base_image(host: &Host, example: &str) {
+        host.ok(&["import", &debian_archive_of(example).display().to_string(), "debian:bookworm-slim"]);
     }
 }

@@ -55,11 +55,18 @@ fn convert(metadata: &Metadata) -> FileMetadata {
 
 /// Returns the user ID and the group ID of a file. The cluster's own checkouts count as root's.
 pub(crate) fn owner(metadata: &Metadata) -> (u32, u32) {
-    #[cfg(feature = "daemon")]
-    if metadata.uid() == skep_sandbox::ID && nix::unistd::geteuid().as_raw() == skep_sandbox::ID {
-        return (0, 0);
-    }
-    (metadata.uid(), metadata.gid())
+    if is_of_checkout(metadata) { (0, 0) } else { (metadata.uid(), metadata.gid()) }
+}
+
+/// Returns whether a file belongs to a checkout that the cluster has made for this process.
+#[cfg(feature = "daemon")]
+pub(crate) fn is_of_checkout(metadata: &Metadata) -> bool {
+    metadata.uid() == skep_sandbox::ID && nix::unistd::geteuid().as_raw() == skep_sandbox::ID
+}
+
+#[cfg(not(feature = "daemon"))]
+pub(crate) const fn is_of_checkout(_: &Metadata) -> bool {
+    false
 }
 
 /// Selects Compose files and env files of this host. Empty lists select the default files.

@@ -54,9 +54,12 @@ secrets:
 
 volumes:
   db-data:
+    x-per-replica: true
   # With `live`, a restore of db-data leaves the archive alone.
   db-archive:
+    x-per-replica: true
     x-backup: { schedule: "0 * * * *", live: true, keep: { hourly: 24, daily: 14 } }
   # The replicas of `db` fill an empty etcd again.
   db-etcd:
+    x-per-replica: true
     x-backup: false

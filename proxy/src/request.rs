@@ -39,6 +39,22 @@ struct LoggedRequest<'a> {
     record: Option<RequestRecord>,
 }
 
+impl LoggedRequest<'_> {
+    fn set_route(&mut self, active: &ActiveRoute, path: &str) {
+        let Some(record) = &mut self.record else { return };
+        let route = active.as_ref();
+        record.service.clone_from(&active.service);
+        record.counts_for_release = active.pause().is_none() && !route.no_rollback;
+        record.is_start_page = path.trim_end_matches('/') == route.path.trim_end_matches('/');
+    }
+
+    fn set_response(&mut self, response: &Response<ResponseBody>) {
+        let Some(record) = &mut self.record else { return };
+        record.status = response.status().as_u16();
+        record.is_from_task = response.body().is_from_task();
+    }
+}
+
 impl Drop for LoggedRequest<'_> {
     fn drop(&mut self) {
         if let Some(record) = self.record.take() {
@@ -91,6 +107,10 @@ impl Client {
             status: CLIENT_CLOSED_REQUEST,
             latency: Duration::ZERO,
             service: String::new(),
+            counts_for_release: false,
+            is_from_task: false,
+            is_start_page: false,
+            has_query: uri.query().is_some(),
         });
         let mut logged = LoggedRequest { state: &self.state, started, record };
         let outcome = match (&authority, &host, path::normalize(uri.path())) {
@@ -102,7 +122,7 @@ impl Client {
             (Some(authority), Some(host), Some(path)) => match self.find_route(&routing, origin, host, &uri, &path) {
                 Ok((active, path_and_query)) => {
                     route = Some(active);
-                    logged.record.iter_mut().for_each(|record| record.service.clone_from(&active.service));
+                    logged.set_route(active, &path);
                     let target = Target { authority, host, path_and_query };
                     let peer = &self.peer;
                     let thread = self.thread;
@@ -127,7 +147,7 @@ impl Client {
         if let Some(route) = route.filter(|route| route.pause().is_none() || response.body().is_from_task()) {
             route.counters.record(status, latency);
         }
-        logged.record.iter_mut().for_each(|record| record.status = status.as_u16());
+        logged.set_response(&response);
         let leaves_body_unread = has_body && !response.body().is_from_task();
         let is_last = leaves_body_unread || self.state.is_draining();
         if is_last && head.version != Version::HTTP_2 && status != StatusCode::SWITCHING_PROTOCOLS {

@@ -39,6 +39,17 @@ pub struct RequestRecord {
     pub latency: Duration,
     /// Empty if no route matched.
     pub service: String,
+    /// Whether the request says something about the service's release. A maintenance page does not, for example.
+    #[added]
+    pub counts_for_release: bool,
+    /// Whether the response came from a task, and not from the proxy itself.
+    #[added]
+    pub is_from_task: bool,
+    /// Whether the request is for the address of its route, without a further path.
+    #[added]
+    pub is_start_page: bool,
+    #[added]
+    pub has_query: bool,
 }
 
 /// The next records of a proxy.

@@ -50,7 +50,10 @@ pub(crate) fn container_config(
         );
     }
     let dns = spec.dns.clone().unwrap_or_default();
-    let mounts: Vec<Mount> = spec.mounts.iter().map(|mount| with_host_path(mount, volumes)).collect();
+    // Debian 13 and Fedora have no /etc/timezone, and Docker leaves a directory in its place.
+    let is_available = |mount: &&Mount| !mount.binds_time_zone() || std::path::Path::new(&mount.source).is_file();
+    let mounts: Vec<Mount> =
+        spec.mounts.iter().filter(is_available).map(|mount| with_host_path(mount, volumes)).collect();
     let (volumes, mounts) = mounts.iter().partition::<Vec<_>, _>(|mount| is_block_device(mount));
     let (cdi_devices, devices) =
         spec.devices.iter().partition::<Vec<_>, _>(|device| skep_engine::is_cdi_name(&device.path_on_host));
@@ -65,7 +68,7 @@ pub(crate) fn container_config(
         working_dir: spec.dir.clone(),
         user: spec.user.clone(),
         groups: spec.groups.clone(),
-        hostname: spec.hostname.clone(),
+        hostname: task.host_name.clone().unwrap_or_else(|| spec.hostname.clone()),
         labels: labels(task, node.id),
         mounts: mounts.into_iter().map(container_mount).collect(),
         devices: volumes.into_iter().map(volume_device).chain(devices.into_iter().map(device)).collect(),

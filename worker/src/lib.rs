@@ -37,6 +37,7 @@ pub use conversion::{SERVICE_NAME_LABEL, TASK_ID_LABEL, container_mount, health_
 pub use exits::TaskExits;
 pub use host_state::disk_usage;
 pub use images::ImagePeerFinder;
+pub use listening::reachable_ports;
 pub use networks::SwarmNetworks;
 pub use proxy::{
     DASHBOARD_CONNECTIONS_MAX, DashboardConnector, ProxyStatus, ProxySupervisor, ProxySupervisorConfig, remove_proxy,

@@ -7,10 +7,8 @@ use std::sync::Once;
 
 use skep_host_net::Netns;
 use skep_host_net::tcp_sockets::{self, TcpConnection};
+use skep_model::port::EPHEMERAL_PORT_MIN;
 use skep_model::with_causes;
-
-/// The first port that the kernel chooses for a socket, by default. Such ports change with each start.
-const EPHEMERAL_PORT_MIN: u16 = 32768;
 
 /// Returns how many of `ports` have a TCP listener in the network namespace of process `pid`.
 pub(crate) async fn count(pid: i32, ports: &[u16]) -> usize {
@@ -23,6 +21,11 @@ pub(crate) async fn count(pid: i32, ports: &[u16]) -> usize {
 /// unless they are `expected`.
 pub(crate) async fn ports(pid: i32, expected: &BTreeSet<u16>) -> (Vec<u16>, Vec<u16>) {
     classify(listeners(pid).await, expected)
+}
+
+/// Returns the TCP ports on which other containers can connect to that of process `pid`, apart from ephemeral ones.
+pub async fn reachable_ports(pid: i32) -> Vec<u16> {
+    ports(pid, &BTreeSet::new()).await.0
 }
 
 /// Divides the result of [`listeners`] as described for [`ports`].

@@ -8,9 +8,10 @@ use skep_engine::{ContainerState, Engine, EngineError, ExitCause, HealthStatus, 
 use skep_images::store::ImageConfig;
 use skep_model::container::ContainerSpec;
 use skep_model::expansion::{TemplateContext, TemplateNode};
-use skep_model::port::{PortConfig, Protocol};
+use skep_model::port::{EPHEMERAL_PORT_MIN, PortConfig, Protocol};
 use skep_model::route::DRAIN_TIMEOUT_DEFAULT;
-use skep_model::task::{ContainerStatus, FailureKind, Interruption, PortStatus};
+use skep_model::target::Frontend;
+use skep_model::task::{ContainerStatus, FailureKind, Interruption, PortStatus, StartSign};
 use skep_model::units::Nanos;
 use skep_model::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
 use skep_overlay_net::Overlay;
@@ -36,10 +37,10 @@ const ERROR_LEN_MAX: usize = 4096;
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a task that replaces one that is known to listen.
 const REPLACEMENT_LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delays between the checks for the ports on which a running task listens.
-const PORT_CHECK_DELAYS_MILLIS: [u64; 7] = [50, 450, 1000, 2000, 4000, 12_000, 40_000];
-/// Delay between the later checks of a task that does not listen on all of its published ports.
-const PORT_CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// The shortest and the longest delay between two checks for the ports on which a running task listens.
+const PORT_CHECK_DELAYS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+/// How long the ports are checked at least, and how long for a task that has not opened its usual ones.
+const PORT_CHECK_PERIODS: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(24 * 3600));
 /// How long to wait for the remaining ports of a starting task once the task listens on one port.
 const OTHER_PORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a task that does not listen on its ports yet is reported as started.
@@ -193,6 +194,7 @@ impl TaskRunner {
             interruption,
             container_status: self.container_status(),
             port_status: self.port_status(),
+            start_sign: if state == TaskState::Running { self.start_sign() } else { None },
             ..TaskStatus::default()
         };
         self.reporter.report(self.task.id, self.task.status.clone());
@@ -221,6 +223,37 @@ impl TaskRunner {
             ExitCause::DaemonShutdown => Some(Interruption::HostShutdown),
             ExitCause::LeaseEnded => Some(Interruption::LeaseEnded),
         }
+    }
+
+    /// Returns `None` for a task that others cannot reach at an address of its own.
+    fn start_sign(&self) -> Option<StartSign> {
+        if self.task.networks.is_empty() && self.task.ports.is_empty() {
+            return None;
+        }
+        let container = self.engine.containers().inspect(&self.name()).ok()?;
+        if container.config.health.is_some() {
+            return Some(StartSign::HealthCheck);
+        }
+
+        Some(if self.exposed_ports().is_empty() { StartSign::Process } else { StartSign::ExposedPort })
+    }
+
+    /// Returns the TCP ports that the image exposes, unless the task runs another program than the image would. A queue
+    /// worker often has the image of a web server.
+    fn exposed_ports(&self) -> BTreeSet<u16> {
+        let container = self.engine.containers().inspect(&self.name());
+        let Ok(image) = container.and_then(|container| self.engine.images().get(&container.config.image_id)) else {
+            return BTreeSet::new();
+        };
+        let ContainerSpec { command, args, .. } = &self.task.spec.container;
+        let own_args = &image.config.cmd;
+        let only_adds_options = args.first().is_none_or(|first| first.starts_with('-'))
+            || !own_args.is_empty() && args.starts_with(own_args);
+        if !command.is_empty() || !only_adds_options {
+            return BTreeSet::new();
+        }
+        let ports = image.config.exposed_ports.keys().filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
+        ports.filter(|&port| port < EPHEMERAL_PORT_MIN).collect()
     }
 
     fn container_status(&self) -> Option<ContainerStatus> {
@@ -376,14 +409,18 @@ impl TaskRunner {
         let ports = self.task.mesh_ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
         let ports = ports.map(|&(_, port)| port).chain(self.task.awaited_ports.iter().copied());
         let ports = Vec::from_iter(ports.collect::<BTreeSet<_>>());
+        let routes = self.task.targets.iter().filter(|(frontend, _)| matches!(frontend, Frontend::Route(_)));
+        let routed: Vec<u16> = routes.map(|(_, target)| target.port).collect();
         let listens = async {
             let mut first_seen = None;
             while !ports.is_empty() {
                 let count = listening::count(pid, &ports).await;
                 // Once one port is listening, wait at most `OTHER_PORTS_TIMEOUT` for the rest. Some
-                // never open, such as 443 of a web server without a certificate.
+                // never open, such as 443 of a web server without a certificate. The ports of routes must open.
                 if count == ports.len()
-                    || count > 0 && first_seen.get_or_insert_with(Instant::now).elapsed() > OTHER_PORTS_TIMEOUT
+                    || count > 0
+                        && first_seen.get_or_insert_with(Instant::now).elapsed() > OTHER_PORTS_TIMEOUT
+                        && listening::count(pid, &routed).await == routed.len()
                 {
                     break;
                 }
@@ -449,26 +486,45 @@ impl TaskRunner {
         })
     }
 
-    /// Reports the ports on which the task listens during its first minute, and later as long as it
-    /// lacks a published one. Never returns.
+    /// Reports the ports on which the task listens while it starts. Keeps doing so if it has a route or a published port,
+    /// because a release can change those without a new task. Never returns.
     async fn report_listening_ports(&self) -> ContainerWaitOutcome {
         let mut status = self.task.status.clone();
         let pid = status.container_status.as_ref().map(|container| container.pid);
         let on_host = self.task.ports.iter().map(|port| (port.protocol, port.target_port));
         let expected = self.task.mesh_ports.iter().copied().chain(on_host);
         let expected: BTreeSet<u16> = expected.filter(|port| port.0 == Protocol::Tcp).map(|port| port.1).collect();
-        let mut delays = PORT_CHECK_DELAYS_MILLIS.map(Duration::from_millis).into_iter();
+        let exposed = self.exposed_ports();
+        let start = Instant::now();
         while let Some(pid) = pid.filter(|_| !self.task.networks.is_empty() || !expected.is_empty()) {
-            let is_complete = expected.iter().all(|port| status.listening_ports.contains(port));
-            let Some(delay) = delays.next().or_else(|| (!is_complete).then_some(PORT_CHECK_INTERVAL)) else { break };
-            tokio::time::sleep(delay).await;
+            let open = &status.listening_ports;
+            let lacks_own_port = match &self.task.usual_ports {
+                Some(usual) => open.len() < usual.len(),
+                None => status.start_sign == Some(StartSign::ExposedPort),
+            };
+            let is_awaited = lacks_own_port || expected.iter().any(|port| !open.contains(port));
+            let age = start.elapsed();
+            if expected.is_empty() && age > if is_awaited { PORT_CHECK_PERIODS.1 } else { PORT_CHECK_PERIODS.0 } {
+                break;
+            }
+
+            // Look more often while the leader may be waiting for a port.
+            let delay = if is_awaited { age / 10 } else { age };
+            let delay_max = if is_awaited || !expected.is_empty() { PORT_CHECK_DELAYS.1 } else { Duration::MAX };
+            tokio::time::sleep(delay.clamp(PORT_CHECK_DELAYS.0, delay_max)).await;
             let (ports, mut loopback_ports) = listening::ports(pid, &expected).await;
             loopback_ports.retain(|port| expected.contains(port) || ports.is_empty() && !expected.is_empty());
             let is_same = (&ports, &loopback_ports) == (&status.listening_ports, &status.loopback_ports);
             if !(is_same || ports.is_empty() && loopback_ports.is_empty()) {
+                // Other ports do not count: RabbitMQ opens those for its peers long before that for its clients.
+                let serves = ports.iter().any(|port| exposed.contains(port) || expected.contains(port));
+                if serves && status.start_sign == Some(StartSign::ExposedPort) {
+                    status.start_sign = Some(StartSign::Process);
+                }
                 status.listening_ports = ports;
                 status.loopback_ports = loopback_ports;
                 self.reporter.amend(self.task.id, |reported| {
+                    reported.start_sign = status.start_sign;
                     reported.listening_ports.clone_from(&status.listening_ports);
                     reported.loopback_ports.clone_from(&status.loopback_ports);
                 });

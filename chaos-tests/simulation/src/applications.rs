@@ -99,6 +99,7 @@ fn deployment(based_on: u64, [api, worker]: [&str; 2]) -> Box<Deployment> {
         application: NAME.into(),
         services,
         remove_orphans: true,
+        follows_compose: true,
         based_on,
         force: rand::random_ratio(1, 4),
         ..Deployment::default()

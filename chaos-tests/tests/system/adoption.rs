@@ -114,6 +114,26 @@ fn shop_moves_in_under_load_goes_back_and_moves_in_again() {
 }
 
 #[test]
+fn adoption_keeps_the_host_name_and_waits_for_a_slow_database() {
+    require_root!();
+    let cluster = TestCluster::new(1);
+    let host = cluster.host(1);
+    let Some(docker) = Dockerd::install(host) else { return };
+    docker.import_busybox("busybox", "-c 'ENV PATH=/bin'");
+    host.start_daemon();
+    let command = "sh -c 'hostname >/d/name; test ! -e /d/slow || sleep 15; exec httpd -f -p 3306 -h /d'";
+    let service = format!("image: busybox, init: true, volumes: ['db:/d'], command: \"{command}\"");
+    write(host, "blog/compose.yaml", &format!("services: {{db: {{{service}}}}}\nvolumes: {{db: }}"));
+    docker.shell("cd blog; docker compose up -d");
+    let read = "wget -qO- 127.0.0.1:3306/name";
+    let name =
+        docker.shell(&format!("docker exec blog-db-1 sh -c 'until {read} 2>/dev/null; do :; done; touch /d/slow'"));
+
+    docker.shell("skep adopt --yes blog");
+    assert_eq!(docker.shell(&format!("skep exec blog_db {read}")), name);
+}
+
+#[test]
 fn up_does_not_start_without_the_data_of_docker() {
     require_root!();
     let cluster = TestCluster::new(1);

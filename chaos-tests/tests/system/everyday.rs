@@ -123,10 +123,8 @@ fn up_fails_if_a_route_leads_to_the_wrong_port() {
     let host = cluster.host(1);
     let file = "name: shop\nservices: {web: {image: skep/whoami, x-routes: [shop.test:80]}}";
     std::fs::write(host.dir().join("compose.yaml"), file).unwrap();
-    shell(host, "$skep up --detach");
-    wait_until("the node has reported the port", LIMIT, || {
-        let problems = host.run(&["why"]).stdout;
-        (problems.contains("its route leads to port 80"), problems)
-    });
-    assert!(shell(host, "! $skep up 2>&1").contains("visitors cannot reach it"));
+    for _ in ["the first attempt", "an unchanged one"] {
+        let output = shell(host, "! $skep up --timeout 3s 2>&1");
+        assert!(output.contains("port 80") && output.contains("failed"), "{output}");
+    }
 }

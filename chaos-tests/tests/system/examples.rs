@@ -1,5 +1,5 @@
 //! Deploys the applications in `examples/` that are made of Debian's packages, and uses them as
-//! their READMEs do. `make try-examples` covers the others.
+//! their READMEs do. `life_cycles.rs` and `make try-examples` cover the others.
 
 use skep_chaos_tests::{Example, Host, LIMIT, TestCluster, require_root, wait_until};
 

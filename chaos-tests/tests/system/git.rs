@@ -124,6 +124,32 @@ fn each_push_is_deployed_or_says_why_not() {
     lost_leader(&shop);
 }
 
+#[test]
+fn pushed_service_can_write_to_its_directories_and_cannot_drop_them() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let url = serve_git(host);
+    let clone = Terminal::new(host, host.dir().join("shop"));
+    let mounts = "'./uploads:/uploads', './ignored:/ignored'";
+    let push = |mounts: &str| {
+        let service = format!("image: busybox, init: true, user: '1000', command: sleep 999, volumes: [{mounts}]");
+        clone.write("compose.yaml", &format!("services: {{web: {{{service}}}}}"));
+        clone.ok(
+            "git add -A; git -c user.name=Test -c user.email=test@shop.test -c commit.gpgsign=false commit -qm change",
+        );
+        clone.ok("git push -q ../git/shop.git main");
+    };
+    clone.ok("git init -q -b main; mkdir uploads; echo first >uploads/list");
+    push(mounts);
+    clone.ok(&format!("skep git add {url} | grep ^ssh-ed25519 >../git/keys; skep git check; skep git logs -f"));
+    clone.ok("skep exec web sh -ec 'echo second >>/uploads/list; touch /uploads/new /ignored/new'");
+
+    push("");
+    clone.fails("skep git check; skep git logs -f", "no longer mount");
+}
+
 fn good_and_bad_pushes(shop: &Shop<'_>, secret: &str) {
     let admin = shop.on(2);
     shop.push("two", "");

@@ -157,7 +157,7 @@ fn team_shares_a_cluster_without_sharing_root() {
     fs::create_dir(host.dir().join("web")).unwrap();
     write("web/Dockerfile", "FROM busybox\nRUN echo built >/note");
     let shop = |settings: &str| {
-        let base = "build: web, init: true, command: sleep 999, deploy: {update_config: {monitor: 100ms}}";
+        let base = "build: web, init: true, command: httpd -f, deploy: {update_config: {monitor: 100ms}}";
         write("compose.yaml", &format!("name: shop\nservices: {{web: {{{base}, {settings}}}}}{SHOP_OBJECTS}"));
     };
     shop("environment: {VERSION: '1'}");
@@ -171,7 +171,7 @@ fn team_shares_a_cluster_without_sharing_root() {
     shop("ports: ['8080:80'], x-routes: ['shop.test:80'], volumes: ['/data']");
     deployer.is_refused("up", "skep app update shop --domain-add shop.test");
     admin.ok("app update shop --domain-add shop.test --domain-add *.shop.test --port-add 8080");
-    ["up", "rollback", "service scale shop_web=2", "logs", "releases", "status"]
+    ["up", "rollback --yes", "service scale shop_web=2", "logs", "releases", "status"]
         .iter()
         .for_each(|line| drop(deployer.ok(line)));
     for line in ["up -f blog.yaml", "service rm blog_web", "exec blog_web id", "run busybox id", "user ls"] {

@@ -142,7 +142,7 @@ async fn adopt(
         trust: false,
         adopts: true,
         is_preview: false,
-        predecessors: Default::default(),
+        answers: Default::default(),
         project_id: String::new(),
         rollout,
         query: String::new(),

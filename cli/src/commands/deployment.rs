@@ -28,7 +28,7 @@ use skep_model::project::Project;
 use skep_model::{ConfigId, SecretBytes, SecretId, ServiceSpec};
 
 pub(super) use self::images::ResolveImagePolicy;
-use self::new_volumes::PredecessorArgs;
+use self::new_volumes::AnswerArgs;
 use super::releases::print_changes;
 use super::service::{resolve_digest, with_digest};
 use crate::client::{Client, needs_confirmation};
@@ -58,7 +58,7 @@ pub(super) struct Options {
     /// Whether the deployment takes over from Docker.
     pub(super) adopts: bool,
     pub(super) is_preview: bool,
-    pub(super) predecessors: PredecessorArgs,
+    pub(super) answers: AnswerArgs,
     /// See [`skep_model::project::Project::id`].
     pub(super) project_id: String,
     pub(super) rollout: RolloutOptions,
@@ -107,19 +107,20 @@ pub(super) async fn services(client: &Client, application: &str) -> anyhow::Resu
 
 async fn send(client: &Client, project: ComposeProject, options: &Options, action: Action) -> anyhow::Result<Changes> {
     let path = application_path(&project.name);
-    let remarks: BTreeMap<String, Vec<String>> =
-        project.services.iter().map(|service| (service.spec.name.clone(), service.remarks.clone())).collect();
-    let Prepared { request, warnings, file_warnings } =
+    let Prepared { request, warnings, file_warnings, remarks } =
         prepare(client, project, options, action, BTreeMap::new()).await?;
     warnings.iter().for_each(print_warning);
     let changes = submit(client, &path, request, options, action).await?;
     for (_, warning) in file_warnings.iter().filter(|(service, _)| !changes.kept_files.contains(service)) {
         print_warning(warning);
     }
-    changes.warnings.iter().for_each(print_warning);
+    changes.warnings.iter().chain(&changes.risks).for_each(print_warning);
     // Remarks ask for nothing, so they are not repeated for each new image.
     for service in changes.services.iter().filter(|service| has_new_settings(service)) {
         remarks.get(&service.name).into_iter().flatten().for_each(|remark| print_note(format!("note: {remark}")));
+    }
+    if options.style == Style::Up && changes.is_new && changes.release == 1 {
+        print_note("note: a restart creates a new container, so only the files in volumes are kept");
     }
     changes.notes.iter().for_each(|note| print_note(escape_controls(note)));
     changes.questions.iter().for_each(|question| print_note(new_volumes::explain(question)));
@@ -136,6 +137,8 @@ pub(super) struct Prepared {
     pub(super) warnings: Vec<String>,
     /// The warnings about the files of hosts, each after the name of its service.
     pub(super) file_warnings: Vec<(String, String)>,
+    /// The differences from Compose that need no action, by the name of their service.
+    remarks: BTreeMap<String, Vec<String>>,
 }
 
 /// Does the client's part of a deployment. `pinned` has the images that are already chosen, by their names in `project`.
@@ -168,7 +171,7 @@ pub(super) async fn prepare(
     let with_directories =
         new_volumes::take_directories(&mut project, application.as_ref().filter(|_| is_up), &running, creates)?;
     if is_up && !context.is_only_node {
-        directories::upload(client, &mut project, action == Action::Plan).await?;
+        directories::upload(client, &mut project, &running, action == Action::Plan).await?;
     }
     let mut files = project.distribute_files(&LocalFiles, &context)?;
     for (service, dir) in &files.missing {
@@ -181,6 +184,7 @@ pub(super) async fn prepare(
             drop(std::fs::create_dir_all(dir));
         }
     }
+    let remarks = project.services.iter().map(|service| (service.spec.name.clone(), service.remarks.clone())).collect();
 
     // Get the images that no release has.
     let query = image_query(&project, options)?;
@@ -203,7 +207,10 @@ pub(super) async fn prepare(
         answers: Default::default(),
         project: Project { id: options.project_id.clone(), ..with_directories },
         answers_questions: is_up,
-        ignores_docker_volumes: options.predecessors.new_volumes,
+        follows_compose: is_up,
+        per_replica: project.per_replica.clone(),
+        accepts_risks: options.answers.yes,
+        ignores_docker_volumes: options.answers.new_volumes,
         keep_registry_auth: !is_up,
         trust: options.trust,
         is_preview: options.is_preview,
@@ -236,8 +243,8 @@ pub(super) async fn prepare(
         });
     }
 
-    options.predecessors.add_first_answers(&project.name, &mut request);
-    Ok(Prepared { request, warnings: project.warnings, file_warnings: files.warnings })
+    options.answers.add_first_answers(&project.name, &mut request);
+    Ok(Prepared { request, warnings: project.warnings, file_warnings: files.warnings, remarks })
 }
 
 /// Sends a request. Repeats it with the answers and uploads that the leader asks for. A plan may leave them open.
@@ -251,8 +258,11 @@ async fn submit(
     let operation = if action == Action::Plan { "plan" } else { "deploy" };
     loop {
         let changes: Changes = client.post_json(&format!("{path}/{operation}?{}", options.query), &request).await?;
-        if !changes.questions.is_empty() && (action == Action::Deploy || options.predecessors.has_answer()) {
-            options.predecessors.answer(&mut request, &changes.questions).await?;
+        if !changes.questions.is_empty() && (action == Action::Deploy || options.answers.has_answer()) {
+            options.answers.answer(&mut request, &changes.questions).await?;
+        } else if !changes.risks.is_empty() && action == Action::Deploy {
+            new_volumes::confirm_risks(&changes.risks).await?;
+            request.accepts_risks = true;
         } else if !changes.missing_seeds.is_empty() && action == Action::Deploy {
             new_volumes::upload_seeds(client, &mut request, &changes).await?;
         } else {

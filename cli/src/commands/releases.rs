@@ -104,6 +104,9 @@ pub(crate) struct RollbackArgs {
     /// Number of the release [default: the last successful one before the current one]
     #[arg(value_name = "NUMBER")]
     release: Option<u64>,
+    /// Go on even if a service would no longer mount its data
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     pub(crate) application: ApplicationArg,
     #[command(flatten)]
@@ -115,7 +118,7 @@ pub(crate) struct RollbackArgs {
 pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
     let name = args.application.name()?;
-    let request = RollbackRequest { to: args.release, options: args.rollout.options(None)? };
+    let request = RollbackRequest { to: args.release, options: args.rollout.options(None)?, accepts_risks: args.yes };
     let path = format!("{}/rollback?{}", application_path(&name), args.values.query());
     let changes: Changes = client.post_json(&path, &request).await?;
     let application: Application = client.get(&application_path(&name)).await?;

@@ -142,7 +142,7 @@ async fn deploy_stack(client: &Client, args: DeployArgs) -> anyhow::Result<()> {
         trust: args.trust,
         adopts: false,
         is_preview: false,
-        predecessors: Default::default(),
+        answers: Default::default(),
         project_id: String::new(),
         rollout: args.rollout.options(Some(&sources.dir))?,
         query: String::new(),

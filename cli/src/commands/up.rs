@@ -4,7 +4,6 @@ pub(super) mod addresses;
 mod watch;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use skep_api_types::application::{Application, Report, ReportStatus, RolloutOptions};
 use skep_api_types::managed_volume::RemoveRequest;
@@ -13,12 +12,12 @@ use skep_compose::project::ComposeProject;
 use skep_compose::service::{ComposeService, PullPolicy};
 use skep_compose::variant::SecretCommands;
 use skep_model::anonymous_volumes::without_replica;
-use skep_model::problem::{Problem, ProblemKind};
+use skep_model::problem::ProblemKind;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use watch::WatchedFiles;
 
 pub(super) use self::addresses::await_certificates;
-use super::deployment::new_volumes::{PredecessorArgs, project_id};
+use super::deployment::new_volumes::{AnswerArgs, project_id};
 use super::deployment::{self, Options, Style, removal};
 use super::init::ensure_cluster;
 use super::releases::{ValuesArg, print_changes};
@@ -34,8 +33,6 @@ use crate::local_files::LocalFiles;
 use crate::operations::print_escaped;
 use crate::output::{print_error, print_line, print_prose};
 
-/// The time that a program gets to open the port of its route, after it has opened another.
-const PORT_WAIT: Duration = Duration::from_secs(15);
 const GIT_HINT: &str = "commit the value in .env, after 'skep secret seal' if it is secret";
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
 
@@ -68,7 +65,7 @@ pub(crate) struct DeployArgs {
     #[arg(long)]
     trust: bool,
     #[command(flatten)]
-    predecessors: PredecessorArgs,
+    answers: AnswerArgs,
     #[command(flatten)]
     values: ValuesArg,
     #[command(flatten)]
@@ -77,7 +74,7 @@ pub(crate) struct DeployArgs {
 
 impl DeployArgs {
     fn options(&self, project_id: String, force: bool, rollout: RolloutOptions) -> Options {
-        let Self { with_registry_auth, remove_orphans, trust, predecessors, .. } = *self;
+        let Self { with_registry_auth, remove_orphans, trust, answers, .. } = *self;
         Options {
             style: Style::Up,
             with_registry_auth,
@@ -86,7 +83,7 @@ impl DeployArgs {
             trust,
             adopts: false,
             is_preview: false,
-            predecessors,
+            answers,
             project_id,
             rollout,
             query: self.values.query(),
@@ -244,36 +241,18 @@ async fn release(
     let outcome = release::wait(client, name, report.release, rollout, interrupts).await?;
     if outcome == WaitOutcome::Succeeded {
         report.urls = addresses::print(client, name, interrupts).await?;
-        check_ports(client, project).await?;
+        print_closed_ports(client, name).await?;
         report.status = ReportStatus::Succeeded;
     }
     Ok(outcome)
 }
 
-/// Prints the services that do not listen where they should. Fails if one of them has a domain, because visitors get
-/// errors there.
-async fn check_ports(client: &Client, project: &ComposeProject) -> anyhow::Result<()> {
-    let name = &project.name;
-    let has_route = |problem: &Problem| {
-        project.services.iter().any(|it| !it.spec.routes.is_empty() && problem.services.contains(&it.spec.name))
-    };
-    let deadline = Instant::now() + PORT_WAIT;
-    loop {
-        // The release has succeeded, even if the cluster cannot answer now.
-        let mut problems = super::why::fetch(client, name).await.unwrap_or_default();
-        problems.retain(|problem| problem.key.kind == ProblemKind::Ports);
-        let is_unreachable = problems.iter().any(has_route);
-        if !is_unreachable || Instant::now() >= deadline {
-            crate::output::problems::print_list(&problems)?;
-            anyhow::ensure!(
-                !is_unreachable,
-                "{name} is deployed, but visitors cannot reach it. If it is only slow to start, give it a healthcheck. \
-                 Otherwise, correct the port, or run 'skep rollback -p {name}'"
-            );
-            return Ok(());
-        }
-        tokio::time::sleep(PORT_WAIT / 30).await;
-    }
+/// Prints the published ports that cannot be reached, although their services work.
+async fn print_closed_ports(client: &Client, application: &str) -> anyhow::Result<()> {
+    // The release has succeeded, even if the cluster cannot answer now.
+    let mut problems = super::why::fetch(client, application).await.unwrap_or_default();
+    problems.retain(|problem| problem.key.kind == ProblemKind::Ports);
+    crate::output::problems::print_list(&problems)
 }
 
 /// Prints what `skep up` would change. Fails if a task would not get a node.

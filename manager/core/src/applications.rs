@@ -2,11 +2,13 @@
 //!
 //! - `request` makes the choices that a deployment leaves open, and `host_files` one of them.
 //! - `directory_mounts` and `directories` make `./data` a volume. `predecessors` asks before a volume starts empty.
+//! - `sharing` decides which replicas share a volume. `risks` asks before a change that may cost data.
 //! - `deployment` turns the commands of clients into releases, and `rotation` does so for a new secret.
 //! - `versions` keeps the versions of secrets and configs.
 //! - `services` changes the services of an application to match a spec.
 //! - [`rollout`] decides when a release has succeeded or failed.
 //! - `probation` finds the services that crash soon after their release has succeeded.
+//! - [`failing_requests`] compares the requests after a release with those before it.
 //! - `removal` removes an application with its networks, secrets and configs.
 //! - `temporary` creates an isolated copy of an application, and removes it.
 //! - `previews` removes the settings that a preview cannot have.
@@ -16,15 +18,18 @@ pub(crate) mod deployment;
 mod directories;
 mod directory_mounts;
 mod dry_run;
+pub mod failing_requests;
 mod host_files;
 mod predecessors;
 pub(crate) mod previews;
 mod probation;
 pub(crate) mod removal;
 mod request;
+pub(crate) mod risks;
 pub mod rollout;
 pub(crate) mod rotation;
 mod services;
+mod sharing;
 pub(crate) mod temporary;
 #[cfg(test)]
 mod tests;

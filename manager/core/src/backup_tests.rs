@@ -25,10 +25,11 @@ use skep_model::{
 };
 use skep_tables::{Key, Tables, Transaction};
 
-use crate::applications::{Readiness, progress, temporary};
+use crate::applications::{progress, temporary};
 use crate::draft::Draft;
 use crate::entry_limits::ENTRY_LEN_MAX;
 use crate::managed_volumes;
+use crate::orchestrator::verdict::{Fault, Verdict, verdict};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::releases::services_of;
 use crate::wakeup::NextWakeup;
@@ -254,7 +255,9 @@ fn advance(
     let (progress, timeout) = match run.phase {
         TestPhase::Removing => return remove(draft, copy, run, wakeup),
         TestPhase::Restoring => (of_operations(tables, copy, "the restore"), RESTORE_TIMEOUT),
-        TestPhase::Starting => (of_services(tables, copy, now, wakeup), limit),
+        TestPhase::Starting => {
+            (of_services(tables, copy, wakeup.has_passed(run.since, limit, now), now, wakeup), limit)
+        }
         TestPhase::Checking => (of_operations(tables, copy, "the command"), limit),
     };
     match (progress, run.phase) {
@@ -289,24 +292,32 @@ fn of_operations(tables: &Tables, copy: &Application, subject: &str) -> Progress
     }
 }
 
-fn of_services(tables: &Tables, copy: &Application, now: Timestamp, wakeup: &mut NextWakeup) -> Progress {
+fn of_services(
+    tables: &Tables,
+    copy: &Application,
+    is_overdue: bool,
+    now: Timestamp,
+    wakeup: &mut NextWakeup,
+) -> Progress {
     let mut all = progress(tables, copy, now);
     // Report a service that has a problem before one that only waits for it, and one with restored data first.
     all.sort_by_key(|(service, _)| (service.awaits_dependencies, !writes_to_volume(service)));
     if all.is_empty() || all.iter().any(|(service, _)| service.stopped) {
         return Progress::Failed("a user has removed or stopped its services".to_owned(), None);
     }
-    if let Some((service, failed)) = all.iter().find(|(_, progress)| progress.readiness == Readiness::Failed) {
-        let error = format!("service {} has failed: {}", service.spec.name, failed.detail);
-        return Progress::Failed(error, failed.failed.last().map(|task| task.id));
+    match verdict(tables, &all, is_overdue, wakeup) {
+        Verdict::Starting | Verdict::Monitoring => {
+            Progress::Waiting("its services have only just started".to_owned(), None)
+        }
+        Verdict::Working => Progress::Done,
+        Verdict::Failed(Fault { service, detail, task }) => {
+            Progress::Failed(format!("service {} has failed: {detail}", service.spec.name), task.map(|task| task.id))
+        }
+        Verdict::TimedOut(Fault { service, detail, task }) => Progress::Waiting(
+            format!("service {} is not healthy: {detail}", service.spec.name),
+            task.map(|task| task.id),
+        ),
     }
-
-    all.iter().filter_map(|(_, progress)| progress.stable_at).for_each(|at| wakeup.request(at));
-    let mut unready = all.iter().filter(|(_, progress)| !progress.readiness.is_up() || progress.stable_at.is_some());
-    let Some((service, waiting)) = unready.next() else { return Progress::Done };
-    let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.created_at);
-    let reason = format!("service {} is not healthy: {}", service.spec.name, waiting.detail);
-    Progress::Waiting(reason, waiting.failed.last().or(newest).map(|task| task.id))
 }
 
 fn start_command(draft: &mut Draft<'_>, copy: &Application, run: &TestRun) -> Result<(), ControlError> {

@@ -30,7 +30,9 @@ use skep_tables::{Tables, Transaction};
 use crate::access::{self, AccessChange, AccessCommand, Rights};
 use crate::adoptions::{self, AdoptionRequest};
 use crate::alerts::{self, AlertCommand};
+use crate::applications::failing_requests::{self, RequestSample};
 use crate::applications::previews::check_service;
+use crate::applications::risks::check_scaling;
 use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal, rotation};
 use crate::autoscaling::{self, ServiceLoad};
 use crate::backup_tests::{self, TestCommand};
@@ -299,6 +301,10 @@ pub enum Command {
         source: GitSourceId,
         report: GitReport,
     },
+    /// Reports the recent requests of the services whose release is on probation. Sent by the leader's own daemon.
+    ReportRequests {
+        samples: std::collections::BTreeMap<ServiceId, Vec<RequestSample>>,
+    },
 }
 
 impl Command {
@@ -339,6 +345,7 @@ impl Command {
             | Self::Autoscale { .. }
             | Self::EndLogHandover { .. }
             | Self::ReportTraffic { .. }
+            | Self::ReportRequests { .. }
             | Self::UpdateBuildSettings { .. }
             | Self::AddSealingKey { .. }
             | Self::Preview { .. }
@@ -442,6 +449,7 @@ fn apply(
         Command::UpdateService { id, version, mut change } => {
             if let (ServiceChange::Spec(spec), Some(before)) = (&mut change, draft.tables().services.get(id)) {
                 check_service(draft.tables(), before.owner, spec)?;
+                check_scaling(draft.tables(), &before.spec, spec)?;
                 // An admin who keeps the image still runs what a deployer may have chosen.
                 let keeps_image = spec.task_template.container.image == before.spec.task_template.container.image;
                 spec.author = if keeps_image && rights.author() == Author::Admin {
@@ -521,6 +529,7 @@ fn remove_application(draft: &mut Draft<'_>, name: &str, volumes: BTreeSet<Strin
         return previews::start_removal(draft, preview).map(|()| Outcome::Done);
     }
     git::pause(draft, name, "the application was removed".to_owned())?;
+    crate::applications::risks::forget_dropped_mounts(draft, name)?;
     draft.change(|tables, tx| removal::start(tables, tx, name, volumes))
 }
 
@@ -593,6 +602,7 @@ fn fill(
         Command::Autoscale { loads } => Ok(autoscaling::scale(tables, tx, &loads)),
         Command::EndLogHandover { id, error } => Ok(node::end_log_handover(tables, tx, id, error)),
         Command::ReportTraffic { routes } => Ok(route_errors::observe(tables, tx, &routes)),
+        Command::ReportRequests { samples } => Ok(failing_requests::observe(tables, tx, &samples)),
         Command::UpdateBuildSettings { settings } => builds::update_settings(tables, tx, settings),
         Command::AddSealingKey { key } => Ok(cluster::add_sealing_key(tables, tx, key)),
         Command::Volumes { command } => {

@@ -4,7 +4,8 @@
 //! tasks, so one writer decides both when a copy is replaced and where a task may start.
 //!
 //! - [`Catalog`] has the records, brought up to date with the reports of the nodes.
-//! - `choice` selects the copy for a task.
+//! - `choice` selects the copy for a task. `neighbours` finds a node for all users of a shared volume.
+//! - `split` explains how to join the copies of a volume that should have only one.
 //! - `commands` and `schedule` create operations. `start` and `steps` carry them out.
 //! - `backup_plans` and `backup_sets` decide when backups are made, of what, and for how long they stay.
 //! - `trash` keeps what was removed or replaced. `reverted` notices disks that have returned to an earlier state.
@@ -26,6 +27,7 @@ pub(crate) mod findings;
 mod group;
 pub(crate) mod holds;
 pub(crate) mod mounts;
+pub(crate) mod neighbours;
 pub mod orders;
 mod outcome;
 mod problems;
@@ -34,6 +36,7 @@ mod relay;
 pub(crate) mod rename;
 pub(crate) mod reverted;
 mod schedule;
+pub(crate) mod split;
 mod start;
 mod steps;
 pub(crate) mod target_commands;
@@ -59,12 +62,17 @@ pub use steps::{needed_nodes, unfinished};
 pub use target_commands::TargetCommand;
 pub use trash::TRASH_ID_LEN;
 
+use crate::outcome::ControlError;
 use crate::wakeup::NextWakeup;
 
 /// Returns the next step of an operation, or the operations that are due. The transaction is empty
 /// if everything has to wait.
-pub(crate) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> Transaction {
-    for part in [reverted::plan, trash::plan, steps::plan, evacuation::plan, backup_plans::plan, schedule::plan] {
+pub(crate) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup, judge: steps::Judge) -> Transaction {
+    type Part<'a> = &'a dyn Fn(&Tables, Timestamp, &mut NextWakeup) -> Result<Transaction, ControlError>;
+    let steps: Part<'_> = &|tables, now, wakeup| steps::plan(tables, now, wakeup, judge);
+    let parts: [Part<'_>; 6] =
+        [&reverted::plan, &trash::plan, steps, &evacuation::plan, &backup_plans::plan, &schedule::plan];
+    for part in parts {
         match part(tables, now, wakeup) {
             Ok(transaction) if transaction.is_empty() => {}
             Ok(transaction) => return transaction,

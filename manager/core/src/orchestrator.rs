@@ -30,6 +30,7 @@ mod standbys;
 mod update_config;
 mod updater;
 mod usage;
+pub(crate) mod verdict;
 
 use std::sync::Arc;
 

@@ -13,7 +13,7 @@ use skep_compose::export::is_generated_label;
 use skep_compose::project::ComposeProject;
 use skep_compose::service::ComposeService;
 use skep_image_spec::name::with_default_tag;
-use skep_model::adoption::{DataSource, DockerContainer, DockerParts, SourceKind};
+use skep_model::adoption::{DataSource, DockerContainer, DockerParts, DockerReplica, SourceKind};
 use skep_model::container::{Driver, Mount, MountKind};
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::port::{PortConfig, PublishMode};
@@ -372,6 +372,20 @@ impl<'a> Plan<'a> {
         }
     }
 
+    fn replicas(&self) -> Vec<DockerReplica> {
+        let mut replicas = Vec::new();
+        for PlannedService { member, spec } in &self.services {
+            replicas.extend((1..).zip(&member.replicas).map(|(number, replica)| DockerReplica {
+                node: replica.host.node,
+                service: spec.name.clone(),
+                number,
+                host_name: replica.container.config.hostname.clone(),
+                listening_ports: replica.host.docker.listening_ports.get(&replica.container.id).cloned(),
+            }));
+        }
+        replicas
+    }
+
     /// Says which stopped services start, and which do not.
     fn explain(&mut self, project: &ComposeProject) {
         let is_stopped = self.services.iter().all(|service| !service.member.is_running());
@@ -453,7 +467,7 @@ impl<'a> Plan<'a> {
             levels.insert(&spec.name, below.map_or(0, |level| level + 1));
         }
 
-        let mut parts = DockerParts::default();
+        let mut parts = DockerParts { replicas: self.replicas(), ..DockerParts::default() };
         let is_stopped = self.services.iter().all(|service| !service.member.is_running());
         let planned = self.services.iter().map(|it| (it.member, levels.get(it.spec.name.as_str()).copied()));
         let replaced = self.replaced.filter(|member| member.is_running()).map(|member| (member, Some(0)));

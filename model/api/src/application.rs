@@ -42,6 +42,12 @@ pub struct DeployRequest {
     pub answers_questions: bool,
     /// The `Source` of the predecessor that each new volume continues with, or null for none.
     pub answers: BTreeMap<String, Option<String>>,
+    /// Whether replicas share their volumes and keep their host names, as in Compose. Default: as in Swarm.
+    pub follows_compose: bool,
+    /// Whether each replica gets its own volume, by the name of the volume. Default: see `FollowsCompose`.
+    pub per_replica: BTreeMap<String, bool>,
+    /// Whether the user has accepted the `Risks` in a response.
+    pub accepts_risks: bool,
     /// Whether new volumes may start empty although Docker has volumes with their names.
     pub ignores_docker_volumes: bool,
     /// Whether services without `RegistryAuth` keep the credentials that they have.
@@ -145,6 +151,8 @@ pub struct RollbackRequest {
     /// The number of the release. Default: the last successful one before the current one.
     pub to: Option<u64>,
     pub options: RolloutOptions,
+    /// Whether the rollback may take a volume with data from a service.
+    pub accepts_risks: bool,
 }
 
 /// The request for `POST /skep/v1/secrets/{id}/rotate`. The response is a list of service names.
@@ -176,6 +184,8 @@ pub struct Changes {
     pub questions: Vec<VolumeQuestion>,
     /// The paths of the directories that need a `Seed`. If there are any, nothing was deployed.
     pub missing_seeds: BTreeSet<String>,
+    /// The changes that may cost data, unless the request accepts them. If there are any, nothing was deployed.
+    pub risks: Vec<String>,
 }
 
 /// The output of `skep up`, `skep plan` and `skep preview up` with `--format json`.

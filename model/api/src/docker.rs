@@ -38,6 +38,8 @@ pub struct Inventory {
     pub directories: BTreeSet<String>,
     /// Present on a manager of a swarm.
     pub swarm: Option<Swarm>,
+    /// The TCP ports on which other containers can reach each running container, by its ID.
+    pub listening_ports: BTreeMap<String, Vec<u16>>,
 }
 
 /// The objects of a Docker swarm.

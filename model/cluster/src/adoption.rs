@@ -123,6 +123,22 @@ pub struct DockerParts {
     /// The nodes that have a part of the application, or could get one from Docker's swarm.
     pub hosts: BTreeMap<NodeId, DockerHost>,
     pub services: Vec<DockerService>,
+    #[added]
+    pub replicas: Vec<DockerReplica>,
+}
+
+/// The facts about a container of Docker that the task in its place needs.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct DockerReplica {
+    pub node: NodeId,
+    /// The name of the service in the cluster.
+    pub service: String,
+    /// The number of the replica, from 1. A global service ignores it.
+    pub number: u64,
+    pub host_name: String,
+    /// The TCP ports on which other containers can reach it. `None` if it does not run.
+    pub listening_ports: Option<Vec<u16>>,
 }
 
 /// An application's parts in the Docker Engine of one node.

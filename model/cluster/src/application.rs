@@ -3,7 +3,7 @@
 //! An application's current release determines its services. The leader changes all of them in one
 //! transaction, and then watches the [`Rollout`] until they run or one of them fails (ADR 47).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use crate::id::{TaskId, ids};
 use crate::meta::Meta;
 use crate::owner::{ApplicationId, Grants, Owner, Trust};
 use crate::preview::{Preview, PreviewSettings};
+use crate::task::Slot;
 use crate::units::Nanos;
 use crate::{CsiVolumeSpec, NetworkSpec, ServiceSpec, Timestamp};
 
@@ -67,6 +68,8 @@ pub struct Application {
     /// Present if an admin has allowed previews of this application.
     #[added]
     pub preview_settings: Option<PreviewSettings>,
+    #[added]
+    pub host_names: HostNames,
 }
 
 impl Application {
@@ -89,6 +92,7 @@ impl Application {
             backup_tests: BackupTests::default(),
             preview: None,
             preview_settings: None,
+            host_names: HostNames::PerTask,
         }
     }
 
@@ -99,6 +103,19 @@ impl Application {
     }
 }
 
+/// The host names of the containers whose services set none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub enum HostNames {
+    /// An earlier version of Skep has stored the application, and the leader has yet to record the names.
+    #[default]
+    Unrecorded,
+    /// Each task has the short ID of its container, as in Swarm.
+    PerTask,
+    /// Each replica keeps its name. The map has the names that replicas had before, by the key of the service in the
+    /// Compose file and the slot. All other names are derived from these two.
+    PerReplica(BTreeMap<(String, Slot), String>),
+}
+
 /// The request to remove an application.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
 pub struct Removal {
@@ -106,7 +123,7 @@ pub struct Removal {
     pub volumes: BTreeSet<String>,
 }
 
-/// The time after a successful rollout in which a crashing service still fails the release.
+/// The time after a successful rollout in which crashes or failing requests still fail the release.
 #[derive(Clone, Debug, PartialEq, Extensible)]
 pub struct Probation {
     /// The number of the release.
@@ -116,6 +133,19 @@ pub struct Probation {
     pub services: BTreeSet<String>,
     /// The state to return to if the release fails. `None` keeps the failed state.
     pub fallback: Option<Fallback>,
+    /// Present while more requests fail than before the release.
+    #[added]
+    pub failing_requests: Option<FailingRequests>,
+}
+
+/// The finding that a service has failed more requests since a release.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct FailingRequests {
+    pub service: String,
+    /// A sentence with the figures.
+    pub cause: String,
+    /// Whether so many requests have failed, for so long, that the release is rolled back.
+    pub is_clear: bool,
 }
 
 /// The update of an application's services to its current release.
@@ -138,6 +168,9 @@ pub struct Fallback {
     pub release: u64,
     /// The spec of that release, with later changes such as `service scale`.
     pub spec: Arc<ApplicationSpec>,
+    /// The names of the services that had stopped working. If one of them fails again, the return would not help.
+    #[added]
+    pub failing: BTreeSet<String>,
 }
 
 /// One version of an application.

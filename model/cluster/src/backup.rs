@@ -177,6 +177,7 @@ pub struct Backup {
     pub volume: String,
     /// See [`crate::managed_volume::VolumeCopy::replica`].
     pub replica: String,
+    /// The time of the data. The backup has no write that came later.
     pub time: Timestamp,
     /// The total size of the files.
     pub size: ByteSize,

@@ -34,6 +34,8 @@ pub fn task(id: u8, node: u128, network: u128) -> Task {
         own_names: Vec::new(),
         is_confined: false,
         awaited_ports: Vec::new(),
+        host_name: None,
+        usual_ports: None,
         targets: BTreeMap::new(),
         drain_timeout: None,
         application_name: String::new(),

@@ -53,7 +53,7 @@ pub struct ManagedVolume {
     pub labels: BTreeMap<String, String>,
     /// The options of the `local` driver, such as `size`.
     pub options: BTreeMap<String, String>,
-    /// A node has at most one current copy. Replicas on different nodes have separate ones.
+    /// A node has at most one current copy. `sharing` says whether other nodes may have one, too.
     pub copies: Vec<VolumeCopy>,
     /// The backups in the cluster's target, oldest first.
     pub backups: Vec<Backup>,
@@ -79,6 +79,21 @@ pub struct ManagedVolume {
     pub former_names: Vec<(String, Timestamp)>,
     #[added]
     pub findings: Findings,
+    #[added]
+    pub sharing: VolumeSharing,
+}
+
+/// Whether the name of a volume stands for one set of files, or for one on each node (ADR 82).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible)]
+pub enum VolumeSharing {
+    /// No deployment has chosen, or the volume cannot be shared until a user has joined its copies. Tasks are placed
+    /// as with `PerNode`.
+    #[default]
+    Undecided,
+    /// All replicas use one copy, and run on its node, as in Compose. Only a global service adds further copies.
+    Shared,
+    /// Replicas on different nodes have separate copies, as in Swarm.
+    PerNode,
 }
 
 /// A user's directory that is, or was, the first copy of a volume. Skep never deletes or overwrites its files.
@@ -113,6 +128,9 @@ pub struct VolumeCopy {
     /// Present in the state [`CopyState::Trashed`].
     #[added]
     pub trash: Option<Trash>,
+    /// Replaces the usual result of [`Self::replica`], if another current copy has that result, too.
+    #[added]
+    pub backup_label: Option<String>,
 }
 
 /// A number that a node stores next to the files of a copy, and raises while they change. If it ever falls, the
@@ -286,6 +304,7 @@ impl ManagedVolume {
             targets: BTreeMap::new(),
             former_names: Vec::new(),
             findings: Findings::default(),
+            sharing: VolumeSharing::Undecided,
         }
     }
 
@@ -295,6 +314,24 @@ impl ManagedVolume {
         self.copies
             .iter()
             .any(|copy| matches!(copy.state, CopyState::Current | CopyState::Standby | CopyState::Outdated))
+    }
+
+    /// Returns whether all replicas must use one copy. That always holds for a directory of a project.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        self.sharing == VolumeSharing::Shared || self.project_path.is_some()
+    }
+
+    /// Returns the current copies, apart from those that no service or only a global service has used.
+    pub fn copies_of_replicas(&self) -> impl Iterator<Item = &VolumeCopy> {
+        self.copies_in(CopyState::Current)
+            .filter(|copy| copy.users.iter().any(|user| matches!(user.slot, Slot::Replica(_))))
+    }
+
+    /// Returns whether replicas have their data in different copies.
+    #[must_use]
+    pub fn is_split(&self) -> bool {
+        self.copies_of_replicas().count() > 1
     }
 
     pub fn copies_in(&self, state: CopyState) -> impl Iterator<Item = &VolumeCopy> {
@@ -377,6 +414,9 @@ impl VolumeCopy {
     /// copies: the lowest number of its replicas, or the node's name for a global service.
     #[must_use]
     pub fn replica(&self) -> String {
+        if let Some(label) = &self.backup_label {
+            return label.clone();
+        }
         match self.users.iter().map(|user| user.slot).min() {
             Some(Slot::Replica(number)) => number.to_string(),
             Some(Slot::Node(_)) | None => self.node_name.clone(),

@@ -550,6 +550,7 @@ impl VolumeCopy {
             data_time: Timestamp::NEVER,
             generation: crate::managed_volume::Generation::default(),
             trash: None,
+            backup_label: None,
         }
     }
 }

@@ -50,3 +50,6 @@ pub enum PublishMode {
     Ingress,
     Host,
 }
+
+/// The first port that the kernel chooses for a socket, by default. Such ports change with each start.
+pub const EPHEMERAL_PORT_MIN: u16 = 32768;

@@ -120,6 +120,8 @@ pub enum ProblemKind {
     GitCheck,
     /// This commit was not deployed. The second text is its branch.
     GitCommit(String, String),
+    /// The users of a volume should share it, but have separate copies.
+    Split,
 }
 
 impl ProblemKey {

@@ -16,6 +16,10 @@ pub const FILES_REPOSITORY: &str = "skep.invalid/files";
 pub const FILES_SUBPATH: &str = "files";
 /// The directories that every host has, and whose content belongs to the host.
 const SYSTEM_DIRS: [&str; 7] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/var/run"];
+/// The file names of the sockets that serve the Engine API without a token.
+const SOCKET_NAMES: [&str; 3] = ["docker.sock", "skep.sock", "read-only.sock"];
+/// The files that only name the time zone of a host.
+const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 /// The highest number of characters of a directory's path in the name of its volume.
 const PATH_IN_NAME_LEN_MAX: usize = 100;
 
@@ -111,6 +115,22 @@ pub fn local_device(options: &BTreeMap<String, String>) -> Option<&str> {
 }
 
 impl Mount {
+    /// Returns whether this is a bind mount of a socket for the Engine API.
+    #[must_use]
+    pub fn binds_daemon_socket(&self) -> bool {
+        let name = Path::new(&self.source).file_name();
+        self.kind == MountKind::Bind && SOCKET_NAMES.iter().any(|socket| name == Some(socket.as_ref()))
+    }
+
+    /// Returns whether this is a read-only bind mount of the host's time zone. It gives no power over the host.
+    #[must_use]
+    pub fn binds_time_zone(&self) -> bool {
+        self.kind == MountKind::Bind
+            && self.read_only
+            && self.bind_options.is_none()
+            && TIME_ZONE_FILES.contains(&self.source.as_str())
+    }
+
     /// Returns whether this is a bind mount of files that other hosts may not have.
     #[must_use]
     pub fn binds_host_files(&self) -> bool {

@@ -115,6 +115,10 @@ pub struct Route {
     #[serde(skip_serializing_if = "is_default")]
     #[added]
     pub plain_prefix: bool,
+    /// Whether a release stays even if more requests to this route fail since it.
+    #[serde(skip_serializing_if = "is_default")]
+    #[added]
+    pub no_rollback: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -310,6 +310,10 @@ pub struct Service {
     #[added]
     #[serde(skip)]
     pub failing_routes: BTreeMap<String, crate::route::RouteErrors>,
+    /// The TCP ports of the service that this one is a copy of, or of the container of Docker that it replaces.
+    #[added]
+    #[serde(skip)]
+    pub original_ports: Option<Vec<u16>>,
 }
 
 /// The ports and virtual IPs of a service.
@@ -374,6 +378,7 @@ impl Service {
             scaling: crate::scaling::ScalingStatus::default(),
             ready_before: None,
             has_no_standbys: false,
+            original_ports: None,
             failing_routes: Default::default(),
             paused_routes: BTreeMap::new(),
             spec,

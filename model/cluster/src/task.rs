@@ -94,7 +94,7 @@ pub struct TaskStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container_status: Option<ContainerStatus>,
     pub port_status: PortStatus,
-    /// TCP ports on which the running task accepts connections from other tasks.
+    /// TCP ports on which the task accepts connections from other tasks, or did so before its end.
     #[serde(skip)]
     pub listening_ports: Vec<u16>,
     /// TCP ports on which the running task only accepts connections from its own container.
@@ -111,6 +111,21 @@ pub struct TaskStatus {
     #[added]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<bool>,
+    /// Present if the node reports the ports of the running task.
+    #[added]
+    #[serde(skip)]
+    pub start_sign: Option<StartSign>,
+}
+
+/// The best sign that a task's program has started. It depends on the image, which only the node knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum StartSign {
+    /// The task has passed a health check.
+    HealthCheck,
+    /// The task runs the image's own command, and has yet to open a TCP port that the image exposes.
+    ExposedPort,
+    /// The image gives no reason to wait.
+    Process,
 }
 
 /// An event outside of a task that has ended it.
@@ -447,6 +462,14 @@ pub struct Task {
     #[added]
     #[serde(skip)]
     pub is_one_off: bool,
+    /// The host name that all tasks of this replica have, unless the spec sets one. `None`: the container's short ID.
+    #[added]
+    #[serde(skip)]
+    pub host_name: Option<String>,
+    /// The TCP ports on which the service has listened before this task. `None` if they are unknown.
+    #[added]
+    #[serde(skip)]
+    pub usual_ports: Option<Vec<u16>>,
 }
 
 impl Task {

@@ -242,7 +242,14 @@ impl Writer<'_> {
                 extensions::add_to_volume(&mut settings, &self.export.services, &mount.source, |name| {
                     self.export.key(name)
                 });
-                ("volume", self.declare("volumes", &mount.source, mount.is_declared_volume().then_some(settings)))
+                let name = mount.of_first_replica().source;
+                let is_one_per_node = spec.task_template.placement.max_replicas == 1
+                    && matches!(spec.mode, skep_model::ServiceMode::Replicated { replicas: 2.. });
+                settings.set(
+                    "x-per-replica",
+                    name != mount.source || is_one_per_node && mount.local_volume().is_some() && !name.contains("{{"),
+                );
+                ("volume", self.declare("volumes", &name, mount.is_declared_volume().then_some(settings)))
             }
             MountKind::Cluster if mount.source.starts_with("group:") => ("cluster", mount.source.clone()),
             MountKind::Cluster => ("cluster", self.declare("volumes", &mount.source, None)),

@@ -30,13 +30,14 @@ struct Extension {
 }
 
 #[rustfmt::skip]
-const EXTENSIONS: [Extension; 8] = [
+const EXTENSIONS: [Extension; 9] = [
     Extension { key: "x-autoscale", place: Place::Service, example: "{min: 2, max: 10, cpu: 70%}", needs_value: true },
     Extension { key: "x-exclusive", place: Place::Service, example: "true", needs_value: true },
     Extension { key: "x-ready", place: Place::Service, example: "{path: /ready, port: 8000}", needs_value: true },
     Extension { key: "x-routes", place: Place::Service, example: "[\"example.com:8000\"]", needs_value: false },
     Extension { key: "x-schedule", place: Place::Service, example: "\"0 3 * * *\"", needs_value: true },
     Extension { key: "x-backup", place: Place::Volume, example: "{schedule: \"0 3 * * *\"}", needs_value: true },
+    Extension { key: "x-per-replica", place: Place::Volume, example: "true", needs_value: true },
     Extension { key: "x-standby", place: Place::Volume, example: "{every: 1m}", needs_value: true },
     Extension { key: "x-cluster-spec", place: Place::Volume, example: "{access_mode: {mount_volume: {}}}", needs_value: false },
 ];

@@ -89,6 +89,11 @@ pub(crate) fn read(
                 _ => scope.warn(&field, format_args!("option {option} has no effect: use size, mode or ro")),
             }
         }
+        // Docker takes the mode of the directory in the image. For /tmp, that is 1777, too.
+        let has_mode = mount.tmpfs_options.as_ref().is_some_and(|options| options.mode.is_some());
+        if !has_mode && target != "/tmp" && scope.settings.follows_compose() {
+            scope.remark(&field, "has mode 1777, not that of the directory in the image, unless you set mode");
+        }
         mount.tmpfs_options = mount.tmpfs_options.filter(|options| *options != TmpfsOptions::default());
         mounts.push(mount);
     }

@@ -59,6 +59,8 @@ pub struct ComposeProject {
     pub files: Vec<PathBuf>,
     /// The names of the secrets whose values the cluster generates, because the project is read for a preview.
     pub generated_secrets: BTreeSet<String>,
+    /// The value of `x-per-replica`, by the name of each volume that has this key.
+    pub per_replica: BTreeMap<String, bool>,
 }
 
 /// A network, secret, config or cluster volume.
@@ -98,6 +100,7 @@ impl ComposeProject {
             generated_secrets: RefCell::default(),
             networks: BTreeMap::new(),
             secrets: BTreeMap::new(),
+            from_files: BTreeSet::new(),
             secret_values: BTreeMap::new(),
             services: services.iter().cloned().collect(),
             configs: BTreeMap::new(),
@@ -125,6 +128,12 @@ impl ComposeProject {
         scope.secret_values = project.secrets.iter().filter_map(value).collect();
         (scope.configs, project.configs) =
             scope.payloads(PayloadKind::Config, &configs, &referenced(&services, "configs"))?;
+        for (section, entries, names) in [("secrets", &secrets, &scope.secrets), ("configs", &configs, &scope.configs)]
+        {
+            let files =
+                entries.iter().filter(|(_, field)| field.node.map().is_some_and(|keys| keys.contains_key("file")));
+            scope.from_files.extend(files.filter_map(|(key, _)| Some((section, names.get(*key)?.clone()))));
+        }
         let volumes = entries(&mut keys, "volumes")?;
         for (key, field) in &volumes {
             scope.volumes.insert((*key).to_owned(), scope.volume(key, field)?);
@@ -142,6 +151,8 @@ impl ComposeProject {
         }
         start_order::resolve(&scope, &mut project.services, &project.disabled)?;
         project.volumes = scope.cluster_volumes(&project.services);
+        project.per_replica =
+            scope.volumes.values().filter_map(|volume| Some((volume.name.clone(), volume.per_replica?))).collect();
         project.external_volumes = scope.external_volumes(&project.services);
         check_names(stack, &services)?;
         check_ports(&services, &project.services)?;
@@ -429,7 +440,16 @@ impl ComposeContext<'_> {
                 Some(driver).filter(|driver| *driver != Driver::default() && !self.variant.is_preview());
             options = Some(VolumeOptions { labels, driver_config, ..VolumeOptions::default() });
         }
-        let cluster = VolumeExtensions::take(field, &mut keys)?.cluster_spec.filter(|_| !self.variant.is_preview());
+        let VolumeExtensions { per_replica, cluster_spec } = VolumeExtensions::take(field, &mut keys)?;
+        let driver = options.as_ref().and_then(|options| options.driver_config.as_ref());
+        if per_replica == Some(true)
+            && (cluster_spec.is_some() || driver.is_some_and(|driver| driver.options.contains_key("device")))
+        {
+            return Err(
+                field.error_here("x-per-replica needs a plain local volume, without a device or x-cluster-spec")
+            );
+        }
+        let cluster = cluster_spec.filter(|_| !self.variant.is_preview());
         let cluster = cluster.map(|keys| cluster_volume::convert(keys, &self.secrets));
         for key in volume_policies::KEYS {
             keys.ignore(key);
@@ -445,7 +465,7 @@ impl ComposeContext<'_> {
                 cluster_volume_spec: Some(spec),
             }
         });
-        Ok(DeclaredVolume { name, options, cluster })
+        Ok(DeclaredVolume { name, options, cluster, per_replica })
     }
 
     /// Returns the names of external volumes that services mount.

@@ -32,6 +32,7 @@ pub(crate) fn convert(scope: &ComposeContext<'_>, entry: &Located<Form<String, R
     let route = Route {
         port: keys.port.unwrap_or_default(),
         container_https: keys.container_https,
+        no_rollback: keys.no_rollback,
         redirect: keys.redirect.clone().unwrap_or_default(),
         strip_prefix: keys.strip_prefix,
         plain_prefix: keys.plain_prefix,

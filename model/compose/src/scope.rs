@@ -62,6 +62,8 @@ pub(crate) struct ComposeContext<'a> {
     pub(crate) generated_secrets: RefCell<BTreeSet<String>>,
     pub(crate) networks: BTreeMap<String, String>,
     pub(crate) secrets: BTreeMap<String, String>,
+    /// The secrets and configs that have a `file`: the name of the section, and the name in the cluster.
+    pub(crate) from_files: BTreeSet<(&'static str, String)>,
     /// The values of the secrets that are not external, by their names in the cluster.
     pub(crate) secret_values: BTreeMap<String, SecretBytes>,
     /// All services by key, also those of disabled profiles.
@@ -87,6 +89,8 @@ pub(crate) struct DeclaredVolume {
     pub(crate) options: Option<VolumeOptions>,
     /// The request that creates the volume, if it is a cluster volume.
     pub(crate) cluster: Option<VolumeCreate>,
+    /// The value of `x-per-replica`.
+    pub(crate) per_replica: Option<bool>,
 }
 
 impl ComposeContext<'_> {
@@ -149,7 +153,11 @@ impl ComposeContext<'_> {
 
     /// Adds a remark about the service that is being read, prefixed with the file name and line of `field`.
     pub(crate) fn remark(&self, field: &YamlField<'_>, text: &str) {
-        self.remarks.borrow_mut().push(format!("{}: {text}", field.location()));
+        let remark = format!("{}: {text}", field.location());
+        let mut remarks = self.remarks.borrow_mut();
+        if !remarks.contains(&remark) {
+            remarks.push(remark);
+        }
     }
 
     /// Adds a warning, prefixed with the file name and line of `field`.

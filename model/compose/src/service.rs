@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_model::container::{Driver, Mount};
+use skep_model::container::{Driver, FileTarget, Mount};
 use skep_model::expansion::TemplateContext;
 use skep_model::mode::ServiceMode;
 use skep_model::service::EndpointSpec;
@@ -175,8 +175,8 @@ pub(crate) fn read(scope: &ComposeContext<'_>, key: &str, field: &YamlField<'_>)
     // A mount at `/dev/shm` takes precedence over `shm_size`.
     task.container.mounts.retain(|own| mounts.iter().all(|mount| mount.target != own.target));
     task.container.mounts.extend(mounts);
-    let secrets = references(&mut keys, "secrets", &scope.secrets)?;
-    let configs = references(&mut keys, "configs", &scope.configs)?;
+    let secrets = references(scope, &mut keys, "secrets", &scope.secrets)?;
+    let configs = references(scope, &mut keys, "configs", &scope.configs)?;
     let volumes_from = sharing::volumes_from(scope, &mut keys, &mut task)?;
     let mut depends_on = dependencies::read(&mut keys)?;
     sharing::add_dependencies(&mut depends_on, &volumes_from, mode.as_ref(), field);
@@ -332,12 +332,28 @@ fn log_driver(field: &YamlField<'_>) -> anyhow::Result<Driver> {
 /// Reads the `secrets` or `configs` of a service. `known` maps the top-level Compose keys to object
 /// names in the cluster.
 fn references(
+    scope: &ComposeContext<'_>,
     keys: &mut YamlMapReader<'_>,
-    kind: &str,
+    kind: &'static str,
     known: &BTreeMap<String, String>,
 ) -> anyhow::Result<Vec<SecretOrConfigMount>> {
     let items = keys.items(kind)?;
     let mut references = items.iter().map(|field| reference(field, kind, known)).collect::<anyhow::Result<Vec<_>>>()?;
+
+    // Compose mounts the file itself, with its owner and mode. One remark for each service is enough.
+    let differs = |mount: &SecretOrConfigMount| {
+        let default = FileTarget { name: mount.target.name.clone(), ..FileTarget::default() };
+        mount.target == default && scope.from_files.contains(&(kind, mount.name.clone()))
+    };
+    if let Some(index) = references.iter().position(differs)
+        && scope.settings.follows_compose()
+    {
+        scope.remark(
+            &items[index],
+            "the copy of the file belongs to root and has mode 0444, unless you set uid or mode",
+        );
+    }
+
     references.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(references)
 }

@@ -86,6 +86,11 @@ impl ComposeProject {
             let replaced: Vec<_>;
             (replaced, service.local_binds) =
                 binds.partition(|bind| bind.source == source && is_read_only(service, bind));
+            for LocalBindMount { location, target, .. } in &replaced {
+                service
+                    .remarks
+                    .push(format!("{location}: {target} is a copy, whose world-readable files belong to root"));
+            }
             let mounts = service.task_mut().container.mounts.iter_mut();
             for mount in mounts.filter(|mount| replaced.iter().any(|bind| bind.target == mount.target)) {
                 *mount = Mount {

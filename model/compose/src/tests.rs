@@ -167,6 +167,27 @@ fn differences_that_need_no_action_are_remarks_of_their_service() {
 }
 
 #[test]
+fn owners_and_modes_that_differ_from_compose_have_a_remark() {
+    for (key, want) in [
+        ("secrets: [a, {source: a, target: b}]", Some("secrets[0]: the copy of the file belongs to root")),
+        ("secrets: [{source: a, mode: 0400}]", None),
+        ("configs: [a, b]", Some("configs[1]: the copy of the file belongs to root")),
+        ("configs: [a]", None),
+        ("tmpfs: [/run, /cache]", Some("tmpfs: has mode 1777")),
+        ("tmpfs: [/tmp, '/run:mode=755']", None),
+    ] {
+        let objects = "secrets: {a: {file: file}}\nconfigs: {a: {content: text}, b: {file: file}}";
+        let text = format!("services: {{web: {{image: a, {key}}}}}\n{objects}");
+        let project = read_in(&ComposeHost::with_files(&[("compose.yaml", &text), ("file", "text")]), &[]).unwrap();
+        match (&project.services[0].remarks[..], want) {
+            ([], None) => {}
+            ([remark], Some(want)) if remark.contains(want) => {}
+            (remarks, _) => panic!("{key}: {remarks:?}"),
+        }
+    }
+}
+
+#[test]
 fn keys_without_effect_are_reported_with_the_reason() {
     for (key, want) in [
         ("pid: host", "compose.yaml:1: services.web.pid: has no effect: each task has its own PID namespace"),
@@ -363,6 +384,7 @@ fn small_files_become_configs_if_other_nodes_need_them() {
     let sources = Vec::from_iter(project.read_only_sources(&*host.files));
     assert!(sources.len() == 1 && sources[0].ends_with("conf.d"), "{sources:?}");
     project.mount_image(&sources[0], "uploaded", "files");
+    assert!(project.services[0].remarks.concat().contains("is a copy, whose world-readable files belong to root"));
     let distribution = project
         .distribute_files(
             &*host.files,

@@ -31,6 +31,8 @@ async fn read_request(
     sign(&mut deployment.options.origin, caller);
     // The leader deploys later, without a client that could answer questions or upload files.
     deployment.answers_questions = false;
+    // The volumes of Docker's swarm keep their meaning.
+    deployment.follows_compose &= request.docker.services.is_empty();
     deployment.project.directories.iter_mut().for_each(|directory| directory.has_files = false);
 
     let networks = request.networks.into_iter().map(|network| networks::create::overlay_spec(state, network));

@@ -99,7 +99,15 @@ pub(super) async fn inspect(
 #[must_use]
 pub fn describe_application(tables: &Tables, application: &Application) -> api::Application {
     let mut services = Vec::new();
-    for (service, progress) in applications::progress(tables, application, now()) {
+    for (service, mut progress) in applications::progress(tables, application, now()) {
+        let is_awaited =
+            application.rollout.as_ref().is_some_and(|rollout| rollout.services.contains(&service.spec.name));
+        if let Some((closed, _)) =
+            progress.closed_port.filter(|_| is_awaited && progress.readiness != Readiness::Failed)
+        {
+            progress.readiness = Readiness::Starting;
+            progress.detail = closed.to_string();
+        }
         let state = match progress.readiness {
             Readiness::Starting => api::ServiceState::Starting,
             Readiness::Running => api::ServiceState::Running,
@@ -139,7 +147,7 @@ fn describe(release: &Release) -> api::Release {
 }
 
 fn options(api::RolloutOptions { origin, timeout, no_rollback }: api::RolloutOptions) -> RolloutOptions {
-    RolloutOptions { origin, timeout, no_rollback }
+    RolloutOptions { origin, timeout, no_rollback, drops_mounts: false }
 }
 
 fn local_tag(state: &State, tag: &str) -> LocalTag {
@@ -274,6 +282,9 @@ pub(crate) async fn read_deployment(
         options: options(request.options),
         is_preview: request.is_preview,
         generated_secrets: request.generated_secrets,
+        follows_compose: request.follows_compose,
+        per_replica: request.per_replica,
+        accepts_risks: request.accepts_risks,
     })
 }
 
@@ -340,6 +351,7 @@ fn dry_run(
         notes: dry_run.notes.files.clone(),
         questions: dry_run.notes.questions.clone(),
         missing_seeds: dry_run.notes.missing_seeds.clone(),
+        risks: dry_run.notes.risks.clone(),
     };
     Ok((dry_run, changes))
 }
@@ -428,7 +440,7 @@ pub(super) async fn roll_back(
     let tables = manager.read().await?;
     let application = find(&tables, &name)?;
     let before = applications::release(&tables, application, application.current).map(|found| found.spec.clone());
-    let mut options = options(request.options);
+    let mut options = RolloutOptions { drops_mounts: request.accepts_risks, ..options(request.options) };
     sign(&mut options.origin, &caller);
     let command = Command::RollBackApplication { name: name.clone(), to: request.to, options };
     let outcome = manager.execute(caller.principal(), command).await?;

@@ -1,22 +1,23 @@
 //! Measures the load of autoscaled services and the errors of routes on the leader, and passes them to the manager,
 //! which decides.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use skep_api_types::monitoring::{MetricKind, MetricQuery, MetricRange};
+use skep_manager_core::applications::failing_requests::{RequestSample, watched_services};
 use skep_manager_core::autoscaling::ServiceLoad;
 use skep_manager_core::control::Command;
 use skep_model::route::Route;
 use skep_model::user::Principal;
-use skep_model::{NodeState, Service, with_causes};
+use skep_model::{NodeState, Service, ServiceId, with_causes};
 use skep_monitoring::INTERVAL;
 use skep_raft_store::{Key, Tables};
 
 use crate::DaemonState;
-use crate::metrics::{seconds_now, sum_of_nodes};
+use crate::metrics::{request_samples, seconds_now, sum_of_nodes};
 
 /// Time that the nodes get to take the sample of an interval.
 const SAMPLE_DELAY: Duration = Duration::from_secs(3);
@@ -38,6 +39,12 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
         {
             tracing::warn!(error = with_causes(&error), "cannot report the errors of routes");
         }
+        let samples = watched_requests(&state, &tables).await;
+        if !samples.is_empty()
+            && let Err(error) = manager.execute(Principal::Root, Command::ReportRequests { samples }).await
+        {
+            tracing::warn!(error = with_causes(&error), "cannot report the requests of new releases");
+        }
         let measuring: Vec<_> = tables.services.find(Key::Autoscaled).map(|it| measure(&state, &tables, it)).collect();
         let loads: Vec<ServiceLoad> = futures::stream::iter(measuring).buffer_unordered(CONCURRENT_MAX).collect().await;
         for batch in loads.chunks(BATCH_MAX) {
@@ -46,6 +53,14 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
             }
         }
     }
+}
+
+/// Returns the requests to the services whose release is on probation.
+async fn watched_requests(state: &DaemonState, tables: &Tables) -> BTreeMap<ServiceId, Vec<RequestSample>> {
+    let services: Vec<_> = watched_services(tables).collect();
+    let asking: Vec<_> = services.iter().map(|service| request_samples(state, tables, &service.spec.name)).collect();
+    let samples: Vec<_> = futures::stream::iter(asking).buffered(CONCURRENT_MAX).collect().await;
+    services.iter().map(|service| service.id).zip(samples).collect()
 }
 
 async fn measure(state: &DaemonState, tables: &Tables, service: &Service) -> ServiceLoad {

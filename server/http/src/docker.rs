@@ -40,7 +40,15 @@ pub(super) async fn inventory() -> Result<Json<Inventory>, ApiError> {
         Err(DockerError::NotRunning) if !Installation::find().is_some_and(|docker| docker.has_data()) => {
             Err(ApiError::not_found("this host has no Docker"))
         }
-        docker => Ok(Json(docker?.inventory().await?)),
+        docker => {
+            let mut inventory = docker?.inventory().await?;
+            for container in inventory.containers.iter().filter(|container| container.state.pid != 0) {
+                inventory
+                    .listening_ports
+                    .insert(container.id.clone(), skep_worker::reachable_ports(container.state.pid).await);
+            }
+            Ok(Json(inventory))
+        }
     }
 }
 

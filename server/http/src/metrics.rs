@@ -7,9 +7,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use axum::Json;
 use axum::body::Body;
+use axum::extract::Path;
 use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
 use skep_api_types::monitoring::{MetricKind, MetricQuery, MetricValues, Series};
+use skep_manager_core::applications::failing_requests::{RequestSample, SAMPLES_MAX};
 use skep_manager_core::route_errors::RouteTraffic;
 use skep_manager_core::routes;
 use skep_model::{Node, NodeId, escape, with_causes};
@@ -73,6 +75,20 @@ pub(super) async fn local_load(state: State) -> Json<Option<MetricValues>> {
 pub(super) async fn local_traffic(state: State) -> Response {
     let lines = state.metrics.traffic(seconds_now()).into_iter().map(|route| crate::stream::json_line(&route));
     Body::from_stream(futures::stream::iter(lines)).into_response()
+}
+
+pub(super) async fn local_requests(state: State, Path(service): Path<String>) -> Response {
+    let samples = state.requests.samples(&service, skep_model::Timestamp::from_system(SystemTime::now()));
+    Body::from_stream(futures::stream::iter(samples.into_iter().map(|sample| crate::stream::json_line(&sample))))
+        .into_response()
+}
+
+/// Returns the samples of the requests to a service, from the nodes that answer.
+pub(crate) async fn request_samples(state: &DaemonState, tables: &Tables, service: &str) -> Vec<RequestSample> {
+    let nodes = routes::proxies(tables).filter_map(|proxy| tables.nodes.get(proxy.node).cloned()).collect();
+    let answers =
+        node_calls::ask_all(state, nodes, &format!("/skep/v1/metrics/requests/{}", escape(service)), SAMPLES_MAX).await;
+    answers.into_iter().filter_map(|(_, samples)| samples).flatten().collect()
 }
 
 /// Returns the recent responses of all routes, added up over the nodes that answer.

@@ -214,6 +214,8 @@ routes! {
     get "/metrics/local" => metrics::local_series [internal];
     /// Streams the recent responses of this node's routes.
     get "/metrics/traffic" => metrics::local_traffic [internal];
+    /// Streams the requests to a service on this node by which its release is judged.
+    get "/metrics/requests/{service}" => metrics::local_requests [internal];
     /// Checks the networks of this node, and optionally one network or service.
     get "/networks/diagnose" => networks::diagnose::diagnose
         [query: networks::diagnose::DiagnoseQuery, returns: Vec<api::network::Finding>];

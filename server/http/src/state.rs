@@ -19,7 +19,7 @@ use skep_log_archive::Archive;
 use skep_membership::Swarm;
 use skep_model::NodeId;
 use skep_monitoring::EventWriter;
-use skep_monitoring::{AuditFile, Collector, History};
+use skep_monitoring::{AuditFile, Collector, History, RequestTally};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -59,6 +59,7 @@ pub struct DaemonState {
     pub(crate) log_searches: Arc<tokio::sync::Semaphore>,
     pub(crate) history: EventWriter,
     pub metrics: Collector,
+    pub(crate) requests: RequestTally,
     pub(crate) loads: LoadCache,
     /// The routes of the API, which all connections share.
     pub(crate) router: OnceLock<axum::Router>,
@@ -116,6 +117,7 @@ impl DaemonState {
             history: EventWriter::new(&logs),
             logs,
             log_searches: Arc::new(tokio::sync::Semaphore::new(LOG_SEARCHES_MAX)),
+            requests: RequestTally::default(),
             metrics: Collector::new(History::new(config.data_root.join("metrics"))),
             loads: LoadCache::default(),
             router: OnceLock::new(),

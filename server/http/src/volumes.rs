@@ -154,12 +154,11 @@ pub(super) async fn prune(
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
     let is_old = version.is_some_and(|Extension(RequestedVersion(minor))| minor < PRUNES_ANONYMOUS_SINCE);
     let all = filters.flag("all").map_err(ApiError::bad_request)? == Some(true) || is_old;
-    // An unused volume may have the only copy of a stopped service's data.
-    let is_in_cluster = is_in_cluster(&state).await;
+    // An unused volume may have the only copy of a service's data, also after the node has left its cluster.
     let is_selected = |volume: &LocalVolume| {
         // Named volumes are only removed if all volumes are requested.
         (all || volume.anonymous)
-            && !(is_in_cluster && volume.copy.is_some())
+            && volume.copy.is_none()
             && filters.labels("label", &volume.labels)
             && !filters.any_label("label!", &volume.labels)
     };

@@ -7,14 +7,15 @@ mod packer;
 mod trees;
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant, SystemTime};
 
 use rustic_core::OpenStatus;
 use rustic_core::repofile::{BlobType, SnapshotSummary};
 use skep_model::backup::Backup;
 use skep_model::units::Nanos;
 use skep_model::work::{WorkError, WorkOutput};
-use skep_model::{Extensible, OperationId, with_causes};
+use skep_model::{Extensible, OperationId, Timestamp, with_causes};
 use skep_volume_copy::{CopyError, Granularity, Mode, Observer, Record, TrackedDir, Tracker, run_passes};
 
 use self::chunks::Chunker;
@@ -76,12 +77,20 @@ fn store(
     reading: &Reading,
 ) -> Result<WorkOutput> {
     let status = &*repository.status;
-    let writers = reading.pause.as_ref().map(|(socket, limit)| RemoteWriters { socket, limit: limit.duration() });
+    let writers = reading.pause.as_ref().map(|(socket, limit)| RemoteWriters {
+        socket,
+        limit: limit.duration(),
+        frozen_at: OnceLock::new(),
+    });
+    let start = Instant::now();
     let mode = writers.as_ref().map_or(Mode::Once, |writers| Mode::Frozen { writers, limit: writers.limit });
     let mut chunker = Chunker::new(packer, repository, dirs.len());
     let report = run_passes(trackers, mode, &mut chunker, status).map_err(explain(status))?;
 
     let pause = nanos(report.pause);
+    // The first passes can take hours. The data is that of the pause, or else has the writes up to now.
+    let read_at = writers.and_then(|writers| writers.frozen_at.into_inner()).unwrap_or_else(Instant::now);
+    let data_time = Timestamp::from_system(SystemTime::now() - read_at.elapsed());
     let mut snapshots = Vec::new();
     for (((_, backup), tracker), added) in dirs.iter().zip(&*trackers).zip(chunker.added_bytes) {
         let path = path_in_snapshot(backup);
@@ -90,7 +99,10 @@ fn store(
         let mut summary = SnapshotSummary::default();
         summary.total_bytes_processed = size;
         summary.data_added_packed = added + packer.added_bytes() - before;
-        let mut snapshot = to_snapshot(&Backup { pause, ..backup.clone() }, operation);
+        // The cluster's state is exported beforehand. The clock of this node may be behind that of the leader.
+        let time =
+            if backup.volume.is_empty() { backup.time } else { data_time.max(backup.time.plus(read_at - start)) };
+        let mut snapshot = to_snapshot(&Backup { pause, time, ..backup.clone() }, operation);
         snapshot.tree = tree.into();
         snapshot.paths.add(path);
         snapshot.summary = Some(summary);

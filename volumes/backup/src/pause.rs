@@ -8,6 +8,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{Shutdown, shutdown};
@@ -95,6 +96,8 @@ fn with_short_path<T>(path: &Path, use_path: impl FnOnce(PathBuf) -> io::Result<
 pub(crate) struct RemoteWriters<'a> {
     pub(crate) socket: &'a Path,
     pub(crate) limit: Duration,
+    /// The time at which the writers were frozen.
+    pub(crate) frozen_at: OnceLock<Instant>,
 }
 
 struct RemoteHold {
@@ -110,7 +113,8 @@ impl Writers for RemoteWriters<'_> {
         let priority = NormalPriority::begin();
         let mut stream = with_short_path(self.socket, UnixStream::connect).map_err(CopyError::Stream)?;
         read_answer(&mut stream)?;
-        Ok(Box::new(RemoteHold { stream, start: Instant::now(), limit: self.limit, _priority: priority }))
+        let start = *self.frozen_at.get_or_init(Instant::now);
+        Ok(Box::new(RemoteHold { stream, start, limit: self.limit, _priority: priority }))
     }
 }
 

@@ -4,9 +4,10 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rustic_core::repofile::SnapshotFile;
+use skep_model::Timestamp;
 use skep_model::backup::Backup;
 use skep_model::encoding::encode;
 use skep_model::work::{Access, ExpectedBackups, Place};
@@ -26,6 +27,8 @@ use crate::storage::{FILE_LEN_MAX, Kind, Name, Storage};
 const CALL_LEN_MAX: usize = 256;
 /// The maximum size of a snapshot's JSON, in bytes.
 const SNAPSHOT_LEN_MAX: usize = 64 << 10;
+/// How far the time of a snapshot may be in the future. The client's clock may be set to its local time.
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(15 * 3600);
 /// The interval of keepalive messages during a slow call.
 const WORKING_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -134,9 +137,10 @@ impl State {
 }
 
 fn is_same(ordered: &Backup, written: &Backup) -> bool {
+    let latest = Timestamp::from_system(SystemTime::now()).max(ordered.time).plus(CLOCK_ERROR_MAX);
     ordered.volume == written.volume
         && ordered.replica == written.replica
-        && ordered.time == written.time
+        && (ordered.time..=latest).contains(&written.time)
         && ordered.cluster == written.cluster
         && ordered.set == written.set
 }

@@ -238,11 +238,16 @@ fn server_only_accepts_the_snapshots_that_were_ordered() {
     };
     for other in [
         Backup { volume: "uploads".into(), ..ordered.clone() },
-        Backup { time: Timestamp::from_nanos(1), ..ordered.clone() },
+        Backup { time: Timestamp::from_nanos(i64::MAX / 2), ..ordered.clone() },
         Backup { cluster: Some(skep_model::ClusterId::from_u128(1)), ..ordered.clone() },
     ] {
         assert!(setup.run_through(serve(other), job.clone()).unwrap_err().message.contains("not allowed"));
     }
+    let mut postdated = job.clone();
+    if let Job::BackUp { dirs, .. } = &mut postdated {
+        dirs[0].1.time = ordered.time.plus(std::time::Duration::from_secs(24 * 3600));
+    }
+    assert!(setup.run_through(serve(ordered.clone()), postdated).unwrap_err().message.contains("not allowed"));
     let server = serve(ordered);
     setup.run_through(server.try_clone().unwrap(), job.clone()).unwrap();
     setup.run_through(server, job).unwrap_err();

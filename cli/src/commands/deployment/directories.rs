@@ -1,16 +1,18 @@
 //! Uploads the directories and large files that services mount read-only, such as `./static:/srv:ro`.
 //!
 //! Each becomes an image with one layer, which nodes fetch from each other like any other image. The
-//! client computes its digest from the content, so an unchanged directory is not sent again and
-//! restarts no task. The first files of a writable directory reach its volume in the same way.
+//! files have the time of the release that has last changed their directory. So an unchanged directory is not sent again,
+//! and restarts no task. The first files of a writable directory reach its volume in the same way.
 
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::SystemTime;
 
 use anyhow::Context as _;
 use serde::Serialize;
+use skep_api_types::service::Service;
 use skep_compose::project::ComposeProject;
 use skep_dockerfile::ignore::IgnoreRules;
 use skep_model::project::{FILES_REPOSITORY, FILES_SUBPATH};
@@ -22,15 +24,23 @@ use crate::output::{bytes, print_line};
 use crate::pipes::streamed_body;
 use crate::progress::for_each_message;
 
+/// The start of the path of read-only files in their image. Their time follows, in seconds since 1970.
+const DATED_SUBPATH: &str = "files-";
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Replaces the read-only bind mounts of the project's directories and large files with mounts of
 /// images, and loads these images into the daemon. With `is_dry_run`, sends nothing.
 ///
 /// Call it before `distribute_files`, which handles the remaining bind mounts.
-pub(super) async fn upload(client: &Client, project: &mut ComposeProject, is_dry_run: bool) -> anyhow::Result<()> {
+pub(super) async fn upload(
+    client: &Client,
+    project: &mut ComposeProject,
+    running: &[Service],
+    is_dry_run: bool,
+) -> anyhow::Result<()> {
+    let now_secs = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     for source in project.read_only_sources(&LocalFiles) {
-        let image = match FilesImage::read(&source) {
+        let image = match FilesImage::read(&source, &deployed_versions(project, running, &source), now_secs) {
             Ok(Some(image)) => image,
             Ok(None) => continue,
             Err(error) => {
@@ -39,22 +49,42 @@ pub(super) async fn upload(client: &Client, project: &mut ComposeProject, is_dry
             }
         };
         let name = image.name();
+        let subpath = image.kind.subpath();
         if !is_dry_run && !client.exists(&format!("/images/{name}/json")).await? {
             print_line(&format!("Uploading {}", source.display()))?;
             load(client, image).await.with_context(|| format!("cannot upload {}", source.display()))?;
         }
-        project.mount_image(&source, &name, FILES_SUBPATH);
+        project.mount_image(&source, &name, &subpath);
     }
     Ok(())
 }
 
+/// Returns the images that the running services have in place of `source`, each with the time of its files.
+fn deployed_versions(project: &ComposeProject, running: &[Service], source: &Path) -> BTreeMap<String, u64> {
+    let mut versions = BTreeMap::new();
+    for service in &project.services {
+        let has_source_at = |target: &str| {
+            service.mounts().iter().any(|mount| mount.target == target && Path::new(&mount.source) == source)
+        };
+        let deployed = running.iter().filter(|deployed| deployed.spec.name == service.spec.name);
+        for mount in deployed.flat_map(|deployed| &deployed.spec.task_template.container.mounts) {
+            let time = mount
+                .image_options
+                .as_ref()
+                .and_then(|options| options.subpath.strip_prefix(DATED_SUBPATH)?.parse().ok());
+            versions.extend(time.filter(|_| has_source_at(&mount.target)).map(|time| (mount.source.clone(), time)));
+        }
+    }
+    versions
+}
+
 /// Loads an image with the content of a writable directory into the daemon, and returns its name.
-pub(super) async fn upload_seed(client: &Client, source: &Path) -> anyhow::Result<String> {
+pub(super) async fn upload_seed(client: &Client, source: &Path, kind: FilesKind) -> anyhow::Result<String> {
     let uploading = async {
         let entries = file_tree::list(source, Path::new(""), &IgnoreRules::default())?;
         let size: u64 = entries.iter().map(|entry| entry.metadata.len()).sum();
         print_line(&format!("Uploading {} ({})", source.display(), bytes(size)))?;
-        let image = FilesImage::new(entries, exact_header)?;
+        let image = FilesImage::new(entries, kind)?;
         let name = image.name();
         load(client, image).await.map(|()| name)
     };
@@ -72,14 +102,64 @@ async fn load(client: &Client, image: FilesImage) -> anyhow::Result<()> {
 /// An OCI image with the content of one directory or file.
 struct FilesImage {
     entries: Vec<TreeEntry>,
-    header: HeaderOf,
+    kind: FilesKind,
     layer: Descriptor,
     config: (Descriptor, String),
     manifest: (Descriptor, String),
 }
 
-/// A function that returns the mode, the owner and the time that a file has in an image.
-type HeaderOf = fn(&TreeEntry) -> anyhow::Result<tar::Header>;
+/// The purpose of an image, which decides the modes, the owners and the times of its files.
+#[derive(Clone, Copy)]
+pub(super) enum FilesKind {
+    /// Files that services only read. All have this time, in seconds since 1970.
+    ReadOnly { time_secs: u64 },
+    /// The first files of a volume, as they are on this host.
+    Seed,
+    /// The same from the cluster's own checkout. Git stores no owners, and nobody can run `chown` there.
+    Checkout(Writer),
+}
+
+/// The user with which a service starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Writer {
+    Root,
+    Numeric {
+        uid: u32,
+        gid: u32,
+    },
+    /// Only the image knows the user's number, or services have different users.
+    Unknown,
+}
+
+impl Writer {
+    /// Parses `USER[:GROUP]`.
+    pub(super) fn parse(text: &str) -> Self {
+        let (user, group) = text.split_once(':').unwrap_or((text, ""));
+        match user.parse() {
+            _ if ["", "0", "root"].contains(&user) => Self::Root,
+            Ok(uid) => Self::Numeric { uid, gid: group.parse().unwrap_or(0) },
+            Err(_) => Self::Unknown,
+        }
+    }
+}
+
+impl FilesKind {
+    /// Returns the path of the files in their image.
+    fn subpath(self) -> String {
+        match self {
+            Self::ReadOnly { time_secs } => format!("{DATED_SUBPATH}{time_secs}"),
+            Self::Seed | Self::Checkout(_) => FILES_SUBPATH.to_owned(),
+        }
+    }
+
+    fn header(self, entry: &TreeEntry) -> anyhow::Result<tar::Header> {
+        match self {
+            Self::ReadOnly { time_secs } => Ok(portable_header(entry, time_secs)),
+            Self::Seed => exact_header(entry),
+            Self::Checkout(writer) => writable_header(entry, writer),
+        }
+    }
+}
 
 /// A reference to a blob, as in the OCI image specification.
 #[derive(Clone, Serialize)]
@@ -112,17 +192,29 @@ impl Descriptor {
 impl FilesImage {
     /// Reads the files and computes the digests. Returns `None` if a copy cannot replace the source:
     /// an empty directory is probably filled later, and sockets only work on this host.
-    fn read(source: &Path) -> anyhow::Result<Option<Self>> {
-        let entries = file_tree::list(source, Path::new(""), &IgnoreRules::default())?;
+    ///
+    /// Returns one of the `deployed` images if the files have not changed.
+    fn read(source: &Path, deployed: &BTreeMap<String, u64>, now_secs: u64) -> anyhow::Result<Option<Self>> {
+        let mut entries = file_tree::list(source, Path::new(""), &IgnoreRules::default())?;
         if matches!(&entries[..], [root] if root.metadata.is_dir()) || entries.iter().any(TreeEntry::is_special) {
             return Ok(None);
         }
-        Self::new(entries, portable_header).map(Some)
+        for (name, &time_secs) in deployed {
+            let image = Self::new(entries, FilesKind::ReadOnly { time_secs })?;
+            if image.name() == *name {
+                return Ok(Some(image));
+            }
+            entries = image.entries;
+        }
+
+        // Browsers only fetch a file again if its time has risen, whatever the clock of this host says.
+        let time_secs = deployed.values().map(|time| time.saturating_add(1)).fold(now_secs, u64::max);
+        Self::new(entries, FilesKind::ReadOnly { time_secs }).map(Some)
     }
 
-    fn new(entries: Vec<TreeEntry>, header: HeaderOf) -> anyhow::Result<Self> {
+    fn new(entries: Vec<TreeEntry>, kind: FilesKind) -> anyhow::Result<Self> {
         let mut content = HashWriter::default();
-        write_layer(&entries, header, &mut content)?;
+        write_layer(&entries, kind, &mut content)?;
         let layer = Descriptor::new("application/vnd.oci.image.layer.v1.tar", content);
         // Any change of these texts changes all digests, and so restarts the services.
         let rootfs = format!(r#"{{"type":"layers","diff_ids":["{}"]}}"#, layer.digest);
@@ -133,7 +225,7 @@ impl FilesImage {
             serde_json::to_string(&config.0)?,
             serde_json::to_string(&layer)?
         );
-        Ok(Self { entries, header, layer, config, manifest: Descriptor::of_text(MANIFEST_TYPE, manifest)? })
+        Ok(Self { entries, kind, layer, config, manifest: Descriptor::of_text(MANIFEST_TYPE, manifest)? })
     }
 
     fn name(&self) -> String {
@@ -148,7 +240,7 @@ impl FilesImage {
         to.write_all(header.as_bytes())?;
         // The layer is a tar archive itself, so it needs no padding. If the files have changed in the
         // meantime, the daemon finds that they do not match the digest.
-        write_layer(&self.entries, self.header, to)?;
+        write_layer(&self.entries, self.kind, to)?;
         let annotations = [("io.containerd.image.name", self.name())].into();
         let entry = serde_json::to_string(&Descriptor { annotations, ..self.manifest.0.clone() })?;
         let mut archive = tar::Builder::new(to);
@@ -164,17 +256,17 @@ impl FilesImage {
     }
 }
 
-fn write_layer(entries: &[TreeEntry], header: HeaderOf, to: &mut dyn Write) -> anyhow::Result<()> {
+fn write_layer(entries: &[TreeEntry], kind: FilesKind, to: &mut dyn Write) -> anyhow::Result<()> {
     let mut archive = tar::Builder::new(to);
     for entry in entries {
-        entry.append_to(&mut archive, FILES_SUBPATH, header(entry)?)?;
+        entry.append_to(&mut archive, &kind.subpath(), kind.header(entry)?)?;
     }
     Ok(archive.finish()?)
 }
 
 /// Describes a file without what differs between two checkouts: times, owners and the effect of the
 /// umask. A file that not everybody may read, such as a private key, keeps its owner and mode.
-fn portable_header(entry: &TreeEntry) -> anyhow::Result<tar::Header> {
+fn portable_header(entry: &TreeEntry, time_secs: u64) -> tar::Header {
     let mut header = plain_header(0);
     let mode = entry.metadata.mode();
     if mode & 0o004 == 0 {
@@ -185,8 +277,8 @@ fn portable_header(entry: &TreeEntry) -> anyhow::Result<tar::Header> {
     } else if mode & 0o100 != 0 {
         header.set_mode(0o755);
     }
-    header.set_mtime(time_from_content(entry)?);
-    Ok(header)
+    header.set_mtime(time_secs);
+    header
 }
 
 /// Describes a file as a bind mount would show it.
@@ -200,15 +292,20 @@ fn exact_header(entry: &TreeEntry) -> anyhow::Result<tar::Header> {
     Ok(header)
 }
 
-/// Returns a Unix time in the years 2001 to 2010 that depends on the content of a file. Web servers
-/// derive `ETag` from the time, so with a fixed one, browsers would keep outdated files.
-fn time_from_content(entry: &TreeEntry) -> anyhow::Result<u64> {
-    const START_SECS: u64 = 1_000_000_000;
-    /// Seven hexadecimal digits cover 8.5 years.
-    const DIGITS: usize = 7;
-    let mut content = HashWriter::default();
-    std::io::copy(&mut entry.content()?, &mut content)?;
-    Ok(START_SECS + u64::from_str_radix(&content.finish()[..DIGITS], 16)?)
+/// Describes a file so that its service can write to it.
+fn writable_header(entry: &TreeEntry, writer: Writer) -> anyhow::Result<tar::Header> {
+    let mut header = exact_header(entry)?;
+    match writer {
+        Writer::Numeric { uid, gid } => {
+            header.set_uid(uid.into());
+            header.set_gid(gid.into());
+        }
+        // MySQL and others ignore a configuration file that everybody can change.
+        Writer::Root if !entry.metadata.is_dir() => {}
+        // A program that starts as root often writes as another user, such as www-data.
+        Writer::Root | Writer::Unknown => header.set_mode(header.mode()? | 0o222),
+    }
+    Ok(header)
 }
 
 #[cfg(test)]
@@ -222,7 +319,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("page"), text).unwrap();
         fs::set_permissions(dir.path().join("page"), fs::Permissions::from_mode(mode)).unwrap();
-        let image = FilesImage::read(dir.path()).unwrap().unwrap();
+        let image = FilesImage::read(dir.path(), &BTreeMap::new(), 100).unwrap().unwrap();
         (dir, image)
     }
 
@@ -233,6 +330,19 @@ mod tests {
         for (text, mode) in [("two", 0o644), ("one", 0o755), ("one", 0o600)] {
             assert_ne!(name("one", 0o644), name(text, mode));
         }
+    }
+
+    #[test]
+    fn files_keep_their_time_until_one_of_them_changes() {
+        let (dir, first) = image("one", 0o644);
+        let deployed = [(first.name(), 100)].into();
+        let time_at = |now_secs| {
+            let image = FilesImage::read(dir.path(), &deployed, now_secs).unwrap().unwrap();
+            image.kind.header(&image.entries[1]).unwrap().mtime().unwrap()
+        };
+        assert_eq!(time_at(200), 100);
+        fs::write(dir.path().join("page"), "two").unwrap();
+        assert_eq!([time_at(200), time_at(50)], [200, 101]);
     }
 
     #[test]

@@ -7,20 +7,21 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context as _, bail};
-use skep_api_types::application::{Application, Changes, DeployRequest};
+use skep_api_types::application::{Application, Changes, DeployRequest, ServiceRequest};
+use skep_api_types::image::Image;
 use skep_api_types::service::Service;
 use skep_compose::project::ComposeProject;
 use skep_model::project::{Project, ProjectDirectory, VolumeQuestion, directory_volume};
 
-use super::directories::upload_seed;
+use super::directories::{FilesKind, Writer, upload_seed};
 use crate::client::Client;
 use crate::file_tree::HashWriter;
-use crate::local_files::LocalFiles;
+use crate::local_files::{LocalFiles, is_of_checkout};
 use crate::output::{escape_controls, print_note};
 
-/// The user's choice for new volumes that seem to have a predecessor.
+/// The user's answers to the questions about data.
 #[derive(Clone, Copy, Default, clap::Args)]
-pub(in crate::commands) struct PredecessorArgs {
+pub(in crate::commands) struct AnswerArgs {
     /// If a new volume seems to replace one with data, as after a rename, continue with that data
     #[arg(long)]
     keep_data: bool,
@@ -28,6 +29,9 @@ pub(in crate::commands) struct PredecessorArgs {
     /// and the return to an earlier volume
     #[arg(long, conflicts_with = "keep_data")]
     pub(super) new_volumes: bool,
+    /// Do not ask before a service loses a mount with data, or before a volume's only writer gets a second replica
+    #[arg(short, long)]
+    pub(super) yes: bool,
 }
 
 /// Returns a text that identifies a project, and stays the same when its directory is renamed.
@@ -57,16 +61,18 @@ pub(super) fn take_directories(
 
     let existing = application.iter().flat_map(|found| found.directories.values());
     let paths = project.take_directories(&LocalFiles, existing)?;
+    let is_checkout = is_checkout(&project.dir);
     let mut directories = Vec::new();
     for path in &paths {
         let dir = project.dir.join(path);
         // Nothing is created in a directory that a container controls.
-        if creates && !paths.iter().any(|other| other != path && Path::new(path).starts_with(other)) {
+        if is_checkout || creates && !paths.iter().any(|other| other != path && Path::new(path).starts_with(other)) {
             // Ignore errors: the node creates the directory of a new volume, and a task reports any other.
             drop(fs::create_dir_all(&dir));
         }
         let has_files = match fs::read_dir(&dir) {
-            Ok(mut entries) => entries.next().is_some(),
+            // Even an empty directory of a checkout needs an owner and a mode.
+            Ok(mut entries) => is_checkout || entries.next().is_some(),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
         directories.push(ProjectDirectory { path: path.clone(), has_files, ..ProjectDirectory::default() });
@@ -84,12 +90,39 @@ pub(super) async fn upload_seeds(
     for path in &changes.missing_seeds {
         let directory = project.directories.iter_mut().find(|it| it.path == *path && it.seed.is_none());
         let directory = directory.with_context(|| format!("the cluster asks for an unexpected directory {path:?}"))?;
-        directory.seed = Some(upload_seed(client, &Path::new(&project.path).join(path)).await?);
+        let dir = Path::new(&project.path).join(path);
+        let kind = if is_checkout(&dir) {
+            FilesKind::Checkout(writer(client, &request.services, &dir).await)
+        } else {
+            FilesKind::Seed
+        };
+        directory.seed = Some(upload_seed(client, &dir, kind).await?);
     }
     Ok(())
 }
 
-impl PredecessorArgs {
+fn is_checkout(dir: &Path) -> bool {
+    fs::metadata(dir).is_ok_and(|metadata| is_of_checkout(&metadata))
+}
+
+/// Returns the user of the services that write to a directory.
+async fn writer(client: &Client, services: &[ServiceRequest], dir: &Path) -> Writer {
+    let mut writers = BTreeSet::new();
+    for container in services.iter().map(|service| &service.spec.task_template.container) {
+        if !container.mounts.iter().any(|mount| !mount.read_only && Path::new(&mount.source).starts_with(dir)) {
+            continue;
+        }
+        if container.user.is_empty() {
+            let image = client.get::<Image>(&format!("/images/{}/json", container.image)).await;
+            writers.insert(image.map_or(Writer::Unknown, |image| Writer::parse(&image.config.user)));
+        } else {
+            writers.insert(Writer::parse(&container.user));
+        }
+    }
+    writers.first().copied().filter(|_| writers.len() == 1).unwrap_or(Writer::Unknown)
+}
+
+impl AnswerArgs {
     pub(super) const fn has_answer(self) -> bool {
         self.keep_data || self.new_volumes
     }
@@ -144,12 +177,7 @@ async fn ask(question: &VolumeQuestion) -> anyhow::Result<Option<String>> {
     print_note(introduce(question));
     let is_single = question.predecessors.len() == 1;
     let keep = if is_single { "'yes' to keep this data" } else { "the number of the data to keep" };
-    write!(io::stderr(), "Enter {keep}, or 'new' to start without it: ")?;
-
-    // A thread of its own lets Ctrl-C end the command.
-    let (sender, line) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || drop(sender.send(io::stdin().lines().next())));
-    let line = line.await?.transpose()?.unwrap_or_default().trim().to_lowercase();
+    let line = read_answer(&format!("Enter {keep}, or 'new' to start without it:")).await?;
     let number: usize = match line.as_str() {
         "new" => return Ok(None),
         "y" | "yes" if is_single => 1,
@@ -157,4 +185,25 @@ async fn ask(question: &VolumeQuestion) -> anyhow::Result<Option<String>> {
     };
     let chosen = number.checked_sub(1).and_then(|index| question.predecessors.get(index));
     Ok(Some(chosen.context("cancelled: nothing was deployed")?.source.clone()))
+}
+
+/// Fails unless the user accepts changes that may cost data.
+pub(super) async fn confirm_risks(risks: &[String]) -> anyhow::Result<()> {
+    let text = risks.iter().map(|risk| escape_controls(risk)).collect::<Vec<_>>().join("\n");
+    if !io::stdin().is_terminal() {
+        bail!("nothing was deployed, because data could be lost\n{text}\nIf you mean it, run 'skep up --yes' once.");
+    }
+    print_note(text);
+    let answer = read_answer("Deploy anyway? [y/N]").await?;
+    anyhow::ensure!(matches!(answer.as_str(), "y" | "yes"), "cancelled: nothing was deployed");
+    Ok(())
+}
+
+/// Prints a prompt, and returns the user's next line in lower case.
+async fn read_answer(prompt: &str) -> anyhow::Result<String> {
+    write!(io::stderr(), "{prompt} ")?;
+    // A thread of its own lets Ctrl-C end the command.
+    let (sender, line) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || drop(sender.send(io::stdin().lines().next())));
+    Ok(line.await?.transpose()?.unwrap_or_default().trim().to_lowercase())
 }

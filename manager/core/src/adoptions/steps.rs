@@ -14,6 +14,7 @@ use super::takeover::{self, AdoptionRequest};
 use crate::applications::{progress, removal};
 use crate::draft::Draft;
 use crate::managed_volumes::edit;
+use crate::orchestrator::verdict::{Verdict, verdict};
 use crate::outcome::ControlError;
 use crate::releases::release;
 use crate::wakeup::NextWakeup;
@@ -159,7 +160,8 @@ fn take_over(draft: &mut Draft<'_>, adoption: Adoption) -> Result<(), ControlErr
     let deployed = request.and_then(|request| {
         takeover::switch(&mut attempt, &adoption.copies, TrashId::from_u128(trash_id(&adoption)))?;
         takeover::prepare(&mut attempt, &request)?;
-        takeover::deploy(&mut attempt, &request.deployment)
+        takeover::deploy(&mut attempt, &request.deployment)?;
+        takeover::inherit(&mut attempt, &request)
     });
     if let Err(error) = deployed {
         return go_back(draft, adoption, Some(error.message));
@@ -187,12 +189,13 @@ fn await_health(draft: &mut Draft<'_>, adoption: Adoption, wakeup: &mut NextWake
 
 /// Returns whether clients may reach an application whose release is only waiting for the end of its monitoring.
 fn may_open(tables: &Tables, application: &Application, now: Timestamp, wakeup: &mut NextWakeup) -> bool {
-    progress(tables, application, now).iter().all(|(service, progress)| {
-        let is_checked = service.spec.mode.is_job() || service.spec.task_template.container.healthcheck.is_some();
-        progress.readiness.is_up()
-            && progress.failed.is_empty()
-            && (is_checked || wakeup.has_passed(progress.last_progress, OPEN_DELAY, now))
-    })
+    let all = progress(tables, application, now);
+    let answers = matches!(verdict(tables, &all, false, wakeup), Verdict::Monitoring | Verdict::Working);
+    answers
+        && all.iter().all(|(service, progress)| {
+            let is_checked = service.spec.mode.is_job() || service.spec.task_template.container.healthcheck.is_some();
+            progress.failed.is_empty() && (is_checked || wakeup.has_passed(progress.last_progress, OPEN_DELAY, now))
+        })
 }
 
 fn with_gate(adoption: Adoption, is_open: bool, now: Timestamp) -> Adoption {

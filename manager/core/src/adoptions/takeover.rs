@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::adoption::{AdoptedCopy, DataSource, DockerParts};
-use skep_model::managed_volume::{CopyState, TrashId, TrashReason};
+use skep_model::application::HostNames;
+use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeSharing};
 use skep_model::owner::Author;
+use skep_model::task::Slot;
 use skep_model::user::Principal;
 use skep_model::{
-    ConfigId, ConfigSpec, Extensible, NetworkId, NetworkSpec, Node, NodeId, Owner, SecretBytes, SecretId, SecretSpec,
+    Application, ConfigId, ConfigSpec, Extensible, NetworkId, NetworkSpec, Node, NodeId, Owner, SecretBytes, SecretId,
+    SecretSpec, Service, ServiceMode,
 };
 
 use crate::applications::{Deployment, transaction_for};
@@ -15,7 +18,7 @@ use crate::draft::Draft;
 use crate::managed_volumes::{edit, stored};
 use crate::objects::{network, payload};
 use crate::outcome::ControlError;
-use crate::{certificates, ownership};
+use crate::{certificates, host_names, ownership};
 
 /// A request to adopt an application.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
@@ -113,6 +116,8 @@ pub(super) fn switch(draft: &mut Draft<'_>, copies: &[AdoptedCopy], trash: Trash
             return Err(ControlError::invalid(format!("the copy of volume {} was removed", adopted.volume)));
         }
         edit(draft, &adopted.volume, |volume| {
+            // The deployment decides again, because Docker's swarm may have several copies.
+            volume.sharing = VolumeSharing::Undecided;
             for copy in &mut volume.copies {
                 let has_data = matches!(copy.state, CopyState::Current | CopyState::Standby | CopyState::Outdated);
                 if copy.id == adopted.copy {
@@ -133,4 +138,23 @@ pub(super) fn deploy(draft: &mut Draft<'_>, deployment: &Deployment) -> Result<(
         (*tx, _) = transaction_for(tables, Principal::Root, deployment, tx.at)?;
         Ok(())
     })
+}
+
+/// Gives the deployed services the host names of Docker's containers, and records the ports that these have opened.
+pub(super) fn inherit(draft: &mut Draft<'_>, request: &AdoptionRequest) -> Result<(), ControlError> {
+    let application = ownership::ensure_application(draft, &request.deployment.application)?;
+    let mut names = BTreeMap::new();
+    for replica in &request.docker.replicas {
+        let Some(service) = draft.tables().service_of(application.owner(), &replica.service) else { continue };
+        let slot = if service.spec.mode == ServiceMode::Global {
+            Slot::Node(replica.node)
+        } else {
+            Slot::Replica(replica.number)
+        };
+        names.insert((host_names::key(&application, &replica.service), slot), replica.host_name.clone());
+        if service.original_ports.is_none() {
+            draft.put(Service { original_ports: replica.listening_ports.clone(), ..Service::clone(service) })?;
+        }
+    }
+    draft.put(Application { host_names: HostNames::PerReplica(names), ..Application::clone(&application) })
 }

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::application::{
-    ApplicationSpec, Fallback, Origin, RELEASES_MAX, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
+    ApplicationSpec, Fallback, Origin, RELEASES_MAX, ReleaseFailure, ReleaseReason, ReleaseState, Rollout,
+    TIMEOUT_DEFAULT,
 };
 use skep_model::owner::{Author, Trust};
 use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task, Timestamp};
@@ -12,9 +13,10 @@ use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions};
 use super::services::{self, Direction};
-use super::{directories, predecessors, versions};
+use super::{directories, predecessors, probation, risks, sharing, versions};
 use crate::access::{self, Rights};
 use crate::draft::Draft;
+use crate::host_names;
 use crate::managed_volumes::rename;
 use crate::orchestrator::readiness::{self, Readiness};
 use crate::outcome::{ControlError, ControlErrorKind};
@@ -45,6 +47,7 @@ pub(crate) fn deploy(
 
     // Change the services.
     let mut spec = request::complete(tables, &application, deployment, rights.author(), notes)?;
+    sharing::separate(tables, deployment, &mut spec);
     super::previews::check_images(tables, &application, &spec)?;
     if rights.author() == Author::Admin {
         for service in &spec.services {
@@ -66,6 +69,20 @@ pub(crate) fn deploy(
     // Give the new volumes their data.
     kept.directories.iter().try_for_each(|(volume, place)| directories::adopt(draft, volume, place))?;
     directories::settle(draft, &application, deployment, notes)?;
+    sharing::settle(draft, &application, deployment, &spec, rights.author(), notes)?;
+    if !deployment.accepts_risks {
+        let risks = risks::find(tables, draft.tables(), &application, deployment, &spec, notes);
+        if deployment.follows_compose && deployment.answers_questions {
+            notes.risks = risks;
+        } else {
+            notes.warnings.extend(risks);
+        }
+    }
+
+    if deployment.follows_compose {
+        host_names::keep(draft, application.id)?;
+        host_names::follow_data(draft, application.id, &kept.renamed)?;
+    }
     if rights.author() == Author::Admin {
         remember_project(draft, &application, &deployment.project.id)?;
     }
@@ -271,6 +288,9 @@ pub(crate) fn roll_back(
         )));
     };
     let services = return_to(draft, application, &target.spec)?;
+    if !options.drops_mounts {
+        risks::check_rollback(tables, application, target)?;
+    }
     let spec = services::snapshot(draft.tables(), application, &[&target.spec]);
     let new = NewRelease { id, spec, reason: ReleaseReason::Rollback(target.number), services };
     let origin = Origin { user: options.origin.user.clone(), ..target.origin.clone() };
@@ -342,11 +362,18 @@ pub(super) fn start_release(
     }
     let number = earlier.last().map_or(1, |newest| newest.number + 1);
     services.retain(|name| spec.service(name).is_some());
+    let fallback = match reason {
+        ReleaseReason::Rollback(_) => None,
+        ReleaseReason::Deployment | ReleaseReason::SecretRotation(_) => {
+            fail_doubtful_release(draft, application, &services)?
+        }
+    }
+    .or_else(|| fallback(before, application, draft.now()));
     let rollout = Rollout {
         started_at: draft.now(),
         timeout: options.timeout.unwrap_or(TIMEOUT_DEFAULT),
         services,
-        fallback: if options.no_rollback { None } else { fallback(before, application) },
+        fallback: fallback.filter(|_| !options.no_rollback),
         undoes: None,
     };
     draft.create(Release {
@@ -373,8 +400,35 @@ pub(super) fn start_release(
     Ok(())
 }
 
-/// Returns the last state of an application that is known to work.
-fn fallback(tables: &Tables, application: &Application) -> Option<Fallback> {
+/// Fails the current release if it is on probation and does not work, so that a failed hotfix goes further back. Returns
+/// the state before that release. `changed` are the services of the hotfix.
+fn fail_doubtful_release(
+    draft: &mut Draft<'_>,
+    application: &Application,
+    changed: &BTreeSet<String>,
+) -> Result<Option<Fallback>, ControlError> {
+    let before = draft.base();
+    let on_probation = application
+        .probations
+        .iter()
+        .find(|probation| probation.release == application.current && probation.fallback.is_some());
+    let (Some(on_probation), Some(current)) = (on_probation, release(before, application, application.current)) else {
+        return Ok(None);
+    };
+    let Some(cause) = probation::doubt(before, application, on_probation, changed, draft.now()) else {
+        return Ok(None);
+    };
+
+    let state = ReleaseState::Failed(ReleaseFailure { cause, ..ReleaseFailure::default() });
+    draft.put(Release { state, ..Release::clone(current) })?;
+    let mut ended = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref).clone();
+    ended.probations.retain(|probation| probation.release != current.number);
+    draft.put(ended)?;
+    Ok(on_probation.fallback.clone())
+}
+
+/// Returns the last state of an application that is known to have worked.
+fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Option<Fallback> {
     if let Some(inherited) = application.rollout.as_ref().and_then(|rollout| rollout.fallback.clone()) {
         return Some(inherited);
     }
@@ -382,9 +436,9 @@ fn fallback(tables: &Tables, application: &Application) -> Option<Fallback> {
     services_of(tables, application).next()?;
     let is_good = |release: &&Arc<Release>| release.state == ReleaseState::Succeeded;
     let good = releases(tables, application).into_iter().rfind(is_good)?;
-    let spec = match good.number == application.current {
-        true => Arc::new(services::snapshot(tables, application, &[&good.spec])),
-        false => good.spec.clone(),
-    };
-    Some(Fallback { release: good.number, spec })
+    if good.number != application.current {
+        return Some(Fallback { release: good.number, spec: good.spec.clone(), failing: BTreeSet::new() });
+    }
+    let spec = Arc::new(services::snapshot(tables, application, &[&good.spec]));
+    Some(Fallback { release: good.number, spec, failing: probation::failing_services(tables, application, now) })
 }

@@ -16,9 +16,8 @@ use skep_tables::{Key, Tables};
 use super::request::{Deployment, Notes};
 use crate::bind_mounts;
 use crate::draft::Draft;
-use crate::managed_volumes::directories::{
-    Neighbours, add_first_copy, adopted_place, describe_place, directory_in_use,
-};
+use crate::managed_volumes::directories::{add_first_copy, adopted_place, describe_place, directory_in_use};
+use crate::managed_volumes::neighbours::Neighbours;
 use crate::managed_volumes::{Catalog, reverted};
 use crate::outcome::ControlError;
 
@@ -120,7 +119,7 @@ impl DirectoryPlan<'_> {
         let tables = self.tables;
         let name = self.volume.name.clone();
         let path = &self.directory.path;
-        let neighbours = Neighbours::of(tables, application.owner(), &name);
+        let neighbours = Neighbours::of(&Catalog::new(tables), application.owner(), &name);
         let mut global = tables.services.find(Key::Mounts(name.clone())).map(|service| &service.spec);
         let global = global.find(|spec| matches!(spec.mode, ServiceMode::Global | ServiceMode::GlobalJob));
         let on_node = self.directory.on_node.as_ref();

@@ -194,7 +194,7 @@ impl<'a> Search<'a> {
         volumes.retain(|volume: &&ManagedVolume| {
             volume.copies_in(CopyState::Current).next().is_some()
                 && !is_mounted(&volume.name)
-                && !rename::is_further_replica(volume)
+                && !rename::is_further_replica(self.tables, volume)
         });
         volumes
     }

@@ -1,6 +1,6 @@
-//! Finds the services that keep crashing soon after their release has succeeded (ADR 47).
+//! Finds the services that stop working soon after their release has succeeded (ADR 47 and 83).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,34 +9,83 @@ use skep_model::task::Slot;
 use skep_model::{Application, NodeState, Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
+use super::failing_requests::reachable_services;
 use super::services;
+use crate::orchestrator::verdict::Fault;
 use crate::orchestrator::{CRASHES_MAX, readiness};
 use crate::releases::release;
 
 /// Two crashes suffice if both tasks ran for this long, because a third may not fit into the period.
 const LONG_RUN: Duration = Duration::from_secs(60);
 
-/// A service that fails its release.
-pub(super) struct Crash {
-    pub(super) service: Arc<Service>,
-    /// The task that has crashed last.
-    pub(super) task: Arc<Task>,
-    pub(super) cause: String,
-}
-
-/// Returns a service that the release has changed, and that keeps crashing or stays down after a crash.
-pub(super) fn find_crash(
+/// Returns the service that fails a release, with the complete cause.
+pub(super) fn find_fault(
     tables: &Tables,
     application: &Application,
     probation: &Probation,
     now: Timestamp,
-) -> Option<Crash> {
+) -> Option<Fault> {
+    find_crash(tables, application, probation, now).or_else(|| {
+        let failing = probation
+            .failing_requests
+            .as_ref()
+            .filter(|failing| failing.is_clear && probation.release == application.current)?;
+        let service = tables.service_of(application.owner(), &failing.service)?.clone();
+        Some(Fault { service, detail: failing.cause.clone(), task: None })
+    })
+}
+
+/// Returns the reason why a release that is still on probation is no state to return to. `changed` are the services that
+/// the next release changes.
+pub(super) fn doubt(
+    tables: &Tables,
+    application: &Application,
+    probation: &Probation,
+    changed: &BTreeSet<String>,
+    now: Timestamp,
+) -> Option<String> {
+    if let Some(failing) = &probation.failing_requests {
+        return Some(failing.cause.clone());
+    }
+    let mut services =
+        probation.services.intersection(changed).filter_map(|name| tables.service_of(application.owner(), name));
+    let crashing = services.find(|service| is_crashing(tables, service, now))?;
+    Some(format!("service {} was crashing when the next release began", crashing.spec.name))
+}
+
+/// Returns the names of the services in and around an application that crash, although their dependencies run.
+/// Failed requests do not count here: anyone can provoke them, and would keep a broken release in place.
+pub(super) fn failing_services(tables: &Tables, application: &Application, now: Timestamp) -> BTreeSet<String> {
+    let failing = reachable_services(tables, application.owner()).filter(|service| is_crashing(tables, service, now));
+    failing.map(|service| service.spec.name.clone()).collect()
+}
+
+/// Returns whether a service has crashed twice in the last minutes, or stays down after a crash.
+fn is_crashing(tables: &Tables, service: &Arc<Service>, now: Timestamp) -> bool {
+    let Some(blamed_since) = dependencies_up_since(tables, service) else { return false };
+    let progress = readiness::assess(tables, service, now, 0);
+    let is_crash = |task: &&Arc<Task>| {
+        let ended_at = task.meta.updated_at;
+        task.status.state == TaskState::Failed
+            && task.status.interruption.is_none()
+            && ended_at >= blamed_since
+            && now.since(ended_at) < PROBATION_PERIOD
+    };
+    let has_recovered = tables
+        .tasks_of_service(service.id)
+        .any(|task| task.is_runnable() && task.running_since.is_some_and(|since| now.since(since) >= LONG_RUN));
+    let crashes = progress.failed.iter().filter(is_crash).count();
+    !service.spec.mode.is_job() && !has_recovered && (crashes >= 2 || crashes == 1 && progress.has_given_up)
+}
+
+/// Returns a service that the release has changed, and that keeps crashing or stays down after a crash.
+fn find_crash(tables: &Tables, application: &Application, probation: &Probation, now: Timestamp) -> Option<Fault> {
     let changed = probation.services.iter().filter_map(|name| tables.service_of(application.owner(), name));
     let mut crashes = changed.filter_map(|service| crash_of(tables, service, probation, now));
     crashes.find(|crash| has_released_version(tables, application, probation, &crash.service))
 }
 
-fn crash_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now: Timestamp) -> Option<Crash> {
+fn crash_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now: Timestamp) -> Option<Fault> {
     let period = probation.started_at..=probation.started_at.plus(PROBATION_PERIOD);
     // Exit code 0 is no crash: many queue workers exit after a while on purpose, and rely on their restart.
     let has_crashed =
@@ -65,7 +114,7 @@ fn crash_of(tables: &Tables, service: &Arc<Service>, probation: &Probation, now:
         _ => return None,
     };
     let cause = format!("service {} {verdict}: {}", service.spec.name, task.status.error);
-    Some(Crash { service: service.clone(), task, cause })
+    Some(Fault { service: service.clone(), detail: cause, task: Some(task) })
 }
 
 /// Returns the time since which all dependencies of a service have been running, or `None` if one is down.
@@ -103,15 +152,15 @@ pub(super) fn state_to_restore(
     tables: &Tables,
     application: &Application,
     probation: &Probation,
-    crash: &Crash,
+    fault: &Fault,
 ) -> Option<Fallback> {
     let fallback = probation.fallback.as_ref()?;
     if application.current == probation.release {
         return Some(fallback.clone());
     }
-    let earlier = fallback.spec.service(&crash.service.spec.name)?;
+    let earlier = fallback.spec.service(&fault.service.spec.name)?;
     let current = release(tables, application, application.current)?;
     let mut spec = services::snapshot(tables, application, &[&current.spec]);
     spec.services.iter_mut().find(|service| service.spec.name == earlier.spec.name)?.clone_from(earlier);
-    Some(Fallback { release: application.current, spec: Arc::new(spec) })
+    Some(Fallback { release: application.current, spec: Arc::new(spec), failing: fallback.failing.clone() })
 }

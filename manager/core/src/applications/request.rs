@@ -62,6 +62,15 @@ pub struct Deployment {
     /// The names of the `secrets` of a preview whose values the leader generates.
     #[added]
     pub generated_secrets: BTreeSet<String>,
+    /// Whether the files mean what they mean to Compose: replicas share their volumes, and keep their host names.
+    #[added]
+    pub follows_compose: bool,
+    /// The value of `x-per-replica`, by the name of each volume that has this key.
+    #[added]
+    pub per_replica: BTreeMap<String, bool>,
+    /// Whether the user has accepted the [`Notes::risks`].
+    #[added]
+    pub accepts_risks: bool,
 }
 
 /// A service of a [`Deployment`].
@@ -99,6 +108,9 @@ pub struct RolloutOptions {
     pub timeout: Option<Nanos>,
     /// Whether the services stay as they are if the release fails.
     pub no_rollback: bool,
+    /// Whether a rollback may take a volume with data from a service.
+    #[added]
+    pub drops_mounts: bool,
 }
 
 /// The leader's messages to the user about a deployment.
@@ -112,13 +124,15 @@ pub struct Notes {
     pub questions: Vec<VolumeQuestion>,
     /// The paths of the project's directories whose content the client has to upload.
     pub missing_seeds: BTreeSet<String>,
+    /// The changes that may cost data, and that the user has yet to accept.
+    pub risks: Vec<String>,
 }
 
 impl Notes {
     /// Returns whether the deployment has to wait for an answer or an upload of the client.
     #[must_use]
     pub fn needs_client(&self) -> bool {
-        !self.questions.is_empty() || !self.missing_seeds.is_empty()
+        !self.questions.is_empty() || !self.missing_seeds.is_empty() || !self.risks.is_empty()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Ends rollouts: a release succeeds once its services are ready. If one of them fails or the
 //! rollout times out, the application returns to its last good release. It also does so if a service
-//! keeps crashing during the probation that follows.
+//! keeps crashing during the probation that follows, or if its requests fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,9 @@ use skep_tables::{Key, Tables, Transaction};
 use super::deployment::return_to;
 use super::{probation, removal};
 use crate::draft::Draft;
-use crate::orchestrator::readiness::{self, Readiness, ServiceProgress};
+use crate::listening::{ClosedPort, Novelty, PortNeed, START_TIME};
+use crate::orchestrator::readiness::{self, ServiceProgress};
+use crate::orchestrator::verdict::{Fault, Verdict, verdict};
 use crate::outcome::ControlError;
 use crate::releases::{release, services_of};
 use crate::wakeup::NextWakeup;
@@ -27,13 +29,19 @@ const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);
 const ROUTING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time that clients get to read the log of a failed task before a rollback removes its service.
 const LOG_DELAY: Duration = Duration::from_secs(2);
+/// The time that a node gets to report a port of a task that has been running before the release.
+const WRONG_PORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of probations of one application. A further one ends the oldest.
 const PROBATIONS_MAX: usize = 4;
 
 /// Returns the state of each service of an application.
 #[must_use]
 pub fn progress(tables: &Tables, application: &Application, now: Timestamp) -> Vec<(Arc<Service>, ServiceProgress)> {
-    let assess = |service: &Arc<Service>| readiness::assess(tables, service, now, application.meta.spec_version);
+    let is_adopted = tables.adoptions.by_name(&application.name).is_some_and(|adoption| !adoption.phase.has_ended());
+    let novelty = if is_adopted || application.test_run.is_some() { Novelty::Data } else { Novelty::Spec };
+    let assess = |service: &Arc<Service>| {
+        readiness::assess_slots(tables, service, None, novelty, now, application.meta.spec_version)
+    };
     services_of(tables, application).map(|service| (service.clone(), assess(service))).collect()
 }
 
@@ -87,49 +95,68 @@ fn result(
     let mut all = progress(tables, application, now);
     all.retain(|(service, _)| rollout.services.contains(&service.spec.name));
     // Report a service that has a problem before one that only waits for it.
-    all.sort_by_key(|(service, _)| service.awaits_dependencies);
-    for (service, progress) in &all {
-        let has_rolled_back = service.meta.spec_version > application.meta.spec_version
-            && service.update_status.as_ref().is_some_and(|status| is_rollback(status.state));
-        let cause = match progress.readiness {
-            Readiness::Failed => format!("service {} failed: {}", service.spec.name, progress.detail),
-            _ if has_rolled_back => format!("service {} failed, and has rolled itself back", service.spec.name),
-            _ => continue,
-        };
-        let task = progress.failed.last();
-        let is_new = rollout.fallback.as_ref().is_some_and(|good| good.spec.service(&service.spec.name).is_none());
-        if let Some(at) = task.and_then(|task| now.end_of_wait(task.meta.updated_at, LOG_DELAY)).filter(|_| is_new) {
-            wakeup.request(at);
+    all.sort_by_key(|(service, progress)| (service.awaits_dependencies, progress.closed_port.is_none()));
+
+    let has_rolled_back = |service: &Service| {
+        service.meta.spec_version > application.meta.spec_version
+            && service.update_status.as_ref().is_some_and(|status| is_rollback(status.state))
+    };
+    let rolled_back = all.iter().find(|(service, _)| has_rolled_back(service));
+    let (start, timeout) = time_limit(rollout, &all);
+    let is_overdue = wakeup.has_passed(start, timeout, now);
+
+    let (service, task, service_error) = match (verdict(tables, &all, is_overdue, wakeup), rolled_back) {
+        (Verdict::Failed(Fault { service, detail, task }), _) => (service, task, Some(detail)),
+        (_, Some((service, progress))) => (service.clone(), progress.failed.last().cloned(), None),
+        (Verdict::Starting | Verdict::Monitoring, None) => return None,
+        (Verdict::Working, None) if all.iter().all(|(service, _)| is_routed(tables, service, routed, now)) => {
+            return Some(RolloutResult::Succeeded);
+        }
+        (Verdict::Working, None) => {
+            wakeup.request(now.plus(ROUTING_POLL_INTERVAL));
             return None;
         }
-        let service_error = (progress.readiness == Readiness::Failed).then(|| progress.detail.clone());
-        let mut failure = ReleaseFailure { service_error, ..failure(tables, service, cause, task, now) };
-        // The service's problem describes a state that the rollback ends. What happened to the task stays true.
-        if let Some(problem) = task.and_then(|task| problems::of_failed_task(tables, service, task)) {
-            failure.cause.clone_from(&problem.cause);
-            failure.problem = Some(Box::new(problem));
+        (Verdict::TimedOut(Fault { service, detail, task }), None) => {
+            let waited = timeout.min(rollout.timeout.duration());
+            let cause = format!("service {} was not ready after {waited:?}: {detail}", service.spec.name);
+            return Some(RolloutResult::Failed(failure(tables, &service, cause, task.as_ref(), now)));
         }
-        return Some(RolloutResult::Failed(failure));
-    }
-    all.iter().filter_map(|(_, progress)| progress.stable_at).for_each(|at| wakeup.request(at));
-    let Some((service, waiting)) = all.iter().find(|(_, progress)| !progress.readiness.is_up()) else {
-        let is_routed = all.iter().all(|(service, _)| is_routed(tables, service, routed, now));
-        if !is_routed {
-            wakeup.request(now.plus(ROUTING_POLL_INTERVAL));
-        }
-        let is_stable = all.iter().all(|(_, progress)| progress.stable_at.is_none());
-        return (is_routed && is_stable).then_some(RolloutResult::Succeeded);
     };
-    let timeout = rollout.timeout.duration();
-    let last_progress = all.iter().map(|(_, progress)| progress.last_progress).fold(rollout.started_at, Ord::max);
-    let allowed = all.iter().map(|(service, _)| planned_delay(service)).max().unwrap_or_default();
-    if let Some(deadline) = now.end_of_wait(last_progress, timeout.saturating_add(allowed)) {
-        wakeup.request(deadline);
+
+    let name = &service.spec.name;
+    let is_new = rollout.fallback.as_ref().is_some_and(|good| good.spec.service(name).is_none());
+    if is_new && task.as_ref().is_some_and(|task| !wakeup.has_passed(task.meta.updated_at, LOG_DELAY, now)) {
         return None;
     }
-    let cause = format!("service {} was not ready after {timeout:?}: {}", service.spec.name, waiting.detail);
-    let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.created_at);
-    Some(RolloutResult::Failed(failure(tables, service, cause, waiting.failed.last().or(newest), now)))
+    let cause = match &service_error {
+        Some(error) => format!("service {name} failed: {error}"),
+        None => format!("service {name} failed, and has rolled itself back"),
+    };
+    let mut failure = ReleaseFailure { service_error, ..failure(tables, &service, cause, task.as_ref(), now) };
+    // The service's problem describes a state that the rollback ends. What happened to the task stays true.
+    if let Some(problem) = task.and_then(|task| problems::of_failed_task(tables, &service, &task)) {
+        failure.cause.clone_from(&problem.cause);
+        failure.problem = Some(Box::new(problem));
+    }
+    Some(RolloutResult::Failed(failure))
+}
+
+/// Returns the start and the length of the time in which the next task of a rollout must become ready.
+fn time_limit(rollout: &Rollout, all: &[(Arc<Service>, ServiceProgress)]) -> (Timestamp, Duration) {
+    // If a release only changes the port of a task that works, nothing is starting, and visitors get errors meanwhile.
+    let is_misdirected = |(closed, task): &(ClosedPort, Arc<Task>)| {
+        let Some(since) = task.running_since.filter(|&since| since < rollout.started_at) else { return false };
+        let has_started = rollout.started_at.since(since) >= START_TIME;
+        let has_own_ports = task.mesh_ports.iter().all(|(_, port)| task.status.listening_ports.contains(port));
+        let is_new_port = task.mesh_ports.iter().all(|&(_, port)| Some(port) != closed.port) && task.ports.is_empty();
+        closed.need == PortNeed::Required && is_new_port && (has_started || has_own_ports)
+    };
+    if all.iter().filter_map(|(_, progress)| progress.closed_port.as_ref()).any(is_misdirected) {
+        return (rollout.started_at, WRONG_PORT_TIMEOUT);
+    }
+    let last_progress = all.iter().map(|(_, progress)| progress.last_progress).fold(rollout.started_at, Ord::max);
+    let allowed = all.iter().map(|(service, _)| planned_delay(service)).max().unwrap_or_default();
+    (last_progress, rollout.timeout.duration().saturating_add(allowed))
 }
 
 /// Returns whether all nodes know the service's tasks and routes, or had enough time to learn them.
@@ -179,7 +206,13 @@ fn end(
     let number = rollout.undoes.unwrap_or(application.current);
     let mut ended = Application { rollout: None, ..application.clone() };
     let failure = match result {
-        RolloutResult::Succeeded if rollout.undoes.is_some() => None,
+        RolloutResult::Succeeded if rollout.undoes.is_some() => {
+            // The failed release has interrupted the probation of the one that runs again.
+            for probation in ended.probations.iter_mut().filter(|probation| probation.release == application.current) {
+                probation.started_at = draft.now();
+            }
+            None
+        }
         RolloutResult::Succeeded => {
             start_probation(draft, &mut ended, rollout);
             None
@@ -228,6 +261,13 @@ fn start_rollback(
     fallback: &Fallback,
     timeout: Nanos,
 ) {
+    if let Some(service) = failure.service.as_ref().filter(|&service| fallback.failing.contains(service)) {
+        failure.rollback_error = Some(format!(
+            "service {service} was already failing in release {}, so Skep has not returned to it",
+            fallback.release
+        ));
+        return;
+    }
     let mut attempt = draft.clone();
     let returned = return_to(&mut attempt, application, &fallback.spec).and_then(|services| {
         confinement::check(attempt.base(), &attempt.transaction()).map_err(ControlError::forbidden)?;
@@ -283,10 +323,11 @@ fn start_probation(draft: &Draft<'_>, application: &mut Application, rollout: &R
         started_at: draft.now(),
         services: rollout.services.clone(),
         fallback: rollout.fallback.clone().filter(|_| !is_rollback),
+        failing_requests: None,
     });
 }
 
-/// Fails a release whose service keeps crashing, or else ends the probations that are over.
+/// Fails a release whose service keeps crashing or fails its requests, or else ends the probations that are over.
 fn check_probations(
     draft: &mut Draft<'_>,
     application: &Application,
@@ -297,10 +338,10 @@ fn check_probations(
     for (index, on_probation) in application.probations.iter().enumerate().rev() {
         let tables = draft.tables();
         let number = on_probation.release;
-        if let Some(crash) = probation::find_crash(tables, application, on_probation, now) {
+        if let Some(fault) = probation::find_fault(tables, application, on_probation, now) {
             checked.probations.remove(index);
-            let mut failure = failure(tables, &crash.service, crash.cause.clone(), Some(&crash.task), now);
-            let restored = probation::state_to_restore(tables, application, on_probation, &crash);
+            let mut failure = failure(tables, &fault.service, fault.detail.clone(), fault.task.as_ref(), now);
+            let restored = probation::state_to_restore(tables, application, on_probation, &fault);
             if let Some((restored, fallback)) = restored.zip(on_probation.fallback.as_ref()) {
                 start_rollback(draft, &mut checked, number, &mut failure, &restored, TIMEOUT_DEFAULT);
                 failure.late_rollback_to = Some(fallback.release);

@@ -24,10 +24,10 @@ use skep_tables::{Key, Tables};
 
 use crate::draft::Draft;
 use crate::managed_volumes::{mounts, temporary};
-use crate::objects::{network, payload, service};
+use crate::objects::{network, payload, service, service_state};
 use crate::outcome::ControlError;
 use crate::releases::services_of;
-use crate::{confinement, ownership};
+use crate::{confinement, listening, ownership};
 
 /// The number of characters that the name of a copy takes from the original's name, and from its own ID.
 const NAME_PART_LENS: (usize, usize) = (24, 6);
@@ -74,6 +74,7 @@ pub(crate) fn fill(
 ) -> Result<TemporaryCopy, ControlError> {
     let tables = draft.base();
     let name = application.name.clone();
+    let application = Application { host_names: original.host_names.clone(), ..application };
 
     let originals = copied_services(tables, original);
     let prefix = format!("{}_", original.name);
@@ -143,7 +144,11 @@ impl Copier<'_, '_> {
             ..ServiceSpec::default()
         };
         let owner = self.copy.application.owner();
-        self.draft.change(|tables, tx| service::create(tables, tx, ServiceId::random(), owner, new)).map(drop)
+        let id = ServiceId::random();
+        self.draft.change(|tables, tx| service::create(tables, tx, id, owner, new))?;
+        let original_ports =
+            listening::UsualPorts::of(self.tables, original, self.draft.now()).of_slot(Slot::Replica(1));
+        self.draft.put(Service { original_ports, ..service_state::load(self.draft.tables(), id)? })
     }
 
     /// Returns the dependencies of a service. One that is not copied, such as a migration, passes on its own.
@@ -328,6 +333,7 @@ impl Copier<'_, '_> {
                 new.source.clone_from(&old.source);
                 new.image_options.clone_from(&old.image_options);
             }
+            MountKind::Bind if old.binds_time_zone() => new.source.clone_from(&old.source),
             MountKind::Volume if old.is_anonymous_volume() => {}
             MountKind::Volume if old.local_volume().is_some() => {
                 new.source = self.volume_source(service, old)?;
@@ -375,8 +381,8 @@ impl Copier<'_, '_> {
         let is_numbered = originals.len() > 1;
         for (number, original) in originals {
             let name = if number == 1 { source.clone() } else { format!("{source}.{number}") };
-            if self.copy.volumes.insert(name.clone(), original).is_none() {
-                temporary::create(self.draft, self.copy.application.owner(), &name)?;
+            if self.copy.volumes.insert(name.clone(), original.clone()).is_none() {
+                temporary::create(self.draft, self.copy.application.owner(), &name, &original)?;
             }
         }
         Ok(if is_numbered { source + REPLICA_SUFFIX } else { source })

@@ -1,5 +1,8 @@
 //! Deploys applications in a cluster with simulated workers. The tests control the time.
 
+mod host_names;
+mod verdicts;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -142,6 +142,7 @@ fn check_mount(tables: &Tables, own: Owner, mount: &Mount) -> Result<(), String>
     let source = &mount.source;
     match mount.kind {
         MountKind::Tmpfs | MountKind::Image => Ok(()),
+        MountKind::Bind if mount.binds_time_zone() => Ok(()),
         MountKind::Bind => Err(format!("mounts {source} of the host")),
         MountKind::Cluster => {
             refuse_if(source.starts_with("group:"), format!("uses any cluster volume of {source}"))?;

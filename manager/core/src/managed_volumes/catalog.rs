@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sha2::{Digest as _, Sha256};
 use skep_model::backup::History;
 use skep_model::container::Mount;
-use skep_model::managed_volume::{CopyReport, CopyState, VolumeCopy, VolumeUser};
+use skep_model::managed_volume::{CopyReport, CopyState, VolumeCopy, VolumeSharing, VolumeUser};
 use skep_model::task::Slot;
 use skep_model::{
     BackupTarget, CopyId, ManagedVolume, ManagedVolumeId, Node, NodeId, NodeState, Object, ObjectKey, ServiceMode,
@@ -24,7 +24,7 @@ pub(crate) fn stored<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<Manag
     tables.managed_volumes.get(ManagedVolumeId::of(name))
 }
 
-/// Changes the record of a volume, and creates it if it is missing.
+/// Changes the record of a volume, and creates it if it is missing. Fails if that would split a shared volume.
 pub(crate) fn edit(
     draft: &mut Draft<'_>,
     name: &str,
@@ -33,6 +33,9 @@ pub(crate) fn edit(
     let before = stored(draft.tables(), name).map_or_else(|| ManagedVolume::new(name), |it| ManagedVolume::clone(it));
     let mut volume = before.clone();
     change(&mut volume);
+    if volume.sharing == VolumeSharing::Shared && volume.is_split() {
+        return Err(ControlError::invalid(format!("volume {name} is shared, and cannot get a second current copy")));
+    }
     if volume == before { Ok(()) } else { draft.put(volume) }
 }
 
@@ -118,6 +121,11 @@ impl<'a> Catalog<'a> {
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&ManagedVolume> {
         self.volumes.get(name).map(AsRef::as_ref)
+    }
+
+    /// Returns whether a mount names a shared volume. The volumes of further replicas count like that of the first.
+    pub(crate) fn is_shared(&self, mount: &Mount) -> bool {
+        self.get(&mount.of_first_replica().source).is_some_and(ManagedVolume::is_shared)
     }
 
     /// Returns the volumes, sorted by name.
@@ -228,7 +236,11 @@ impl<'a> Catalog<'a> {
         }
         let tables = self.tables;
         let user = VolumeUser::of(task);
+        let is_further_replica = mount.source != name && self.is_shared(mount);
         let volume = self.edit(name);
+        if is_further_replica && !volume.is_split() {
+            volume.sharing = VolumeSharing::Shared;
+        }
         // The service has claimed the volume of its first replica. That of another one has the same owner.
         if volume.owner.is_none() {
             volume.owner = Some(foreign_volume_owner(tables, name, task.owner).unwrap_or(task.owner));
@@ -248,8 +260,12 @@ impl<'a> Catalog<'a> {
         if volume.current_on(node.id).is_none() {
             volume.copies.push(VolumeCopy { is_unconfirmed: true, ..new_copy(tables, name, node, CopyState::Current) });
         }
+        let is_shared = volume.is_shared() && matches!(user.slot, Slot::Replica(_));
         for copy in volume.copies.iter_mut().filter(|copy| copy.state == CopyState::Current) {
-            if copy.node != node.id {
+            if is_shared && !tables.nodes.contains(copy.node) {
+                // The data was lost with its node. The other users follow this task to the new copy.
+                copy.users.clear();
+            } else if copy.node != node.id {
                 copy.users.remove(&user);
             } else if copy.users.insert(user.clone()) {
                 // The new user takes over from services that were removed or renamed.
@@ -296,7 +312,10 @@ impl<'a> Catalog<'a> {
 
     /// Adds the changed records to a transaction.
     pub(crate) fn write(self, transaction: &mut Transaction) {
-        for volume in self.volumes.into_values() {
+        for mut volume in self.volumes.into_values() {
+            if volume.copies_in(CopyState::Current).count() > 1 {
+                tell_copies_apart(Arc::make_mut(&mut volume));
+            }
             let is_empty = volume.copies.is_empty() && volume.backups.is_empty() && !keeps_owner(self.tables, &volume);
             match self.tables.managed_volumes.get(volume.id) {
                 None if is_empty => {}
@@ -308,6 +327,21 @@ impl<'a> Catalog<'a> {
                 Some(_) => transaction.update(Object::ManagedVolume(volume)),
             }
         }
+    }
+}
+
+/// Gives each current copy its own backups. The first replicas of two services would otherwise have the same ones.
+fn tell_copies_apart(volume: &mut ManagedVolume) {
+    let mut labels = BTreeSet::new();
+    for copy in volume.copies.iter_mut().filter(|copy| copy.state == CopyState::Current) {
+        if !labels.insert(copy.replica()) {
+            let service = copy.services().pop_first().filter(|service| labels.insert(service.clone()));
+            copy.backup_label = Some(service.unwrap_or_else(|| copy.id.to_string()));
+        }
+    }
+    // A task that was assigned before the volume became shared can bring its own copy. Only a user may give that up.
+    if volume.sharing == VolumeSharing::Shared && volume.is_split() {
+        volume.sharing = VolumeSharing::Undecided;
     }
 }
 

@@ -58,13 +58,13 @@ pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user
     if let Some(copy) = own.filter(counts) {
         return require(copy);
     }
-    // As in Compose, all replicas share a directory of the project. A global service has further copies.
+    // All replicas use one copy of a shared volume. A global service has further copies.
     let is_shared = |copy: &&VolumeCopy| {
         let is_adopted = volume.adopted.as_ref().is_some_and(|adopted| adopted.copy == copy.id);
         (copy.users.iter().any(|user| is_replica(&user.slot)), copy.users.is_empty() || is_adopted)
     };
     let shared = volume.copies_in(CopyState::Current).filter(counts).max_by_key(is_shared);
-    if let Some(copy) = shared.filter(|_| volume.project_path.is_some()) {
+    if let Some(copy) = shared.filter(|_| volume.is_shared()) {
         return require(copy);
     }
     let is_sibling = |other: &VolumeUser| other.service == user.service && other.slot != user.slot;
@@ -87,12 +87,13 @@ pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user
         taken: taken.iter().map(|copy| copy.node).collect(),
         had_own_copy: own.is_some_and(|copy| !copy.users.iter().any(is_sibling)),
     };
+    let usable_copies = if volume.is_shared() { 1 } else { replicas(spec) };
     match best {
         Some(copy) if !taken.is_empty() && is_allowed(copy) && has_slot(copy) => require(copy),
         _ if !taken.is_empty() => any(),
         // Constraints can select a volume that the user has created on another node.
         Some(copy) if is_allowed(copy) || allowed.is_empty() => require(copy),
-        _ if allowed.len() > replicas(spec) => {
+        _ if allowed.len() > usable_copies => {
             let names: Vec<_> = allowed.iter().map(|node| node.display_name()).collect();
             let reason = format!(
                 "volume {name:?} is on nodes {}, and it is unknown which copy has the current data: remove the \

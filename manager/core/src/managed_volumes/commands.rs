@@ -375,7 +375,14 @@ fn backups(tables: &Tables, names: &[String]) -> Result<Vec<Request>, ControlErr
 
 /// Returns the latest backup of each replica that can be restored.
 fn latest<'a>(tables: &Tables, volume: &'a ManagedVolume) -> Vec<&'a Backup> {
-    let replicas: BTreeSet<&String> = volume.backups.iter().map(|backup| &backup.replica).collect();
+    let mut replicas: BTreeSet<&String> = volume.backups.iter().map(|backup| &backup.replica).collect();
+    if volume.is_shared() && volume.copies_in(CopyState::Current).count() <= 1 {
+        // The other backups are of copies that a user has given up, when they joined the volume.
+        let own = only_copy(volume).map_or_else(|| "1".to_owned(), VolumeCopy::replica);
+        if replicas.contains(&own) {
+            replicas.retain(|replica| **replica == own);
+        }
+    }
     let all = || tables.managed_volumes.iter().map(AsRef::as_ref);
     replicas.into_iter().filter_map(|replica| volume.backup_to_restore(replica, all())).collect()
 }

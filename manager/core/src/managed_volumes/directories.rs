@@ -1,21 +1,13 @@
 //! Chooses the first copy of a volume that stands for a directory of a project, and says where its files are (ADR 64).
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-
-use skep_model::managed_volume::{AdoptedDirectory, CopyState, VolumeCopy, VolumeUser};
+use skep_model::managed_volume::{AdoptedDirectory, CopyState, VolumeCopy};
 use skep_model::node_path::NodePath;
 use skep_model::operation::Phase;
-use skep_model::task::Slot;
 use skep_model::work::CopyOrigin;
-use skep_model::{Availability, ManagedVolume, Node, NodeId, Operation, Owner, Service};
-use skep_tables::{Key, Tables};
+use skep_model::{ManagedVolume, NodeId, Operation};
+use skep_tables::Tables;
 
-use super::catalog::{Catalog, new_copy, stored};
-use super::choice::replicas;
-use super::group::Group;
-use super::mounts::names_in_spec;
-use crate::bind_mounts;
+use super::catalog::{new_copy, stored};
 
 /// Returns the place from which a node gets the files of a copy that it creates.
 pub(super) fn origin(volume: &ManagedVolume, copy: &VolumeCopy) -> CopyOrigin {
@@ -69,76 +61,6 @@ pub fn left_directories(tables: &Tables, operation: &Operation) -> Vec<String> {
         ));
     }
     sentences
-}
-
-/// The services that must run on the node of a new volume, because they share it or other volumes.
-pub(crate) struct Neighbours<'a> {
-    tables: &'a Tables,
-    services: Vec<&'a Arc<Service>>,
-    /// For each of their volumes that exists, the nodes that have it.
-    data_nodes: Vec<BTreeSet<NodeId>>,
-}
-
-impl<'a> Neighbours<'a> {
-    /// Returns the services of `owner` that are tied to a volume. Global services run on every node, and do not count.
-    pub(crate) fn of(tables: &'a Tables, owner: Owner, volume: &str) -> Self {
-        let mut others: Vec<_> = tables.services.find(Key::Owner(owner)).collect();
-        others.retain(|service| !service.removed && service.one_off.is_none() && replicas(&service.spec) != usize::MAX);
-        let mut volumes = BTreeSet::from([volume.to_owned()]);
-        let mut services: Vec<&Arc<Service>> = Vec::new();
-        let follows =
-            |guest: &Service, host: &Service| guest.spec.task_template.providers().any(|it| it == host.spec.name);
-        loop {
-            let is_tied = |other: &&Arc<Service>| {
-                !names_in_spec(&other.spec).is_disjoint(&volumes)
-                    || services.iter().any(|service| follows(service, other) || follows(other, service))
-            };
-            let Some(index) = others.iter().position(is_tied) else { break };
-            let service = others.remove(index);
-            volumes.extend(names_in_spec(&service.spec));
-            services.push(service);
-        }
-
-        let catalog = Catalog::new(tables);
-        let nodes_with = |name: &String| -> BTreeSet<NodeId> {
-            let copies = catalog.get(name).into_iter().flat_map(|volume| volume.copies_in(CopyState::Current));
-            let nodes = copies.map(|copy| copy.node).chain(catalog.unrecorded(name).into_iter().map(|node| node.id));
-            nodes.filter(|node| tables.nodes.contains(*node)).collect()
-        };
-        let data_nodes = volumes.iter().map(nodes_with).filter(|nodes| !nodes.is_empty()).collect();
-        Self { tables, services, data_nodes }
-    }
-
-    pub(crate) fn names(&self) -> Vec<&str> {
-        self.services.iter().map(|service| service.spec.name.as_str()).collect()
-    }
-
-    /// Returns whether the constraints, the images and the other data of the services let them run on a node.
-    fn can_run_on(&self, node: &Node) -> bool {
-        let is_allowed = |service: &&Arc<Service>| {
-            bind_mounts::allows(self.tables, &service.spec.task_template, node)
-                && !crate::platforms::avoids(self.tables, &service.spec.task_template, node)
-                && bind_mounts::home(self.tables, service, Slot::Replica(1)).is_none_or(|(home, _)| home == node.id)
-        };
-        self.services.iter().all(is_allowed) && self.data_nodes.iter().all(|nodes| nodes.contains(&node.id))
-    }
-
-    /// Returns whether the volume can start on the node that has its directory.
-    pub(crate) fn can_stay_on(&self, node: NodeId) -> bool {
-        let node = self.tables.nodes.get(node);
-        node.is_some_and(|node| node.spec.availability == Availability::Active && self.can_run_on(node))
-    }
-
-    /// Returns the best node for the services: one that has room for them now, with the fewest tasks.
-    pub(crate) fn best_node(&self) -> Option<NodeId> {
-        let user = |name: &str| VolumeUser { service: name.to_owned(), slot: Slot::Replica(1) };
-        let group = Group { users: self.names().into_iter().map(user).collect(), ..Group::default() };
-        let best = self.tables.nodes.iter().filter(|node| self.can_run_on(node)).min_by_key(|node| {
-            let tasks = self.tables.tasks_of_node(node.id).filter(|task| task.is_runnable()).count();
-            (group.check_node(self.tables, node).is_err(), !node.accepts_tasks(), tasks)
-        });
-        best.map(|node| node.id)
-    }
 }
 
 /// Adds the first copy of a volume, which its node has yet to create. With `place`, the copy is that directory.

@@ -213,7 +213,7 @@ pub fn record_result(tables: &Tables, node: NodeId, mut result: WorkResult, now:
             output.backups.truncate(WorkResult::BACKUPS_MAX);
             output.damage.snapshots.truncate(WorkResult::BACKUPS_MAX);
         }
-        // Only the IDs and sizes of a worker's backups are used.
+        // Only the IDs, sizes and times of a worker's backups are used.
         Ok(output) => {
             output.master_key = skep_model::SecretBytes::default();
             output.recent.clear();

@@ -83,7 +83,10 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(),
         let restored_time = restore.map(|restore| failed_restore::backup_time(&tables, restore));
         edit(draft, volume, |volume| {
             let trashed_users = new.and_then(|id| Some(volume.copy(id)?.trash.clone()?.users));
+            // A copy from the trash returns with its own backups.
+            let labeled = if trashed_users.is_some() { *new } else { old.or(*new) };
             let mut users = trashed_users.unwrap_or_default();
+            let backup_label = labeled.and_then(|id| volume.copy(id)?.backup_label.clone());
             users.extend(slot.map(|slot| VolumeUser { service: String::new(), slot }));
 
             if let Some(old) = old.and_then(|id| volume.copy_mut(id)) {
@@ -102,6 +105,7 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(),
             if let Some(new) = new.and_then(|id| volume.copy_mut(id)) {
                 new.set_state(CopyState::Current);
                 new.users = users;
+                new.backup_label = backup_label;
             }
 
             // After anything but a move, a standby copy has data that the user has given up.
@@ -166,7 +170,7 @@ pub(super) fn planned_backup(tables: &skep_tables::Tables, operation: &Operation
     backup
 }
 
-/// Records the backups of an operation. Only their IDs and sizes come from the node.
+/// Records the backups of an operation. Only their IDs, sizes and times come from the node.
 pub(super) fn add_backups(
     draft: &mut Draft<'_>,
     operation: &Operation,
@@ -185,7 +189,10 @@ pub(super) fn add_backups(
         let size = made.size;
         let added = made.added;
         let pause = output.pause;
-        let backup = Backup { snapshot, size, added, pause, ..planned_backup(draft.tables(), operation, volume) };
+        // The node's clock may be wrong.
+        let earliest = if operation.retries == 0 { operation.since } else { operation.meta.created_at };
+        let time = made.time.min(draft.now()).max(earliest);
+        let backup = Backup { snapshot, time, size, added, pause, ..planned_backup(draft.tables(), operation, volume) };
         edit_backups(draft, volume, |backups| backups.push(backup))?;
     }
     Ok(())

@@ -20,7 +20,7 @@ use super::group::{only_copy, standby_policy};
 use super::mounts::names_in_spec;
 use super::schedule::{BACKUP_RETRY_DELAY, DAY, failover, scheduled_after, standby_owner};
 use super::steps::unfinished;
-use super::{failed_restore, reverted, trash};
+use super::{failed_restore, reverted, split, trash};
 
 /// A standby copy is too old once this time and three intervals have passed.
 const STANDBY_GRACE: Duration = Duration::from_secs(60);
@@ -36,6 +36,8 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     volumes.sort_by_key(|volume| &volume.name);
     let mut problems = Vec::new();
     for volume in volumes {
+        problems.extend(split::problem(tables, volume));
+        problems.extend(split::returned_copies(tables, volume));
         let copies = copy_problems(tables, volume).into_iter().map(|(id, cause)| (ProblemKind::Copy(id), cause));
         let backup = backup_problem(tables, volume, now).map(|cause| (ProblemKind::Backup, cause));
         let standby = standby_problem(tables, volume, now).map(|cause| (ProblemKind::Standby, cause));

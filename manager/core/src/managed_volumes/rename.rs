@@ -37,8 +37,8 @@ pub(super) fn execute(draft: &mut Draft<'_>, old: &str, new: &str) -> Result<(),
     update_specs(draft, old, new)
 }
 
-/// Gives the records of a volume a new name and owner, and stops the tasks that use it. The further replicas of an
-/// anonymous volume follow. Call [`update_specs`] in the same transaction.
+/// Gives the records of a volume a new name and owner, and stops the tasks that use it. The volumes of further
+/// replicas follow. Call [`update_specs`] in the same transaction.
 pub(crate) fn move_records(
     draft: &mut Draft<'_>,
     old: &str,
@@ -51,7 +51,7 @@ pub(crate) fn move_records(
     }
     check_users(&tables, old, owner)?;
     move_record(draft, old, new, owner)?;
-    for replica in tables.managed_volumes.iter().filter(|volume| is_further_replica(volume)) {
+    for replica in tables.managed_volumes.iter().filter(|volume| is_further_replica(&tables, volume)) {
         if let Some(number) = replica.name.strip_prefix(old).filter(|_| without_replica(&replica.name) == old) {
             move_record(draft, &replica.name, &format!("{new}{number}"), owner)?;
         }
@@ -59,9 +59,14 @@ pub(crate) fn move_records(
     Ok(())
 }
 
-/// Returns whether a volume is the anonymous one of a replica other than the first.
-pub(crate) fn is_further_replica(volume: &ManagedVolume) -> bool {
-    volume.labels.contains_key(SERVICE_LABEL) && without_replica(&volume.name) != volume.name
+/// Returns whether a volume is that of a replica other than the first.
+pub(crate) fn is_further_replica(tables: &Tables, volume: &ManagedVolume) -> bool {
+    let first = without_replica(&volume.name);
+    let has_same_place = stored(tables, first).is_some_and(|first| {
+        first.owner == volume.owner
+            && volume.targets.values().any(|target| first.targets.values().any(|other| other == target))
+    });
+    first != volume.name && (volume.labels.contains_key(SERVICE_LABEL) || has_same_place)
 }
 
 /// Fails if a service mounts the volume, and cannot follow it.

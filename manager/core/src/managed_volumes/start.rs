@@ -175,9 +175,16 @@ pub(super) fn promotion_replaces<'a>(
     if slots.is_empty() && current().count() > 1 {
         return Err(format!("volume {} has several current copies", volume.name));
     }
+    if volume.is_shared()
+        && slots.iter().any(super::choice::is_replica)
+        && let Some(shared) = volume.copies_of_replicas().next()
+    {
+        return Ok(Some(shared));
+    }
+    let of_user = copy.trash.iter().flat_map(|trash| &trash.users).find_map(|user| volume.copy_of(user));
     let of_replica = current().find(|other| other.users.iter().any(|user| slots.contains(&user.slot)));
     let only = only_copy(volume).filter(|only| slots.is_empty() || only.users.is_empty());
-    Ok(of_replica.or(only))
+    Ok(of_user.or(of_replica).or(only))
 }
 
 fn prepare_promotion(tables: &Tables, name: &str, id: CopyId) -> Result<Start, ControlError> {
@@ -251,7 +258,8 @@ fn prepare_backup(tables: &Tables, names: &[String], replica: &str) -> Result<St
 pub(super) fn replaced_copy<'a>(tables: &'a Tables, restored: &RestoredVolume) -> Option<&'a VolumeCopy> {
     let volume = stored(tables, &restored.volume)?;
     // The only copy has no number if it was restored under a new name, and has not been used since.
-    copy_of_replica(volume, &restored.replica).or_else(|| only_copy(volume).filter(|copy| copy.users.is_empty()))
+    let only = only_copy(volume).filter(|copy| copy.users.is_empty() || volume.is_shared());
+    copy_of_replica(volume, &restored.replica).or(only)
 }
 
 fn prepare_restore(tables: &Tables, volumes: &[RestoredVolume], wanted: Option<NodeId>) -> Result<Start, ControlError> {

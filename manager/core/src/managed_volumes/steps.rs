@@ -14,11 +14,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_model::backup::Location;
-use skep_model::managed_volume::{CopyState, TrashReason, VolumeCopy, VolumeUser};
+use skep_model::managed_volume::{CopyState, TrashReason, VolumeCopy};
 use skep_model::operation::{Phase, Request};
 use skep_model::units::Nanos;
 use skep_model::work::{WorkError, WorkOutput};
-use skep_model::{NodeId, NodeState, Operation, OperationId, Task, TaskState, Timestamp};
+use skep_model::{NodeId, NodeState, Operation, OperationId, Task, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::catalog::{derive_id, new_copy, stored};
@@ -39,21 +39,24 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRIES_MAX: u32 = 4;
 /// Delay before the first retry. It doubles with each further one.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a task must run on a new copy to count as healthy.
-const MONITOR: Duration = Duration::from_secs(3);
-/// How long tasks may take to become healthy on a new copy.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(600);
-/// Number of failed tasks after which a service counts as unable to run on a new copy.
-const FAILED_TASKS_MAX: usize = 2;
 /// Maximum number of backups that one node makes at the same time.
 const BACKUPS_PER_NODE_MAX: usize = 2;
 
+/// The orchestrator's function that says whether the users of an operation work on its new copies, once that is known.
+pub(crate) type Judge = fn(&Tables, &Operation, Timestamp, &mut NextWakeup) -> Option<Result<(), String>>;
+
 /// Returns the next step of the oldest operation that can take one.
-pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> Result<Transaction, ControlError> {
+pub(super) fn plan(
+    tables: &Tables,
+    now: Timestamp,
+    wakeup: &mut NextWakeup,
+    judge: Judge,
+) -> Result<Transaction, ControlError> {
     let mut operations: Vec<_> = unfinished(tables).collect();
     operations.sort_by_key(|operation| (operation.is_automatic, operation.meta.spec_version));
     for operation in operations {
-        let mut step = Step { tables, draft: Draft::new(tables, now), operation: operation.clone(), now, wakeup };
+        let mut step =
+            Step { tables, draft: Draft::new(tables, now), operation: operation.clone(), now, wakeup, judge };
         let draft = match step.advance() {
             Ok(()) => step.draft,
             Err(error) => {
@@ -116,8 +119,9 @@ fn conflicts(waiting: &Operation, running: &Operation) -> bool {
 /// Returns whether `waiting` ends a conflicting operation instead of waiting for it.
 fn preempts(waiting: &Operation, running: &Operation) -> bool {
     match (&waiting.request, &running.request) {
-        (Request::Promote { .. }, _)
-        | (Request::Move { .. } | Request::Restore { .. }, Request::UpdateStandby { .. }) => true,
+        // One command can promote a copy for each replica.
+        (Request::Promote { .. }, _) => running.batch != waiting.batch,
+        (Request::Move { .. } | Request::Restore { .. }, Request::UpdateStandby { .. }) => true,
         (Request::Move { .. } | Request::Restore { .. }, _) => {
             running.phase == Phase::Starting && running.batch != waiting.batch
         }
@@ -132,6 +136,7 @@ struct Step<'a, 'w> {
     operation: Operation,
     now: Timestamp,
     wakeup: &'w mut NextWakeup,
+    judge: Judge,
 }
 
 impl Step<'_, '_> {
@@ -413,42 +418,22 @@ impl Step<'_, '_> {
     fn await_health(&mut self) -> Result<(), ControlError> {
         let tables = self.tables;
         let operation = self.operation.clone();
-        let should_run = |task: &&Task| {
-            let service = tables.services.get(task.service_id);
-            service.is_some_and(|it| !it.stopped && !it.spec.mode.is_job()) && task.desired_state < TaskState::Remove
-        };
-        let tasks: Vec<&Task> = tasks_of(tables, &operation.users).filter(should_run).collect();
-        let tasks: Vec<&Task> = tasks.into_iter().filter(|task| super::choice::is_replica(&task.slot)).collect();
-        let awaited: BTreeSet<VolumeUser> = tasks.iter().map(|task| VolumeUser::of(task)).collect();
-        let running = tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running);
-        let healthy: Vec<_> = running.filter_map(|task| Some((VolumeUser::of(task), task.running_since?))).collect();
-        let has_old_copy = operation.parts.iter().any(|part| old_node(tables, part).is_some());
-        if !has_old_copy || awaited.is_empty() && !self.is_move() {
+        // Without an old copy, there is nothing to return to.
+        if operation.parts.iter().all(|part| old_node(tables, part).is_none()) {
             return self.succeed();
         }
-        let is_up =
-            operation.node.and_then(|id| tables.nodes.get(id)).is_some_and(|it| it.status.state == NodeState::Ready);
-        if is_up && awaited.iter().all(|user| healthy.iter().any(|(other, _)| other == user)) {
-            let last_start = healthy.iter().map(|&(_, since)| since).max();
-            if last_start.is_none_or(|since| self.wakeup.has_passed(since, MONITOR, self.now)) {
-                self.add_pause(last_start.unwrap_or(operation.since));
+        match (self.judge)(tables, &operation, self.now, self.wakeup) {
+            None => Ok(()),
+            Some(Ok(())) => {
+                let running = tasks_of(tables, &operation.users).filter(|task| task.is_runnable());
+                self.add_pause(running.filter_map(|task| task.running_since).max().unwrap_or(operation.since));
                 if self.is_move() {
                     outcome::delete_old_copies(&mut self.draft, &operation)?;
                 }
-                return self.succeed();
+                self.succeed()
             }
-            return Ok(());
+            Some(Err(cause)) => self.give_up(&cause),
         }
-        let is_new = |task: &&&Task| task.node_id == operation.node && task.meta.version > operation.meta.version;
-        let failed =
-            tasks.iter().filter(is_new).filter(|it| matches!(it.status.state, TaskState::Failed | TaskState::Rejected));
-        let failed: Vec<_> = failed.collect();
-        if failed.len() < FAILED_TASKS_MAX && !self.wakeup.has_passed(operation.since, HEALTH_TIMEOUT, self.now) {
-            return Ok(());
-        }
-        let waiting = tasks.iter().filter(|task| task.is_runnable() && !task.status.error.is_empty());
-        let cause = failed.into_iter().chain(waiting).next();
-        self.give_up(&cause.map_or_else(|| "it has timed out".to_owned(), |task| task.status.error.clone()))
     }
 
     /// Ends an operation whose services do not become healthy. A move goes back, with the writes

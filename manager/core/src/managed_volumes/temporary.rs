@@ -31,14 +31,15 @@ pub(crate) struct Restores {
     pub(crate) empty: Vec<String>,
 }
 
-/// Creates the record of a new volume that is never backed up.
-pub(crate) fn create(draft: &mut Draft<'_>, owner: Owner, name: &str) -> Result<(), ControlError> {
+/// Creates the record of the counterpart of the volume `original`. The counterpart is never backed up.
+pub(crate) fn create(draft: &mut Draft<'_>, owner: Owner, name: &str, original: &str) -> Result<(), ControlError> {
     let tables = draft.tables();
     if stored(tables, name).is_some() || tables.nodes.iter().any(|node| node.description.volume(name).is_some()) {
         return Err(ControlError::new(ControlErrorKind::Conflict, format!("volume {name} already exists")));
     }
     let backup_plan = Some(BackupPlan { schedule: None, ..BackupPlan::default() });
-    draft.create(ManagedVolume { owner: Some(owner), backup_plan, ..ManagedVolume::new(name) })
+    let sharing = stored(tables, original).map(|volume| volume.sharing).unwrap_or_default();
+    draft.create(ManagedVolume { owner: Some(owner), backup_plan, sharing, ..ManagedVolume::new(name) })
 }
 
 /// Starts to restore the latest backups. `names` has the name of each original volume, by the name of its counterpart.
@@ -56,6 +57,11 @@ pub(crate) fn restore(
         if backup_plan(volume).schedule.is_none() && volume.backups.is_empty() {
             empty.push(original.clone());
             continue;
+        }
+        if volume.is_split() && volume.copies_of_replicas().any(|copy| copy.backup_label.is_some()) {
+            return Err(ControlError::invalid(format!(
+                "several services have their own copy of volume {original}: join the copies, or use separate volumes"
+            )));
         }
         let backups = latest(volume);
         if backups.is_empty() {

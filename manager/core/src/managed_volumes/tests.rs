@@ -7,6 +7,7 @@ mod directories;
 mod moves;
 mod remedies;
 mod reverted;
+mod sharing;
 mod target;
 mod temporary;
 mod trash;

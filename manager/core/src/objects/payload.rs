@@ -251,6 +251,7 @@ mod tests {
                 paused_routes: std::collections::BTreeMap::new(),
                 ready_before: None,
                 has_no_standbys: false,
+                original_ports: None,
                 failing_routes: Default::default(),
             });
             if has_old_task {

@@ -16,6 +16,7 @@ use super::{ClusterSnapshot, NextWakeup};
 use crate::managed_volumes::Catalog;
 use crate::managed_volumes::choice::{self, CopyChoice, outage_hint};
 use crate::managed_volumes::mounts::{named_mounts, names};
+use crate::managed_volumes::neighbours::Neighbours;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -60,6 +61,8 @@ pub(super) struct VolumeAffinity {
     /// The volume that the task's slot used on a node that has since been removed, if any. If set,
     /// the task must not share the volume of another replica.
     pub(super) lost_volume: Option<LostVolume>,
+    /// Present if the task creates a shared volume: the nodes that also suit the other users of that volume.
+    pub(super) shared_nodes: Option<BTreeSet<NodeId>>,
 }
 
 impl VolumeAffinity {
@@ -74,6 +77,14 @@ impl VolumeAffinity {
                 CopyChoice::Unclear { nodes, reason } => {
                     affinity.required_volumes.push((name, nodes));
                     affinity.unclear = Some(reason);
+                }
+                CopyChoice::Any { preferred, .. } if catalog.is_shared(mount) => {
+                    let candidates = Neighbours::of(catalog, task.owner, &name).candidates();
+                    unused.extend(preferred.into_iter().filter(|node| candidates.contains(node)));
+                    affinity
+                        .shared_nodes
+                        .get_or_insert_with(|| candidates.clone())
+                        .retain(|node| candidates.contains(node));
                 }
                 CopyChoice::Any { preferred, taken, had_own_copy } => {
                     affinity.avoided.extend(taken.iter().chain(&preferred));
@@ -93,7 +104,9 @@ impl VolumeAffinity {
             }
         };
         // Another volume of the task may have decided among the copies.
-        if affinity.unclear.is_some() && affinity.nodes.len() > choice::replicas(service) {
+        let is_shared = named_mounts(task).any(|(_, mount)| catalog.is_shared(mount));
+        let usable_copies = if is_shared { 1 } else { choice::replicas(service) };
+        if affinity.unclear.is_some() && affinity.nodes.len() > usable_copies {
             affinity.nodes.clear();
         }
         if service.fresh_volumes {

@@ -16,6 +16,7 @@ use super::local_volumes::{LostVolume, VolumeAffinity};
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, dependencies, one_off};
 use crate::bind_mounts;
 use crate::managed_volumes::Catalog;
+use crate::managed_volumes::mounts::uses_local_volumes;
 
 /// Number of task failures after which the scheduler avoids a node for a service. Only failures of
 /// that service on that node within [`FAILING_WINDOW`] count.
@@ -63,7 +64,8 @@ pub(super) fn place(
     let priorities = slot_priorities(cluster, changes);
     let priority = |task: &Task| priorities.get(&(task.service_id, task.slot)).copied().unwrap_or(Priority::NewSlot);
     let mut tasks: Vec<&Task> = waiting().collect();
-    tasks.sort_by_cached_key(|task| priority(task));
+    // A task without volumes may have to follow one that creates a volume.
+    tasks.sort_by_cached_key(|task| (priority(task), !uses_local_volumes(task)));
     // Cache the result per service, because checking dependencies reads all of the service's tasks.
     let mut unmet_dependencies = BTreeMap::new();
     let mut specs = BTreeMap::new();
@@ -99,6 +101,11 @@ pub(super) fn place(
             decisions.insert(task.id, Ok(place));
         } else if affinity.is_required() {
             decisions.insert(task.id, Err(affinity.explain(cluster, &refusals, wakeup)));
+        } else if let Some(nodes) = &affinity.shared_nodes {
+            // Record the node at once, so that the other users of the volume follow this task.
+            let others = cluster.tables.nodes.iter().map(|node| node.id).filter(|node| !nodes.contains(node));
+            let decision = place_elsewhere(view, task, others);
+            decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
         } else if let Some(lost) = &affinity.lost_volume {
             let decision = place_without_sharing(view, task, lost);
             decisions.insert(task.id, decision.inspect(|place| volumes.record_placement(task, place.node)));
@@ -215,15 +222,20 @@ fn place_on(view: &mut ClusterView, node: NodeId, task: &Task) -> Result<NodeAss
 /// which another replica uses a volume of the same name, so that the two never share a volume.
 /// Returns the reason as an error if no other node can take the task.
 fn place_without_sharing(view: &mut ClusterView, task: &Task, lost: &LostVolume) -> Result<NodeAssignment, String> {
+    let placed = place_elsewhere(view, task, lost.excluded.iter().copied());
+    placed.map_err(|reason| if lost.excluded.is_empty() { reason } else { lost.explain() })
+}
+
+/// Lets the scheduler choose a node other than the `excluded` ones for one task.
+fn place_elsewhere(
+    view: &mut ClusterView,
+    task: &Task,
+    excluded: impl Iterator<Item = NodeId>,
+) -> Result<NodeAssignment, String> {
     let mut group = Group { tasks: vec![task.id], ..group_of(task) };
     let constraints = &mut Arc::make_mut(&mut group.requirements.spec).placement.constraints;
-    constraints.extend(lost.excluded.iter().map(|node| format!("node.id!={node}")));
-    let mut plan = schedule(view, &[group]);
-    match (plan.placements.pop(), plan.unplaced.pop()) {
-        (Some((_, node)), _) => Ok(NodeAssignment { node, volumes: plan.volumes.remove(&task.id).unwrap_or_default() }),
-        (None, Some(refusal)) if lost.excluded.is_empty() => Err(refusal.reason),
-        (None, _) => Err(lost.explain()),
-    }
+    constraints.extend(excluded.map(|node| format!("node.id!={node}")));
+    place_groups(view, &[group]).remove(&task.id).expect("the scheduler decides about each task")
 }
 
 /// Returns a `Group`, the scheduler's input for tasks that have the same requirements. The group

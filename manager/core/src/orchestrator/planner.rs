@@ -13,10 +13,10 @@ use super::service_plan::ServicePlan;
 use super::usage::NodeUsage;
 use super::{
     ClusterSnapshot, NextWakeup, Plan, StoreOperation, TaskChange, TaskIdGenerator, addressing, csi_volumes, placement,
-    reconcile,
+    reconcile, verdict,
 };
 use crate::managed_volumes::{self, Catalog};
-use crate::{alert_events, allocator};
+use crate::{alert_events, allocator, host_names};
 
 /// The orchestrator's memory. It is only a cache: it holds nothing that does not follow from the store.
 #[derive(Debug, Default)]
@@ -45,8 +45,12 @@ impl Planner {
         self.catch_up(tables, now);
         if self.scope.events.contains(&Event::Volumes) {
             let mut wakeup = NextWakeup::default();
+            // A new leader begins here. The names must be stored before it replaces a task.
+            let mut transaction = host_names::record_after_upgrade(tables, now);
             // A step of an operation on volumes changes where tasks may run, so it is written first.
-            let transaction = managed_volumes::plan(tables, now, &mut wakeup);
+            if transaction.is_empty() {
+                transaction = managed_volumes::plan(tables, now, &mut wakeup, verdict::of_operation);
+            }
             if !transaction.is_empty() {
                 return Plan { transaction, next_run: Some(now) };
             }

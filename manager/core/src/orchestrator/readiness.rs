@@ -1,6 +1,6 @@
 //! Finds out whether a service runs its current spec, and if not, why.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use skep_tables::Tables;
 use super::restart::may_restart;
 use super::service_plan::ServicePlan;
 use super::{ClusterSnapshot, NextWakeup};
+use crate::listening::{self, ClosedPort, Novelty};
 
 /// Number of failed tasks after which a service without a running task counts as failed. This takes
 /// about 20 s if tasks fail immediately.
@@ -63,6 +64,8 @@ pub struct ServiceProgress {
     pub(crate) last_progress: Timestamp,
     /// Whether a task has failed, and the restart policy allows no other.
     pub(crate) has_given_up: bool,
+    /// The most important port that a running task has yet to open, with that task.
+    pub closed_port: Option<(ClosedPort, Arc<Task>)>,
 }
 
 /// The number of slots in each state.
@@ -85,6 +88,22 @@ struct SlotCounts {
 
 /// Returns the progress of a service. Failures count if they were stored after the log index `since`.
 pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, since: u64) -> ServiceProgress {
+    assess_slots(tables, service, None, Novelty::Spec, now, since)
+}
+
+/// Like [`assess`]. With `slots`, only those count, whichever spec their tasks have, and whether or not they are standbys.
+pub(crate) fn assess_slots(
+    tables: &Tables,
+    service: &Arc<Service>,
+    slots: Option<&BTreeSet<Slot>>,
+    novelty: Novelty,
+    now: Timestamp,
+    since: u64,
+) -> ServiceProgress {
+    let service = &match slots {
+        Some(_) => Arc::new(Service { update_status: None, ..Service::clone(service) }),
+        None => service.clone(),
+    };
     let cluster = ClusterSnapshot::new(tables, now);
     let plan = ServicePlan::new(&cluster, service);
     let policy = service.spec.task_template.restart_policy.clone().unwrap_or_default();
@@ -93,10 +112,13 @@ pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, si
         TaskState::Failed | TaskState::Rejected => true,
         state => state == TaskState::Complete && !may_finish,
     };
-    let current = || plan.changes.iter().map(|change| &change.task).filter(|task| !plan.is_dirty(task));
-    let is_recent = |task: &&Arc<Task>| task.meta.spec_version > since;
+    let is_current = |task: &&Arc<Task>| slots.map_or_else(|| !plan.is_dirty(task), |slots| slots.contains(&task.slot));
+    let current = || plan.changes.iter().map(|change| &change.task).filter(is_current);
+    // An operation on volumes creates the new tasks of its slots early, and holds them back.
+    let is_recent =
+        |task: &&Arc<Task>| since < if slots.is_some() { task.meta.version } else { task.meta.spec_version };
     let failed: Vec<_> = current().filter(is_recent).filter(|task| has_failed(task)).cloned().collect();
-    let counts = count_slots(&plan, &cluster, may_finish);
+    let counts = count_slots(&plan, &cluster, slots, may_finish);
     let (readiness, detail) = summarize(service, &counts, &failed);
 
     let mut first_runs: BTreeMap<Slot, Timestamp> = BTreeMap::new();
@@ -108,9 +130,14 @@ pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, si
     let started = current().filter(is_recent).filter(|task| task.is_runnable()).filter_map(|task| task.running_since);
     let stable_at =
         started.max().filter(|_| !plan.is_job()).and_then(|at| now.end_of_wait(at, monitor_period(service)));
+    let serving = current().filter(|task| task.is_runnable() && task.status.error.is_empty() && !plan.is_job());
+    let closed = serving.filter_map(|task| {
+        Some((listening::closed_port(&service.spec, service.previous_spec.as_ref(), task, novelty, now)?, task.clone()))
+    });
     ServiceProgress {
         readiness,
         detail,
+        closed_port: closed.max_by_key(|(port, _)| port.need),
         failed,
         stable_at,
         last_progress: first_runs.into_values().max().unwrap_or_default(),
@@ -118,7 +145,12 @@ pub(crate) fn assess(tables: &Tables, service: &Arc<Service>, now: Timestamp, si
     }
 }
 
-fn count_slots(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, may_finish: bool) -> SlotCounts {
+fn count_slots(
+    plan: &ServicePlan,
+    cluster: &ClusterSnapshot<'_>,
+    only: Option<&BTreeSet<Slot>>,
+    may_finish: bool,
+) -> SlotCounts {
     let mut slots: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
     for change in plan.changes.iter().filter(|change| change.task.desired_state < TaskState::Remove) {
         slots.entry(change.task.slot).or_default().push(&change.task);
@@ -126,10 +158,14 @@ fn count_slots(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, may_finish: bo
     let mut counts = SlotCounts::default();
     // A global service does not wait for nodes that are paused or down.
     let is_skipped = |slot: Slot| cluster.is_paused(slot) || matches!(slot, Slot::Node(node) if cluster.is_lost(node));
-    for slot in plan.desired_slots(cluster).into_iter().filter(|&slot| !is_skipped(slot)) {
+    for slot in plan
+        .desired_slots(cluster)
+        .into_iter()
+        .filter(|&slot| !is_skipped(slot) && only.is_none_or(|only| only.contains(&slot)))
+    {
         counts.wanted += 1;
         let tasks = slots.remove(&slot).unwrap_or_default();
-        let (old, new): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| plan.is_dirty(task));
+        let (old, new): (Vec<&Task>, Vec<&Task>) = tasks.iter().partition(|task| only.is_none() && plan.is_dirty(task));
         counts.outdated += usize::from(old.iter().any(|task| task.is_runnable()));
         let Some(task) = new.iter().rfind(|task| task.is_runnable()).or_else(|| new.last()) else { continue };
         let is_final = || !may_restart(plan, cluster, task, tasks.iter().copied(), &mut NextWakeup::default());
@@ -140,7 +176,7 @@ fn count_slots(plan: &ServicePlan, cluster: &ClusterSnapshot<'_>, may_finish: bo
             }
             TaskState::Running if task.is_runnable() && !plan.is_job() => {
                 counts.running += 1;
-                if task.is_ready() {
+                if task.is_ready() || only.is_some() {
                     counts.ready += 1;
                 } else {
                     counts.not_ready = Some(not_ready_reason(task));

@@ -1,6 +1,7 @@
 //! Plans the tasks of one service: which slots it should have, and which tasks are created, stopped
 //! or deleted.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -10,7 +11,9 @@ use skep_model::task::{Slot, TaskStatus};
 use skep_model::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, TaskIdGenerator, local_volumes};
+use crate::host_names;
 use crate::leases::may_hold_lease;
+use crate::listening::UsualPorts;
 use crate::managed_volumes::mounts;
 
 /// A service and its tasks, with the changes planned so far.
@@ -21,6 +24,8 @@ pub(crate) struct ServicePlan {
     /// some task still has older placement settings. The rolling update replaces the tasks on these
     /// nodes in batches, so that the tasks do not all stop at once.
     newly_excluded: BTreeSet<NodeId>,
+    /// Only computed if the plan creates a task.
+    usual_ports: OnceCell<UsualPorts>,
 }
 
 impl ServicePlan {
@@ -28,7 +33,8 @@ impl ServicePlan {
         let mut changes: Vec<_> = cluster.tables.tasks_of_service(service.id).map(TaskChange::stored).collect();
         // Oldest first. Tasks that were created at the same time are in the order of their slots.
         changes.sort_by_key(|change| (change.task.meta.created_at, change.task.slot, change.task.id));
-        let mut plan = Self { service: service.clone(), changes, newly_excluded: BTreeSet::new() };
+        let mut plan =
+            Self { service: service.clone(), changes, newly_excluded: BTreeSet::new(), usual_ports: OnceCell::new() };
         if plan.changes.iter().any(|change| plan.has_other_placement(&change.task)) {
             let constraints = plan.constraints();
             let is_excluded =
@@ -41,7 +47,12 @@ impl ServicePlan {
 
     /// Returns a plan for some of the service's tasks.
     pub(super) fn with_changes(&self, changes: Vec<TaskChange>) -> Self {
-        Self { service: self.service.clone(), changes, newly_excluded: self.newly_excluded.clone() }
+        Self {
+            service: self.service.clone(),
+            changes,
+            newly_excluded: self.newly_excluded.clone(),
+            usual_ports: OnceCell::new(),
+        }
     }
 
     /// Stops all tasks. Removes a task that has not reached a node, as it would keep its addresses.
@@ -377,6 +388,11 @@ impl ServicePlan {
             drain_timeout: None,
             application_name: cluster.tables.application_name(self.service.owner).unwrap_or_default().to_owned(),
             is_one_off: self.service.one_off.is_some(),
+            host_name: host_names::of_replica(cluster.tables, &self.service, slot),
+            usual_ports: self
+                .usual_ports
+                .get_or_init(|| UsualPorts::of(cluster.tables, &self.service, cluster.now))
+                .of_slot(slot),
         };
         TaskChange { task: Arc::new(task), operation: StoreOperation::Create }
     }

@@ -22,6 +22,7 @@ use super::service_plan::ServicePlan;
 use super::standbys::{self, ReadyCount};
 use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_config};
 use crate::confinement;
+use crate::listening::closed_route_port;
 use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::ControlError;
 use crate::references::check_rollback;
@@ -558,8 +559,13 @@ fn finish_start_first(plan: &mut ServicePlan) {
     let current = plan.changes.iter().filter(runs).filter(|change| !plan.is_dirty(&change.task));
     let renewed: BTreeMap<Slot, &Task> = current.map(|change| (change.task.slot, &*change.task)).collect();
     let is_old = |change: &TaskChange| {
-        let is_replaced =
-            renewed.get(&change.task.slot).is_some_and(|new| standbys::can_replace(plan, new, &change.task));
+        // Visitors stay with the old task until the new one can answer them.
+        let serves_routes = |new: &Task| {
+            !new.is_ready() || closed_route_port(new).is_none() || closed_route_port(&change.task).is_some()
+        };
+        let is_replaced = renewed
+            .get(&change.task.slot)
+            .is_some_and(|new| serves_routes(new) && standbys::can_replace(plan, new, &change.task));
         change.is_live() && is_replaced && plan.is_dirty(&change.task)
     };
     let old: Vec<bool> = plan.changes.iter().map(is_old).collect();

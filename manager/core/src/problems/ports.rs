@@ -1,14 +1,12 @@
 //! Compares the ports on which tasks listen with those that their service publishes.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use skep_model::port::Protocol;
 use skep_model::problem::Problem;
 use skep_model::{Service, Task, TaskState, Timestamp};
 
-/// How long a task may run without listening on any port.
-pub(super) const START_TIME: Duration = Duration::from_secs(120);
+use crate::listening::START_TIME;
 
 /// Explains why connections to a running task are refused.
 pub(super) fn wrong_port(service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {
@@ -46,11 +44,12 @@ pub(super) fn wrong_port(service: &Service, tasks: &[&Task], now: Timestamp) -> 
             // A program often opens a local port for debugging long before the one that it serves.
             (None, false) if !open.is_empty() || has_started => (
                 format!("it listens on {}, but {expected} port {port}", seen.join(" and ")),
-                format!("Change the port in 'ports' or 'x-routes', or make the program listen on 0.0.0.0:{port}."),
+                format!("Unless it is still starting, change the port in 'ports' or 'x-routes', or make the program listen on \
+                     0.0.0.0:{port}."),
             ),
             (None, true) if has_started => (
                 format!("it listens on no port, but {expected} port {port}"),
-                format!("Read the log with 'skep logs {}'.", spec.name),
+                format!("Read the log with 'skep logs {}'. If it needs no port, remove the port from the file.", spec.name),
             ),
             (None, _) => return None,
         };

@@ -4,14 +4,11 @@
 //! works on one host, and loses services as soon as they run on others.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
-use skep_model::container::{Mount, MountKind};
+use skep_model::container::Mount;
 use skep_model::{NodeId, NodeRole, Owner, ServiceMode, ServiceSpec};
 use skep_tables::Tables;
 
-/// The file names of the sockets that serve the Engine API without a token.
-const SOCKET_NAMES: [&str; 3] = ["docker.sock", "skep.sock", "read-only.sock"];
 /// The beginnings of the labels with which containers register with a proxy.
 const PROXY_LABELS: [&str; 2] = ["traefik.", "caddy"];
 /// The variable with which containers register with nginx-proxy.
@@ -20,7 +17,7 @@ const PROXY_VARIABLE: &str = "VIRTUAL_HOST=";
 /// Returns a warning if a service mounts the daemon's socket, and may miss containers on other nodes.
 #[must_use]
 pub fn socket_warning(tables: &Tables, owner: Owner, spec: &ServiceSpec) -> Option<String> {
-    if tables.nodes.len() < 2 || !spec.task_template.container.mounts.iter().any(is_socket) {
+    if tables.nodes.len() < 2 || !spec.task_template.container.mounts.iter().any(Mount::binds_daemon_socket) {
         return None;
     }
     let own = allowed_nodes(tables, spec);
@@ -47,11 +44,6 @@ pub fn socket_warning(tables: &Tables, owner: Owner, spec: &ServiceSpec) -> Opti
         spec.name,
         tables.nodes.len()
     ))
-}
-
-fn is_socket(mount: &Mount) -> bool {
-    let name = Path::new(&mount.source).file_name();
-    mount.kind == MountKind::Bind && SOCKET_NAMES.iter().any(|socket| name == Some(socket.as_ref()))
 }
 
 fn registers_with_proxy(spec: &ServiceSpec) -> bool {

@@ -14,8 +14,8 @@ use skep_model::{ManagedVolumeId, Node, NodeId, NodeState, Service, Task, TaskSt
 use skep_tables::Tables;
 
 use super::failures::{failed_with, has_failed};
-use super::ports::START_TIME;
 use super::services::{current_run, task_counts};
+use crate::listening::START_TIME;
 use crate::managed_volumes::unfinished;
 
 /// The time that a node needs after its return to report its tasks, ports and peers.

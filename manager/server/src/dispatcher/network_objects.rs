@@ -346,6 +346,14 @@ fn is_public_name(tables: &Tables, service: &Service, name: &str) -> bool {
     tables.application(service.owner).is_none_or(|application| application.grants.names.contains(&name.to_lowercase()))
 }
 
+/// Returns the name that Compose gives to the only container of a service, such as `shop-db-1`. People copy it from
+/// `docker ps` into their settings.
+fn compose_container_name(tables: &Tables, service: &Service) -> Option<String> {
+    let application = &tables.application(service.owner)?.name;
+    let key = service.spec.name.strip_prefix(&format!("{application}_"))?;
+    (service.spec.mode == skep_model::ServiceMode::Replicated { replicas: 1 }).then(|| format!("{application}-{key}-1"))
+}
+
 fn service_object(tables: &Tables, service: &Service, networks: &BTreeSet<NetworkId>) -> Option<OverlayService> {
     let spec = &service.spec;
     let vip_in = |network: NetworkId| {
@@ -353,8 +361,9 @@ fn service_object(tables: &Tables, service: &Service, networks: &BTreeSet<Networ
     };
     let named = spec.task_template.networks.iter().filter_map(|wanted| {
         let network: NetworkId = wanted.target.parse().ok()?;
-        let (aliases, private_aliases) =
+        let (aliases, mut private_aliases): (Vec<_>, Vec<_>) =
             wanted.aliases.iter().cloned().partition(|alias| is_public_name(tables, service, alias));
+        private_aliases.extend(compose_container_name(tables, service));
         let joined = ServiceNetwork { network, vip: vip_in(network), aliases, private_aliases };
         networks.contains(&network).then_some(joined)
     });
@@ -393,7 +402,7 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
     let mut private_hostname = None;
     match hostname(tables, task, node) {
         Some(name) if service.is_some_and(|service| is_public_name(tables, service, &name)) => other_names.push(name),
-        name => private_hostname = name,
+        name => private_hostname = name.or_else(|| task.host_name.clone()),
     }
     other_names.extend(short_id(task));
     let object = OverlayTask {

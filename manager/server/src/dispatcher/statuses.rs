@@ -186,7 +186,11 @@ fn transaction(tables: &Tables, newest: &LatestStatuses) -> (Transaction, Option
             return (transaction, Some((id, node)));
         }
         let Some(task) = tables.tasks.get(id).filter(|task| task.node_id == Some(node)) else { continue };
-        let status = restrict_ports(status, task);
+        let mut status = restrict_ports(status, task);
+        if status.state.is_terminal() {
+            // The next task should open these ports, too.
+            status.listening_ports.clone_from(&task.status.listening_ports);
+        }
         let forward = status.state > task.status.state || (status.state == task.status.state && status != task.status);
         if !forward {
             continue;

@@ -48,6 +48,7 @@ fn service(name: &str, change: impl FnOnce(&mut ServiceSpec)) -> Object {
         paused_routes: BTreeMap::new(),
         ready_before: None,
         has_no_standbys: false,
+        original_ports: None,
         failing_routes: Default::default(),
     })
 }

@@ -19,6 +19,7 @@ pub(super) fn route(route: &Route, mut secret: impl FnMut(&str) -> String, servi
         .with("plain_prefix", route.plain_prefix)
         .with("strip_prefix", route.strip_prefix)
         .with("http_only", route.http_only)
+        .with("no_rollback", route.no_rollback)
         .with("container_https", route.container_https)
         .with("certificate", route.certificate.as_ref().map(|it| secret(&it.name)))
         .with("basic_auth", route.basic_auth.as_ref().map(|it| secret(&it.name)))

@@ -120,6 +120,22 @@ keys! {
 
     /// The extensions that only a top-level volume can have.
     struct VolumeExtensions {
+        /// Gives each replica its own volume, with its own backups. The replicas can then run on different nodes.
+        ///
+        /// ```yaml
+        /// services:
+        ///   search:
+        ///     image: shop-search
+        ///     deploy: { replicas: 3 }
+        ///     volumes: ["index:/data"]
+        /// volumes:
+        ///   index:
+        ///     x-per-replica: true
+        /// ```
+        ///
+        /// Without this key, `skep up` shares a volume, as Compose does. `false` confirms that several replicas may
+        /// write to the same files. See [Shared volumes](volumes.md#shared-volumes).
+        per_replica as "x-per-replica": Option<bool>,
         /// Makes the volume a cluster volume, which a CSI driver attaches to the node of its task.
         ///
         /// ```yaml
@@ -166,7 +182,8 @@ keys! {
         response_headers: BTreeMap<String, String>,
         /// The largest body of a request. Larger ones get status 413. Default: no limit.
         max_body: Option<ByteSize>,
-        /// The longest time from the end of a request to the start of its response. Default: `60s`.
+        /// The longest time from the end of a request to the start of its response. Default: `60s`, or `idle_timeout`
+        /// for gRPC.
         response_timeout: Option<Nanos>,
         /// How long a body or a WebSocket may transfer nothing. Default: `1h`, or `60s` if the client stalls.
         idle_timeout: Option<Nanos>,
@@ -176,6 +193,8 @@ keys! {
         sticky: Option<Sticky>,
         /// Whether responses are compressed for clients that accept it.
         compress: bool,
+        /// Whether a release stays even if more requests to this route fail since it.
+        no_rollback: bool,
         /// Whether the route serves plain HTTP, without a certificate.
         http_only: bool,
         /// The secret with your own certificate chain and key, in PEM format. Default: the cluster obtains one.

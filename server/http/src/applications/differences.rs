@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skep_api_types::application::{FieldChange, ServiceAction, ServiceChange};
+use skep_model::anonymous_volumes::REPLICA_SUFFIX;
 use skep_model::application::{ApplicationService, ApplicationSpec};
 use skep_model::container::{ContainerSpec, MountKind};
 use skep_model::route::Route;
@@ -227,7 +228,8 @@ fn take_container_settings(all: &mut Settings, container: &mut ContainerSpec) {
         add(all, format!("{kind}.{}", file.name), format!("version {}{owner}", &id[..SHORT_LEN]));
     }
     for mount in std::mem::take(&mut container.mounts) {
-        let source = if mount.kind == MountKind::Tmpfs { "tmpfs" } else { &mount.source };
+        let name = mount.source.replace(REPLICA_SUFFIX, " for each replica");
+        let source = if mount.kind == MountKind::Tmpfs { "tmpfs" } else { &name };
         let shown = format!("{}{}", shorten_digest(source), if mount.read_only { ":ro" } else { "" });
         all.insert(
             format!("volumes.{}", mount.target),

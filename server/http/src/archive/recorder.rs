@@ -1,4 +1,4 @@
-//! Adds the requests that this node's proxy has answered to the archive.
+//! Adds the requests that this node's proxy has answered to the archive, and counts them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -38,7 +38,7 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
     loop {
         if let Ok(log) = RequestLog::follow(&state.swarm.proxy_dir()).await {
             let (is_current, replaced) = oneshot::channel::<()>();
-            tokio::spawn(state.stop.clone().run_until_cancelled_owned(record(state.logs.clone(), log, is_current)));
+            tokio::spawn(state.stop.clone().run_until_cancelled_owned(record(state.clone(), log, is_current)));
             drop(replaced.await);
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -46,12 +46,13 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
 }
 
 /// Records the requests of one proxy. Drops `is_current` once that has a successor.
-async fn record(archive: Archive, mut log: RequestLog, is_current: oneshot::Sender<()>) {
+async fn record(state: Arc<DaemonState>, mut log: RequestLog, is_current: oneshot::Sender<()>) {
     let mut is_current = Some(is_current);
     let mut writers = BTreeMap::new();
     while let Ok(Some(batch)) = log.next().await {
         is_current.take_if(|_| batch.is_draining);
-        tokio::task::block_in_place(|| store(&archive, &mut writers, batch));
+        state.requests.add(&batch.records);
+        tokio::task::block_in_place(|| store(&state.logs, &mut writers, batch));
     }
 }
 
@@ -65,7 +66,7 @@ fn store(archive: &Archive, writers: &mut BTreeMap<String, Writer>, batch: Reque
     if writers.len() >= WRITERS_MAX {
         writers.clear();
     }
-    for RequestRecord { time, id, client, method, host, path, status, latency, service } in batch.records {
+    for RequestRecord { time, id, client, method, host, path, status, latency, service, .. } in batch.records {
         let writer = writers.entry(service.clone()).or_insert_with(|| {
             Writer::new(Destination { dir: archive.dir().to_owned(), log: name(&service), source: Source::default() })
         });

@@ -16,7 +16,7 @@ const DATA: &str = "shop_dir.data";
 const SEED: &str = "skep.invalid/files@sha256:1";
 
 /// Returns a service with mounts such as `/p/data:/data` or `shop_data:/data`.
-fn service(name: &str, mounts: &[&str]) -> ServiceSpec {
+pub(super) fn service(name: &str, mounts: &[&str]) -> ServiceSpec {
     let mut spec = spec(name, 1, None);
     let parse = |text: &&str| {
         let (source, target) = text.split_once(':').unwrap();
@@ -33,7 +33,12 @@ fn service(name: &str, mounts: &[&str]) -> ServiceSpec {
 }
 
 /// Returns a deployment from the project `/p`, on a node or from a laptop.
-fn deployment(application: &str, host: Option<u128>, directories: &[&str], services: &[ServiceSpec]) -> Deployment {
+pub(super) fn deployment(
+    application: &str,
+    host: Option<u128>,
+    directories: &[&str],
+    services: &[ServiceSpec],
+) -> Deployment {
     let directory = |path: &&str| ProjectDirectory {
         path: (*path).to_owned(),
         has_files: true,
@@ -67,7 +72,7 @@ fn with_data(application: &str, host: Option<u128>) -> Deployment {
 }
 
 impl Lab {
-    fn notes(&self, deployment: &Deployment) -> Notes {
+    pub(super) fn notes(&self, deployment: &Deployment) -> Notes {
         dry_run(&self.world.tables, Principal::Root, deployment, self.world.now).unwrap().notes
     }
 
@@ -77,7 +82,7 @@ impl Lab {
     }
 
     /// Deploys an application, and returns the origins in the first orders for its new copies.
-    fn deploy(&mut self, deployment: Deployment) -> Result<Vec<CopyOrigin>, String> {
+    pub(super) fn deploy(&mut self, deployment: Deployment) -> Result<Vec<CopyOrigin>, String> {
         let command = Command::Deploy { deployment: Box::new(deployment) };
         let tables = &self.world.tables;
         let changed =
@@ -102,7 +107,7 @@ impl Lab {
         self.run(VolumeCommand::Drain { node: node(number), mode })
     }
 
-    fn remove_application(&mut self, name: &str) {
+    pub(super) fn remove_application(&mut self, name: &str) {
         self.execute(Command::RemoveApplication { name: name.into(), volumes: Default::default() }).unwrap();
         self.pass(20);
     }

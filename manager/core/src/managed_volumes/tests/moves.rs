@@ -25,7 +25,7 @@ fn volumes_of_a_task_move_together_and_old_copies_stay_until_it_is_healthy() {
     };
     lab.move_to(3).unwrap();
     lab.check(&[3], "n2:Outdated n3:Current", "");
-    lab.pass(3);
+    lab.pass(5);
     lab.check(&[3], "n3:Current", "");
     assert_eq!(lab.copies("log"), "n3:Current");
 }
@@ -67,7 +67,7 @@ fn service_starts_again_while_the_target_of_its_move_is_down() {
     lab.check(&[2], "n2:Current n3:Incomplete", "node n3 is down");
     lab.is_slow = false;
     lab.set_state(3, NodeState::Ready);
-    lab.pass(3);
+    lab.pass(5);
     lab.check(&[3], "n3:Current", "");
 }
 
@@ -113,7 +113,7 @@ fn drain_lists_the_volumes_in_its_way_and_moves_them() {
     assert_eq!(availability(&lab), Availability::Active);
     lab.error = |_, _| None;
     lab.run(drain(DrainMode::Move)).unwrap();
-    lab.pass(3);
+    lab.pass(5);
     assert_eq!(
         (lab.slots(), lab.copies("data"), availability(&lab)),
         (vec![1], "n1:Current".into(), Availability::Drain)

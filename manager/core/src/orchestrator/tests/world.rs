@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_model::managed_volume::VolumeSharing;
 use skep_model::node::testing;
 use skep_model::service::UpdateState;
 use skep_model::{NodeId, NodeState, Service, ServiceId, ServiceSpec, Task, TaskId, TaskSpec, TaskState, Timestamp};
@@ -20,6 +21,8 @@ pub(crate) struct World {
     /// A function that returns the next state of a running task. Tests set it to make tasks fail or
     /// complete.
     pub(crate) outcome: fn(&Task) -> TaskState,
+    /// A function that completes the report of a task that has begun to run.
+    pub(crate) on_start: fn(&mut Task),
 }
 
 const SERVICE: ServiceId = ServiceId::from_u128(1);
@@ -33,6 +36,7 @@ impl World {
             planner: Planner::default(),
             next_task: 1,
             outcome: |_| TaskState::Running,
+            on_start: |_| {},
         };
         for number in 1..=nodes {
             world.write(vec![Action::Create(testing::node(number).into())]);
@@ -48,6 +52,9 @@ impl World {
         // The store would refuse such a transaction.
         crate::confinement::check(&self.tables, &transaction).unwrap();
         self.tables.apply_for_test(self.index, transaction).unwrap();
+        for volume in self.tables.managed_volumes.iter().filter(|volume| volume.sharing == VolumeSharing::Shared) {
+            assert!(!volume.is_split(), "{volume:#?}");
+        }
     }
 
     /// Runs the orchestrator and the workers until nothing changes any more. Returns the time of
@@ -96,6 +103,7 @@ impl World {
             task.status.timestamp = self.now;
             if next == TaskState::Running {
                 task.running_since = Some(self.now);
+                (self.on_start)(&mut task);
             }
             actions.push(Action::Update(task.into()));
         }
