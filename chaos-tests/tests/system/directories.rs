@@ -183,3 +183,22 @@ fn renamed_volume_and_project_keep_their_data() {
     assert_eq!(ok_in(host, &moved, None, "exec store_db cat /v/rows /data/rows"), "one\ntwo\n");
     assert_eq!(host.ok(&["volume", "ls", "-q"]), "store_dir.data\nstore_new\n");
 }
+
+#[test]
+fn deployer_can_share_an_existing_volume_but_not_double_its_database_by_accident() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let dir = write_project(host, "shop", "");
+    let service = "{image: busybox, init: true, command: sleep 999, volumes: ['data:/data']}";
+    fs::write(
+        dir.join("compose.yaml"),
+        format!("services: {{db: {service}, sidecar: {service}}}\nvolumes: {{data: }}"),
+    )
+    .unwrap();
+    ok_in(host, &dir, None, "stack deploy --detach=false -c compose.yaml shop");
+    let token = host.ok(&["user", "add", "ci", "--role", "deployer", "--app", "shop"]);
+    ok_in(host, &dir, Some(token.trim()), "up");
+    assert!(host.fails(&["service", "scale", "shop_db=2"]).contains("destroys a database"));
+}

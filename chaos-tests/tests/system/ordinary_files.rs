@@ -61,18 +61,6 @@ fn pruning_keeps_the_data_of_a_node_that_has_left() {
 }
 
 #[test]
-fn backup_is_not_older_than_the_data_in_it() {
-    require_root!();
-    let cluster = TestCluster::swarm(1, 1);
-    let hook = "db: {x-backup: {before: 'sleep 2; date -u +%F\\ %T >/db/written'}}";
-    let shell = project(&cluster, &UPLOADS.replace("db: {}", hook));
-    shell.ok("skep up db; mkdir ../backups; skep backup init n1:$(realpath ../backups); skep backup now");
-    let dated = shell.ok("TZ=UTC skep backup ls shop_db | grep -oE '[0-9-]{10} [0-9:]{8}'");
-    let written = shell.ok("skep exec db cat /db/written");
-    assert!(dated >= written, "the backup of {dated} has a file of {written}");
-}
-
-#[test]
 fn replica_keeps_its_host_name() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);

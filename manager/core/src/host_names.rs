@@ -47,7 +47,7 @@ fn name_in(application: &Application, service: &str, slot: Slot) -> Option<Strin
     Some(earlier.get(&(key, slot)).cloned().unwrap_or(derived))
 }
 
-/// Returns the name of a service without that of its application. A copy of the application gets the same data, so it
+/// Returns a service's name without the application prefix. A copy of the application gets the same data, so it
 /// needs the same host names.
 pub(crate) fn key(application: &Application, service: &str) -> String {
     service.strip_prefix(&format!("{}_", application.name)).unwrap_or(service).to_owned()

@@ -89,7 +89,7 @@ pub(crate) fn closed_port(
     Some(ClosedPort { port: Some(port), need })
 }
 
-/// Returns a port to which a route leads, and on which a running task is known not to listen.
+/// Returns a route's port if the running task does not listen on it.
 pub(crate) fn closed_route_port(task: &Task) -> Option<u16> {
     start_sign(task)?;
     route_ports(task).find(|&port| is_closed(task, port))
@@ -172,7 +172,7 @@ impl UsualPorts {
     }
 }
 
-/// Returns the ports of a task. If it had no time to open them, returns those of the task before it.
+/// Returns the ports of a task. If it had no time to open them, returns the previous task's ports.
 fn known_ports(task: &Task, now: Timestamp) -> Option<&Vec<u16>> {
     let end = if task.status.state.is_terminal() { task.meta.updated_at } else { now };
     let had_time = task.running_since.is_some_and(|since| end.since(since) >= START_TIME);

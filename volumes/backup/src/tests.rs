@@ -313,3 +313,12 @@ fn forged_snapshot_writes_nothing_outside_of_the_copy() {
         assert!(!setup.path("escaped").exists());
     }
 }
+
+#[test]
+fn backup_is_not_older_than_the_data_in_it() {
+    let setup = Setup::new();
+    let job = setup.backup_job("pgdata");
+    fs::write(setup.path("volume/late"), "written after the backup was ordered").unwrap();
+    let written_at = Timestamp::from_system(std::time::SystemTime::now());
+    assert!(setup.run(job).unwrap().backups[0].time >= written_at);
+}

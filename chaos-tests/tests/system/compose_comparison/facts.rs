@@ -22,7 +22,7 @@ const KEPT_KINDS: [&str; 3] = ["host name", "running process", "file outside of 
 /// `file`, and a process that keeps running gets no signal.
 const DETAIL_KINDS: [&str; 3] = ["owner and mode", "file time", "stop signal"];
 
-/// A command after which the containers are asked.
+/// A step of the test. The containers report their facts after each step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Step {
     FirstUp,

@@ -62,7 +62,7 @@ secrets: {password: {file: password.txt}}
 configs: {settings: {file: settings.txt}}
 ";
 
-/// A Compose project, and what the test does with it.
+/// A generated Compose project, with the services to restart and to change.
 #[derive(Default)]
 pub(super) struct Project {
     pub(super) name: String,

@@ -1,4 +1,4 @@
-//! What the tests need to know about an application, and the browser with which they use it.
+//! The interface of an application under test, and an HTTP client for it.
 
 use std::fs;
 use std::time::Duration;

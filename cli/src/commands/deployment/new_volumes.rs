@@ -29,7 +29,7 @@ pub(in crate::commands) struct AnswerArgs {
     /// and the return to an earlier volume
     #[arg(long, conflicts_with = "keep_data")]
     pub(super) new_volumes: bool,
-    /// Do not ask before a service loses a mount with data, or before a volume's only writer gets a second replica
+    /// Do not ask before a service loses a mount with data, or before a volume's writer gets a second replica
     #[arg(short, long)]
     pub(super) yes: bool,
 }

@@ -33,7 +33,8 @@ pub(super) fn check(user: &User, before: &Tables, after: &Tables, transaction: &
 
         match (&old, &new) {
             (Some(Object::Application(old)), Some(Object::Application(new))) => check_application(old, new)?,
-            (Some(Object::ManagedVolume(old)), Some(Object::ManagedVolume(new))) if starts_directory(old, new) => {}
+            (Some(Object::ManagedVolume(old)), Some(Object::ManagedVolume(new)))
+                if starts_directory(old, new) || only_changes_mounting(old, new) => {}
             (Some(_), _) if matches!(object, Object::ManagedVolume(_)) => {
                 return Err(format!("only admins may change volume {name}"));
             }
@@ -77,6 +78,11 @@ fn starts_directory(old: &ManagedVolume, new: &ManagedVolume) -> bool {
     let ManagedVolume { meta, project_path, seed, labels, copies, .. } = old.clone();
     let keeps_data = new.copies == old.copies || !old.has_data() && new.copies.starts_with(&old.copies);
     keeps_data && ManagedVolume { meta, project_path, seed, labels, copies, ..new.clone() } == *old
+}
+
+/// Returns whether a change only records how services mount a volume. Its copies, backups and owner stay the same.
+fn only_changes_mounting(old: &ManagedVolume, new: &ManagedVolume) -> bool {
+    ManagedVolume { meta: old.meta, sharing: old.sharing, targets: old.targets.clone(), ..new.clone() } == *old
 }
 
 fn name_of(object: &Object) -> &str {

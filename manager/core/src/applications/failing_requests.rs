@@ -205,7 +205,7 @@ fn rise(
     (!is_provoked && recent.failed_percent() >= threshold).then_some(recent)
 }
 
-/// Returns the services on which those of an owner may depend. Most files do not declare all dependencies, so each
+/// Returns the possible dependencies of an owner's services. Most files do not declare all dependencies, so each
 /// service in the application and its networks counts.
 pub(super) fn reachable_services(tables: &Tables, owner: Owner) -> impl Iterator<Item = &Arc<Service>> {
     tables.services.iter().filter(move |other| {

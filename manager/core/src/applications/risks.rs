@@ -1,4 +1,4 @@
-//! Finds the changes of a service that may cost data, so that the user can be asked first (ADR 82).
+//! Finds the service changes that can lose data and need a confirmation (ADR 82).
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ pub(super) fn find(
     notes: &Notes,
 ) -> Vec<String> {
     // `predecessors` has its own question or warning for these volumes.
-    let is_discussed = |volume: &str| {
+    let has_own_question = |volume: &str| {
         !deployment.answers_questions
             || deployment.answers.contains_key(volume)
             || notes.questions.iter().any(|question| question.volume == volume)
@@ -32,7 +32,7 @@ pub(super) fn find(
     for new in spec.services.iter().map(|service| &service.spec) {
         let name = &new.name;
         let old = before.services.by_name(name).map(|service| &service.spec);
-        risks.extend(dropped_mounts(before, after, application, new, &is_discussed));
+        risks.extend(dropped_mounts(before, after, application, new, &has_own_question));
 
         // With 'x-per-replica: false', the file has the answer.
         for volume in with_second_writer(after, old, new).filter(|&volume| !deployment.per_replica.contains_key(volume))
@@ -65,7 +65,7 @@ fn dropped_mounts(
     after: &Tables,
     application: &Application,
     new: &ServiceSpec,
-    is_discussed: &dyn Fn(&str) -> bool,
+    has_own_question: &dyn Fn(&str) -> bool,
 ) -> Vec<String> {
     let name = &new.name;
     let mounts = match before.services.by_name(name) {
@@ -80,7 +80,11 @@ fn dropped_mounts(
              restart or a rollback could lose what it writes there."
         )
     };
-    mounts.iter().filter(|mount| has_data(after, mount) && is_dropped(mount, new, is_discussed)).map(describe).collect()
+    mounts
+        .iter()
+        .filter(|mount| has_data(after, mount) && is_dropped(mount, new, has_own_question))
+        .map(describe)
+        .collect()
 }
 
 /// Leaves only the present mounts in the records of an application's volumes. Call it before the services are removed.
@@ -113,7 +117,7 @@ fn last_mounts(tables: &Tables, application: &Application, service: &str) -> Vec
             })
         })
         .collect();
-    // If one volume has replaced another, the records do not say which came last.
+    // Skip a path with several volumes: the records do not show their order.
     let is_certain = |mount: &&Mount| mounts.iter().filter(|other| other.target == mount.target).count() == 1;
     mounts.iter().filter(is_certain).cloned().collect()
 }
@@ -127,7 +131,7 @@ fn describe_second_writer(service: &str, volume: &str) -> String {
     )
 }
 
-/// Fails if the update of a single service would give the only writer of a shared volume a second replica. Docker's API
+/// Fails if the update of a single service would give a writer of a shared volume a second replica. Docker's API
 /// has no way to ask.
 pub(crate) fn check_scaling(tables: &Tables, old: &ServiceSpec, new: &ServiceSpec) -> Result<(), ControlError> {
     if let Some(volume) = undecided_volume(tables, old, new) {
@@ -177,7 +181,7 @@ fn has_data(tables: &Tables, mount: &Mount) -> bool {
 }
 
 /// Returns whether a new spec has nothing, or other data, in the place of a mount.
-fn is_dropped(old: &Mount, new: &ServiceSpec, is_discussed: impl Fn(&str) -> bool) -> bool {
+fn is_dropped(old: &Mount, new: &ServiceSpec, has_own_question: impl Fn(&str) -> bool) -> bool {
     let container = &new.task_template.container;
     let covering = container.mounts.iter().filter(|mount| Path::new(&old.target).starts_with(&mount.target));
     match covering.max_by_key(|mount| mount.target.len()) {
@@ -187,7 +191,7 @@ fn is_dropped(old: &Mount, new: &ServiceSpec, is_discussed: impl Fn(&str) -> boo
             MountKind::Bind => old.kind != MountKind::Bind,
             MountKind::Volume | MountKind::Cluster => {
                 let source = mount.of_first_replica().source;
-                old.kind != MountKind::Bind && source != old.of_first_replica().source && !is_discussed(&source)
+                old.kind != MountKind::Bind && source != old.of_first_replica().source && !has_own_question(&source)
             }
         },
         // The client sends a small file as a config.
@@ -210,11 +214,7 @@ fn with_second_writer<'a>(
             Some(ServiceMode::Replicated { replicas: replicas @ 1.. }) => replicas > 1,
             _ => copy.users.iter().filter(|user| user.service == new.name).count() > 1,
         };
-        let mut others = tables
-            .services
-            .find(Key::Mounts(name.to_owned()))
-            .filter(|other| !other.removed && other.spec.name != new.name);
-        !had_several && !others.any(|other| !other.spec.mode.is_job() && writes(&other.spec))
+        !had_several
     })
 }
 

@@ -99,13 +99,12 @@ fn placement_that_contradicts_sharing_is_refused_with_both_ways_out() {
 }
 
 #[test]
-fn second_replica_of_the_only_writer_needs_an_answer() {
+fn second_replica_of_a_writer_needs_an_answer() {
     let mut lab = deployed(compose(&[writer("db", 1)]));
     let second = [writer("db", 2)];
+    assert_eq!(lab.notes(&compose(&[writer("db", 2), writer("sidecar", 1)])).risks.len(), 1);
     assert!(lab.notes(&compose(&second)).risks.concat().contains("destroys a database"));
-    for answered in
-        [per_replica(true, &second), per_replica(false, &second), compose(&[writer("db", 2), writer("api", 1)])]
-    {
+    for answered in [per_replica(true, &second), per_replica(false, &second)] {
         assert_eq!(lab.notes(&answered).risks, [""; 0]);
     }
 
