@@ -70,6 +70,14 @@ fn output_is_sent_to_syslog_and_the_journal_and_stored_locally() {
     require_root!();
     let cluster = TestCluster::with_busybox();
     let host = cluster.host(1);
+    // syslogd replaces /dev/log, so it must not see the /dev of this machine.
+    let dev = host.dir().join("dev").display().to_string();
+    let script = format!(
+        "mkdir {dev}; mount -t tmpfs tmpfs {dev}; cp -ax /dev/. {dev}; rm -f {dev}/log; mount --bind {dev} /dev"
+    );
+    let isolated = host.exec("sh", &["-ec", &script]);
+    assert!(isolated.success, "{isolated:?}");
+
     // Log to the host's syslog server and to a remote one. The daemon also keeps the lines, so that
     // `docker logs` works.
     let log = host.dir().join("messages");
