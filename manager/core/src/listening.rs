@@ -60,10 +60,9 @@ pub(crate) fn closed_port(
     let sign = start_sign(task).filter(|_| task.is_ready())?;
     let has_check = sign == StartSign::HealthCheck || task.spec.ready.is_some();
     if novelty == Novelty::Spec {
-        // A health check says nothing about the port in a route.
-        if let Some(port) =
-            route_ports(task).find(|&port| is_closed(task, port) && !is_old_mistake(previous, task, port))
-        {
+        // A health check says nothing about the port in a route. Read the spec: the task gets new routes a moment later.
+        let mut ports = spec.routes.iter().map(|route| route.port).filter(|&port| port != 0);
+        if let Some(port) = ports.find(|&port| is_closed(task, port) && !is_old_mistake(previous, task, port)) {
             return Some(ClosedPort { port: Some(port), need: PortNeed::Required });
         }
         if let Some(closed) = closed_published_port(spec, previous, task, has_check, now) {

@@ -227,3 +227,14 @@ fn burst_of_errors_does_not_discard_a_release() {
     up(&mut released.world, site("bad", 80));
     check(&released.world, &["at 3;"]);
 }
+
+#[test]
+fn wrong_port_is_found_before_the_task_has_its_new_route() {
+    use crate::listening::{Novelty, closed_port};
+
+    let mut world = listening_cluster();
+    up(&mut world, site("80", 80));
+    let task = world.tables.tasks.iter().find(|task| task.spec.container.image == "80").unwrap();
+    let closed = closed_port(&site("80", 81)[0], None, task, Novelty::Spec, world.now);
+    assert_eq!(closed.and_then(|closed| closed.port), Some(81));
+}
