@@ -70,6 +70,9 @@ pub struct Application {
     pub preview_settings: Option<PreviewSettings>,
     #[added]
     pub host_names: HostNames,
+    /// The names of the services whose start page fails for all visitors, after the probation of the current release.
+    #[added]
+    pub unavailable_services: BTreeSet<String>,
 }
 
 impl Application {
@@ -92,6 +95,7 @@ impl Application {
             backup_tests: BackupTests::default(),
             preview: None,
             preview_settings: None,
+            unavailable_services: BTreeSet::new(),
             host_names: HostNames::PerTask,
         }
     }

@@ -34,12 +34,13 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
         let Some(manager) = state.swarm.manager().await.ok().filter(|manager| manager.is_leader()) else { continue };
         let tables = manager.stale_view();
         let routes = crate::metrics::route_traffic(&state, &tables).await;
+        let samples = requests_to(&state, &tables, &watched_services(&tables, &routes)).await;
         if tables.services.iter().any(|service| !service.spec.routes.is_empty())
             && let Err(error) = manager.execute(Principal::Root, Command::ReportTraffic { routes }).await
         {
             tracing::warn!(error = with_causes(&error), "cannot report the errors of routes");
         }
-        let samples = watched_requests(&state, &tables).await;
+
         if !samples.is_empty()
             && let Err(error) = manager.execute(Principal::Root, Command::ReportRequests { samples }).await
         {
@@ -55,9 +56,11 @@ pub(crate) async fn run(state: Arc<DaemonState>) {
     }
 }
 
-/// Returns the requests to the services whose release is on probation.
-async fn watched_requests(state: &DaemonState, tables: &Tables) -> BTreeMap<ServiceId, Vec<RequestSample>> {
-    let services: Vec<_> = watched_services(tables).collect();
+async fn requests_to(
+    state: &DaemonState,
+    tables: &Tables,
+    services: &[&Arc<Service>],
+) -> BTreeMap<ServiceId, Vec<RequestSample>> {
     let asking: Vec<_> = services.iter().map(|service| request_samples(state, tables, &service.spec.name)).collect();
     let samples: Vec<_> = futures::stream::iter(asking).buffered(CONCURRENT_MAX).collect().await;
     services.iter().map(|service| service.id).zip(samples).collect()

@@ -98,12 +98,14 @@ impl RequestTally {
 
 impl ServiceTally {
     fn add(&mut self, record: &RequestRecord) {
-        let Some(has_failed) = has_failed(record) else { return };
         let page = page(record);
         let is_plain = record.method == "GET" && !record.has_query;
+        let is_start_page = is_plain && record.is_start_page;
+        let is_lost = is_start_page && record.status == 404 && self.working.contains(page);
+        let Some(has_failed) = has_failed(record).or_else(|| is_lost.then_some(true)) else { return };
         if !has_failed {
             self.working.insert(page);
-        } else if !(is_plain && record.is_start_page) {
+        } else if !is_start_page {
             if record.status < 400 {
                 self.slow.insert(page);
             }
@@ -121,6 +123,8 @@ impl ServiceTally {
         }
         let (_, sample) = self.samples.back_mut().expect("a period is open");
         sample.has_plain_failure |= has_failed && is_plain;
+        sample.start_page_served += u64::from(is_start_page && !has_failed);
+        sample.start_page_failed += u64::from(is_start_page && has_failed);
         let requests = if has_failed { &mut sample.failed } else { &mut sample.served };
         requests.add(Requests { count: 1, only_client: Some(record.client) });
     }
@@ -147,6 +151,8 @@ fn page(record: &RequestRecord) -> u64 {
     };
     let mut hasher = DefaultHasher::new();
     (&record.method, record.has_query).hash(&mut hasher);
+    // Below a wildcard, only some hosts have a start page.
+    record.is_start_page.then_some(&record.host).hash(&mut hasher);
     for segment in record.path.split('?').next().unwrap_or_default().split('/') {
         Some(segment).filter(|segment| !is_id(segment)).hash(&mut hasher);
     }
@@ -180,6 +186,15 @@ mod tests {
         let tally = RequestTally::default();
         tally.add(&[request("/cart", 200, 0), RequestRecord { service: "api".into(), ..request("/cart", 500, 0) }]);
         assert_eq!(tally.samples("api", Timestamp::NEVER)[0].failed.count, 1);
+    }
+
+    #[test]
+    fn missing_start_page_only_counts_if_its_host_had_one() {
+        let tally = RequestTally::default();
+        let of_other_host = RequestRecord { host: "other.shop.test".into(), ..request("/", 404, 0) };
+        tally.add(&[request("/", 404, 0), request("/", 200, 0), of_other_host, request("/", 404, 0)]);
+        let sample = tally.samples("web", Timestamp::NEVER)[0];
+        assert_eq!((sample.failed.count, sample.start_page_served, sample.start_page_failed), (1, 1, 1));
     }
 
     #[test]

@@ -389,7 +389,13 @@ pub(super) fn start_release(
     let needed = rollout.fallback.as_ref().map(|fallback| fallback.release);
     // The deployment may have changed the application's trust and grants.
     let changed = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref);
-    draft.put(Application { current: number, rollout: Some(rollout), removal: None, ..changed.clone() })?;
+    draft.put(Application {
+        current: number,
+        rollout: Some(rollout),
+        removal: None,
+        unavailable_services: BTreeSet::new(),
+        ..changed.clone()
+    })?;
 
     let last_good = earlier.iter().rfind(|release| release.state == ReleaseState::Succeeded).map(|good| good.number);
     let old = &earlier[..earlier.len().saturating_sub(RELEASES_MAX - 1)];

@@ -3,13 +3,14 @@
 //! The nodes only count the requests for pages that have worked at some time, so the inventions of a scanner do not
 //! appear here. The counts stay on the nodes. The store only has the finding, in [`Probation::failing_requests`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_model::application::{FailingRequests, Probation, ReleaseState};
+use skep_model::route::Route;
 use skep_model::{
     Application, Extensible, NodeState, Owner, Service, ServiceId, ServiceMode, Task, TaskState, Timestamp,
 };
@@ -18,6 +19,7 @@ use skep_tables::{Key, Tables, Transaction};
 use crate::listening::{self, Novelty};
 use crate::outcome::Outcome;
 use crate::releases::{release, releases, services_of};
+use crate::route_errors::RouteTraffic;
 
 /// The length of a [`RequestSample`].
 pub const SAMPLE_PERIOD: Duration = Duration::from_secs(5);
@@ -32,6 +34,8 @@ const DOUBTFUL: (u64, usize) = (5, 2);
 const LAST_REQUESTS: u64 = 20;
 /// The rise of the share of failed requests, in percent, that counts if none failed before.
 const RISE_MIN: u64 = 10;
+/// The age up to which a request shows whether a service is available.
+const RECENT: Duration = Duration::from_secs(300);
 
 /// The requests that a service has got in one [`SAMPLE_PERIOD`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
@@ -43,6 +47,14 @@ pub struct RequestSample {
     pub failed: Requests,
     /// Whether a plain `GET` has failed, which has neither a query nor a body to provoke an error.
     pub has_plain_failure: bool,
+    /// The part of `served` that are plain requests for the start page of a route.
+    #[added]
+    #[serde(default)]
+    pub start_page_served: u64,
+    /// The same for `failed`.
+    #[added]
+    #[serde(default)]
+    pub start_page_failed: u64,
 }
 
 /// A number of requests.
@@ -69,6 +81,13 @@ impl RequestSample {
         self.served.add(other.served);
         self.failed.add(other.failed);
         self.has_plain_failure |= other.has_plain_failure;
+        self.start_page_served = self.start_page_served.saturating_add(other.start_page_served);
+        self.start_page_failed = self.start_page_failed.saturating_add(other.start_page_failed);
+    }
+
+    /// Returns whether the start page fails for everyone who asks for it.
+    const fn is_start_page_down(self) -> bool {
+        self.start_page_failed > 0 && self.start_page_served == 0
     }
 
     const fn count(self) -> u64 {
@@ -87,21 +106,43 @@ fn current_probation(application: &Application) -> Option<&Probation> {
 }
 
 /// Returns the services whose requests the leader needs. An unchanged service counts, too: it may pass its requests on.
-pub fn watched_services(tables: &Tables) -> impl Iterator<Item = &Arc<Service>> {
-    let applications = tables.applications.find(Key::Changing).filter(|found| current_probation(found).is_some());
-    applications
-        .flat_map(|application| services_of(tables, application))
-        .filter(|service| !service.spec.routes.is_empty())
+///
+/// `traffic` has the recent responses of all routes, by their addresses.
+pub fn watched_services<'a>(tables: &'a Tables, traffic: &BTreeMap<String, RouteTraffic>) -> Vec<&'a Arc<Service>> {
+    let has_errors = |route: &Route| {
+        traffic.get(&route.address()).is_some_and(|traffic| traffic.last_five_minutes.errors >= CLEAR.0)
+    };
+    let is_watched = |service: &&Arc<Service>| {
+        let Some(application) = tables.application(service.owner) else { return false };
+        let routes = &service.spec.routes;
+        current_probation(application).is_some() && !routes.is_empty()
+            || routes.iter().any(has_errors)
+            || application.unavailable_services.contains(&service.spec.name)
+    };
+    tables.services.iter().filter(is_watched).collect()
 }
 
-/// Stores the findings for all releases that are on probation. `samples` are those of all nodes, in any order.
+/// Stores the findings for the current releases. `samples` are those of all nodes, in any order.
 pub(crate) fn observe(
     tables: &Tables,
     tx: &mut Transaction,
     samples: &BTreeMap<ServiceId, Vec<RequestSample>>,
 ) -> Outcome {
-    for application in tables.applications.find(Key::Changing) {
-        let Some(probation) = current_probation(application) else { continue };
+    for application in tables.applications.iter().filter(|application| application.rollout.is_none()) {
+        let Some(probation) = current_probation(application) else {
+            let unavailable_services = services_of(tables, application)
+                .filter(|service| {
+                    samples
+                        .get(&service.id)
+                        .is_some_and(|samples| is_unavailable(tables, application, service, samples, tx.at))
+                })
+                .map(|service| service.spec.name.clone())
+                .collect();
+            if unavailable_services != application.unavailable_services {
+                tx.update(Application { unavailable_services, ..Application::clone(application) });
+            }
+            continue;
+        };
         let judge =
             |service: &Arc<Service>| judge(tables, application, probation, service, samples.get(&service.id)?, tx.at);
         let finding = services_of(tables, application).filter_map(judge).max_by_key(|finding| finding.is_clear);
@@ -116,6 +157,34 @@ pub(crate) fn observe(
     Outcome::Done
 }
 
+/// Returns whether the start page of a service keeps failing, although everything that it can reach runs. Other pages do
+/// not count: anyone can provoke errors there, and would prevent a rollback.
+fn is_unavailable(
+    tables: &Tables,
+    application: &Application,
+    service: &Service,
+    samples: &[RequestSample],
+    now: Timestamp,
+) -> bool {
+    let changed_at = releases(tables, application).iter().map(|release| release.meta.updated_at).max().unwrap_or(now);
+    let Some(since) = undisturbed_since(tables, service, &BTreeSet::new(), changed_at, now) else { return false };
+
+    // Some programs have never had a start page. Any other page then shows that they work.
+    let last_age =
+        |has_worked: fn(&&RequestSample) -> bool| samples.iter().filter(has_worked).map(|sample| sample.age_secs).min();
+    let worked = last_age(|sample| sample.start_page_served > 0).or_else(|| last_age(|sample| sample.served.count > 0));
+    let age_max = now.since(since.max(changed_at)).min(RECENT).as_secs().min(worked.unwrap_or(u64::MAX));
+
+    let mut failed = 0_u64;
+    let mut periods = BTreeSet::new();
+    for sample in samples.iter().filter(|sample| sample.age_secs < age_max && sample.is_start_page_down()) {
+        failed = failed.saturating_add(sample.start_page_failed);
+        periods.insert(sample.age_secs / SAMPLE_PERIOD.as_secs());
+    }
+    let (failed_min, periods_min) = CLEAR;
+    failed >= failed_min && periods.len() >= periods_min
+}
+
 fn judge(
     tables: &Tables,
     application: &Application,
@@ -125,7 +194,8 @@ fn judge(
     now: Timestamp,
 ) -> Option<FailingRequests> {
     let released_at = release(tables, application, probation.release)?.meta.created_at;
-    let blamed_since = probation.started_at.max(undisturbed_since(tables, service, probation, released_at, now)?);
+    let failing = &probation.fallback.as_ref()?.failing;
+    let blamed_since = probation.started_at.max(undisturbed_since(tables, service, failing, released_at, now)?);
     let mut failed_releases = releases(tables, application);
     failed_releases.retain(|release| matches!(release.state, ReleaseState::Failed(_)));
 
@@ -197,7 +267,9 @@ fn rise(
 
     // The only client with errors provokes them if all others are content, or if only its own input fails.
     let client = recent.failed.only_client;
-    let are_others_content = recent.served.count > 0 && recent.served.only_client != client;
+    // Behind a CDN, all visitors can have one address, while a monitor with another one gets its own page.
+    let has_lost_start_page = before.start_page_served > 0 && recent.is_start_page_down();
+    let are_others_content = recent.served.count > 0 && recent.served.only_client != client && !has_lost_start_page;
     let is_only_user = before.served.only_client == client;
     let is_provoked = client.is_some() && (are_others_content || !recent.has_plain_failure && !is_only_user);
     let usual = before.failed_percent();
@@ -220,10 +292,11 @@ pub(super) fn reachable_services(tables: &Tables, owner: Owner) -> impl Iterator
 }
 
 /// Returns the time since which everything that a service can reach has been running, or `None` if something is down.
+/// `failing` are the services that were failing before the release.
 fn undisturbed_since(
     tables: &Tables,
     service: &Service,
-    probation: &Probation,
+    failing: &BTreeSet<String>,
     released_at: Timestamp,
     now: Timestamp,
 ) -> Option<Timestamp> {
@@ -231,7 +304,7 @@ fn undisturbed_since(
     for other in reachable_services(tables, service.owner).filter(|other| !other.spec.mode.is_job()) {
         let tasks = || tables.tasks_of_service(other.id);
         // The restarts of these services are no news.
-        let was_failing = probation.fallback.iter().any(|fallback| fallback.failing.contains(&other.spec.name));
+        let was_failing = failing.contains(&other.spec.name);
         let is_periodic = tasks().filter(|task| task.status.state == TaskState::Complete).count() >= 2;
         if was_failing || is_periodic {
             continue;

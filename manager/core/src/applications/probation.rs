@@ -53,11 +53,11 @@ pub(super) fn doubt(
     Some(format!("service {} was crashing when the next release began", crashing.spec.name))
 }
 
-/// Returns the names of the services in and around an application that crash, although their dependencies run.
-/// Failed requests do not count here: anyone can provoke them, and would keep a broken release in place.
+/// Returns the names of the services in and around an application that crash or are unavailable, although their
+/// dependencies run.
 pub(super) fn failing_services(tables: &Tables, application: &Application, now: Timestamp) -> BTreeSet<String> {
     let failing = reachable_services(tables, application.owner()).filter(|service| is_crashing(tables, service, now));
-    failing.map(|service| service.spec.name.clone()).collect()
+    failing.map(|service| service.spec.name.clone()).chain(application.unavailable_services.clone()).collect()
 }
 
 /// Returns whether a service has crashed twice in the last minutes, or stays down after a crash.

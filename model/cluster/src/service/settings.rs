@@ -81,7 +81,7 @@ impl ServiceSpec {
         } else if autoscale.requests.is_some() && self.routes.is_empty() {
             Err("requests are counted by routes, and the service has none".to_owned())
         } else if self.task_template.container.mounts.iter().any(|it| !it.read_only && it.local_volume().is_some()) {
-            Err("the service writes to a volume, which a new replica on another node would lack".to_owned())
+            Err("the service writes to a volume, which may not be safe with a further replica".to_owned())
         } else {
             Ok(())
         }

@@ -73,6 +73,9 @@ struct Site {
     world: World,
     samples: Vec<(Timestamp, RequestSample)>,
     has_plain_failure: bool,
+    /// Whether the failed requests ask for the start page, and whether the served ones do.
+    start_page_fails: bool,
+    start_page_works: bool,
 }
 
 /// Returns requests of many clients.
@@ -86,7 +89,13 @@ impl Site {
         let mut world = deployed();
         up(&mut world, site("2", 80));
         watch(&mut world, 310);
-        let mut released = Self { world, samples: Vec::new(), has_plain_failure: true };
+        let mut released = Self {
+            world,
+            samples: Vec::new(),
+            has_plain_failure: true,
+            start_page_fails: false,
+            start_page_works: true,
+        };
         released.visit(12, many(20 - failed), many(failed));
         up(&mut released.world, site("3", 80));
         watch(&mut released.world, 1);
@@ -98,7 +107,14 @@ impl Site {
         for _ in 0..periods {
             self.samples.push((
                 self.world.now,
-                RequestSample { age_secs: 0, served, failed, has_plain_failure: self.has_plain_failure },
+                RequestSample {
+                    age_secs: 0,
+                    served,
+                    failed,
+                    has_plain_failure: self.has_plain_failure,
+                    start_page_served: if self.start_page_works { served.count } else { 0 },
+                    start_page_failed: if self.start_page_fails { failed.count } else { 0 },
+                },
             ));
             watch(&mut self.world, SAMPLE_PERIOD.as_secs());
             let aged = self
@@ -237,4 +253,37 @@ fn wrong_port_is_found_before_the_task_has_its_new_route() {
     let task = world.tables.tasks.iter().find(|task| task.spec.container.image == "80").unwrap();
     let closed = closed_port(&site("80", 81)[0], None, task, Novelty::Spec, world.now);
     assert_eq!(closed.and_then(|closed| closed.port), Some(81));
+}
+
+#[test]
+fn visitors_behind_one_address_count_if_the_start_page_works_for_nobody() {
+    for (start_page_works, current) in [(true, "at 3;"), (false, "at 2;")] {
+        let mut released = Site { start_page_fails: true, start_page_works, ..Site::released_after(0) };
+        released.visit(8, many(2), Requests { count: 20, only_client: Some([10, 0, 0, 1].into()) });
+        check(&released.world, &[current]);
+    }
+}
+
+#[test]
+fn failed_hotfix_does_not_return_to_an_older_release_whose_start_page_fails() {
+    for (start_page_fails, good_periods, expected) in
+        [(true, 0, "was already failing in release 3"), (true, 1, "at 3;"), (false, 0, "at 3;")]
+    {
+        let mut released = Site { start_page_fails, ..Site::released_after(0) };
+        watch(&mut released.world, 310);
+        released.visit(6, many(0), many(20));
+        released.visit(good_periods, many(20), many(0));
+        up(&mut released.world, site("bad", 80));
+        check(&released.world, &[expected]);
+    }
+}
+
+#[test]
+fn errors_of_a_failed_release_do_not_prevent_the_next_rollback() {
+    let mut released = Site { start_page_fails: true, ..Site::released_after(0) };
+    released.visit(4, many(0), many(20));
+    released.visit(4, many(0), many(0));
+    check(&released.world, &["at 2;"]);
+    up(&mut released.world, site("bad", 80));
+    check(&released.world, &["at 2;", "; api:2 worker"]);
 }
