@@ -83,13 +83,37 @@ impl LogFile {
 
     /// Writes a batch of lines created with [`Self::encode`]. If that fails, removes partially
     /// written lines.
-    pub(super) fn append(&mut self, batch: &[u8]) -> io::Result<()> {
-        if batch.is_empty() {
-            return Ok(());
+    pub(super) fn append(&mut self, mut batch: &[u8]) -> io::Result<()> {
+        while !batch.is_empty() {
+            match self.fitting_len(batch) {
+                0 => self.rotate()?,
+                len => {
+                    self.write(&batch[..len])?;
+                    batch = &batch[len..];
+                }
+            }
         }
-        if self.len > 0 && self.len + batch.len() as u64 > self.max_size_bytes {
-            self.rotate()?;
+        Ok(())
+    }
+
+    /// Returns the length of the first lines of a batch that fit into the file. An empty file takes at least one line.
+    fn fitting_len(&self, batch: &[u8]) -> usize {
+        let fits = |len: usize| self.len + len as u64 <= self.max_size_bytes;
+        if fits(batch.len()) {
+            return batch.len();
         }
+        let line_len = |rest: &[u8]| match self.format {
+            FileFormat::Json => Some(rest.iter().position(|&byte| byte == b'\n')? + 1),
+            FileFormat::Binary => Some(size_of::<u32>() + u32::from_be_bytes(*rest.first_chunk()?) as usize),
+        };
+        let mut len = 0;
+        while let Some(next) = line_len(&batch[len..]).filter(|next| fits(len + next) || self.len == 0 && len == 0) {
+            len += next;
+        }
+        len
+    }
+
+    fn write(&mut self, batch: &[u8]) -> io::Result<()> {
         if let Err(error) = self.file.write_all(batch) {
             // A failed write, for example on a full disk, may leave a partial line. Truncate the
             // file to its previous length.
@@ -219,4 +243,27 @@ fn complete_records_len(path: &Path) -> io::Result<u64> {
         len += bytes.len() as u64;
     }
     Ok(len)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_filled_up_to_their_limit_whatever_the_size_of_a_batch() {
+        for (format, lines) in
+            [(FileFormat::Json, 7), (FileFormat::Json, 100), (FileFormat::Binary, 30), (FileFormat::Binary, 100)]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("log");
+            let config = LogConfig { max_size_bytes: 1000, max_files: 3, compress: false, ..LogConfig::default() };
+            let mut file = LogFile::open(&path, format, &config).unwrap();
+            let mut line = Vec::new();
+            file.encode(&mut line, Stream::Stdout, b"a line\n", Timestamp::NEVER, b"");
+            for _ in 0..10 {
+                file.append(&line.repeat(lines)).unwrap();
+            }
+            assert_eq!(fs::read(numbered(&path, 1)).unwrap().len(), 1000 - 1000 % line.len(), "{lines} lines");
+        }
+    }
 }
