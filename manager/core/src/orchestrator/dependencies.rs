@@ -106,6 +106,9 @@ fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>
         return true;
     }
     match condition {
+        DependencyCondition::ServiceStarted | DependencyCondition::ServiceHealthy if has_starting_replica(tasks) => {
+            false
+        }
         DependencyCondition::ServiceStarted => tasks.iter().any(|task| {
             // The name of a service answers once a task is running. If its health check never passes, the
             // check may need the waiting service, which Compose would have started.
@@ -128,6 +131,18 @@ fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>
             }
         }
     }
+}
+
+/// Returns whether a replica is in its first attempt to start. Compose waits for all replicas, but one that fails or has no
+/// node must not block other services.
+fn has_starting_replica(tasks: &[&Arc<Task>]) -> bool {
+    let is_starting = |task: &Task| {
+        task.is_runnable()
+            && (TaskState::Assigned..TaskState::Running).contains(&task.status.state)
+            && task.status.error.is_empty()
+    };
+    let is_first = |task: &Task| tasks.iter().all(|other| other.id == task.id || other.slot != task.slot);
+    tasks.iter().any(|task| is_starting(task) && is_first(task))
 }
 
 fn has_process(task: &Task) -> bool {
@@ -236,6 +251,27 @@ mod tests {
             assert_eq!(world.state(), "waits until db has started");
             report(&mut world, state, failure);
             assert_eq!(world.state(), "assigned");
+        }
+    }
+
+    #[test]
+    fn service_waits_for_the_first_attempt_of_each_replica() {
+        for condition in [DependencyCondition::ServiceStarted, DependencyCondition::ServiceHealthy] {
+            for second in [TaskState::Running, TaskState::Failed] {
+                let mut world = world(condition, false);
+                world.create_other(ServiceMode::Replicated { replicas: 2 });
+                world.plan_once();
+                let tasks: Vec<_> = world.tables.tasks_of_service(OTHER).cloned().collect();
+                for (task, state) in tasks.iter().zip([TaskState::Running, second]) {
+                    assert!(world.state().starts_with("waits until db"), "{}", world.state());
+                    let mut task = Task::clone(task);
+                    task.status.state = state;
+                    task.running_since = (state == TaskState::Running).then_some(world.now);
+                    world.write(vec![Action::Update(task.into())]);
+                    world.plan_once();
+                }
+                assert_eq!(world.state(), "assigned");
+            }
         }
     }
 
