@@ -163,7 +163,7 @@ struct VariantFiles {
 
 /// Loads the images of an archive into the store. If `platforms` is not empty, loads only the
 /// variants for these platforms. Returns the images with the names they have in the archive.
-/// Fails at an image with a tag for which `may_tag` returns false.
+/// Fails at an image with a name for which `may_tag` returns false.
 pub fn load(
     store: &ImageStore,
     archive: impl Read,
@@ -204,7 +204,7 @@ fn load_from(
     let mut loaded = Vec::new();
     let mut available = BTreeSet::new();
     for ArchivedImage { names, variants } in found {
-        if let Some(name) = names.iter().find(|name| !name.contains('@') && !may_tag(name)) {
+        if let Some(name) = names.iter().find(|name| !may_tag(name)) {
             return Err(invalid(&format!("you may not create the tag {name}")));
         }
         let variants = variants.into_iter().map(|files| {

@@ -27,6 +27,7 @@ use skep_images::pull::PullProgress;
 use skep_images::push::PushResult;
 use skep_images::store::{Image, ImageConfig};
 use skep_images::{Platform, familiar};
+use skep_model::project::FILES_REPOSITORY;
 use skep_model::{SecretBytes, with_causes};
 use tokio::sync::mpsc;
 
@@ -232,7 +233,12 @@ pub(super) async fn load(
     let (sender, tags) = std::sync::mpsc::channel();
     let may_tag = {
         let rights = rights.clone();
-        move |tag: &str| rights.may_tag(tag) && sender.send(tag.to_owned()).is_ok()
+        move |name: &str| match name.split_once('@') {
+            // A name with a digest can change the digest that the tags of its repository resolve to.
+            // Uploaded files have no tags.
+            Some((repository, _)) => repository == FILES_REPOSITORY || matches!(*rights, ImageRights::All),
+            None => rights.may_tag(name) && sender.send(name.to_owned()).is_ok(),
+        }
     };
     let load = move |archive: &mut dyn std::io::Read| engine.images().load(archive, &platforms, &may_tag);
     let loaded = read_body(request.into_body(), load).await;

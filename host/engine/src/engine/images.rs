@@ -777,7 +777,7 @@ impl Images {
     /// Loads the one image of an archive that has no tags, and returns its ID. Performs blocking I/O.
     pub fn load_untagged(&self, archive: impl Read) -> Result<String, EngineError> {
         let _guard = self.unreferenced_layers.blocking_read();
-        let loaded = archive::load(&self.store, archive, &[], &|_| false)
+        let loaded = archive::load(&self.store, archive, &[], &|name| name.contains('@'))
             .map_err(|error| EngineError::Invalid(format!("cannot load the archive: {}", with_causes(&error))))?;
         let images = loaded.into_iter().map(|(image, _)| image);
         let image = images.min_by_key(|image| Platform::host().rank(&image.platform()).unwrap_or(u32::MAX));
