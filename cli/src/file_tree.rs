@@ -6,7 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use sha2::{Digest as _, Sha256};
+use skep_compose::value_files::ValueFiles;
 use skep_dockerfile::ignore::IgnoreRules;
+
+use crate::local_files::LocalFiles;
+use crate::output::{escape_controls, print_warning};
 
 /// A file, directory or symbolic link in a tree.
 pub(crate) struct TreeEntry {
@@ -19,9 +23,36 @@ pub(crate) struct TreeEntry {
 
 /// Returns `start`, a path relative to `root`, and everything below it that `rules` do not exclude.
 /// Directories precede their content. A symbolic link is only followed if it is the root.
-pub(crate) fn list(root: &Path, start: &Path, rules: &IgnoreRules) -> anyhow::Result<Vec<TreeEntry>> {
+/// `value_files` replaces or omits the files with values of another application.
+pub(crate) fn list(
+    root: &Path,
+    start: &Path,
+    rules: &IgnoreRules,
+    value_files: &ValueFiles,
+) -> anyhow::Result<Vec<TreeEntry>> {
+    let mut all = Vec::new();
+    add(root, start.to_owned(), rules, &mut all)?;
+
     let mut entries = Vec::new();
-    add(root, start.to_owned(), rules, &mut entries)?;
+    for entry in all {
+        if entry.metadata.is_dir() {
+            entries.push(entry);
+            continue;
+        }
+        match value_files.select(&LocalFiles, &entry.path)? {
+            Some(path) if path == entry.path => entries.push(entry),
+            Some(path) => {
+                let metadata = fs::metadata(&path).with_context(|| cannot_read(&path))?;
+                entries.push(TreeEntry { name: entry.name, path, metadata });
+            }
+            None => {
+                let name = escape_controls(&entry.name.display().to_string());
+                print_warning(format!(
+                    "the preview does not get {name}, which may have secrets. A file FILE.preview replaces FILE"
+                ));
+            }
+        }
+    }
     Ok(entries)
 }
 

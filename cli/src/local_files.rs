@@ -26,6 +26,7 @@ impl FileReader for LocalFiles {
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         if path != Path::new("-") {
+            check_lfs_pointer(path, &fs::metadata(path)?)?;
             return fs::read(path);
         }
         let mut bytes = Vec::new();
@@ -40,6 +41,52 @@ impl FileReader for LocalFiles {
     fn is_symlink(&self, path: &Path) -> bool {
         path.is_symlink()
     }
+
+    fn list(&self, dir: &Path) -> Vec<PathBuf> {
+        fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+    }
+
+    fn resolve_links(&self, path: &Path) -> PathBuf {
+        path.canonicalize().unwrap_or_else(|_| path.to_owned())
+    }
+
+    fn identity(&self, path: &Path) -> Option<(u64, u64)> {
+        fs::metadata(path).ok().filter(Metadata::is_file).map(|file| (file.dev(), file.ino()))
+    }
+}
+
+/// Fails if a file of the cluster's checkout is a [pointer] of Git LFS. Anywhere else, only warns.
+///
+/// [pointer]: https://github.com/git-lfs/git-lfs/blob/main/docs/spec.md
+pub(crate) fn check_lfs_pointer(path: &Path, metadata: &Metadata) -> io::Result<()> {
+    const START: &[u8] = b"version https://git-lfs.github.com/spec/v1\n";
+    const LEN_MAX: u64 = 1024;
+    if !metadata.is_file() || metadata.len() > LEN_MAX || !fs::read(path).is_ok_and(|text| text.starts_with(START)) {
+        return Ok(());
+    }
+    let fault = format!("{} is only a pointer of Git LFS", path.display());
+    if is_of_checkout(metadata) {
+        return Err(io::Error::other(format!(
+            "{fault}, whose files the cluster does not fetch: deploy from CI, or list it in .dockerignore"
+        )));
+    }
+    crate::output::print_warning(format!("{fault}: run 'git lfs pull'"));
+    Ok(())
+}
+
+/// Returns the top directory of the Git repository that contains `dir`.
+pub(crate) fn repository_of(dir: &Path) -> Option<&Path> {
+    // The cluster's checkouts have no history, and are directly below the root.
+    if fs::metadata(dir).is_ok_and(|metadata| is_of_checkout(&metadata)) {
+        return dir.ancestors().find(|top| top.parent() == Some(Path::new("/")));
+    }
+    dir.ancestors().find(|top| top.join(".git").exists())
+}
+
+/// Returns the output of `git` in a directory, or `None` if it fails.
+pub(crate) fn ask_git(dir: &Path, arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").args(arguments).current_dir(dir).stderr(Stdio::null()).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 fn convert(metadata: &Metadata) -> FileMetadata {

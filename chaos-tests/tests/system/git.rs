@@ -16,6 +16,19 @@ services:
     deploy: {update_config: {monitor: 100ms}, placement: {constraints: [node.role==worker]}}
 "#;
 
+/// The file `deploy/compose.yaml` of a repository with several directories.
+const MONOREPO: &str = r#"
+name: shop
+services:
+  web:
+    build: {context: ../app, secrets: [token], args: [SKEP_COMMIT]}
+    init: true
+    command: sleep 999
+    volumes: ["../lib:/conf:ro", "./empty:/empty:ro"]
+    deploy: {update_config: {monitor: 100ms}}
+secrets: {token: {file: token}}
+"#;
+
 const DOCKERFILE: &str = "FROM busybox\nCOPY build.sh /\nRUN sh /build.sh\nCOPY index.html /www/\n";
 
 const CERTIFICATE: &str = "
@@ -148,6 +161,59 @@ fn pushed_service_can_write_to_its_directories_and_cannot_drop_them() {
 
     push("");
     clone.fails("skep git check; skep git logs -f", "no longer mount");
+    clone.prints("skep git retry --yes; skep git logs -f", "runs as release 2");
+}
+
+#[test]
+fn monorepo_deploys_with_a_submodule_and_a_sealed_build_secret() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.import_busybox();
+    let dir = host.dir().join("git");
+    let server = Terminal::new(host, dir.clone());
+    let git =
+        "git -c user.name=Test -c user.email=test@shop.test -c commit.gpgsign=false -c protocol.file.allow=always";
+    server.ok(&CERTIFICATE.replace("ADDRESS", host.addr()));
+    server.ok(&format!(
+        "git init -q lib; cd lib; echo library >file; git add .; {git} commit -qm one; cp -a . ../private"
+    ));
+    host.spawn("python3", &["-c", include_str!("git_server.py"), &dir.display().to_string()]);
+    server.awaits("curl -ksI -X GET https://127.0.0.1:8443", "401");
+
+    let shop = Terminal::new(host, dir.join("shop"));
+    let commit = format!("git add -A; {git} commit -qm change");
+    let deploy = format!("{commit}; skep git check; skep git logs -f");
+    shop.ok(&format!("git init -q -b main; mkdir app deploy; touch deploy/empty; {git} submodule -q add ../lib lib"));
+    shop.write("deploy/compose.yaml", MONOREPO);
+    shop.write("deploy/compose.override.yaml", "services: {web: {privileged: true}}");
+    let step = "RUN --mount=type=secret,id=token echo $(cat /run/secrets/token) $SKEP_COMMIT >/built";
+    shop.write("app/Dockerfile", &format!("FROM busybox\nCOPY . /app\nARG SKEP_COMMIT\n{step}\n"));
+
+    // During a rotation, values with the previous key still work.
+    shop.ok(&format!("echo sesame | skep secret seal -p shop -o deploy/token; skep secret rotate-key; {commit}"));
+    let options = "--token-file - --ca-file ../cert.pem --directory deploy --previews next";
+    shop.ok(&format!("echo open-sesame | skep git add https://{}:8443/shop {options}", host.addr()));
+    shop.prints("skep git logs -f", "compose.override.yaml is not used");
+    shop.prints("skep git logs", "Files: compose.yaml, empty, token");
+    let expected = format!("library\nsesame {}", shop.ok("git rev-parse HEAD"));
+    assert_eq!(shop.ok("skep exec shop_web cat /empty /conf/file /built"), expected);
+
+    shop.fails("skep secret rotate-key", "not finished");
+    shop.ok("skep secret seal -p shop --again deploy/token -o new; skep secret rotate-key --finish --yes");
+    shop.fails(&deploy, "a key that was rotated");
+    shop.prints(&format!("mv new deploy/token; {deploy}; skep exec shop_web cat /built"), "\nsesame ");
+
+    shop.write("app/logo.png", &format!("version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 9\n", 1));
+    shop.fails(&deploy, "logo.png is only a pointer of Git LFS");
+
+    // A branch gets the submodules of main, but neither its sealed values nor another repository.
+    shop.ok("skep preview settings -p shop --domain preview.test; git checkout -qb next; rm app/logo.png");
+    shop.fails(
+        &format!("cp deploy/token deploy/token.preview; {deploy} --branch next"),
+        "not for the previews of shop",
+    );
+    shop.fails(&format!("{git} submodule -q add ../private private; {deploy} --branch next"), "only get the token if");
 }
 
 fn good_and_bad_pushes(shop: &Shop<'_>, secret: &str) {

@@ -21,6 +21,22 @@ volumes:
   data: {name: customers}
 "#;
 
+const WITH_VALUES: &str = r#"
+services:
+  web:
+    build: .
+    init: true
+    command: sleep 999
+    env_file: [{path: .env, required: false}]
+    environment: {SIGNING_KEY: "${KEY:-dev}"}
+    secrets: [postgres_password]
+    networks: [network_of_the_database]
+    volumes: ["./conf:/conf:ro", "./conf/a:/a:ro"]
+    deploy: {update_config: {monitor: 100ms}}
+networks: {network_of_the_database: {}}
+secrets: {postgres_password: {file: conf/password}}
+"#;
+
 fn shop(cluster: &TestCluster) -> Terminal<'_> {
     cluster.hosts().for_each(Host::import_busybox);
     let shop = Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
@@ -39,7 +55,7 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
 
     shop.write(".env.staging", "DOMAIN=staging.test\nPORT=8081");
     shop.fails("skep up --env staging", "names the cluster unix:///other/cluster.sock");
-    shop.ok("sed -i \"s|unix:///other/cluster.sock|$SKEP_HOST|\" compose.yaml; unset SKEP_HOST; skep up --env staging");
+    shop.ok("sed -i \"s|unix:///other/cluster.sock|$SKEP_HOST|\" compose.yaml; unset SKEP_HOST; skep up --env staging --yes");
     shop.prints("curl -s -H Host:staging.test 127.0.0.1/names", "404");
     shop.prints("skep plan --env staging --format json 2>/dev/null", r#""HasChanges": false"#);
 
@@ -78,6 +94,47 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.ok(&format!("{ci} preview up fix-cart --expires 15s"));
     shop.awaits("skep preview ls --format '{{.Name}}' | wc -l", "0");
     shop.ok("! { skep volume ls; skep secret ls; skep network ls; skep service ls; } | grep preview");
+}
+
+#[test]
+fn values_of_production_stay_in_production() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    cluster.host(1).import_busybox();
+    let shop = Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
+    shop.write("compose.yaml", WITH_VALUES);
+    shop.write("Dockerfile", "FROM busybox\nCOPY . /app\n");
+    shop.ok("mkdir conf; echo LIVE >conf/password; ln conf/password link; echo a >conf/a; printf 'URL=LIVE\\nKEY=LIVE' >.env");
+    shop.ok("skep up; skep preview settings --domain preview.test");
+
+    // A colleague has a fresh clone.
+    shop.fails("mv .env ..; skep up", "empty or not set: KEY, URL, those in .env.");
+    shop.ok("mv ../.env .");
+
+    shop.fails("echo URL=staging >.env.staging; skep up --env staging", "for: KEY, file .env (");
+    shop.prints("skep up --env staging --yes; skep exec shop-staging_web env", "\nURL=staging");
+
+    let preview = "skep preview up feature/123-add-the-new-checkout-flow";
+    shop.fails(&format!("ln -s password conf/password.preview; {preview}"), "is a link to a file with values");
+    shop.ok(&format!(
+        "rm conf/password.preview; echo URL=harmless >.env.preview; echo sesame | {preview} --password-file -"
+    ));
+    let exec = "skep exec $(skep service ls --format '{{.Name}}' | grep preview)";
+    let seen = shop.ok(&format!("{exec} sh -c 'env; grep -r . /app /conf /run/secrets'"));
+    assert!(seen.contains("/app/.env:URL=harmless") && !seen.contains("LIVE") && !seen.contains("=staging"), "{seen}");
+}
+
+#[test]
+fn deployer_cannot_load_an_image_into_another_repository() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    cluster.host(1).import_busybox();
+    let shell = Terminal::new(cluster.host(1), cluster.host(1).dir().join("archive"));
+    shell.ok("skep user add pr --role deployer --app shop --previews-only >../token 2>/dev/null");
+    shell.ok(&format!("skep save busybox | tar -x; rm manifest.json; sed -i s/:latest/@sha256:{:064}/ index.json", 0));
+    let ci = "SKEP_TOKEN=$(cat ../token) SKEP_HOST=unix://$PWD/../run/users.sock skep";
+    shell.fails(&format!("tar -c * | {ci} load"), "you may not create");
+    shell.prints("tar -c * | skep load", "busybox@sha256:");
 }
 
 #[test]

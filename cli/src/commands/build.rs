@@ -16,6 +16,7 @@ use hyper::{Method, Request};
 use skep_api_types::build::BuildInputs;
 use skep_api_types::progress::{Aux, Progress};
 use skep_compose::builds::BuildSecret;
+use skep_compose::value_files::ValueFiles;
 use skep_model::container::Ulimit;
 
 use self::agents::ForwardedAgents;
@@ -85,6 +86,9 @@ pub(crate) struct BuildArgs {
     /// Further secrets, from a Compose file.
     #[arg(skip)]
     pub(super) secret_values: Vec<BuildSecret>,
+    /// The rule for the files in the contexts, from a Compose file.
+    #[arg(skip)]
+    pub(super) value_files: ValueFiles,
     /// The application for which `skep up` builds the image.
     #[arg(skip)]
     pub(super) application: String,

@@ -21,6 +21,7 @@ use skep_api_types::system::Info;
 use skep_compose::project::{ComposeProject, StackObject};
 use skep_compose::service::{ComposeService, PullPolicy};
 use skep_compose::small_files::BindMountContext;
+use skep_compose::value_files::ValueFiles;
 use skep_image_spec::name::with_default_tag;
 use skep_model::container::{ConfigReference, MountKind, SecretReference};
 use skep_model::owner::NAMESPACE_LABEL;
@@ -35,7 +36,7 @@ use crate::client::{Client, needs_confirmation};
 use crate::confirmation::confirm;
 use crate::converge::release::application_path;
 use crate::credentials::DockerCliConfig;
-use crate::local_files::LocalFiles;
+use crate::local_files::{LocalFiles, repository_of};
 use crate::output::{Filters, escape_controls, print_line, print_note, print_warning};
 
 /// The command whose conventions a deployment follows.
@@ -107,10 +108,11 @@ pub(super) async fn services(client: &Client, application: &str) -> anyhow::Resu
 
 async fn send(client: &Client, project: ComposeProject, options: &Options, action: Action) -> anyhow::Result<Changes> {
     let path = application_path(&project.name);
+    let value_files = project.value_files.clone();
     let Prepared { request, warnings, file_warnings, remarks } =
         prepare(client, project, options, action, BTreeMap::new()).await?;
     warnings.iter().for_each(print_warning);
-    let changes = submit(client, &path, request, options, action).await?;
+    let changes = submit(client, &path, request, &value_files, options, action).await?;
     for (_, warning) in file_warnings.iter().filter(|(service, _)| !changes.kept_files.contains(service)) {
         print_warning(warning);
     }
@@ -170,6 +172,9 @@ pub(super) async fn prepare(
     let creates = context.is_on_node && action == Action::Deploy;
     let with_directories =
         new_volumes::take_directories(&mut project, application.as_ref().filter(|_| is_up), &running, creates)?;
+    if is_up && (!context.is_on_node || has_deployers) {
+        send_files_of_repository(&mut project, &running);
+    }
     if is_up && !context.is_only_node {
         directories::upload(client, &mut project, &running, action == Action::Plan).await?;
     }
@@ -188,6 +193,8 @@ pub(super) async fn prepare(
 
     // Get the images that no release has.
     let query = image_query(&project, options)?;
+    // The builds also list the files that no Dockerfile copies, which do not count.
+    let values = Some(project.value_files.used_values());
     let kept: BTreeMap<String, String> = client.post_json(&format!("{path}/images"), &query.reusable).await?;
     pinned.extend(kept.clone());
     provide_images(client, &project, options, action, &mut pinned).await?;
@@ -215,6 +222,7 @@ pub(super) async fn prepare(
         trust: options.trust,
         is_preview: options.is_preview,
         generated_secrets: project.generated_secrets.clone(),
+        values,
         based_on: application.and_then(|found| found.releases.last().map(|newest| newest.number)).unwrap_or(0),
         force: options.force,
         options: options.rollout.clone(),
@@ -252,6 +260,7 @@ async fn submit(
     client: &Client,
     path: &str,
     mut request: DeployRequest,
+    value_files: &ValueFiles,
     options: &Options,
     action: Action,
 ) -> anyhow::Result<Changes> {
@@ -264,11 +273,19 @@ async fn submit(
             new_volumes::confirm_risks(&changes.risks).await?;
             request.accepts_risks = true;
         } else if !changes.missing_seeds.is_empty() && action == Action::Deploy {
-            new_volumes::upload_seeds(client, &mut request, &changes).await?;
+            new_volumes::upload_seeds(client, &mut request, &changes, value_files).await?;
         } else {
             return Ok(changes);
         }
     }
+}
+
+/// Treats the files that services read from other directories of the repository like those of the project.
+fn send_files_of_repository(project: &mut ComposeProject, running: &[Service]) {
+    let Some(repository) = repository_of(&project.dir).map(ToOwned::to_owned) else { return };
+    let mounts = running.iter().flat_map(|service| &service.spec.task_template.container.mounts);
+    let bound = mounts.filter(|mount| mount.kind == MountKind::Bind).map(|mount| mount.source.clone().into()).collect();
+    project.send_files_of(&LocalFiles, &repository, &bound);
 }
 
 fn requests<T: Clone>(objects: &[StackObject<T>]) -> Vec<T> {

@@ -48,7 +48,13 @@ pub(crate) enum GitCommand {
     /// Look for new commits now
     Check(ApplicationArg),
     /// Deploy the latest commit of a branch again
-    Retry(BranchArgs),
+    Retry {
+        #[command(flatten)]
+        branch: BranchArgs,
+        /// Accept that this commit loses a mount or a value, as 'skep up --yes' does
+        #[arg(short, long, conflicts_with = "branch")]
+        yes: bool,
+    },
     /// Stop deploying the main branch. Previews are still deployed
     Pause(ApplicationArg),
     /// Deploy new commits again, after a pause or a rollback
@@ -118,7 +124,7 @@ impl GitCommand {
         match self {
             Self::Add(args) => ProjectSelectionArgs::of_environment(args.env.clone()).context(),
             Self::Ls { .. } => ProjectSelectionArgs::default().context(),
-            Self::Logs { branch, .. } | Self::Retry(branch) => branch.application.context(),
+            Self::Logs { branch, .. } | Self::Retry { branch, .. } => branch.application.context(),
             Self::Check(application) | Self::Pause(application) | Self::Resume(application) | Self::Rm(application) => {
                 application.context()
             }
@@ -136,9 +142,9 @@ pub(crate) async fn run(client: &Client, command: GitCommand) -> anyhow::Result<
             client.post(&path(&name, "/check")).await?;
             print_table(&[require_readable(await_check(client, &name).await?)?], None)
         }
-        GitCommand::Retry(BranchArgs { application, branch }) => {
+        GitCommand::Retry { branch: BranchArgs { application, branch }, yes } => {
             let name = choose(client, &application).await?;
-            client.update(&path(&name, "/retry"), &RetryRequest { branch }).await?;
+            client.update(&path(&name, "/retry"), &RetryRequest { branch, accepts_risks: yes }).await?;
             print_prose("The cluster deploys the commit again. 'skep git logs -f' shows the progress.")
         }
         GitCommand::Pause(application) => {
@@ -213,6 +219,7 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
         previews_get_data: args.preview_data,
         directory: args.directory.unwrap_or_default(),
         files: args.file,
+        skips_override: true,
         environment: args.env.clone().unwrap_or_default(),
     };
     spec.validate().map_err(anyhow::Error::msg)?;
@@ -284,6 +291,10 @@ fn confirm_change(name: &str, before: &GitSpec, after: &GitSpec, is_confirmed: b
     }
     if files(before) != files(after) {
         changes.push(format!("Application {name} would be deployed from other Compose files at once."));
+    }
+    if !before.skips_override && after.files.is_empty() {
+        changes
+            .push("If the repository has a compose.override.yaml, it would no longer apply without --file.".to_owned());
     }
     for pattern in before.previews.iter().filter(|pattern| !after.previews.contains(pattern)) {
         changes.push(format!("Without --previews '{pattern}', the previews of those branches end, with their data."));

@@ -35,6 +35,8 @@ pub(crate) enum SecretCommand {
     Rotate(RotateArgs),
     /// Encrypt a value or an env file for one application, so that you can commit it
     Seal(super::seal::SealArgs),
+    /// Replace the cluster's key for sealed values
+    RotateKey(super::seal::RotateKeyArgs),
     /// Remove one or more secrets
     Rm(RemoveArgs),
 }
@@ -107,6 +109,7 @@ pub(crate) async fn run_secret(client: &Client, command: SecretCommand) -> anyho
         SecretCommand::Ls(args) => list(client, "secrets", &args).await,
         SecretCommand::Inspect(args) => inspect(client, "secrets", args).await,
         SecretCommand::Rotate(args) => rotate(client, args).await,
+        SecretCommand::RotateKey(args) => super::seal::rotate_key(client, args).await,
         SecretCommand::Seal(args) => super::seal::run(client, args).await,
         SecretCommand::Rm(args) => remove(client, "secrets", args).await,
     }

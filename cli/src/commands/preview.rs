@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use serde::Serialize;
-use skep_api_types::application::Report;
+use skep_api_types::application::{Application, Report};
 use skep_api_types::preview::{DataGrant, Preview, PreviewRequest, Settings, SettingsRequest};
 use skep_model::SecretBytes;
 use skep_model::backup_test::{TestPhase, TestSpec};
@@ -17,7 +17,7 @@ use super::service::schedule::format_time;
 use super::up;
 use super::values::lifetime;
 use crate::client::{Client, escape, is_not_found};
-use crate::converge::release::{RolloutArgs, WaitOutcome, short_name};
+use crate::converge::release::{RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::read_text;
 use crate::operations::get_with_retries;
 use crate::output::{ListArgs, escape_controls, print_line, print_note, print_prose, print_warning};
@@ -158,11 +158,18 @@ async fn deploy(client: &Client, args: &UpArgs, report: &mut Report) -> anyhow::
     let application = application_name(&original, &name);
     let Settings { domain, .. } = client.get(&path(&original, "settings")).await?;
     let host = find(client, &application).await?.map_or_else(|| format!("{name}.{domain}"), |found| found.host);
+    let Application { value_files, .. } = client.find(&application_path(&original)).await?.unwrap_or_default();
     let project = match domain.is_empty() {
         // Without a domain, the cluster refuses the preview, and its error explains how to set one.
         true => None,
         false => Some(
-            args.select.convert(&args.select.open_preview(&name, &application, &host)?, &[], Some(VARIABLE_HINT))?.0,
+            args.select
+                .convert(
+                    &args.select.open_preview(&name, &application, &host, &value_files)?,
+                    &[],
+                    Some(VARIABLE_HINT),
+                )?
+                .0,
         ),
     };
 

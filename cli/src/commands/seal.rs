@@ -1,20 +1,21 @@
-//! `skep secret seal`
+//! `skep secret seal` and `skep secret rotate-key`
 
 use std::fs::File;
 use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
-use skep_api_types::application::{SealRequest, Sealed};
-use skep_compose::environment::parse_file;
+use skep_api_types::application::{SealRequest, Sealed, SealingKeyRequest};
+use skep_compose::environment::{has_sealed_value, parse_file};
 use skep_compose::host::FileReader as _;
 use skep_model::SecretBytes;
 
 use super::selection::ApplicationArg;
 use crate::client::Client;
+use crate::confirmation::confirm;
 use crate::converge::release::application_path;
 use crate::local_files::{LocalFiles, read_text};
-use crate::output::{print_line, print_note};
+use crate::output::{print_line, print_note, print_prose};
 
 const REDIRECTION_HINT: &str = ". With '>', the shell empties a file before the command reads it: use --output";
 
@@ -28,6 +29,9 @@ pub(crate) struct SealArgs {
     /// Seal each value of this env file, and print the new file
     #[arg(long, value_name = "FILE", conflicts_with = "file")]
     env_file: Option<String>,
+    /// Give the sealed values in FILE the current key, and keep the rest of its text
+    #[arg(long, requires = "file")]
+    again: bool,
     /// Write the result to this new file. An existing file is never replaced
     #[arg(short, long, value_name = "FILE", conflicts_with = "recipient")]
     output: Option<String>,
@@ -36,6 +40,28 @@ pub(crate) struct SealArgs {
     recipient: bool,
     /// File with the value [default: standard input, without the line break after a single line]
     file: Option<String>,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct RotateKeyArgs {
+    /// Delete the previous key, after you have sealed all values again
+    #[arg(long)]
+    finish: bool,
+    /// Do not ask before deleting the previous key
+    #[arg(short, long, requires = "finish")]
+    yes: bool,
+}
+
+pub(super) async fn rotate_key(client: &Client, RotateKeyArgs { finish, yes }: RotateKeyArgs) -> anyhow::Result<()> {
+    confirm(yes || !finish, "Values that still have the previous key can then be neither deployed nor sealed again.")?;
+    client.update("/skep/v1/sealing-key", &SealingKeyRequest { finish }).await?;
+    print_prose(if finish {
+        "The cluster only has its current key."
+    } else {
+        "New values get a new key, and the previous key still works. Run 'skep backup now', because earlier backups lack \
+         the new key. Then pass the files with sealed values through 'skep secret seal --again', commit them, and \
+         run 'skep secret rotate-key --finish'."
+    })
 }
 
 pub(super) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
@@ -60,6 +86,14 @@ pub(super) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
             None => name,
         };
         entries.into_iter().map(line).collect()
+    } else if let Some(path) = args.file.as_deref().filter(|_| args.again) {
+        let text = read_text(path)?;
+        let words = text.match_indices("SEALED[").filter_map(|(start, _)| text[start..].split_inclusive(']').next());
+        let old: Vec<&str> = words.filter(|word| has_sealed_value(word)).collect();
+        anyhow::ensure!(!old.is_empty(), "{path} has no sealed value{REDIRECTION_HINT}");
+        let new = seal(old.iter().map(|&word| word.into()).collect()).await?.values;
+        let changed = old.iter().zip(new).fold(text.clone(), |text, (old, new)| text.replace(old, &new));
+        vec![changed.strip_suffix('\n').unwrap_or(&changed).to_owned()]
     } else {
         seal(vec![read_value(args.file.as_deref().unwrap_or("-"))?]).await?.values
     };
@@ -71,7 +105,9 @@ pub(super) async fn run(client: &Client, args: SealArgs) -> anyhow::Result<()> {
         None => lines.iter().try_for_each(|line| print_line(line))?,
     }
     let audience = if args.previews { "the previews" } else { "the deployments" };
-    print_note(format!("Only {audience} of {name} on this cluster can use this. It is safe to commit."));
+    if !args.again {
+        print_note(format!("Only {audience} of {name} on this cluster can use this. It is safe to commit."));
+    }
     Ok(())
 }
 

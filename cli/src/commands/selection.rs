@@ -1,9 +1,11 @@
 //! The options that select a project, its environment, and the application that results from them.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use skep_api_types::application::RolloutOptions;
+use skep_compose::environment::COMMIT_VARIABLE;
 use skep_compose::files::{ComposeSources, MergedComposeFiles};
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
@@ -11,7 +13,7 @@ use skep_compose::variant::SecretCommands;
 
 use super::build::compact_progress;
 use crate::converge::release::RolloutArgs;
-use crate::local_files::open_sources;
+use crate::local_files::{ask_git, local_host};
 use crate::names::current_application;
 use crate::output::{print_note, print_warning};
 
@@ -74,6 +76,8 @@ pub(crate) struct ProjectSelectionArgs {
     pub(super) git_commit: Option<String>,
     #[arg(long, hide = true, default_value = "")]
     git_subject: String,
+    #[arg(long, hide = true)]
+    git_skips_override: bool,
 }
 
 impl ProjectSelectionArgs {
@@ -82,9 +86,31 @@ impl ProjectSelectionArgs {
         Self { env, ..Self::default() }
     }
 
+    /// Returns the sources of the project's main application.
+    fn main_sources(&self, env_files: &[PathBuf]) -> anyhow::Result<ComposeSources> {
+        let mut host = local_host()?;
+        if !host.variables.contains_key(COMMIT_VARIABLE) {
+            let dir = host
+                .current_dir
+                .join(self.file.first().and_then(|file| file.parent()).unwrap_or_else(|| Path::new("")));
+            host.variables.extend(ask_git(&dir, &["rev-parse", "HEAD"]).map(|hash| (COMMIT_VARIABLE.to_owned(), hash)));
+        }
+
+        let mut sources = ComposeSources::open(host, &self.file, env_files)?;
+        if self.git_skips_override
+            && let Some(skipped) = sources.skip_override_file()
+        {
+            print_warning(format!(
+                "{} is not used, because it is usually for development: to use it, name both files with 'skep git add --file'",
+                skipped.file_name().unwrap_or_default().display()
+            ));
+        }
+        Ok(sources)
+    }
+
     /// Returns the sources without the files of `--env-file`, which may be pipes that can only be read once.
     fn outline(&self) -> anyhow::Result<ComposeSources> {
-        let sources = open_sources(&self.file, &[])?;
+        let sources = self.main_sources(&[])?;
         if let Some(name) = &self.env { sources.with_environment(name, &[]) } else { Ok(sources) }
     }
 
@@ -103,9 +129,9 @@ impl ProjectSelectionArgs {
     pub(super) fn open(&self) -> anyhow::Result<ComposeSources> {
         let env_files = &self.project.env_file;
         let sources = match &self.env {
-            None => open_sources(&self.file, env_files)?.with_project_name(self.project_name.clone()),
+            None => self.main_sources(env_files)?.with_project_name(self.project_name.clone()),
             Some(name) => {
-                let sources = open_sources(&self.file, &[])?.with_environment(name, env_files)?;
+                let sources = self.main_sources(&[])?.with_environment(name, env_files)?;
                 sources.with_project_name(Some(self.application()?))
             }
         };
@@ -113,8 +139,15 @@ impl ProjectSelectionArgs {
     }
 
     /// Like [`open`](Self::open), for the preview `name`, which is the application `application` at `host`.
-    pub(super) fn open_preview(&self, name: &str, application: &str, host: &str) -> anyhow::Result<ComposeSources> {
-        let sources = self.outline()?.for_preview(name, host, &self.project.env_file)?;
+    /// `value_files` are those of the running application, which the Compose files of a branch need not name.
+    pub(super) fn open_preview(
+        &self,
+        name: &str,
+        application: &str,
+        host: &str,
+        value_files: &BTreeSet<String>,
+    ) -> anyhow::Result<ComposeSources> {
+        let sources = self.outline()?.with_value_files(value_files).for_preview(name, host, &self.project.env_file)?;
         Ok(self.restrict(sources.with_project_name(Some(application.to_owned()))))
     }
 
@@ -146,7 +179,15 @@ impl ProjectSelectionArgs {
         let mut profiles = self.project.profiles(sources);
         loaded.enable_services(services, &mut profiles)?;
         let settings = ComposeConversionSettings { default_restart: DefaultRestartCondition::OnFailure, profiles };
-        Ok((ComposeProject::read(&name, sources, &settings, &loaded)?, loaded))
+        let project = ComposeProject::read(&name, sources, &settings, &loaded)?;
+        if self.git_commit.is_some() {
+            let paths =
+                loaded.files.iter().chain(sources.env_files()).chain(&project.files).filter(|path| path.exists());
+            let names: BTreeSet<_> =
+                paths.map(|path| path.strip_prefix(&project.dir).unwrap_or(path).to_string_lossy()).collect();
+            print_note(format!("Files: {}", Vec::from_iter(names).join(", ")));
+        }
+        Ok((project, loaded))
     }
 
     /// Returns the options for a release of the project.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::{Command, Stdio};
+
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -234,10 +234,7 @@ pub(crate) fn origin(dir: Option<&Path>) -> Origin {
     let from_system = || Some(nix::unistd::User::from_uid(nix::unistd::getuid()).ok()??.name);
     let user = from_environment.or_else(from_system).unwrap_or_else(|| "unknown".to_owned());
     let host = nix::unistd::gethostname().unwrap_or_default();
-    let git = |arguments: &[&str]| {
-        let output = Command::new("git").args(arguments).current_dir(dir?).stderr(Stdio::null()).output().ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-    };
+    let git = |arguments: &[&str]| crate::local_files::ask_git(dir?, arguments);
     Origin {
         user: format!("{user}@{}", host.to_string_lossy()),
         commit: git(&["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]).unwrap_or_default(),

@@ -3,6 +3,7 @@
 //! - `request` makes the choices that a deployment leaves open, and `host_files` one of them.
 //! - `directory_mounts` and `directories` make `./data` a volume. `predecessors` asks before a volume starts empty.
 //! - `sharing` decides which replicas share a volume. `risks` asks before a change that may cost data.
+//! - `values` asks before a release loses the value of a variable, or takes one from another environment.
 //! - `deployment` turns the commands of clients into releases, and `rotation` does so for a new secret.
 //! - `versions` keeps the versions of secrets and configs.
 //! - `services` changes the services of an application to match a spec.
@@ -33,6 +34,7 @@ mod sharing;
 pub(crate) mod temporary;
 #[cfg(test)]
 mod tests;
+mod values;
 mod versions;
 
 pub(crate) use self::dry_run::transaction_for;

@@ -305,6 +305,11 @@ pub enum Command {
     ReportRequests {
         samples: std::collections::BTreeMap<ServiceId, Vec<RequestSample>>,
     },
+    /// Replaces the key for sealed values, and keeps the previous one.
+    RotateSealingKey {
+        key: SecretBytes,
+    },
+    DeletePreviousSealingKey,
 }
 
 impl Command {
@@ -348,6 +353,8 @@ impl Command {
             | Self::ReportRequests { .. }
             | Self::UpdateBuildSettings { .. }
             | Self::AddSealingKey { .. }
+            | Self::RotateSealingKey { .. }
+            | Self::DeletePreviousSealingKey
             | Self::Preview { .. }
             | Self::Git { .. }
             | Self::ReportGit { .. }
@@ -605,6 +612,8 @@ fn fill(
         Command::ReportRequests { samples } => Ok(failing_requests::observe(tables, tx, &samples)),
         Command::UpdateBuildSettings { settings } => builds::update_settings(tables, tx, settings),
         Command::AddSealingKey { key } => Ok(cluster::add_sealing_key(tables, tx, key)),
+        Command::RotateSealingKey { key } => cluster::rotate_sealing_key(tables, tx, key),
+        Command::DeletePreviousSealingKey => Ok(cluster::delete_previous_sealing_key(tables, tx)),
         Command::Volumes { command } => {
             let outcome;
             (*tx, outcome) = managed_volumes::commands::execute(tables, new, command, now)?;

@@ -33,6 +33,8 @@ pub struct ClusterSettings {
     pub subnet_size: u8,
     #[added]
     pub sealing_key: skep_model::SecretBytes,
+    #[added]
+    pub previous_sealing_key: Option<skep_model::SecretBytes>,
 }
 
 impl ClusterSettings {
@@ -43,7 +45,14 @@ impl ClusterSettings {
         spec.encryption_config.auto_lock_managers = false;
         let Cluster { data_path_port, subnet_size, .. } = *cluster;
         let sealing_key = cluster.sealing_key.clone();
-        Self { spec, data_path_port, default_addr_pool: cluster.default_addr_pool.clone(), subnet_size, sealing_key }
+        Self {
+            spec,
+            data_path_port,
+            default_addr_pool: cluster.default_addr_pool.clone(),
+            subnet_size,
+            sealing_key,
+            previous_sealing_key: cluster.previous_sealing_key.clone(),
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use skep_model::application::{Origin, ReleaseReason, ReleaseState};
-use skep_model::project::{Project, VolumeQuestion};
+use skep_model::project::{Project, UsedValues, VolumeQuestion};
 use skep_model::units::Nanos;
 use skep_model::{SecretBytes, ServiceSpec, Timestamp};
 
@@ -64,6 +64,8 @@ pub struct DeployRequest {
     pub is_preview: bool,
     /// The names of the `Secrets` whose values the cluster generates. Only for a preview.
     pub generated_secrets: BTreeSet<String>,
+    /// With these, the cluster asks before the application loses a value, or gets one of another environment.
+    pub values: Option<UsedValues>,
     pub options: RolloutOptions,
 }
 
@@ -237,10 +239,19 @@ pub struct SealRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Sealed {
-    /// `SEALED[…]` for each value. A value that is already sealed stays as it is.
+    /// `SEALED[…]` for each value. A sealed value stays as it is, unless it has the key from before a rotation.
     pub values: Vec<String>,
     /// The public key for libsodium's sealed box, in Base64.
     pub recipient: String,
+}
+
+/// The request for `POST /skep/v1/sealing-key`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SealingKeyRequest {
+    /// Whether to delete the previous key. Otherwise, a new key is created.
+    pub finish: bool,
 }
 
 /// The change of one service.
@@ -308,6 +319,8 @@ pub struct Application {
     /// The paths in the project of the volumes that stand for a directory, by the name of the volume.
     pub directories: BTreeMap<String, String>,
     pub has_deployers: bool,
+    /// The env files and the files of secrets that its releases have used, relative to the project.
+    pub value_files: BTreeSet<String>,
 }
 
 /// A release, without its spec.

@@ -109,4 +109,6 @@ impl BranchState {
 pub struct RetryRequest {
     /// Default: the main branch.
     pub branch: Option<String>,
+    /// Whether the latest commit of the main branch may lose a mount or a value. It must have failed before.
+    pub accepts_risks: bool,
 }

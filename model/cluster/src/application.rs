@@ -15,6 +15,7 @@ use crate::id::{TaskId, ids};
 use crate::meta::Meta;
 use crate::owner::{ApplicationId, Grants, Owner, Trust};
 use crate::preview::{Preview, PreviewSettings};
+use crate::project::UsedValues;
 use crate::task::Slot;
 use crate::units::Nanos;
 use crate::{CsiVolumeSpec, NetworkSpec, ServiceSpec, Timestamp};
@@ -199,6 +200,9 @@ pub struct ApplicationSpec {
     pub networks: Vec<NetworkSpec>,
     /// The cluster volumes to create if they do not exist.
     pub volumes: Vec<CsiVolumeSpec>,
+    /// `None` if the client has not reported them.
+    #[added]
+    pub values: Option<UsedValues>,
 }
 
 /// A service of a release.

@@ -285,6 +285,9 @@ pub struct Cluster {
     /// The random bytes from which the keys for sealed values are derived. A restored cluster has the same ones.
     #[added]
     pub sealing_key: SecretBytes,
+    /// The `sealing_key` from before a rotation, until that is finished. It only opens values.
+    #[added]
+    pub previous_sealing_key: Option<SecretBytes>,
 }
 
 /// A join token that expires, and that may be limited to one node.
@@ -351,6 +354,7 @@ pub mod testing {
             lost_logs: Vec::new(),
             builds: Default::default(),
             sealing_key: SecretBytes::default(),
+            previous_sealing_key: None,
             version: ClusterVersion::LATEST,
         }
     }

@@ -51,6 +51,9 @@ pub struct GitSpec {
     /// The values for `--file` and `--env`. Both may be empty.
     pub files: Vec<String>,
     pub environment: String,
+    /// Whether `compose.override.yaml` only applies if it is among `files`. Not set in the sources of earlier versions.
+    #[added]
+    pub skips_override: bool,
 }
 
 /// The keys of a repository. Each may be empty.
@@ -90,6 +93,9 @@ pub struct GitBranch {
     /// The hash of the last commit that was deployed successfully. May be empty.
     pub deployed: String,
     pub run: Option<GitRun>,
+    /// The hash of the commit whose risks a user has accepted.
+    #[added]
+    pub confirmed: Option<String>,
 }
 
 /// One attempt to deploy a commit.

@@ -45,6 +45,26 @@ pub fn scoped_service_name(application: &str, key: &str) -> String {
     }
 }
 
+/// Returns a derived name for a secret or config. If it is too long, a hash replaces its end.
+#[must_use]
+pub fn fit_object_name(name: String) -> String {
+    fit(name, OBJECT_NAME_CHARS_MAX)
+}
+
+/// Like [`fit_object_name`], for a network.
+#[must_use]
+pub fn fit_network_name(name: String) -> String {
+    fit(name, SERVICE_NAME_CHARS_MAX)
+}
+
+fn fit(name: String, len_max: usize) -> String {
+    if name.len() <= len_max {
+        return name;
+    }
+    let hash: String = Sha256::digest(&name)[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{name:.0$}-{hash}", len_max - hash.len() - 1)
+}
+
 /// Checks the name of a network: `[a-zA-Z0-9-_.]`, up to 63 characters, with a letter or digit at
 /// both ends.
 pub fn check_network_name(name: &str) -> Result<(), NameError> {

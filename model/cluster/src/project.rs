@@ -1,6 +1,6 @@
 //! The directories of a Compose project that are volumes, and the questions about new volumes (ADR 64).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
 
 use serde::{Deserialize, Serialize};
@@ -100,6 +100,27 @@ pub fn directory_volume(application: &str, path: &str) -> String {
     }
     let hash: String = Sha256::digest(path)[..4].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{name}.h{hash}")
+}
+
+/// The names of the values that a client has looked up for a project (ADR 84). It has none of the values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct UsedValues {
+    /// The variables that the files refer to, and that have a value.
+    pub given: BTreeSet<String>,
+    /// The variables that the files refer to, and that are empty or not set.
+    pub missing: BTreeSet<String>,
+    /// The variables that a service gets from an `env_file`.
+    pub from_env_files: BTreeSet<String>,
+    /// The variables, files and secrets for which an environment has the value of the main application.
+    pub shared: BTreeSet<String>,
+    /// The env files and the files of secrets, relative to the project. Its previews do not get them.
+    pub files: BTreeSet<String>,
+    /// The optional env files that services have got, through `env_file` or as `.env` in an image.
+    pub given_files: BTreeSet<String>,
+    /// The optional env files that do not exist.
+    pub missing_files: BTreeSet<String>,
 }
 
 /// Returns whether every host has a path, such as `/var/run/docker.sock`.

@@ -69,6 +69,7 @@ fn cluster() -> Cluster {
         lost_logs: Vec::new(),
         builds: Default::default(),
         sealing_key: SecretBytes::default(),
+        previous_sealing_key: None,
         version: skep_model::ClusterVersion(1),
     }
 }

@@ -8,6 +8,7 @@ use crate::document::{YamlField, YamlValue};
 use crate::host::FileReader;
 use crate::references::{SecretOrConfigMount, reference};
 use crate::scope::ComposeContext;
+use crate::value_files::ValueFiles;
 
 /// The parsed `build` section of a Compose service.
 #[derive(Clone, Debug, Default)]
@@ -28,6 +29,8 @@ pub struct BuildSection {
     /// The images of other services that `additional_contexts` names, with their builds. They must
     /// be built first.
     pub bases: Vec<(String, Self)>,
+    /// The rule for the files in the contexts.
+    pub value_files: ValueFiles,
     /// Whether the service has an `image` key that names the built image.
     pub(crate) is_image_named: bool,
     /// The file name, line and YAML path, for error messages.
@@ -52,7 +55,12 @@ pub(crate) fn read(
     is_image_named: bool,
     users: &[&str],
 ) -> anyhow::Result<BuildSection> {
-    let section = BuildSection { is_image_named, location: field.location(), ..BuildSection::default() };
+    let section = BuildSection {
+        is_image_named,
+        location: field.location(),
+        value_files: scope.variant.files.clone(),
+        ..BuildSection::default()
+    };
     if let YamlValue::Scalar(_) = &field.node.kind {
         return Ok(BuildSection { context: context(field)?, ..section });
     }
@@ -75,7 +83,7 @@ pub(crate) fn read(
     keys.bytes("shm_size")?.into_iter().for_each(|size| add("shm-size", size.0.to_string()));
     if let Some(field) = keys.take("args") {
         for (name, value) in field.pairs()? {
-            if let Some(value) = value.or_else(|| scope.environment.get(&name)) {
+            if let Some(value) = value.or_else(|| scope.environment.use_value(&name)) {
                 add("build-arg", format!("{name}={value}"));
             }
         }

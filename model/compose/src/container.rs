@@ -109,7 +109,7 @@ fn labels(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyhow::R
         for file in field.texts()? {
             let entries = environment::read_file(
                 scope.reader,
-                &field.resolve(&file),
+                &field.with_location(scope.variant.files.require(scope.reader, &field.resolve(&file), None))?,
                 &|name| labels.get(name).cloned(),
                 &mut scope.warnings.borrow_mut(),
             );
@@ -126,11 +126,13 @@ fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyh
     let mut own = BTreeMap::new();
     if let Some(field) = keys.take("environment") {
         for (name, value) in field.pairs()? {
-            let value = value.or_else(|| field.node.environment().get(&name));
+            let value = value.or_else(|| field.node.environment().use_value(&name));
             own.insert(name, value);
         }
     }
     let mut all: BTreeMap<String, Option<String>> = BTreeMap::new();
+    // The variables in `all` that have the value of the main application.
+    let mut shared: BTreeSet<String> = BTreeSet::new();
     let files = keys.take("env_file");
     let one_or_many = files.iter().map(|field| match &field.node.kind {
         YamlValue::List(_) => field.items(),
@@ -153,27 +155,41 @@ fn environment(scope: &ComposeContext<'_>, keys: &mut YamlMapReader<'_>) -> anyh
         } else if !field.node.is_null() {
             path = Some(field.file_path()?);
         }
-        let mut path = path.ok_or_else(|| field.error_here("path is missing"))?;
-        if !crate::variant::Variant::is_for_previews(field.node) {
-            path = field.with_location(scope.variant.env_file(scope.reader, &path, is_required))?;
+        let path = path.ok_or_else(|| field.error_here("path is missing"))?;
+        // `skep up --watch` also waits for a file that does not exist yet.
+        if !scope.reader.exists(&path) {
+            scope.track_file(&path);
         }
-        scope.track_file(&path);
-        if !is_required && !scope.reader.exists(&path) {
-            continue;
+        for file in
+            field.with_location(scope.variant.files.env_files(scope.reader, &path, Some(field.node), is_required))?
+        {
+            scope.track_file(&file.path);
+            let lookup = |name: &str| {
+                field.node.environment().use_value(name).or_else(|| own.get(name).or_else(|| all.get(name))?.clone())
+            };
+            let entries = if is_raw {
+                environment::read_raw_file(scope.reader, &file.path)
+            } else {
+                environment::read_file(scope.reader, &file.path, &lookup, &mut scope.warnings.borrow_mut())
+            };
+            let complete =
+                |(name, value): (String, Option<String>)| value.or_else(|| lookup(&name)).map(|value| (name, value));
+            let entries: Vec<_> = field.with_location(entries)?.into_iter().filter_map(complete).collect();
+            for (name, value) in entries.into_iter().filter(|(name, _)| !file.replaced.contains(name)) {
+                if file.is_shared && !value.is_empty() {
+                    shared.insert(name.clone());
+                } else {
+                    shared.remove(&name);
+                }
+                all.insert(name, Some(value));
+            }
         }
-        let lookup = |name: &str| {
-            field.node.environment().get(name).or_else(|| own.get(name).or_else(|| all.get(name))?.clone())
-        };
-        let entries = if is_raw {
-            environment::read_raw_file(scope.reader, &path)
-        } else {
-            environment::read_file(scope.reader, &path, &lookup, &mut scope.warnings.borrow_mut())
-        };
-        let complete =
-            |(name, value): (String, Option<String>)| value.or_else(|| lookup(&name)).map(|value| (name, Some(value)));
-        let entries: Vec<_> = field.with_location(entries)?.into_iter().filter_map(complete).collect();
-        all.extend(entries);
     }
+
+    let is_used = |name: &String| !own.contains_key(name) && !environment::is_setting(name);
+    let mut usage = scope.environment.usage.lock();
+    usage.shared.extend(shared.into_iter().filter(is_used));
+    usage.from_env_files.extend(all.keys().filter(|name| is_used(name)).cloned());
     all.extend(own);
     all.remove("");
     Ok(all.into_iter().map(|(name, value)| value.map(|value| format!("{name}={value}")).unwrap_or(name)).collect())

@@ -1,10 +1,53 @@
 //! The variables for Compose files: those of the client's environment, and those in `.env` files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use skep_model::project::UsedValues;
 
 use crate::host::FileReader;
 use crate::interpolation::{InterpolationError, VariableLookup, expand};
+
+/// The variable with the hash of the commit that is deployed.
+pub const COMMIT_VARIABLE: &str = "SKEP_COMMIT";
+
+/// The record of the values that a project uses. All clones add to the same record.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Usage(Arc<Mutex<UsedValues>>);
+
+impl Usage {
+    fn add_variable(&self, name: &str, value: Option<&str>) {
+        let mut usage = self.lock();
+        let names = if value.is_none_or(str::is_empty) { &mut usage.missing } else { &mut usage.given };
+        names.extend((!is_setting(name)).then(|| name.to_owned()));
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, UsedValues> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// An env file that an application reads.
+#[derive(Clone, Debug)]
+pub(crate) struct EnvFile {
+    pub(crate) path: PathBuf,
+    /// Whether the file belongs to the main application, and an environment reads it.
+    pub(crate) is_shared: bool,
+    /// The variables to skip, because the environment has its own values.
+    pub(crate) replaced: BTreeSet<String>,
+}
+
+impl EnvFile {
+    pub(crate) const fn own(path: PathBuf) -> Self {
+        Self { path, is_shared: false, replaced: BTreeSet::new() }
+    }
+}
+
+/// Returns whether a variable describes the deployment, and is no value of the application.
+pub(crate) fn is_setting(name: &str) -> bool {
+    name.starts_with("COMPOSE_") || name == COMMIT_VARIABLE
+}
 
 /// The variables for interpolating Compose files. The client's environment overrides `.env` files.
 #[derive(Clone, Debug, Default)]
@@ -14,12 +57,27 @@ pub struct ComposeEnvironment {
     pub(crate) warnings: Vec<String>,
     /// The values in the env files, also those that the client's environment overrides.
     pub(crate) in_files: BTreeMap<String, String>,
+    /// The variables for which an environment has the value of the main application.
+    pub(crate) shared: BTreeSet<String>,
+    pub(crate) usage: Usage,
+    /// The env files that were added.
+    pub(crate) files: Vec<PathBuf>,
 }
 
 impl ComposeEnvironment {
     /// Returns the value of a variable, if it is set.
     pub fn get(&self, name: &str) -> Option<String> {
         self.variables.get(name).cloned()
+    }
+
+    /// Like [`get`](Self::get), and records that the project uses the variable.
+    pub(crate) fn use_value(&self, name: &str) -> Option<String> {
+        let value = self.get(name);
+        self.usage.add_variable(name, value.as_deref());
+        if value.as_ref().is_some_and(|value| !value.is_empty()) {
+            self.usage.lock().shared.extend(self.shared.get(name).cloned());
+        }
+        value
     }
 
     /// Returns the value that an env file has for a variable.
@@ -29,12 +87,25 @@ impl ComposeEnvironment {
 
     /// Adds the variables of env files, without overwriting variables that are already set. Later
     /// files take precedence over earlier ones.
-    pub(crate) fn add_files(&mut self, files: &dyn FileReader, paths: &[PathBuf]) -> anyhow::Result<()> {
+    pub(crate) fn add_files(&mut self, files: &dyn FileReader, env_files: &[EnvFile]) -> anyhow::Result<()> {
         let mut added: BTreeMap<String, String> = BTreeMap::new();
-        for path in paths {
-            let lookup = |name: &str| self.variables.get(name).or_else(|| added.get(name)).cloned();
-            let entries = read_file(files, path, &lookup, &mut self.warnings)?;
-            added.extend(entries.into_iter().filter_map(|(name, value)| Some((name, value?))));
+        for file in env_files {
+            let lookup = |name: &str| {
+                // A value of the environment can contain one of the main application.
+                self.usage.lock().shared.extend(self.shared.get(name).filter(|_| !file.is_shared).cloned());
+                let value = self.variables.get(name).or_else(|| added.get(name)).cloned();
+                self.usage.add_variable(name, value.as_deref());
+                value
+            };
+            let entries = read_file(files, &file.path, &lookup, &mut self.warnings)?;
+            self.files.push(file.path.clone());
+            for (name, value) in entries {
+                let Some(value) = value.filter(|_| !file.replaced.contains(&name)) else { continue };
+                if file.is_shared && !self.variables.contains_key(&name) && !is_setting(&name) {
+                    self.shared.insert(name.clone());
+                }
+                added.insert(name, value);
+            }
         }
         for (name, value) in &added {
             self.in_files.entry(name.clone()).or_insert_with(|| value.clone());
@@ -72,6 +143,15 @@ pub fn parse_file(text: &str) -> anyhow::Result<Vec<(String, Option<String>)>> {
     let mut warnings = Vec::new();
     let entries = parse(text, &|_| None, &mut warnings).map_err(anyhow::Error::msg)?;
     warnings.into_iter().next().map_or(Ok(entries), |warning| Err(anyhow::Error::msg(warning)))
+}
+
+/// Returns the variables that an env file sets, or none if it is invalid.
+/// `DB=${DB}_test` does not count: it needs another file.
+pub(crate) fn names_in(files: &dyn FileReader, path: &Path) -> BTreeSet<String> {
+    let marker = |name: &str| format!("\0{name}\0");
+    let mut entries = read_file(files, path, &|name| Some(marker(name)), &mut Vec::new()).unwrap_or_default();
+    entries.retain(|(name, value)| value.as_ref().is_some_and(|value| !value.contains(&marker(name))));
+    entries.into_iter().map(|(name, _)| name).collect()
 }
 
 /// Reads an env file with `format: raw`, whose values have no quotes, comments or variables.

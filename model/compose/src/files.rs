@@ -9,7 +9,7 @@ use anyhow::Context as _;
 
 pub use self::environments::EnvironmentEntry;
 use crate::document::{YamlField, YamlNode, YamlValue, clean, interpolate};
-use crate::environment::ComposeEnvironment;
+use crate::environment::{ComposeEnvironment, EnvFile};
 use crate::extensions;
 use crate::host::{ComposeHost, FileReader};
 use crate::merge::{merge, remove_inherited, settle};
@@ -33,6 +33,8 @@ pub struct ComposeSources {
     pub environment: ComposeEnvironment,
     pub(crate) host: ComposeHost,
     pub variant: Variant,
+    /// Whether an option or a variable has named the Compose files.
+    is_file_list_given: bool,
 }
 
 /// The merged content of all files.
@@ -98,13 +100,18 @@ impl ComposeSources {
         {
             env_files = list.split(',').map(|path| absolute(Path::new(path))).collect();
         }
-        environment.add_files(reader, &env_files)?;
+        environment.add_files(reader, &Vec::from_iter(env_files.iter().cloned().map(EnvFile::own)))?;
         let is_disabled = |value: String| matches!(value.to_lowercase().as_str(), "1" | "t" | "true");
         let reads_default =
             env_files.is_empty() && !environment.get("COMPOSE_DISABLE_ENV_FILE").is_some_and(is_disabled);
-        let default_in =
-            |dir: &Path| Vec::from_iter(Some(dir.join(".env")).filter(|path| reads_default && reader.is_file(path)));
+        let default_in = |dir: &Path| {
+            Vec::from_iter(
+                Some(dir.join(".env")).filter(|path| reads_default && reader.is_file(path)).map(EnvFile::own),
+            )
+        };
         environment.add_files(reader, &default_in(&dir_of(&files)))?;
+        let is_file_list_given =
+            !files.is_empty() || environment.get("COMPOSE_FILE").is_some_and(|list| !list.is_empty());
         if files.is_empty() {
             let separator = environment.get("COMPOSE_PATH_SEPARATOR").filter(|text| !text.is_empty());
             files = match environment.get("COMPOSE_FILE").filter(|list| !list.is_empty()) {
@@ -122,7 +129,21 @@ impl ComposeSources {
             "there is no Compose file in {}: create a compose.yaml, or name a file with --file",
             dir.display()
         );
-        Ok(Self { files, dir, environment, host, variant: Variant::default() })
+        let mut variant = Variant::default();
+        variant.files.usage = environment.usage.clone();
+        variant.files.dir.clone_from(&dir);
+        Ok(Self { files, dir, environment, host, variant, is_file_list_given })
+    }
+
+    /// Leaves out `compose.override.yaml`, unless the user has named it. Returns its path if it was left out.
+    pub fn skip_override_file(&mut self) -> Option<PathBuf> {
+        if self.is_file_list_given || self.files.len() == 1 { None } else { self.files.pop() }
+    }
+
+    /// Returns the env files that have provided the variables for the Compose files.
+    #[must_use]
+    pub fn env_files(&self) -> &[PathBuf] {
+        &self.environment.files
     }
 
     #[must_use]
@@ -178,6 +199,7 @@ impl ComposeSources {
             unset: Vec::new(),
             texts: BTreeMap::new(),
             including: Vec::new(),
+            included_env_files: Vec::new(),
         }
     }
 
@@ -226,6 +248,8 @@ struct ComposeReader<'a> {
     texts: BTreeMap<PathBuf, String>,
     /// The stack of files whose `include` section is being read, used to detect cycles.
     including: Vec<PathBuf>,
+    /// The env files that the entries of `include` name.
+    included_env_files: Vec<PathBuf>,
 }
 
 impl ComposeReader<'_> {
@@ -270,7 +294,7 @@ impl ComposeReader<'_> {
     fn parse(&mut self, path: &Path, dir: &Path) -> anyhow::Result<Vec<YamlNode>> {
         let mut documents = self.documents(path, dir)?;
         for document in documents.iter_mut().filter(|_| self.interpolates) {
-            interpolate(document, "", &|name| self.environment.get(name), &mut self.unset)?;
+            interpolate(document, "", &|name| self.environment.use_value(name), &mut self.unset)?;
         }
         Ok(documents)
     }
@@ -352,15 +376,22 @@ impl ComposeReader<'_> {
             return Err(field.error_here(format_args!("{} includes itself", path.display())));
         }
         let dir = dir.unwrap_or_else(|| first.parent().unwrap_or_else(|| Path::new("/")).to_owned());
-        for path in &mut env_files {
-            *path = field.with_location(self.variant.env_file(&*self.host.files, path, true))?;
+        let is_required = !env_files.is_empty();
+        if !is_required {
+            env_files.push(dir.join(".env"));
         }
-        let default = self.variant.env_file(&*self.host.files, &dir.join(".env"), false)?;
-        if env_files.is_empty() && self.host.files.is_file(&default) {
-            env_files.push(default);
+        let mut chosen = Vec::new();
+        for path in env_files {
+            chosen.extend(field.with_location(self.variant.files.env_files(
+                &*self.host.files,
+                &path,
+                Some(field.node),
+                is_required,
+            ))?);
+            self.included_env_files.push(path);
         }
         let mut environment = self.environment.clone();
-        field.with_location(environment.add_files(&*self.host.files, &env_files))?;
+        field.with_location(environment.add_files(&*self.host.files, &chosen))?;
         let outer = std::mem::replace(&mut self.environment, environment);
         let content = self.read_all(&paths, &dir)?;
         self.environment = outer;

@@ -33,6 +33,21 @@ pub trait FileReader: fmt::Debug + Send + Sync {
         false
     }
 
+    /// Returns the paths of the entries of a directory, or none if it cannot be read.
+    fn list(&self, _: &Path) -> Vec<PathBuf> {
+        Vec::new()
+    }
+
+    /// Returns a path without symbolic links.
+    fn resolve_links(&self, path: &Path) -> PathBuf {
+        path.to_owned()
+    }
+
+    /// Returns the numbers of a file's device and inode, which all its links have in common.
+    fn identity(&self, _: &Path) -> Option<(u64, u64)> {
+        None
+    }
+
     fn read_text(&self, path: &Path) -> anyhow::Result<String> {
         let bytes = self.read(path).with_context(|| format!("cannot read {}", path.display()))?;
         String::from_utf8(bytes).with_context(|| format!("cannot read {}", path.display()))
@@ -87,6 +102,10 @@ impl ComposeHost {
 
 #[cfg(test)]
 impl FileReader for MemoryFiles {
+    fn list(&self, dir: &Path) -> Vec<PathBuf> {
+        self.0.keys().filter(|path| path.parent() == Some(dir)).cloned().collect()
+    }
+
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         Ok(self.0.get(path).ok_or(io::ErrorKind::NotFound)?.clone().into_bytes())
     }

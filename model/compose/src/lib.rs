@@ -17,6 +17,7 @@ pub mod host;
 mod interpolation;
 mod merge;
 pub mod references;
+pub mod value_files;
 pub mod values;
 pub mod variant;
 

@@ -62,7 +62,7 @@ pub(crate) fn read(
                 return Err(field.error_here("Windows paths are not supported"));
             }
             MountKind::Bind if mount.source.is_empty() => return Err(field.error_here("source is missing")),
-            MountKind::Bind => files.extend(locate(scope, &field, &mut mount)),
+            MountKind::Bind => files.extend(locate(scope, &field, &mut mount)?),
             MountKind::Volume if !mount.source.is_empty() => use_volume(scope, &field, &mut mount)?,
             // `group:GROUP` stands for any volume of the group and is not declared in the file.
             MountKind::Cluster if !mount.source.starts_with("group:") => {
@@ -102,8 +102,15 @@ pub(crate) fn read(
 
 /// Makes the source of a bind mount absolute. Returns a `LocalBindMount` if the source may be missing
 /// on other nodes.
-fn locate(scope: &ComposeContext<'_>, field: &YamlField<'_>, mount: &mut Mount) -> Option<LocalBindMount> {
-    let source = field.resolve(&mount.source);
+fn locate(
+    scope: &ComposeContext<'_>,
+    field: &YamlField<'_>,
+    mount: &mut Mount,
+) -> anyhow::Result<Option<LocalBindMount>> {
+    let mut source = field.resolve(&mount.source);
+    if !scope.reader.is_dir(&source) {
+        source = field.with_location(scope.variant.files.require(scope.reader, &source, None))?;
+    }
     mount.source = source.display().to_string();
     let is_in_project = source.starts_with(scope.dir);
     if is_in_project && (mount.read_only || scope.reader.is_file(&source)) {
@@ -119,13 +126,13 @@ fn locate(scope: &ComposeContext<'_>, field: &YamlField<'_>, mount: &mut Mount) 
     mount.bind_options.take_if(|options| *options == BindOptions::default());
     let target = mount.target.clone();
     let location = field.location();
-    (is_in_project || !is_on_every_host).then_some(LocalBindMount {
+    Ok((is_in_project || !is_on_every_host).then_some(LocalBindMount {
         source,
         target,
         is_in_project,
         creates_source,
         location,
-    })
+    }))
 }
 
 /// Copies the name, labels and driver of a top-level volume definition into `mount`.

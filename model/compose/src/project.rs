@@ -13,7 +13,7 @@ use skep_api_types::network::{Ipam, IpamConfig, NetworkCreate};
 use skep_api_types::payload::PayloadSpec;
 use skep_api_types::volume::VolumeCreate;
 use skep_model::container::{Driver, MountKind, VolumeOptions};
-use skep_model::name::scoped_service_name;
+use skep_model::name::{fit_network_name, fit_object_name, scoped_service_name};
 use skep_model::preview::counterpart;
 use skep_model::{SecretBytes, ServiceMode};
 
@@ -26,6 +26,7 @@ use crate::extensions::syntax::VolumeExtensions;
 use crate::files::{ComposeSources, MergedComposeFiles};
 use crate::scope::{ComposeContext, ComposeConversionSettings, DEFAULT_NETWORK, DeclaredVolume, OVERLAY};
 use crate::service::{self, ComposeService};
+use crate::value_files::ValueFiles;
 use crate::variant::VariantKind;
 use crate::{cluster_volume, dependencies, routes, start_order, volume_policies};
 
@@ -61,6 +62,8 @@ pub struct ComposeProject {
     pub generated_secrets: BTreeSet<String>,
     /// The value of `x-per-replica`, by the name of each volume that has this key.
     pub per_replica: BTreeMap<String, bool>,
+    /// The rule for the files that the client sends.
+    pub value_files: ValueFiles,
 }
 
 /// A network, secret, config or cluster volume.
@@ -88,7 +91,10 @@ impl ComposeProject {
         // `version` is obsolete, and the name of the stack takes precedence over `name`.
         keys.ignore("version");
         keys.ignore("name");
-        let mut project = Self { name: stack.to_owned(), dir: dir.clone(), ..Self::default() };
+        let mut project =
+            Self { name: stack.to_owned(), dir: dir.clone(), value_files: variant.files.clone(), ..Self::default() };
+        project.value_files.is_main = stack == variant.original;
+        project.value_files.record_env_files(&*host.files, &environment.files);
         let services = entries(&mut keys, "services")?;
         let mut scope = ComposeContext {
             stack,
@@ -388,6 +394,7 @@ impl ComposeContext<'_> {
             keys.finish()?;
             return Ok(StackObject { name, request: None });
         }
+        let name = if self.variant.is_preview() { fit_network_name(name) } else { name };
         // Files written for a single host use `bridge`. Its equivalent in a cluster is `overlay`.
         let driver = keys.text("driver")?.filter(|driver| driver != "bridge");
         let mut request = NetworkCreate {
@@ -536,6 +543,8 @@ impl ComposeContext<'_> {
         if let Some(driver) = keys.take("driver").or_else(|| keys.take("driver_opts")) {
             return Err(driver.error_here("secret drivers are not supported: use file, environment or external"));
         }
+        // The name of a long branch leaves little room.
+        let name = if self.variant.is_preview() { fit_object_name(name) } else { name };
         let data = self.payload_data(kind, &name, field, &mut keys)?;
         let request = PayloadSpec {
             name: name.clone(),

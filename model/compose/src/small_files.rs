@@ -14,6 +14,7 @@ use skep_api_types::payload::PayloadSpec;
 use skep_model::SecretBytes;
 use skep_model::config::CONFIG_LEN_MAX;
 use skep_model::container::{FileTarget, ImageOptions, Mount, MountKind};
+use skep_model::name::fit_object_name;
 
 use crate::host::{FileKind, FileReader};
 use crate::mounts::LocalBindMount;
@@ -60,6 +61,21 @@ struct BindMountedFile {
 }
 
 impl ComposeProject {
+    /// Prepares the mounts for a client that cannot use the files of a node. Those that a service only reads count as part
+    /// of the project if they are in its `repository`, such as `../conf:ro`. The sources in `bound` stay bind mounts.
+    pub fn send_files_of(&mut self, reader: &dyn FileReader, repository: &Path, bound: &BTreeSet<PathBuf>) {
+        for service in &mut self.services {
+            let mut binds = std::mem::take(&mut service.local_binds);
+            for bind in
+                binds.iter_mut().filter(|bind| bind.source.starts_with(repository) && !bound.contains(&bind.source))
+            {
+                bind.is_in_project |=
+                    reader.is_file(&bind.source) || reader.is_dir(&bind.source) && is_read_only(service, bind);
+            }
+            service.local_binds = binds;
+        }
+    }
+
     /// Returns the directories and large files of the project that services only read. The caller
     /// may replace them with [`Self::mount_image`] before it calls [`Self::distribute_files`].
     pub fn read_only_sources(&self, reader: &dyn FileReader) -> BTreeSet<PathBuf> {
@@ -71,12 +87,16 @@ impl ComposeProject {
             let dirs = writable.iter().map(|(_, bind)| &bind.source).filter(|dir| !reader.is_file(dir));
             dirs.chain(&self.directories).any(|dir| dir.starts_with(source) || source.starts_with(dir))
         };
-        let is_too_large_for_config = |source: &Path| {
-            let metadata = reader.metadata(source);
-            metadata.is_ok_and(|file| file.kind == FileKind::Directory || file.len_bytes > READ_ONLY_CONFIG_LEN_MAX)
+        let needs_image = |source: &Path| {
+            reader.metadata(source).is_ok_and(|file| match (file.kind, file.len_bytes) {
+                (FileKind::Directory, _) => true,
+                // A config cannot be empty.
+                (FileKind::File, 0) => writable.iter().all(|(_, bind)| bind.source != source),
+                (FileKind::File | FileKind::Special, len) => len > READ_ONLY_CONFIG_LEN_MAX,
+            })
         };
         let sources = read_only.iter().filter(|(_, bind)| bind.is_in_project).map(|(_, bind)| &bind.source);
-        sources.filter(|source| is_too_large_for_config(source) && !is_written(source)).cloned().collect()
+        sources.filter(|source| needs_image(source) && !is_written(source)).cloned().collect()
     }
 
     /// Replaces the read-only bind mounts of `source` with mounts of the path `subpath` in an image.
@@ -115,6 +135,7 @@ impl ComposeProject {
             for file in std::mem::take(&mut service.local_binds) {
                 let is_pinned = to.is_on_node && (to.is_only_node || file.is_in_project || !has_placement);
                 file.check_source(reader, is_pinned)?;
+                self.value_files.record_bind_mount(reader, &file.source);
                 if is_pinned && !reader.exists(&file.source) {
                     result.missing.push((service.name().to_owned(), file.source.clone()));
                 }
@@ -150,7 +171,7 @@ impl ComposeProject {
     /// Replaces a bind mount with a swarm config that contains the mounted file.
     fn replace_mount(&mut self, service: &mut ComposeService, file: &LocalBindMount, small: BindMountedFile) {
         service.task_mut().container.mounts.retain(|mount| mount.target != file.target);
-        let name = format!("{}_{}", self.name, small.hash());
+        let name = fit_object_name(format!("{}_{}", self.name, small.hash()));
         if !self.configs.iter().any(|config| config.name == name) {
             let labels = [(NAMESPACE_LABEL, self.name.clone()), (FILE_LABEL, file.source.display().to_string())];
             let labels = labels.map(|(key, value)| (key.to_owned(), value)).into();
@@ -179,6 +200,9 @@ impl ComposeProject {
                 "{location}: service {key} can only run on this node, as other nodes may not have {source}: if they \
                  have it, choose nodes with deploy.placement"
             ),
+            (false, true) => {
+                format!("{location}: every node that runs service {key} must have {source}, as it {reason:#}")
+            }
             _ => format!("{location}: every node that runs service {key} must have {source}"),
         };
         if file.is_in_project || !has_placement {
@@ -240,7 +264,7 @@ fn read(
         is_read_only || !to.previous_writable_binds.contains(&(service.name().to_owned(), file.target.clone())),
         "may contain data of the service (add :ro if it only reads the file)"
     );
-    ensure!(metadata.len_bytes > 0, "is empty");
+    ensure!(metadata.len_bytes > 0, "is empty (add :ro if the service only reads it)");
     let left = usize::try_from(metadata.len_bytes).ok().and_then(|len| remaining_bytes.checked_sub(len));
     let left = left.with_context(|| format!("is larger than {} KiB", CONFIG_LEN_MAX.div_ceil(1024)))?;
     let content = reader.read(&file.source).context("cannot be read")?;

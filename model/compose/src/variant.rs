@@ -1,12 +1,6 @@
 //! The rules by which one project gives several applications: itself, its environments, and its previews (ADR 76).
 
-use std::path::{Path, PathBuf};
-
-use crate::document::YamlNode;
-use crate::host::FileReader;
-
-/// The name of the environment whose files all previews get.
-pub(crate) const PREVIEW: &str = "preview";
+use crate::value_files::ValueFiles;
 
 /// The way in which the files of a project are read.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +11,7 @@ pub struct Variant {
     /// Whether built images get the names of their services, whatever `image` says. Deployers need that.
     pub renames_images: bool,
     pub secret_commands: SecretCommands,
+    pub(crate) files: ValueFiles,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,36 +37,6 @@ pub enum SecretCommands {
 impl Variant {
     pub(crate) fn is_preview(&self) -> bool {
         self.kind == VariantKind::Preview
-    }
-
-    /// Returns whether a value was written for previews.
-    pub(crate) fn is_for_previews(node: &YamlNode) -> bool {
-        let name = Path::new(node.file()).file_stem().unwrap_or_default();
-        Path::new(name).extension().is_some_and(|extension| extension == PREVIEW)
-    }
-
-    /// Returns the file that a preview reads in place of `path`.
-    pub(crate) fn preview_file(path: &Path) -> PathBuf {
-        match path.extension().is_some_and(|extension| extension == PREVIEW) {
-            true => path.to_owned(),
-            false => path.with_added_extension(PREVIEW),
-        }
-    }
-
-    /// Returns the env file to read for `path`. A preview has its own. If that is missing, it goes without an optional
-    /// file, and fails for a required one.
-    pub(crate) fn env_file(&self, files: &dyn FileReader, path: &Path, is_required: bool) -> anyhow::Result<PathBuf> {
-        if !self.is_preview() {
-            return Ok(path.to_owned());
-        }
-        let own = Self::preview_file(path);
-        anyhow::ensure!(
-            !is_required || files.exists(&own),
-            "a preview does not read {}, which may have secrets of production: create {}",
-            path.display(),
-            own.display()
-        );
-        Ok(own)
     }
 }
 
@@ -126,6 +91,66 @@ secrets: {file: {file: key}, variable: {environment: KEY}, external: {external: 
         assert_eq!(sources.environment.get("KEY").unwrap(), "staging");
         assert_eq!(volumes(&read("store-staging", &sources).unwrap()), ["shared", "store-staging_pgdata"]);
         assert!(open(&[]).with_environment("stagign", &[]).unwrap_err().to_string().contains("no environment"));
+    }
+
+    #[test]
+    fn environment_prefers_its_own_files_and_reports_what_it_shares() {
+        let files = [
+            (".env", "KEY=production\nHOST=production\nUNUSED=production"),
+            (".env.staging", "HOST=staging\nKEY=$HOST"),
+            ("web.env", "TOKEN=production\nMAIL=production"),
+            ("web.env.staging", "TOKEN=staging"),
+            ("key.staging", "staging"),
+        ];
+        let project = read("s", &open(&files).with_environment("staging", &[]).unwrap()).unwrap();
+        let web = project.services.iter().find(|service| service.key == "web").unwrap();
+        assert_eq!(web.spec.task_template.container.env, ["KEY=staging", "MAIL=production", "TOKEN=staging"]);
+        let secret = project.secrets.iter().find(|secret| secret.name == "s_file").unwrap();
+        assert_eq!(secret.request.as_ref().unwrap().data.expose(), b"staging");
+        assert_eq!(Vec::from_iter(project.value_files.used_values().shared), ["MAIL", "file own"]);
+    }
+
+    #[test]
+    fn branch_cannot_ask_for_a_file_of_production() {
+        for overlay in [
+            "services: {web: {env_file: .env}}",
+            "services: {web: {label_file: .env.staging}}",
+            "services: {web: {volumes: ['./key:/key:ro']}}",
+            "services: {web: {configs: [a]}}\nconfigs: {a: {file: key}}",
+            "secrets: {own: {file: key}}",
+        ] {
+            let sources = open(&[("web.env.preview", ""), ("compose.preview.yaml", overlay)]);
+            let error = read("p", &sources.for_preview("a", "a.test", &[]).unwrap()).unwrap_err();
+            assert!(format!("{error:#}").contains("a preview does not read"), "{overlay}: {error:#}");
+        }
+    }
+
+    #[test]
+    fn preview_gets_no_file_of_an_environment_or_of_a_running_release() {
+        let sources = open(&[("compose.production.yaml", "secrets: {other: {file: other}}")]);
+        let preview = sources.with_value_files(&["dropped".to_owned()].into()).for_preview("a", "a.test", &[]).unwrap();
+        for name in ["other", "dropped", "prod.env", ".envrc", "api/.env", "index.html"] {
+            let chosen = preview.variant.files.select(&*preview.host.files, &preview.dir.join(name)).unwrap();
+            assert_eq!(chosen.is_some(), name == "index.html", "{name}");
+        }
+    }
+
+    #[test]
+    fn partial_env_file_extends_the_main_one_but_cannot_replace_it_in_a_mount() {
+        let staging = open(&[(".env.staging", "KEY=${KEY}-2")]).with_environment("staging", &[]).unwrap();
+        assert_eq!(staging.environment.get("KEY").unwrap(), "production-2");
+        let path = staging.dir.join(".env");
+        assert_eq!(staging.variant.files.select(&*staging.host.files, &path).unwrap(), Some(path));
+        assert!(staging.variant.files.used_values().shared.iter().any(|value| value.starts_with("file .env")));
+    }
+
+    #[test]
+    fn values_of_production_in_the_shell_count_like_those_in_its_file() {
+        let mut sources = open(&[("web.env.preview", "")]);
+        sources.host.variables.insert("KEY".into(), "production".into());
+        assert_eq!(sources.for_preview("a", "a.test", &[]).unwrap().environment.get("KEY"), None);
+        let staging = read("s", &sources.with_environment("staging", &[]).unwrap()).unwrap();
+        assert!(staging.value_files.used_values().shared.contains("KEY"));
     }
 
     #[test]

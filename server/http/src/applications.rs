@@ -91,6 +91,8 @@ pub(super) async fn inspect(
             described.directories.insert(volume.name.clone(), path.clone());
         }
     }
+    let values = applications::releases(&tables, application).into_iter().flat_map(|release| &release.spec.values);
+    described.value_files = values.flat_map(|values| values.files.clone()).collect();
     described.has_deployers = skep_manager_core::ownership::deployers(&tables, application.owner()).next().is_some();
     Ok(Json(described))
 }
@@ -285,6 +287,7 @@ pub(crate) async fn read_deployment(
         follows_compose: request.follows_compose,
         per_replica: request.per_replica,
         accepts_risks: request.accepts_risks,
+        values: request.values,
     })
 }
 

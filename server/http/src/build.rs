@@ -200,10 +200,12 @@ fn registry_config(headers: &HeaderMap) -> Result<BTreeMap<String, Credentials>,
     Ok(entries.unwrap_or_default().into_iter().filter_map(entry).collect())
 }
 
+const SECRETS_HEADER: &str = "x-skep-build-secrets";
+
 /// Returns the secrets for `RUN --mount=type=secret` by id, from the `X-Skep-Build-Secrets` header.
 /// Each value is encoded in base64, and so is the whole JSON object.
 fn secrets(headers: &HeaderMap) -> Result<BTreeMap<String, SecretBytes>, ApiError> {
-    let Some(header) = headers.get("x-skep-build-secrets") else { return Ok(BTreeMap::new()) };
+    let Some(header) = headers.get(SECRETS_HEADER) else { return Ok(BTreeMap::new()) };
     let invalid = || {
         ApiError::bad_request(
             "invalid X-Skep-Build-Secrets: expected a JSON object with a base64 value per id, in URL-safe base64",
@@ -216,6 +218,25 @@ fn secrets(headers: &HeaderMap) -> Result<BTreeMap<String, SecretBytes>, ApiErro
         Ok((id, SecretBytes::new(bytes)))
     };
     secrets.into_iter().map(secret).collect()
+}
+
+/// Opens the sealed secrets in the headers of a build, which may then go to a node without the keys.
+async fn open_sealed_secrets(
+    state: &State,
+    caller: &Caller,
+    application: &str,
+    headers: &mut HeaderMap,
+) -> Result<(), ApiError> {
+    let mut secrets = secrets(headers)?;
+    if application.is_empty() || !secrets.values().any(|value| skep_sealed::is_in(value.expose())) {
+        return Ok(());
+    }
+    crate::sealing::open_for_build(&*state.swarm.manager().await?.read().await?, caller, application, &mut secrets)?;
+    let encoded: BTreeMap<_, _> =
+        secrets.iter().map(|(id, value)| (id, BASE64_STANDARD.encode(value.expose()))).collect();
+    let header = base64::prelude::BASE64_URL_SAFE.encode(serde_json::to_vec(&encoded).map_err(ApiError::internal)?);
+    headers.insert(SECRETS_HEADER, header.parse().map_err(ApiError::internal)?);
+    Ok(())
 }
 
 /// Secrets and credentials from the headers of a build request.

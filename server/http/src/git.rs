@@ -106,6 +106,6 @@ pub(crate) async fn retry(
     Path(name): Path<String>,
     body: JsonBody,
 ) -> Result<(), ApiError> {
-    let api::RetryRequest { branch } = parse(&body)?;
-    execute(&state, &caller, name, GitCommand::Retry(branch)).await
+    let api::RetryRequest { branch, accepts_risks } = parse(&body)?;
+    execute(&state, &caller, name, if accepts_risks { GitCommand::Confirm } else { GitCommand::Retry(branch) }).await
 }

@@ -1,10 +1,11 @@
 //! Seals values for an application, and opens them in its deployments (ADR 78).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::Path;
-use skep_api_types::application::{DeployRequest, SealRequest, Sealed};
+use skep_api_types::application::{DeployRequest, SealRequest, Sealed, SealingKeyRequest};
 use skep_manager_core::control::Command;
 use skep_model::user::Principal;
 use skep_model::{SecretBytes, ServiceSpec};
@@ -12,7 +13,7 @@ use skep_raft_store::Tables;
 use skep_sealed::{OpenError, SealingKey};
 
 use crate::json::{JsonBody, parse};
-use crate::{ApiError, State};
+use crate::{ApiError, Caller, State};
 
 /// The deployments that can open a value. It has a name and not an ID, so that the values in a repository outlast
 /// `skep down`.
@@ -33,9 +34,29 @@ impl Audience {
     /// Returns `None` if the cluster has never sealed anything, and was created by an earlier version.
     fn key(&self, tables: &Tables) -> Option<SealingKey> {
         let root = tables.cluster().map(|cluster| &cluster.sealing_key).filter(|key| !key.is_empty())?;
-        let kind = if self.is_previews { "previews" } else { "application" };
-        Some(SealingKey::derive(root.expose(), &format!("{kind} {}", self.application.to_lowercase())))
+        Some(self.derive(root))
     }
+
+    fn previous_key(&self, tables: &Tables) -> Option<SealingKey> {
+        Some(self.derive(tables.cluster()?.previous_sealing_key.as_ref()?))
+    }
+
+    fn derive(&self, root: &SecretBytes) -> SealingKey {
+        let kind = if self.is_previews { "previews" } else { "application" };
+        SealingKey::derive(root.expose(), &format!("{kind} {}", self.application.to_lowercase()))
+    }
+}
+
+fn random_key() -> SecretBytes {
+    SecretBytes::new(rand::random::<[u8; 32]>().to_vec())
+}
+
+pub(crate) async fn rotate_key(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
+    let SealingKeyRequest { finish } = parse(&body)?;
+    let command =
+        if finish { Command::DeletePreviousSealingKey } else { Command::RotateSealingKey { key: random_key() } };
+    state.swarm.manager().await?.execute(caller.principal(), command).await?;
+    Ok(())
 }
 
 pub(crate) async fn seal(state: State, Path(name): Path<String>, body: JsonBody) -> Result<Json<Sealed>, ApiError> {
@@ -51,24 +72,45 @@ pub(crate) async fn seal(state: State, Path(name): Path<String>, body: JsonBody)
     audience.is_previews |= for_previews;
 
     if audience.key(&tables).is_none() {
-        let key = SecretBytes::new(rand::random::<[u8; 32]>().to_vec());
-        manager.execute(Principal::Root, Command::AddSealingKey { key }).await?;
+        manager.execute(Principal::Root, Command::AddSealingKey { key: random_key() }).await?;
         tables = manager.read().await?;
     }
     let key = audience.key(&tables).ok_or_else(|| ApiError::internal("the cluster has no key for sealed values"))?;
 
-    let seal = |value: &SecretBytes| match skep_sealed::is_in(value.expose()) {
-        true => String::from_utf8_lossy(value.expose()).into_owned(),
-        false => key.seal(value.expose()),
+    let opener = Opener::new(&tables, audience);
+    let seal = |value: &SecretBytes| {
+        let text = value.expose();
+        if skep_sealed::is_in(text) && key.open_all(text).is_ok() {
+            return Ok(String::from_utf8_lossy(text).into_owned());
+        }
+        opener.open(text, "the input").map(|plain| key.seal(&plain))
     };
-    Ok(Json(Sealed { values: values.iter().map(seal).collect(), recipient: key.recipient() }))
+    Ok(Json(Sealed { values: values.iter().map(seal).collect::<Result<_, _>>()?, recipient: key.recipient() }))
+}
+
+/// Replaces the sealed values in the secrets of a build. The build can print them, so the caller must be allowed to deploy
+/// the application.
+pub(crate) fn open_for_build(
+    tables: &Tables,
+    caller: &Caller,
+    application: &str,
+    secrets: &mut BTreeMap<String, SecretBytes>,
+) -> Result<(), ApiError> {
+    let owner = tables.applications.by_name(application).map(|found| found.owner()).unwrap_or_default();
+    if !caller.may_see_details(tables, owner) {
+        return Err(ApiError::forbidden(format!("only the deployers of {application} may use its sealed values")));
+    }
+    let opener = Opener::new(tables, Audience::of_deployment(tables, application));
+    for (id, value) in secrets {
+        *value = SecretBytes::new(opener.open(value.expose(), &format!("build secret {id}"))?);
+    }
+    Ok(())
 }
 
 /// Replaces the sealed values in the secrets, configs, variables and commands of a deployment. Fails if another
 /// setting has one.
 pub(crate) fn open(tables: &Tables, application: &str, request: &mut DeployRequest) -> Result<(), ApiError> {
-    let audience = Audience::of_deployment(tables, application);
-    let opener = Opener { key: audience.key(tables), audience };
+    let opener = Opener::new(tables, Audience::of_deployment(tables, application));
 
     for (kind, payloads) in [("secret", &mut request.secrets), ("config", &mut request.configs)] {
         for payload in payloads.iter_mut().filter(|payload| skep_sealed::is_in(payload.data.expose())) {
@@ -81,20 +123,30 @@ pub(crate) fn open(tables: &Tables, application: &str, request: &mut DeployReque
 struct Opener {
     audience: Audience,
     key: Option<SealingKey>,
+    previous_key: Option<SealingKey>,
 }
 
 impl Opener {
+    fn new(tables: &Tables, audience: Audience) -> Self {
+        Self { key: audience.key(tables), previous_key: audience.previous_key(tables), audience }
+    }
+
     /// `place` names the setting for an error.
     fn open(&self, text: &[u8], place: &str) -> Result<Vec<u8>, ApiError> {
         let Audience { application, is_previews } = &self.audience;
-        let reason = match self.key.as_ref().map_or(Err(OpenError::OtherKey), |key| key.open_all(text)) {
+        let reason = match self
+            .key
+            .as_ref()
+            .map_or(Err(OpenError::OtherKey), |key| key.open_all_with(self.previous_key.as_ref(), text))
+        {
             Ok(opened) => return Ok(opened),
             Err(OpenError::OtherKey) if *is_previews => format!(
                 "it is not for the previews of {application} on this cluster. Give them their own value, with \
                  'skep secret seal -p {application} --previews'"
             ),
             Err(OpenError::OtherKey) => format!(
-                "it is not for application {application} on this cluster. Seal it with 'skep secret seal -p {application}'"
+                "it is not for application {application} on this cluster, or has a key that was rotated. Seal the \
+                 original value with 'skep secret seal -p {application}'"
             ),
             Err(error @ OpenError::OldFormat) => {
                 let flag = if *is_previews { " --previews" } else { "" };

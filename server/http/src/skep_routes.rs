@@ -81,6 +81,8 @@ routes! {
         [query: applications::ValuesQuery, body: api::application::RollbackRequest, returns: api::application::Changes];
     /// Encrypts values, so that only a deployment of this application to this cluster can use them.
     post "/applications/{name}/seal" => crate::sealing::seal [body: api::application::SealRequest, returns: api::application::Sealed];
+    /// Starts or finishes the rotation of the key for sealed values.
+    post "/sealing-key" => crate::sealing::rotate_key [body: api::application::SealingKeyRequest];
     /// Returns the latest entries in the audit logs of all nodes.
     get "/audit-log" => audit::merged [query: audit::AuditQuery, returns: api::team::AuditLog];
     /// Streams the latest entries in the audit log of this node.

@@ -96,6 +96,7 @@ impl Swarm {
             lost_logs: Vec::new(),
             builds: BuildSettings::default(),
             sealing_key: SecretBytes::new(rand::random::<[u8; 32]>().to_vec()),
+            previous_sealing_key: None,
             version: crate::supported_version(),
             spec,
         };

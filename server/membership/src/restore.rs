@@ -112,6 +112,7 @@ impl Swarm {
         })?;
         if !settings.sealing_key.is_empty() {
             cluster.cluster.sealing_key = settings.sealing_key;
+            cluster.cluster.previous_sealing_key = settings.previous_sealing_key;
         }
         let mut missing_images: Vec<_> =
             summary.missing_images.iter().map(|it| format!("{it}: not in the backup")).collect();

@@ -9,11 +9,13 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::Context as _;
 use skep_api_types::build::{AdditionalContext, CONTEXT_DIR, DOCKERFILE_DIR};
+use skep_compose::value_files::ValueFiles;
 use skep_dockerfile::ignore::{self, IgnoreRules};
 use skep_dockerfile::sources::context_sources;
 
 use super::{BuildArgs, is_remote, query};
 use crate::file_tree::{self, HashWriter, TreeEntry, plain_header};
+use crate::local_files::check_lfs_pointer;
 use crate::pipes::{Body, streamed_body};
 
 const IGNORE_FILE: &str = ".dockerignore";
@@ -45,6 +47,7 @@ enum Source {
 struct LocalContext {
     dir: PathBuf,
     rules: IgnoreRules,
+    value_files: ValueFiles,
 }
 
 impl LocalInputs {
@@ -54,7 +57,7 @@ impl LocalInputs {
         let path = args.context.join(&args.file);
         // As in BuildKit, `NAME.dockerignore` next to the Dockerfile takes precedence.
         let own_rules = inline.is_none().then(|| args.context.join(format!("{}{IGNORE_FILE}", args.file)));
-        let context = is_local.then(|| LocalContext::open(&args.context, own_rules)).transpose()?;
+        let context = is_local.then(|| LocalContext::open(&args.context, own_rules, &args.value_files)).transpose()?;
         let dockerfile = match inline {
             Some(text) => Some(text.to_owned()),
             None if is_local || path.is_absolute() => {
@@ -70,7 +73,7 @@ impl LocalInputs {
             let source = match source.strip_prefix("docker-image://") {
                 Some(image) => Source::Image(image.to_owned()),
                 None if is_remote(source) => Source::Url(source.to_owned()),
-                None => Source::Directory(LocalContext::open(Path::new(source), None)?),
+                None => Source::Directory(LocalContext::open(Path::new(source), None, &args.value_files)?),
             };
             additional.insert(name.to_owned(), source);
         }
@@ -166,7 +169,7 @@ fn write_archive(to: &mut dyn Write, dockerfile: Option<&str>, dirs: &[(String, 
 
 impl LocalContext {
     /// Opens a context. If the file `own_rules` exists, it replaces the context's `.dockerignore`.
-    fn open(dir: &Path, own_rules: Option<PathBuf>) -> anyhow::Result<Self> {
+    fn open(dir: &Path, own_rules: Option<PathBuf>, value_files: &ValueFiles) -> anyhow::Result<Self> {
         anyhow::ensure!(dir.is_dir(), "build context {} is not a directory", dir.display());
         let rules = match own_rules.into_iter().chain([dir.join(IGNORE_FILE)]).find(|path| path.is_file()) {
             Some(path) => {
@@ -176,11 +179,11 @@ impl LocalContext {
             }
             None => IgnoreRules::default(),
         };
-        Ok(Self { dir: dir.to_owned(), rules })
+        Ok(Self { dir: dir.to_owned(), rules, value_files: value_files.clone() })
     }
 
     fn list(&self, start: &Path) -> anyhow::Result<Vec<TreeEntry>> {
-        file_tree::list(&self.dir, start, &self.rules)
+        file_tree::list(&self.dir, start, &self.rules, &self.value_files)
     }
 
     /// Writes the names, types, executable bits and contents of the files that match `sources`.
@@ -193,6 +196,7 @@ impl LocalContext {
         for start in starts.iter().filter(is_outermost) {
             for entry in self.list(start)?.iter().filter(|entry| !entry.is_special()) {
                 let metadata = &entry.metadata;
+                check_lfs_pointer(&entry.path, metadata)?;
                 let kind = match (metadata.is_file(), metadata.is_dir()) {
                     (true, _) if metadata.mode() & 0o100 != 0 => "executable",
                     (true, _) => "file",

@@ -119,11 +119,9 @@ async fn build_image(
     image: &str,
     section: &BuildSection,
 ) -> anyhow::Result<Option<String>> {
-    let is_sealed = |value: &[u8]| has_sealed_value(&String::from_utf8_lossy(value));
-    let options = section.options.iter().map(String::as_bytes);
     anyhow::ensure!(
-        !options.chain(section.secrets.iter().map(|secret| secret.value.expose())).any(is_sealed),
-        "a build cannot use a sealed value: those only work in the variables, commands, secrets and configs of services"
+        !section.options.iter().any(|option| has_sealed_value(option)),
+        "a build argument cannot be sealed, because the image would show it: use a secret of the build"
     );
 
     let (mut args, inputs) = read(image, section)?;
@@ -156,6 +154,7 @@ fn read(image: &str, section: &BuildSection) -> anyhow::Result<(BuildArgs, Local
     let words = ["build", "--tag", image].into_iter().chain(section.options.iter().map(String::as_str));
     let mut args = BuildCommandLine::try_parse_from(words.chain(["--", &context]))?.args;
     args.secret_values.clone_from(&section.secrets);
+    args.value_files.clone_from(&section.value_files);
     let inputs = LocalInputs::read(&args, section.dockerfile_inline.as_deref())?;
     Ok((args, inputs))
 }

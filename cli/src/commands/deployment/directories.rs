@@ -14,12 +14,13 @@ use anyhow::Context as _;
 use serde::Serialize;
 use skep_api_types::service::Service;
 use skep_compose::project::ComposeProject;
+use skep_compose::value_files::ValueFiles;
 use skep_dockerfile::ignore::IgnoreRules;
 use skep_model::project::{FILES_REPOSITORY, FILES_SUBPATH};
 
 use crate::client::Client;
 use crate::file_tree::{self, HashWriter, TreeEntry, plain_header};
-use crate::local_files::{LocalFiles, owner};
+use crate::local_files::{LocalFiles, check_lfs_pointer, owner};
 use crate::output::{bytes, print_line};
 use crate::pipes::streamed_body;
 use crate::progress::for_each_message;
@@ -40,7 +41,12 @@ pub(super) async fn upload(
 ) -> anyhow::Result<()> {
     let now_secs = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     for source in project.read_only_sources(&LocalFiles) {
-        let image = match FilesImage::read(&source, &deployed_versions(project, running, &source), now_secs) {
+        let image = match FilesImage::read(
+            &source,
+            &project.value_files,
+            &deployed_versions(project, running, &source),
+            now_secs,
+        ) {
             Ok(Some(image)) => image,
             Ok(None) => continue,
             Err(error) => {
@@ -48,6 +54,7 @@ pub(super) async fn upload(
                 continue;
             }
         };
+        check_lfs_pointers(&image.entries)?;
         let name = image.name();
         let subpath = image.kind.subpath();
         if !is_dry_run && !client.exists(&format!("/images/{name}/json")).await? {
@@ -79,9 +86,17 @@ fn deployed_versions(project: &ComposeProject, running: &[Service], source: &Pat
 }
 
 /// Loads an image with the content of a writable directory into the daemon, and returns its name.
-pub(super) async fn upload_seed(client: &Client, source: &Path, kind: FilesKind) -> anyhow::Result<String> {
+pub(super) async fn upload_seed(
+    client: &Client,
+    source: &Path,
+    kind: FilesKind,
+    value_files: &ValueFiles,
+) -> anyhow::Result<String> {
     let uploading = async {
-        let entries = file_tree::list(source, Path::new(""), &IgnoreRules::default())?;
+        let entries = file_tree::list(source, Path::new(""), &IgnoreRules::default(), value_files)?;
+        if matches!(kind, FilesKind::Checkout(_)) {
+            check_lfs_pointers(&entries)?;
+        }
         let size: u64 = entries.iter().map(|entry| entry.metadata.len()).sum();
         print_line(&format!("Uploading {} ({})", source.display(), bytes(size)))?;
         let image = FilesImage::new(entries, kind)?;
@@ -90,6 +105,10 @@ pub(super) async fn upload_seed(client: &Client, source: &Path, kind: FilesKind)
     };
     let hint = "stop the programs that write to it, or move it away to start with an empty volume";
     uploading.await.with_context(|| format!("cannot upload {}: {hint}", source.display()))
+}
+
+fn check_lfs_pointers(entries: &[TreeEntry]) -> std::io::Result<()> {
+    entries.iter().try_for_each(|entry| check_lfs_pointer(&entry.path, &entry.metadata))
 }
 
 async fn load(client: &Client, image: FilesImage) -> anyhow::Result<()> {
@@ -194,9 +213,15 @@ impl FilesImage {
     /// an empty directory is probably filled later, and sockets only work on this host.
     ///
     /// Returns one of the `deployed` images if the files have not changed.
-    fn read(source: &Path, deployed: &BTreeMap<String, u64>, now_secs: u64) -> anyhow::Result<Option<Self>> {
-        let mut entries = file_tree::list(source, Path::new(""), &IgnoreRules::default())?;
-        if matches!(&entries[..], [root] if root.metadata.is_dir()) || entries.iter().any(TreeEntry::is_special) {
+    fn read(
+        source: &Path,
+        value_files: &ValueFiles,
+        deployed: &BTreeMap<String, u64>,
+        now_secs: u64,
+    ) -> anyhow::Result<Option<Self>> {
+        let mut entries = file_tree::list(source, Path::new(""), &IgnoreRules::default(), value_files)?;
+        let is_empty = source.is_dir() && file_tree::names_in(source)?.is_empty();
+        if is_empty || entries.iter().any(TreeEntry::is_special) {
             return Ok(None);
         }
         for (name, &time_secs) in deployed {
@@ -319,7 +344,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("page"), text).unwrap();
         fs::set_permissions(dir.path().join("page"), fs::Permissions::from_mode(mode)).unwrap();
-        let image = FilesImage::read(dir.path(), &BTreeMap::new(), 100).unwrap().unwrap();
+        let image = FilesImage::read(dir.path(), &ValueFiles::default(), &BTreeMap::new(), 100).unwrap().unwrap();
         (dir, image)
     }
 
@@ -337,7 +362,7 @@ mod tests {
         let (dir, first) = image("one", 0o644);
         let deployed = [(first.name(), 100)].into();
         let time_at = |now_secs| {
-            let image = FilesImage::read(dir.path(), &deployed, now_secs).unwrap().unwrap();
+            let image = FilesImage::read(dir.path(), &ValueFiles::default(), &deployed, now_secs).unwrap().unwrap();
             image.kind.header(&image.entries[1]).unwrap().mtime().unwrap()
         };
         assert_eq!(time_at(200), 100);

@@ -11,6 +11,7 @@ use skep_api_types::application::{Application, Changes, DeployRequest, ServiceRe
 use skep_api_types::image::Image;
 use skep_api_types::service::Service;
 use skep_compose::project::ComposeProject;
+use skep_compose::value_files::ValueFiles;
 use skep_model::project::{Project, ProjectDirectory, VolumeQuestion, directory_volume};
 
 use super::directories::{FilesKind, Writer, upload_seed};
@@ -29,7 +30,8 @@ pub(in crate::commands) struct AnswerArgs {
     /// and the return to an earlier volume
     #[arg(long, conflicts_with = "keep_data")]
     pub(super) new_volumes: bool,
-    /// Do not ask before a service loses a mount with data, or before a volume's writer gets a second replica
+    /// Do not ask before a service loses a mount or a value, a volume's writer gets a second replica, or an environment
+    /// gets a value of the main application
     #[arg(short, long)]
     pub(super) yes: bool,
 }
@@ -85,6 +87,7 @@ pub(super) async fn upload_seeds(
     client: &Client,
     request: &mut DeployRequest,
     changes: &Changes,
+    value_files: &ValueFiles,
 ) -> anyhow::Result<()> {
     let project = &mut request.project;
     for path in &changes.missing_seeds {
@@ -96,7 +99,7 @@ pub(super) async fn upload_seeds(
         } else {
             FilesKind::Seed
         };
-        directory.seed = Some(upload_seed(client, &dir, kind).await?);
+        directory.seed = Some(upload_seed(client, &dir, kind, value_files).await?);
     }
     Ok(())
 }
@@ -191,7 +194,9 @@ async fn ask(question: &VolumeQuestion) -> anyhow::Result<Option<String>> {
 pub(super) async fn confirm_risks(risks: &[String]) -> anyhow::Result<()> {
     let text = risks.iter().map(|risk| escape_controls(risk)).collect::<Vec<_>>().join("\n");
     if !io::stdin().is_terminal() {
-        bail!("nothing was deployed, because data could be lost\n{text}\nIf you mean it, run 'skep up --yes' once.");
+        let remedy =
+            if is_checkout(Path::new(".")) { "run 'skep git retry --yes'" } else { "repeat the command with --yes" };
+        bail!("nothing was deployed. {text}\nIf you mean it, {remedy}.");
     }
     print_note(text);
     let answer = read_answer("Deploy anyway? [y/N]").await?;

@@ -71,7 +71,11 @@ pub(crate) fn deploy(
     directories::settle(draft, &application, deployment, notes)?;
     sharing::settle(draft, &application, deployment, &spec, rights.author(), notes)?;
     if !deployment.accepts_risks {
-        let risks = risks::find(tables, draft.tables(), &application, deployment, &spec, notes);
+        let mut risks = risks::find(tables, draft.tables(), &application, deployment, &spec, notes);
+        // A variable that changes no service had the same value as its default.
+        if !watched.is_empty() {
+            risks.extend(super::values::risks(tables, &application, &spec));
+        }
         if deployment.follows_compose && deployment.answers_questions {
             notes.risks = risks;
         } else {

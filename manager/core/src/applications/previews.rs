@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::application::ApplicationSpec;
+use skep_model::name::fit_object_name;
 use skep_model::preview::{Preview, PreviewData, VISITOR};
 use skep_model::route::{Route, RouteSecret};
 use skep_model::{Application, Owner, SecretBytes, SecretSpec, ServiceMode, ServiceSpec};
@@ -116,7 +117,7 @@ fn shrink(spec: &mut ServiceSpec) {
 /// Gives the routes the hosts of the preview and its password, and hides them from search engines.
 fn move_routes(deployment: &mut Deployment, application: &Application, preview: &Preview, notes: &mut Notes) {
     let password = (!preview.password.is_empty()).then(|| SecretSpec {
-        name: format!("{}_preview-password", application.name),
+        name: fit_object_name(format!("{}_preview-password", application.name)),
         data: login(&preview.password),
         ..SecretSpec::default()
     });

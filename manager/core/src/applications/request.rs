@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_model::application::{ApplicationService, ApplicationSpec, Origin};
 use skep_model::container::{Mount, MountKind};
 use skep_model::owner::{Author, Trust};
-use skep_model::project::{Project, VolumeQuestion};
+use skep_model::project::{Project, UsedValues, VolumeQuestion};
 use skep_model::service::{UpdateConfig, UpdateOrder};
 use skep_model::units::Nanos;
 use skep_model::{
@@ -71,6 +71,8 @@ pub struct Deployment {
     /// Whether the user has accepted the [`Notes::risks`].
     #[added]
     pub accepts_risks: bool,
+    #[added]
+    pub values: Option<UsedValues>,
 }
 
 /// A service of a [`Deployment`].
@@ -242,7 +244,12 @@ pub(super) fn complete(
         }
         services.push(ApplicationService { spec, build_digest: request.build_digest.clone() });
     }
-    Ok(ApplicationSpec { services, networks: deployment.networks.clone(), volumes: deployment.volumes.clone() })
+    Ok(ApplicationSpec {
+        services,
+        networks: deployment.networks.clone(),
+        volumes: deployment.volumes.clone(),
+        values: deployment.values.clone(),
+    })
 }
 
 impl Deployment {

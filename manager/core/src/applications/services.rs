@@ -234,5 +234,6 @@ pub(super) fn snapshot(tables: &Tables, application: &Application, known: &[&App
     let mut used: BTreeSet<&str> = tasks().flat_map(|task| &task.networks).map(|used| used.target.as_str()).collect();
     snapshot.networks = networks.filter(|network| used.remove(network.name.as_str())).cloned().collect();
     snapshot.volumes = known.first().map(|known| known.volumes.clone()).unwrap_or_default();
+    snapshot.values = known.first().and_then(|known| known.values.clone());
     snapshot
 }

@@ -275,7 +275,7 @@ impl Copier<'_, '_> {
         };
         let mut references: Vec<SecretReference> = Vec::new();
         for used in originals {
-            let name = counterpart(self.original, application, &used.secret_name);
+            let name = skep_model::name::fit_object_name(counterpart(self.original, application, &used.secret_name));
             let id = match self.draft.tables().secrets.by_name(&name) {
                 Some(existing) => existing.id,
                 None => {

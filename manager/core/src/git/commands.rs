@@ -25,12 +25,14 @@ pub enum GitCommand {
     /// Deploys the head of this branch again, by default that of the main one.
     Retry(Option<String>),
     Check,
+    /// Deploys the failed head of the main branch again, as with `skep up --yes`.
+    Confirm,
 }
 
 impl GitCommand {
     /// Returns whether the deployers of the application may use the command.
     pub(crate) const fn is_for_deployers(&self) -> bool {
-        matches!(self, Self::Pause(_) | Self::Resume | Self::Retry(_) | Self::Check)
+        matches!(self, Self::Pause(_) | Self::Resume | Self::Retry(_) | Self::Check | Self::Confirm)
     }
 }
 
@@ -65,6 +67,12 @@ pub(crate) fn execute(
             source
         }
         GitCommand::Check => find()?,
+        GitCommand::Confirm => {
+            let mut source = find()?;
+            confirm(&mut source)?;
+            retry(&mut source, name, None)?;
+            source
+        }
     };
     source.check.requested += 1;
     draft.put(source).map(|()| Outcome::Done)
@@ -159,6 +167,16 @@ pub(crate) fn hold_for_stop(draft: &mut Draft<'_>, service: ServiceId) -> Result
         runs::withdraw_build(tables, found, branch);
     }
     draft.put(source)
+}
+
+fn confirm(source: &mut GitSource) -> Result<(), ControlError> {
+    let failed = source.branches.get_mut(&source.spec.branch).filter(|branch| {
+        branch.run.as_ref().is_some_and(|run| run.commit == branch.head && matches!(run.state, GitRunState::Failed(_)))
+    });
+    let branch =
+        failed.ok_or_else(|| ControlError::invalid("there is nothing to confirm: the latest commit has not failed"))?;
+    branch.confirmed = Some(branch.head.clone());
+    Ok(())
 }
 
 fn retry(source: &mut GitSource, application: &str, branch: Option<String>) -> Result<(), ControlError> {

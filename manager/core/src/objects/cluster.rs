@@ -125,6 +125,33 @@ pub(crate) fn add_sealing_key(tables: &Tables, tx: &mut Transaction, sealing_key
     Outcome::Done
 }
 
+/// Replaces the key for sealed values. Fails during a rotation, because values may still need the oldest key.
+pub(crate) fn rotate_sealing_key(
+    tables: &Tables,
+    tx: &mut Transaction,
+    sealing_key: SecretBytes,
+) -> Result<Outcome, ControlError> {
+    // A request can be repeated after a change of leader.
+    let Some(cluster) = tables.cluster().filter(|cluster| cluster.sealing_key != sealing_key) else {
+        return Ok(Outcome::Done);
+    };
+    if cluster.previous_sealing_key.is_some() {
+        return Err(ControlError::invalid(
+            "the last rotation is not finished: seal your values again, and run 'skep secret rotate-key --finish'",
+        ));
+    }
+    let previous_sealing_key = Some(cluster.sealing_key.clone()).filter(|key| !key.is_empty());
+    tx.update(Cluster { sealing_key, previous_sealing_key, ..Cluster::clone(cluster) });
+    Ok(Outcome::Done)
+}
+
+pub(crate) fn delete_previous_sealing_key(tables: &Tables, tx: &mut Transaction) -> Outcome {
+    if let Some(cluster) = tables.cluster().filter(|cluster| cluster.previous_sealing_key.is_some()) {
+        tx.update(Cluster { previous_sealing_key: None, ..Cluster::clone(cluster) });
+    }
+    Outcome::Done
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

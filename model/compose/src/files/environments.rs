@@ -1,10 +1,14 @@
 //! Adds the files of an environment, such as `compose.staging.yaml` and `.env.staging`, and reads `x-environments`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use super::{ComposeSources, FILE_NAMES};
-use crate::document::{YamlField, YamlNode, interpolate};
-use crate::variant::{PREVIEW, Variant, VariantKind};
+use crate::document::{YamlField, YamlNode, YamlValue, clean, interpolate};
+use crate::environment::{ComposeEnvironment, EnvFile, is_setting};
+use crate::host::ComposeHost;
+use crate::value_files::{PREVIEW, ValueFiles};
+use crate::variant::{Variant, VariantKind};
 
 const SECTION: &str = "x-environments";
 /// The entry of that section for commands without an environment.
@@ -83,26 +87,108 @@ impl ComposeSources {
             self.dir.display()
         );
 
-        let shared = existing(".env").filter(|_| env_files.is_empty());
-        let env_files: Vec<PathBuf> = shared.into_iter().chain(own_variables).chain(env_files.to_vec()).collect();
-        let files: Vec<PathBuf> = self.files.iter().cloned().chain(overlay).collect();
-        let variant =
-            Variant { kind: VariantKind::Environment, original: self.application_name(None)?, ..Variant::default() };
-        Ok(Self { variant, ..Self::open(self.host.clone(), &files, &env_files)? })
+        self.with_variant(VariantKind::Environment, name, self.host.clone(), env_files)
     }
 
     /// Returns these sources for the preview `name` at `host`. Its only env files are `.env.preview` and `env_files`.
     pub fn for_preview(&self, name: &str, host: &str, env_files: &[PathBuf]) -> anyhow::Result<Self> {
         let mut own_host = self.host.clone();
-        own_host.variables.remove("COMPOSE_ENV_FILES");
-        let variables = [("COMPOSE_DISABLE_ENV_FILE", "1"), ("SKEP_PREVIEW", name), ("SKEP_PREVIEW_HOST", host)];
+        own_host.variables.retain(|name, _| !self.is_exported(name));
+        let variables = [("SKEP_PREVIEW", name), ("SKEP_PREVIEW_HOST", host)];
         own_host.variables.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
-
-        let own_variables = Some(self.dir.join(format!(".env.{PREVIEW}"))).filter(|path| self.host.files.is_file(path));
-        let env_files: Vec<PathBuf> = own_variables.into_iter().chain(env_files.to_vec()).collect();
-        let files: Vec<PathBuf> = self.files.iter().cloned().chain(self.overlay(PREVIEW)).collect();
-        let original = self.application_name(None)?;
-        let variant = Variant { kind: VariantKind::Preview, original, renames_images: true, ..Variant::default() };
-        Ok(Self { variant, ..Self::open(own_host, &files, &env_files)? })
+        self.with_variant(VariantKind::Preview, PREVIEW, own_host, env_files)
     }
+
+    /// Returns whether the shell has a variable with its value from `.env`, as with direnv.
+    fn is_exported(&self, name: &str) -> bool {
+        !is_setting(name)
+            && self.host.variables.get(name).is_some_and(|value| self.environment.in_files.get(name) == Some(value))
+    }
+
+    /// Returns the sources of another application of the project, whose own files have `name` in their names.
+    fn with_variant(
+        &self,
+        kind: VariantKind,
+        name: &str,
+        host: ComposeHost,
+        given: &[PathBuf],
+    ) -> anyhow::Result<Self> {
+        let reader = &*host.files;
+        let value_files = ValueFiles::new(reader, name, &self.dir, self.files_of_others(name));
+        let mut env_files = value_files.env_files(reader, &self.dir.join(".env"), None, false)?;
+        env_files.retain(|file| given.is_empty() || !file.is_shared);
+        env_files.extend(given.iter().map(|path| EnvFile::own(clean(&host.current_dir.join(path)))));
+
+        let mut environment = ComposeEnvironment {
+            variables: host.variables.clone(),
+            shared: host.variables.keys().filter(|name| self.is_exported(name)).cloned().collect(),
+            usage: value_files.usage.clone(),
+            ..ComposeEnvironment::default()
+        };
+        environment.add_files(reader, &env_files)?;
+        let variant = Variant {
+            kind,
+            original: self.application_name(None)?,
+            renames_images: kind == VariantKind::Preview,
+            files: value_files,
+            ..Variant::default()
+        };
+        let files = self.files.iter().cloned().chain(self.overlay(name)).collect();
+        Ok(Self { files, dir: self.dir.clone(), environment, host, variant, is_file_list_given: true })
+    }
+
+    /// Treats further files as having values of the main application. The paths are relative to the project.
+    #[must_use]
+    pub fn with_value_files(mut self, paths: &BTreeSet<String>) -> Self {
+        self.variant.files.of_main.extend(paths.iter().map(|path| self.dir.join(path)));
+        self
+    }
+
+    /// Returns the files with values of all applications of the project, apart from previews and the environment `name`.
+    fn files_of_others(&self, name: &str) -> BTreeSet<PathBuf> {
+        let mut found = self.variant.files.of_main.clone();
+        found.extend(self.environment.files.iter().cloned());
+
+        // A pipe can only be read once.
+        let paths: Vec<PathBuf> = self.files.iter().filter(|path| self.host.files.is_file(path)).cloned().collect();
+        found.extend(self.files_with_values(&paths));
+
+        // Production may be an environment, too.
+        for path in self.host.files.list(&self.dir) {
+            let other = path.with_extension("").extension().unwrap_or_default().to_string_lossy().into_owned();
+            if other != name && other != PREVIEW && self.overlay(&other).as_ref() == Some(&path) {
+                found.extend(self.files_with_values(&[&paths[..], &[path]].concat()));
+            }
+        }
+        found
+    }
+
+    /// Returns the env files and the files of secrets that some Compose files name.
+    fn files_with_values(&self, paths: &[PathBuf]) -> BTreeSet<PathBuf> {
+        let mut found = BTreeSet::new();
+        let read = |interpolates| {
+            let mut reader = self.reader(interpolates);
+            reader.read_all(paths, &self.dir).map(|content| (content, reader.included_env_files))
+        };
+        // Someone who only deploys previews may lack a required variable. Other errors appear when the project is loaded.
+        let Ok((content, included)) = read(true).or_else(|_| read(false)) else { return found };
+        found.extend(included);
+
+        let secrets = members(&content, "secrets", "file");
+        for setting in members(&content, "services", "env_file").chain(secrets) {
+            let items = if let YamlValue::List(items) = &setting.kind { items.clone() } else { vec![setting.clone()] };
+            for item in items {
+                let mut node = item.map().and_then(|keys| keys.get("path")).unwrap_or(&item).clone();
+                let expanded = interpolate(&mut node, "", &|name| self.environment.get(name), &mut Vec::new());
+                found.extend(expanded.and_then(|()| YamlField { path: String::new(), node: &node }.file_path()));
+            }
+        }
+        found
+    }
+}
+
+/// Returns the value of `key` in each entry of a top-level section.
+fn members<'a>(content: &'a YamlNode, section: &str, key: &'a str) -> impl Iterator<Item = &'a YamlNode> {
+    let entries = content.map().and_then(|sections| sections.get(section)?.map());
+    entries.into_iter().flatten().filter_map(move |(_, entry)| entry.map()?.get(key))
 }

@@ -4,7 +4,7 @@ use anyhow::Context as _;
 
 use crate::document::{YamlField, YamlMapReader, YamlValue};
 use crate::scope::ComposeContext;
-use crate::variant::{SecretCommands, Variant};
+use crate::variant::SecretCommands;
 
 pub(super) const COMMAND_KEY: &str = "x-command";
 /// Stands for a value that is not needed, or that the cluster generates. It is also a valid list of users.
@@ -29,7 +29,7 @@ impl ComposeContext<'_> {
         let mut sources: Vec<_> =
             [COMMAND_KEY, "file", "environment", "content"].into_iter().filter_map(take).collect();
 
-        let is_for_previews = |(_, source): &(&str, YamlField<'_>)| Variant::is_for_previews(source.node);
+        let is_for_previews = |(_, source): &(&str, YamlField<'_>)| self.variant.files.is_own_setting(source.node);
         if self.variant.is_preview() && sources.iter().any(is_for_previews) {
             sources.retain(is_for_previews);
         } else if self.variant.is_preview() && kind == PayloadKind::Secret {
@@ -38,12 +38,23 @@ impl ComposeContext<'_> {
 
         // Other tools ignore the command, and use the source next to it.
         match &sources[..] {
-            [(COMMAND_KEY, command)] | [(COMMAND_KEY, command), _] => self.run_command(command),
-            [("file", file)] => self.read_file(file, &file.file_path()?),
+            [(COMMAND_KEY, command)] | [(COMMAND_KEY, command), _] => {
+                if !self.variant.files.is_own_setting(command.node) {
+                    self.environment.usage.lock().shared.insert(command.path.clone());
+                }
+                self.run_command(command)
+            }
+            [("file", file)] => {
+                let setting = (kind == PayloadKind::Secret).then_some(file.node);
+                self.read_file(
+                    file,
+                    &file.with_location(self.variant.files.require(self.reader, &file.file_path()?, setting))?,
+                )
+            }
             [("environment", variable)] => {
                 let name = variable.text()?;
                 let not_set = || variable.error_here(format_args!("environment variable {name} is not set"));
-                Ok(self.environment.get(&name).ok_or_else(not_set)?.into_bytes())
+                Ok(self.environment.use_value(&name).ok_or_else(not_set)?.into_bytes())
             }
             [(_, content)] => Ok(content.text()?.into_bytes()),
             [] if self.variant.is_preview() => {
@@ -58,8 +69,8 @@ impl ComposeContext<'_> {
         for (key, source) in sources {
             match *key {
                 "file" => {
-                    let path = Variant::preview_file(&source.file_path()?);
-                    if self.reader.exists(&path) {
+                    let own = self.variant.files.select_for(self.reader, &source.file_path()?, Some(source.node));
+                    if let Some(path) = source.with_location(own)? {
                         return self.read_file(source, &path);
                     }
                 }

@@ -12,12 +12,13 @@ use skep_model::user::Role;
 use super::other_node;
 use super::settings::{self, BuildOrder};
 use super::{
-    BuildQuery, PreparedBuild, RequestSecrets, fetch_context, map, read_options, read_query, start, unpack_body,
+    BuildQuery, PreparedBuild, RequestSecrets, fetch_context, map, open_sealed_secrets, read_options, read_query,
+    start, unpack_body,
 };
 use crate::{ApiError, Caller, State};
 
 /// Handles `POST /skep/v1/build`. [`BuildInputs`] describes the request.
-pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn build(state: State, caller: Caller, mut request: Request) -> Result<Response, ApiError> {
     let query: BuildQuery = read_query(request.uri())?;
     let inputs: BuildInputs = map("inputs", &query.inputs)?;
     let (mut rights, mut options) = read_options(&state, &query, request.uri(), request.headers(), &caller).await?;
@@ -25,6 +26,7 @@ pub(crate) async fn build(state: State, caller: Caller, request: Request) -> Res
     // A manager may already have chosen this node.
     let mut order = map::<Option<BuildOrder>>("order", &query.order)?.filter(|_| caller.role() == Role::Admin);
     if order.is_none() {
+        open_sealed_secrets(&state, &caller, &inputs.application, request.headers_mut()).await?;
         order = settings::order(&state, &rights, &inputs.application).await;
         if let Some(order) = order.as_ref().filter(|_| !inputs.application.is_empty())
             && let Some(node) = settings::other_node(&state, &inputs.application).await?

@@ -54,7 +54,17 @@ impl<'a> Repository<'a> {
 
     /// Runs `git`, and returns its output, or one line about its failure.
     async fn git(&self, args: &[&str]) -> Result<String, String> {
-        let GitSource { spec, credentials, .. } = self.source;
+        self.git_with_login(&self.source.spec.url, args).await
+    }
+
+    /// Returns the start of the repository's address, such as `https://git.example.com/`.
+    fn server(&self) -> String {
+        self.source.spec.url.split_inclusive('/').take(3).collect()
+    }
+
+    /// Like [`git`](Self::git), and sends the login to all addresses below `url`.
+    async fn git_with_login(&self, url: &str, args: &[&str]) -> Result<String, String> {
+        let credentials = &self.source.credentials;
         let mut settings = vec![("core.hooksPath".to_owned(), "/dev/null".to_owned())];
         // For the author of a log entry, git would look up the name of the host.
         settings.push(("core.logAllRefUpdates".to_owned(), "false".to_owned()));
@@ -62,11 +72,11 @@ impl<'a> Repository<'a> {
         // With the address in their names, these settings do not apply to a submodule elsewhere.
         if !credentials.login.is_empty() {
             let header = format!("Authorization: Basic {}", BASE64_STANDARD.encode(credentials.login.expose()));
-            settings.push((format!("http.{}.extraHeader", spec.url), header));
-            settings.push((format!("http.{}.followRedirects", spec.url), "false".to_owned()));
+            settings.push((format!("http.{url}.extraHeader"), header));
+            settings.push((format!("http.{url}.followRedirects"), "false".to_owned()));
         }
         if !credentials.ca.is_empty() {
-            let server: String = spec.url.split_inclusive('/').take(3).collect();
+            let server = self.server();
             settings.push((format!("http.{server}.sslCAInfo"), format!("{HOME}/ca.pem")));
         }
 
@@ -99,6 +109,41 @@ impl<'a> Repository<'a> {
         fs::read_to_string(path).ok().filter(|text| is_new && !text.is_empty())
     }
 
+    async fn check_out_submodules(&self, branch: &str) -> Result<(), CheckoutError> {
+        let GitSource { spec, credentials, .. } = self.source;
+        // A token can often read all repositories of its owner. A branch must not add one of them as a submodule.
+        let mut is_reviewed = true;
+        if branch != spec.branch && !credentials.login.is_empty() {
+            let main = format!("refs/heads/{}", spec.branch);
+            self.git(&["fetch", "--quiet", "--no-tags", "--no-recurse-submodules", "--depth=1", "origin", &main])
+                .await
+                .map_err(CheckoutError::Server)?;
+            is_reviewed = self.git(&["diff-tree", "--quiet", "FETCH_HEAD", "HEAD", "--", ".gitmodules"]).await.is_ok();
+        }
+
+        let url = if is_reviewed { self.server() } else { spec.url.clone() };
+        let update = ["submodule", "--quiet", "update", "--init", "--depth=1", "--recursive"];
+        let updating = async {
+            if branch == spec.branch {
+                return self.git_with_login(&url, &update).await;
+            }
+            // A branch also chooses the commits of its submodules, and so their own `.gitmodules`.
+            self.git_with_login(&url, &update[..update.len() - 1]).await?;
+            self.git(&update).await
+        };
+        updating.await.map(drop).map_err(|error| {
+            let condition = if branch == spec.branch || credentials.login.is_empty() {
+                String::new()
+            } else {
+                format!(
+                    ", which only get the token if they are not nested, and .gitmodules is the same as in {}",
+                    spec.branch
+                )
+            };
+            CheckoutError::Commit(format!("cannot get its submodules{condition}: {error}"))
+        })
+    }
+
     /// Fills the checkout with the files of a commit of `branch`, and with its submodules. `deployed` is the
     /// commit that it replaces, and may be empty.
     pub(super) async fn check_out(
@@ -122,8 +167,7 @@ impl<'a> Repository<'a> {
             self.git(&["checkout", "--quiet", "--detach", commit]).await.map_err(Commit)?;
 
             if self.workspace.path("checkout/.gitmodules").symlink_metadata().is_ok() {
-                let update = ["submodule", "--quiet", "update", "--init", "--recursive", "--depth=1"];
-                self.git(&update).await.map_err(|error| Commit(format!("cannot get its submodules: {error}")))?;
+                self.check_out_submodules(branch).await?;
             }
             let is_dropped = !deployed.is_empty() && history.lines().all(|ancestor| ancestor != deployed);
             Ok(CommitFacts {

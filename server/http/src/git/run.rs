@@ -117,7 +117,7 @@ impl Job<'_> {
         let mut command = workspace.client(&self.source.spec.directory);
         // The socket decides about the rights. With any token, the client knows that it lacks the node's files.
         command.env("SKEP_HOST", format!("unix://{SOCKET}")).env("SKEP_TOKEN", "skep_git");
-        command.args(self.arguments(&facts.subject));
+        command.env("SKEP_COMMIT", &self.run.commit).args(self.arguments(&facts.subject));
         let output = tokio::select! {
             output = workspace::run(&mut command, |bytes| log.add(bytes)) => output,
             error = self.serve(listener) => Err(error),
@@ -142,6 +142,8 @@ impl Job<'_> {
             format!("--git-commit={}", short_commit(&self.run.commit)),
             format!("--git-subject={subject}"),
         ]);
+        words.extend(spec.skips_override.then(|| "--git-skips-override".to_owned()));
+        words.extend((self.branch.confirmed.as_ref() == Some(&self.run.commit)).then(|| "--yes".to_owned()));
         words.extend(spec.files.iter().map(|file| format!("--file={file}")));
         words.extend((!spec.environment.is_empty()).then(|| format!("--env={}", spec.environment)));
 

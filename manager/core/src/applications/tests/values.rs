@@ -1,0 +1,47 @@
+//! Tests the questions about values that a release would lose or share.
+
+use skep_model::project::UsedValues;
+use skep_model::user::Principal;
+
+use super::*;
+
+/// Returns a deployment in which `KEY` has a value, and is in one list of [`UsedValues`].
+fn with_key(world: &World, (list, value): (&str, &str)) -> Deployment {
+    let mut spec = service("api", "1");
+    Arc::make_mut(&mut spec.task_template).container.env.push(format!("KEY={value}"));
+    let key_if = |wanted| (list == wanted).then(|| "KEY".to_owned()).into_iter().collect();
+    let values = UsedValues {
+        given: key_if("given"),
+        missing: key_if("missing"),
+        from_env_files: key_if("file"),
+        shared: key_if("shared"),
+        ..UsedValues::default()
+    };
+    let values = (list != "unreported").then_some(values);
+    Deployment { values, follows_compose: true, answers_questions: true, ..deployment(world, vec![spec]) }
+}
+
+#[test]
+fn release_waits_for_a_confirmation_if_it_loses_or_newly_shares_a_value() {
+    for (first, second, asks) in [
+        (("given", "real"), ("missing", "dev"), true),
+        (("given", "dev"), ("missing", "dev"), false),
+        (("given", "real"), ("given", "other"), false),
+        (("given", "real"), ("unused", ""), false),
+        (("missing", "dev"), ("missing", "other"), false),
+        (("file", "real"), ("unused", ""), true),
+        (("file", "real"), ("given", "other"), false),
+        (("unreported", "real"), ("missing", "dev"), true),
+        (("given", "staging"), ("shared", "real"), true),
+        (("shared", "real"), ("shared", "other"), false),
+    ] {
+        let mut world = cluster();
+        let confirmed = Deployment { accepts_risks: true, ..with_key(&world, first) };
+        submit(&mut world, confirmed).unwrap();
+        finish(&mut world);
+        let risks =
+            dry_run(&world.tables, Principal::Root, &with_key(&world, second), world.now).unwrap().notes.risks.concat();
+        assert_eq!(risks.contains(": KEY."), asks, "{first:?}, then {second:?}: {risks}");
+        assert!(!risks.contains("real"), "{risks}");
+    }
+}

@@ -1,0 +1,242 @@
+//! Decides which files with values an environment or a preview gets (ADR 84).
+//!
+//! The files with values are `.env`, `.env.*`, `*.env`, `.envrc`, each `env_file`, and the files of secrets. The same
+//! rule applies wherever the project uses one, also in a mount or a build context:
+//!
+//! | application | if `FILE.NAME` exists | otherwise |
+//! | --- | --- | --- |
+//! | the environment `NAME` | gets that file | gets `FILE`, after a confirmation |
+//! | a preview, where `NAME` is `preview` | gets that file | gets nothing |
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use skep_model::project::UsedValues;
+
+use crate::document::YamlNode;
+use crate::environment::{EnvFile, Usage, names_in};
+use crate::host::FileReader;
+
+/// The name of the environment whose files all previews get.
+pub(crate) const PREVIEW: &str = "preview";
+const DOTENV: &str = ".env";
+/// The endings of files such as `.env.example`, which have no values of production.
+const EXAMPLES: [&str; 9] = ["dev", "development", "test", "testing", "example", "sample", "template", "dist", PREVIEW];
+
+/// The rule for one application of a project. The default is that of the main application, which gets all files.
+#[derive(Clone, Debug, Default)]
+pub struct ValueFiles {
+    /// The name of the environment, or [`PREVIEW`].
+    name: Option<String>,
+    /// The directory of the project.
+    pub(crate) dir: PathBuf,
+    /// Whether the environment is the main application under another name, so that it shares nothing.
+    pub(crate) is_main: bool,
+    /// The files with values that the main application names, and their [identities](FileReader::identity).
+    pub(crate) of_main: BTreeSet<PathBuf>,
+    identities: BTreeSet<(u64, u64)>,
+    pub(crate) usage: Usage,
+}
+
+/// The file that an application gets.
+enum Choice {
+    /// The file that the project names, which has no values of another application.
+    Named,
+    Own(PathBuf),
+    /// The file that the project names, although it belongs to the main application.
+    Shared,
+    Nothing,
+}
+
+impl ValueFiles {
+    pub(crate) fn new(reader: &dyn FileReader, name: &str, dir: &Path, of_main: BTreeSet<PathBuf>) -> Self {
+        let others = of_main.iter().filter(|path| !has_ending(path, name));
+        let identities = others.filter_map(|path| reader.identity(path)).collect();
+        Self { name: Some(name.to_owned()), dir: dir.to_owned(), of_main, identities, ..Self::default() }
+    }
+
+    /// Returns the names of the values that the project has used so far.
+    #[must_use]
+    pub fn used_values(&self) -> UsedValues {
+        let mut values = self.usage.lock().clone();
+        // An included file or an env file can set a variable for itself.
+        values.missing = &values.missing - &values.given;
+        values.missing_files = &values.missing_files - &values.given_files;
+        if self.is_main {
+            values.shared.clear();
+        }
+        values
+    }
+
+    /// Records the env files that have provided the variables of the Compose files.
+    pub(crate) fn record_env_files(&self, reader: &dyn FileReader, paths: &[PathBuf]) {
+        let mut usage = self.usage.lock();
+        usage.files.extend(paths.iter().map(|path| self.relative(path)));
+        usage.missing_files.extend((!reader.exists(&self.dir.join(DOTENV))).then(|| DOTENV.to_owned()));
+    }
+
+    fn relative(&self, path: &Path) -> String {
+        path.strip_prefix(&self.dir).unwrap_or(path).display().to_string()
+    }
+
+    fn is_preview(&self) -> bool {
+        self.name.as_deref() == Some(PREVIEW)
+    }
+
+    /// Returns whether a setting is in the application's own Compose file, such as `compose.staging.yaml`.
+    pub(crate) fn is_own_setting(&self, node: &YamlNode) -> bool {
+        self.name.as_ref().is_none_or(|name| has_ending(&Path::new(node.file()).with_extension(""), name))
+    }
+
+    /// Returns whether a file has values of another application than `name`, or is a link to such a file.
+    fn is_foreign(&self, reader: &dyn FileReader, name: &str, path: &Path) -> bool {
+        let has_values = |path: &Path| {
+            // The file of another environment, such as password.txt.staging.
+            let is_sibling = path.extension().is_some() && self.of_main.contains(&path.with_extension(""));
+            let is_example = EXAMPLES.iter().any(|ending| has_ending(path, ending));
+            !has_ending(path, name) && (self.of_main.contains(path) || (is_dotenv(path) || is_sibling) && !is_example)
+        };
+        has_values(path)
+            || reader.is_symlink(path) && has_values(&reader.resolve_links(path))
+            || reader.identity(path).is_some_and(|identity| self.identities.contains(&identity))
+    }
+
+    /// `setting` is the `env_file` or the secret that names the file, if any.
+    fn choose(&self, reader: &dyn FileReader, path: &Path, setting: Option<&YamlNode>) -> anyhow::Result<Choice> {
+        self.usage.lock().files.extend(setting.map(|_| self.relative(path)));
+        let Some(name) = &self.name else { return Ok(Choice::Named) };
+        let is_own_file = has_ending(path, name);
+        let is_own_setting = setting.map(|node| self.is_own_setting(node));
+        // The files do not show who uses a file such as prod.env, because `--env-file` can name it.
+        let is_unknown =
+            setting.is_none() && has_ending(path, "env") && !self.usage.lock().files.contains(&self.relative(path));
+        let is_foreign = self.is_foreign(reader, name, path) || is_unknown && self.is_preview();
+        let own = if is_own_file { path.to_owned() } else { path.with_added_extension(name) };
+
+        if !self.is_preview() {
+            return Ok(match is_foreign && !is_own_file && is_own_setting != Some(true) {
+                false => Choice::Named,
+                true if reader.exists(&own) => Choice::Own(own),
+                true => Choice::Shared,
+            });
+        }
+
+        // Nobody has reviewed a branch, so neither its settings nor its links can ask for a file of production.
+        if !is_foreign && is_own_setting != Some(false) {
+            return Ok(Choice::Named);
+        }
+        anyhow::ensure!(
+            !self.is_foreign(reader, name, &own),
+            "{} is a link to a file with values of production: give previews their own file",
+            own.display()
+        );
+        Ok(if reader.exists(&own) { Choice::Own(own) } else { Choice::Nothing })
+    }
+
+    /// Returns the file to send in place of `path`, or `None` if the application gets nothing. Fails if the file for
+    /// previews is a link to a file of another application.
+    pub fn select(&self, reader: &dyn FileReader, path: &Path) -> anyhow::Result<Option<PathBuf>> {
+        self.select_for(reader, path, None)
+    }
+
+    /// Like [`select`](Self::select). `setting` is the secret that names the file, if any.
+    pub(crate) fn select_for(
+        &self,
+        reader: &dyn FileReader,
+        path: &Path,
+        setting: Option<&YamlNode>,
+    ) -> anyhow::Result<Option<PathBuf>> {
+        if path.parent() == Some(&self.dir) && path.ends_with(DOTENV) {
+            self.usage.lock().given_files.insert(DOTENV.to_owned());
+        }
+        // A program that reads an env file itself needs all variables in that one file.
+        let is_partial = |own: &Path| {
+            (is_dotenv(path) || has_ending(path, "env")) && !names_in(reader, path).is_subset(&names_in(reader, own))
+        };
+        Ok(match self.choose(reader, path, setting)? {
+            Choice::Named => Some(path.to_owned()),
+            Choice::Own(own) if !self.is_preview() && is_partial(&own) => {
+                self.record_shared(
+                    path,
+                    &format!(" (a build or a mount has it, and {} lacks some of its variables)", self.relative(&own)),
+                );
+                Some(path.to_owned())
+            }
+            Choice::Own(own) => Some(own),
+            Choice::Shared => {
+                self.record_shared(path, "");
+                Some(path.to_owned())
+            }
+            Choice::Nothing => None,
+        })
+    }
+
+    /// Like [`select_for`](Self::select_for), but fails if the application gets nothing.
+    pub(crate) fn require(
+        &self,
+        reader: &dyn FileReader,
+        path: &Path,
+        setting: Option<&YamlNode>,
+    ) -> anyhow::Result<PathBuf> {
+        self.select_for(reader, path, setting)?.ok_or_else(|| withheld(path))
+    }
+
+    /// Returns the env files to read for `path`. Those of an environment only need the variables that differ.
+    pub(crate) fn env_files(
+        &self,
+        reader: &dyn FileReader,
+        path: &Path,
+        setting: Option<&YamlNode>,
+        is_required: bool,
+    ) -> anyhow::Result<Vec<EnvFile>> {
+        let shared = |replaced| EnvFile { path: path.to_owned(), is_shared: true, replaced };
+        let mut files = match self.choose(reader, path, setting)? {
+            Choice::Named => vec![EnvFile::own(path.to_owned())],
+            Choice::Own(own) if self.is_preview() || !reader.exists(path) => vec![EnvFile::own(own)],
+            Choice::Own(own) => vec![shared(names_in(reader, &own)), EnvFile::own(own)],
+            Choice::Shared => vec![shared(BTreeSet::new())],
+            Choice::Nothing if is_required => return Err(withheld(path)),
+            Choice::Nothing => Vec::new(),
+        };
+        if !is_required {
+            files.retain(|file| reader.exists(&file.path) && !reader.is_dir(&file.path));
+            let mut usage = self.usage.lock();
+            let names = if files.is_empty() { &mut usage.missing_files } else { &mut usage.given_files };
+            names.extend(setting.map(|_| self.relative(path)));
+        }
+        Ok(files)
+    }
+
+    /// Records the files that a service sees in a bind mount of `dir`, where no file can be replaced.
+    pub(crate) fn record_bind_mount(&self, reader: &dyn FileReader, dir: &Path) {
+        if self.name.is_none() || !reader.is_dir(dir) {
+            return;
+        }
+        for path in
+            self.of_main.iter().chain([&dir.join(DOTENV)]).filter(|path| path.starts_with(dir) && reader.is_file(path))
+        {
+            self.record_shared(path, " (in a mounted directory of this host)");
+        }
+    }
+
+    fn record_shared(&self, path: &Path, reason: &str) {
+        self.usage.lock().shared.insert(format!("file {}{reason}", self.relative(path)));
+    }
+}
+
+fn is_dotenv(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name == DOTENV || name == ".envrc" || name.starts_with(".env.")
+}
+
+fn has_ending(path: &Path, name: &str) -> bool {
+    path.extension().is_some_and(|extension| extension == name)
+}
+
+fn withheld(path: &Path) -> anyhow::Error {
+    let name = path.display();
+    if has_ending(path, PREVIEW) {
+        return anyhow::anyhow!("{name} does not exist");
+    }
+    anyhow::anyhow!("a preview does not read {name}, which may have secrets of production: create {name}.{PREVIEW}")
+}
