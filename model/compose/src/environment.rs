@@ -57,7 +57,7 @@ pub struct ComposeEnvironment {
     pub(crate) warnings: Vec<String>,
     /// The values in the env files, also those that the client's environment overrides.
     pub(crate) in_files: BTreeMap<String, String>,
-    /// The variables for which an environment has the value of the main application.
+    /// The variables that an environment inherits from the main application.
     pub(crate) shared: BTreeSet<String>,
     pub(crate) usage: Usage,
     /// The env files that were added.

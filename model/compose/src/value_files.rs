@@ -23,16 +23,16 @@ const DOTENV: &str = ".env";
 /// The endings of files such as `.env.example`, which have no values of production.
 const EXAMPLES: [&str; 9] = ["dev", "development", "test", "testing", "example", "sample", "template", "dist", PREVIEW];
 
-/// The rule for one application of a project. The default is that of the main application, which gets all files.
+/// The file selection for one application of a project. The default value selects all files, for the main application.
 #[derive(Clone, Debug, Default)]
 pub struct ValueFiles {
     /// The name of the environment, or [`PREVIEW`].
     name: Option<String>,
     /// The directory of the project.
     pub(crate) dir: PathBuf,
-    /// Whether the environment is the main application under another name, so that it shares nothing.
+    /// Whether the environment deploys the main application itself, as `--env production` often does.
     pub(crate) is_main: bool,
-    /// The files with values that the main application names, and their [identities](FileReader::identity).
+    /// The files with values of the main application and of other environments, and their [identities](FileReader::identity).
     pub(crate) of_main: BTreeSet<PathBuf>,
     identities: BTreeSet<(u64, u64)>,
     pub(crate) usage: Usage,
@@ -40,10 +40,10 @@ pub struct ValueFiles {
 
 /// The file that an application gets.
 enum Choice {
-    /// The file that the project names, which has no values of another application.
+    /// The original file. It needs no replacement.
     Named,
     Own(PathBuf),
-    /// The file that the project names, although it belongs to the main application.
+    /// The original file, with the values of the main application.
     Shared,
     Nothing,
 }
@@ -107,7 +107,7 @@ impl ValueFiles {
         let Some(name) = &self.name else { return Ok(Choice::Named) };
         let is_own_file = has_ending(path, name);
         let is_own_setting = setting.map(|node| self.is_own_setting(node));
-        // The files do not show who uses a file such as prod.env, because `--env-file` can name it.
+        // Production may read a file such as prod.env through `--env-file`, which the Compose files do not show.
         let is_unknown =
             setting.is_none() && has_ending(path, "env") && !self.usage.lock().files.contains(&self.relative(path));
         let is_foreign = self.is_foreign(reader, name, path) || is_unknown && self.is_preview();
@@ -121,7 +121,7 @@ impl ValueFiles {
             });
         }
 
-        // Nobody has reviewed a branch, so neither its settings nor its links can ask for a file of production.
+        // A branch is not trusted. It must not select a production file through a setting or a link.
         if !is_foreign && is_own_setting != Some(false) {
             return Ok(Choice::Named);
         }
@@ -181,7 +181,7 @@ impl ValueFiles {
         self.select_for(reader, path, setting)?.ok_or_else(|| withheld(path))
     }
 
-    /// Returns the env files to read for `path`. Those of an environment only need the variables that differ.
+    /// Returns the env files to read for `path`. For example, staging reads `.env` and then `.env.staging`.
     pub(crate) fn env_files(
         &self,
         reader: &dyn FileReader,
