@@ -425,9 +425,11 @@ impl Host {
     #[must_use]
     pub fn running(&self) -> Vec<(String, i64)> {
         let list = self.ok(&["ps", "--format", "{{.ID}}"]);
+        // The data may be on a disk that only this host has mounted.
+        let containers = format!("/proc/{}/root{}/containers", self.holder_pid(), self.data().display());
         let inspect = |id: &str| {
             // Read the daemon's record of the container, which includes its PID.
-            let dir = fs::read_dir(self.data().join("containers"))
+            let dir = fs::read_dir(&containers)
                 .ok()?
                 .flatten()
                 .find(|entry| entry.file_name().to_string_lossy().starts_with(id))?;

@@ -4,6 +4,7 @@
 pub(crate) mod fake;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use http_body_util::BodyExt as _;
@@ -152,8 +153,11 @@ impl ConnectionArgs {
 }
 
 /// A client that opens a new connection for each request.
+#[derive(Clone)]
 pub(crate) struct Client {
-    endpoint: DaemonEndpoint,
+    endpoint: Arc<DaemonEndpoint>,
+    /// The application that gets the images of all requests.
+    application: Option<String>,
     /// The node to which the daemon forwards all requests.
     node: Option<String>,
     token: Option<String>,
@@ -168,12 +172,17 @@ impl Client {
             token.as_ref().is_none_or(is_valid),
             "invalid SKEP_TOKEN: expected a token from 'skep user add'"
         );
-        Ok(Self { endpoint: target.endpoint()?, node: target.node.clone(), token })
+        Ok(Self { endpoint: Arc::new(target.endpoint()?), application: None, node: target.node.clone(), token })
     }
 
     /// Returns a client without a token for the daemon at an address, such as `ssh://root@HOST`.
     pub(crate) fn for_host(host: &str) -> anyhow::Result<Self> {
-        Ok(Self { endpoint: DaemonEndpoint::parse(host, None)?, node: None, token: None })
+        Ok(Self { endpoint: Arc::new(DaemonEndpoint::parse(host, None)?), application: None, node: None, token: None })
+    }
+
+    /// Returns a client that pulls, loads and looks up images for an application.
+    pub(crate) fn for_application(&self, name: &str) -> Self {
+        Self { application: Some(name.to_owned()), ..self.clone() }
     }
 
     /// Returns the `ssh://` URL of the daemon's host, or `None` if it is reached in another way.
@@ -247,7 +256,10 @@ impl Client {
         upgraded(self.try_send(upgrade_request(), path, full_body("")).await?).await
     }
 
-    async fn try_send(&self, request: Builder, path: &str, body: Body) -> anyhow::Result<Response<Incoming>> {
+    async fn try_send(&self, mut request: Builder, path: &str, body: Body) -> anyhow::Result<Response<Incoming>> {
+        if let Some(name) = &self.application {
+            request = request.header(skep_api_types::registry::APPLICATION_HEADER, escape(name));
+        }
         // Unlike a header, this path cannot be ignored by a daemon that does not know it.
         let proxy = self.node.as_ref().map(|node| format!("/skep/v1/nodes/{}/proxy", escape(node))).unwrap_or_default();
         let request =
@@ -273,7 +285,7 @@ impl Client {
             }
             _ => "check that it is running and that you may access its socket",
         };
-        exchanged.with_context(|| format!("cannot connect to the daemon at {host}: {remedy}"))
+        exchanged.with_context(|| Unreachable(format!("cannot connect to the daemon at {host}: {remedy}")))
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
@@ -389,9 +401,30 @@ impl std::fmt::Display for ErrorResponse {
 
 impl std::error::Error for ErrorResponse {}
 
+/// The context of an error without a response.
+#[derive(Debug)]
+struct Unreachable(String);
+
+impl std::fmt::Display for Unreachable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Returns whether a request has failed because the daemon, the leader or a proxy in between is away.
+pub(crate) fn is_outage(error: &anyhow::Error) -> bool {
+    let is_away = |response: &ErrorResponse| matches!(response.status.as_u16(), 502..=504);
+    error.is::<Unreachable>() || error.is::<hyper::Error>() || error.downcast_ref().is_some_and(is_away)
+}
+
 /// Returns whether the daemon responded with 404 Not Found.
 pub(crate) fn is_not_found(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::NOT_FOUND)
+}
+
+/// Returns whether the user lacks the rights for a request.
+pub(crate) fn is_forbidden(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<ErrorResponse>().is_some_and(|response| response.status == StatusCode::FORBIDDEN)
 }
 
 /// Returns whether a request has failed because a node or the leader was unavailable.

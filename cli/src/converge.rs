@@ -4,10 +4,8 @@ mod display;
 pub(crate) mod release;
 
 use std::collections::BTreeSet;
-use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressStyle};
 use skep_api_types::service::Service;
 use skep_api_types::task::Task;
 use skep_compose::values::duration;
@@ -17,9 +15,9 @@ use skep_model::units::Nanos;
 use skep_model::{ServiceMode, TaskSpec, TaskState};
 
 use crate::client::Client;
-use crate::output::{Filters, Tone, print_line, print_note};
+use crate::output::{Filters, Tone, print_line};
+use crate::watcher::{Amount, Display, Watcher};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time without active tasks after which an incomplete service or job is considered failed.
 const GIVE_UP_DELAY: Duration = Duration::from_secs(2);
 const DEFAULT_MONITOR_PERIOD: Duration = Duration::from_secs(5);
@@ -61,69 +59,70 @@ pub(crate) async fn wait(client: &Client, service: &str, options: &WaitArgs) -> 
     let timeout = options.timeout.as_deref().map(duration).transpose()?;
     let timeout = timeout.map(|timeout| Duration::from_nanos(timeout.unsigned_abs()));
     let start = Instant::now();
-    let is_hidden = options.quiet || !std::io::stderr().is_terminal();
-    let bar = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(1) };
-    bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} running and up to date")?);
-    let mut stable_since: Option<Instant> = None;
-    let report = |text: &str| match bar.is_hidden() {
-        _ if options.quiet => {}
-        true => print_note(text),
-        false => bar.println(text),
-    };
-    // Only print new failures, and each cause only for the first task that has it.
-    let mut earlier = observe(client, service, options).await?.failures;
-    if options.change == ServiceChange::Creation {
-        earlier.clear();
-    }
     let is_brief = options.change == ServiceChange::Start;
-    let mut reported = BTreeSet::new();
-    let mut last = String::new();
-    loop {
-        let observed = observe(client, service, options).await?;
-        for failure in observed.failures.iter().filter(|failure| !earlier.contains(failure)) {
-            if reported.insert(failure.cause.clone()) {
-                last = failure.to_string();
-                report(&Tone::Bad.paint(&last).for_stderr().to_string());
+    let mut stable_since: Option<Instant> = None;
+    let mut reasons = PrintedReasons {
+        earlier: (options.change == ServiceChange::Creation).then(BTreeSet::new),
+        ..PrintedReasons::default()
+    };
+
+    let watcher = Watcher::new(&format!("skep service ps {service}")).quiet(options.quiet);
+    let last = watcher
+        .run(async |display| {
+            let observed = observe(client, service, options).await?;
+            reasons.print_new(display, &observed);
+            if let Some(failure) = observed.failure {
+                anyhow::bail!("{failure}");
+            }
+            let ObservedServiceState { running, desired, .. } = observed;
+            if display.is_live() {
+                display.show_amount(service, "running and up to date", Amount::Count { done: running, total: desired });
+            }
+
+            if !observed.settled {
+                stable_since = None;
+            } else if stable_since.get_or_insert_with(Instant::now).elapsed() >= observed.monitor
+                || is_brief && observed.incomplete_reason.is_empty()
+            {
+                return Ok(Some(observed));
+            }
+            if let Some(timeout) = timeout.filter(|timeout| start.elapsed() >= *timeout) {
+                let reason = if reasons.last.is_empty() { String::new() } else { format!(": {}", reasons.last) };
+                let state = format!("{running} of {desired} tasks are running and up to date");
+                anyhow::bail!("service {service} has not converged after {timeout:?}: {state}{reason}");
+            }
+            Ok(None)
+        })
+        .await?;
+
+    anyhow::ensure!(last.incomplete_reason.is_empty(), "{}", last.incomplete_reason);
+    let done = if last.is_job { "job complete".into() } else { format!("verify: Service {service} converged") };
+    if options.quiet || is_brief { Ok(()) } else { print_line(&done) }
+}
+
+/// The reasons why a service has not converged. Each is only printed for the first task that has it.
+#[derive(Default)]
+struct PrintedReasons {
+    /// The failures from before the command. `None` until the first look.
+    earlier: Option<BTreeSet<TaskFailure>>,
+    all: BTreeSet<String>,
+    last: String,
+}
+
+impl PrintedReasons {
+    fn print_new(&mut self, display: &Display, observed: &ObservedServiceState) {
+        for failure in observed.failures.difference(self.earlier.get_or_insert_with(|| observed.failures.clone())) {
+            if self.all.insert(failure.cause.clone()) {
+                self.last = failure.to_string();
+                display.print(&Tone::Bad.paint(&self.last).for_stderr().to_string());
             }
         }
-        if let Some(failure) = observed.failure {
-            bar.abandon();
-            anyhow::bail!("{failure}");
-        }
-        bar.set_length(observed.desired);
-        bar.set_position(observed.running);
-        if !observed.waiting_reason.is_empty() && observed.waiting_reason != last {
-            if reported.insert(observed.waiting_reason.clone()) {
-                report(&observed.waiting_reason);
+        if !observed.waiting_reason.is_empty() {
+            self.last.clone_from(&observed.waiting_reason);
+            if self.all.insert(self.last.clone()) {
+                display.print(&self.last);
             }
-            last = observed.waiting_reason;
         }
-        if observed.settled {
-            let since = *stable_since.get_or_insert_with(Instant::now);
-            if since.elapsed() >= observed.monitor || (is_brief && observed.incomplete_reason.is_empty()) {
-                bar.finish_and_clear();
-                anyhow::ensure!(observed.incomplete_reason.is_empty(), "{}", observed.incomplete_reason);
-                let done = if observed.is_job {
-                    "job complete".into()
-                } else {
-                    format!("verify: Service {service} converged")
-                };
-                return if options.quiet || is_brief { Ok(()) } else { print_line(&done) };
-            }
-        } else {
-            stable_since = None;
-        }
-        if let Some(timeout) = timeout.filter(|timeout| start.elapsed() >= *timeout) {
-            bar.abandon();
-            let reason = if last.is_empty() { String::new() } else { format!(": {last}") };
-            let running = observed.running;
-            let desired = observed.desired;
-            anyhow::bail!(
-                "service {service} has not converged after {timeout:?}: {running} of {desired} tasks are running and up to \
-                 date{reason}"
-            );
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -149,7 +148,7 @@ struct ObservedServiceState {
 }
 
 /// A task that has failed.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TaskFailure {
     /// The service and the slot, such as `web.2`.
     name: String,

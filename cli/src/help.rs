@@ -18,21 +18,21 @@ const MAIN_OPTIONS: [&str; 3] = ["host", "context", "version"];
 /// The title of each group for applications and clusters, and its commands, most important first.
 const MAIN_GROUPS: [(&str, &str); 6] = [
     ("Application", "up plan releases rollback down preview git route dns secret adopt"),
-    ("Everyday", "status why history dashboard logs exec restart port-forward"),
+    ("Everyday", "status why operation history dashboard logs exec restart port-forward"),
     ("Data", "volume backup restore"),
     ("Team", "user app alert audit-log"),
     ("Cluster", "init join node service rebalance upgrade context"),
-    ("Setup", "demo setup check schema completion"),
+    ("Setup", "demo setup check completion"),
 ];
 /// The further groups of `skep help all`. Nearly all of their commands are Docker's.
 const OTHER_GROUPS: [(&str, &str); 4] = [
-    ("Swarm", "swarm stack network config"),
+    ("Swarm", "swarm stack network config schema"),
     (
         "Container",
         "run ps create start stop cp stats top attach kill pause unpause update rm rename wait port diff export commit \
          container",
     ),
-    ("Image", "build images pull push tag rmi save load import search login logout image builder"),
+    ("Image", "build images pull push tag rmi save load import search login logout registry image builder"),
     ("Daemon", "daemon shutdown uninstall system info events inspect version"),
 ];
 

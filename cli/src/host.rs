@@ -121,7 +121,10 @@ fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow
     // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.
     // Ignore errors, because this is only an optimization.
     drop(skep_engine::set_short_time_slice());
+    // Each write to a hung disk blocks a thread. Keep enough threads to report the fault.
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).max(8);
     let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
         .enable_all()
         .thread_stack_size(skep_host_files::tree::STACK_LEN)
         .build()?;

@@ -8,16 +8,13 @@ use std::fs::File;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
+use skep_model::reboot::{INSTALLED, STAGED};
 
 use self::binaries::SkepBinary;
 pub(crate) use self::binaries::{Binaries, BinaryArgs};
 pub(crate) use self::processor::Processor;
 use crate::remote::RootShell;
 
-/// The path of the installed binary.
-pub(crate) const INSTALLED: &str = "/usr/local/bin/skep";
-/// The path of a copy that is not installed yet.
-const STAGED: &str = "/usr/local/bin/.skep-new";
 /// Maximum difference between the clocks of two hosts. A host whose clock is behind would reject
 /// new certificates as not yet valid.
 const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(60);
@@ -26,6 +23,7 @@ const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct StagedBinary<'a> {
     shell: &'a RootShell,
     path: &'static str,
+    is_temporary: bool,
     /// SHA-256 of the file, in hexadecimal.
     pub(crate) digest: String,
     /// The output of `skep --version`.
@@ -43,14 +41,14 @@ impl<'a> StagedBinary<'a> {
             // connection can also send a signal to the shell. The script traps such signals so that
             // its EXIT trap still runs and removes the incomplete file.
             let script = format!(
-                "set -e; mkdir -p /usr/local/bin; trap 'rm -f {STAGED}' EXIT; trap 'exit 1' HUP INT TERM PIPE; \
-                 cat >{STAGED}; [ \"$(sha256sum <{STAGED} | cut -d' ' -f1)\" = {digest} ] || \
-                 {{ echo 'the copy is incomplete' >&2; exit 1; }}; chmod 755 {STAGED}; trap - EXIT"
+                "set -e; mkdir -p /usr/local/bin; trap 'rm -f {STAGED}.$$' EXIT; trap 'exit 1' HUP INT TERM PIPE; \
+                 cat >{STAGED}.$$; [ \"$(sha256sum <{STAGED}.$$ | cut -d' ' -f1)\" = {digest} ] || \
+                 {{ echo 'the copy is incomplete' >&2; exit 1; }}; chmod 755 {STAGED}.$$; mv -f {STAGED}.$$ {STAGED}"
             );
             shell.run(&script, Some(File::open(binary.path())?))?;
         }
         let path = if is_installed { INSTALLED } else { STAGED };
-        let mut staged = Self { shell, path, digest, version: String::new() };
+        let mut staged = Self { shell, path, is_temporary: !is_installed, digest, version: String::new() };
         staged.version = staged.run("--version").context("the binary does not run on the host")?.trim().to_owned();
         binary.check_version(&staged.version)?;
         Ok(staged)
@@ -61,6 +59,11 @@ impl<'a> StagedBinary<'a> {
         self.shell.run(&format!("{} {arguments}", self.path), None)
     }
 
+    /// Leaves the copy on the host, for the daemon to install.
+    pub(crate) fn keep(mut self) {
+        self.is_temporary = false;
+    }
+
     /// Installs the binary, and starts its daemon.
     pub(crate) fn install(self) -> anyhow::Result<()> {
         self.run("setup").map(drop)
@@ -69,7 +72,7 @@ impl<'a> StagedBinary<'a> {
 
 impl Drop for StagedBinary<'_> {
     fn drop(&mut self) {
-        if self.path == STAGED {
+        if self.is_temporary {
             // Ignore errors: the next installation replaces the file.
             drop(self.shell.run(&format!("rm -f {STAGED}"), None));
         }

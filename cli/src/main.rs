@@ -27,6 +27,7 @@ mod pipes;
 mod progress;
 mod remote;
 mod streams;
+mod watcher;
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -36,8 +37,9 @@ use std::process::ExitCode;
 use clap::builder::BoolishValueParser;
 use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
-use converge::release::Interrupted;
 use help::Extent;
+
+use crate::watcher::Interrupted;
 
 /// Run the applications of your Compose files on one host or on a cluster
 #[derive(Parser)]
@@ -118,6 +120,12 @@ enum Command {
     /// Deploy temporary copies of an application
     #[command(subcommand)]
     Preview(commands::preview::PreviewCommand),
+    /// Manage the logins for registries that the cluster keeps
+    #[command(subcommand)]
+    Registry(commands::registry::RegistryCommand),
+    /// List, watch and cancel the running work of the cluster
+    #[command(subcommand)]
+    Operation(commands::operation::OperationCommand),
     /// Let the cluster deploy each push to a Git repository
     #[command(subcommand)]
     Git(commands::git::GitCommand),
@@ -249,7 +257,9 @@ impl Command {
         match self {
             Self::Up(args) => args.deploy.select.context(),
             Self::Plan(args) => args.deploy.select.context(),
-            Self::Down(args) if args.select.project_name.is_none() => args.select.context(),
+            Self::Down(args) if args.select.project_name.is_none() || args.select.env.is_some() => {
+                args.select.context()
+            }
             Self::Preview(command) => command.context(),
             Self::Git(command) => command.context(),
             Self::Releases(args) => args.application.context(),
@@ -372,6 +382,8 @@ fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Resu
         command,
         Command::Up(_)
             | Command::Preview(_)
+            | Command::Registry(_)
+            | Command::Operation(_)
             | Command::Adopt(_)
             | Command::Rollback(_)
             | Command::Down(_)
@@ -421,6 +433,8 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::PortForward(args) => commands::port_forward::run(client, args).await,
         Command::Up(args) => commands::up::up(client, args).await,
         Command::Plan(args) => commands::plan::run(client, args).await,
+        Command::Operation(command) => commands::operation::run(client, command).await,
+        Command::Registry(command) => commands::registry::run(client, command).await,
         Command::Preview(command) => commands::preview::run(client, command).await,
         Command::Git(command) => commands::git::run(client, command).await,
         Command::Dns(command) => commands::dns::run(client, command).await,

@@ -1,5 +1,6 @@
 //! Output of the client: tables, JSON and Go templates, colours, warnings and errors.
 
+pub(crate) mod log_text;
 pub(crate) mod problems;
 mod table;
 
@@ -403,7 +404,7 @@ fn print_table(columns: &[(&str, &str)], rows: &[Value]) -> anyhow::Result<()> {
 /// Prints a table with aligned columns. Its first row has the titles.
 pub(crate) fn print_aligned(rows: &[Vec<String>]) -> anyhow::Result<()> {
     let table = if KEEPS_ALL_COLUMNS.load(Ordering::Relaxed) { Table::custom(rows) } else { Table::with_header(rows) };
-    lines(table.render(terminal_width()).into_iter())
+    lines(table.render(terminal_width()).iter().map(|line| log_text::only_colours(line)))
 }
 
 /// Makes tables keep all of their columns in a narrow terminal, if the command line has `--no-trunc`.

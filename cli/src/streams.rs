@@ -187,6 +187,9 @@ pub(crate) async fn for_each_frame(
             buffer.drain(..piece.end);
         }
     }
+    if raw && !buffer.is_empty() {
+        drop(handle(String::from_utf8_lossy(&buffer).into_owned(), false));
+    }
     Ok(())
 }
 

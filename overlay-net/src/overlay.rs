@@ -207,6 +207,11 @@ impl Overlay {
         self.unreachable.subscribe()
     }
 
+    /// Returns the nodes to which this node has tunnels, if none of them answers. Otherwise returns an empty set.
+    pub fn isolated_from(&self) -> BTreeSet<NodeId> {
+        self.inputs().silent_nodes.isolated_from.clone()
+    }
+
     /// Returns a watch of this node's peers. It is empty until a manager has sent them.
     #[must_use]
     pub fn peers(&self) -> watch::Receiver<Vec<Peer>> {
@@ -398,6 +403,7 @@ impl Overlay {
         if !is_needed {
             if is_unused {
                 self.tear_down(data_plane).await?;
+                self.update_silent_nodes(&[]);
             }
             return Ok(revision);
         }

@@ -21,6 +21,8 @@ pub(crate) struct UnresponsiveNodes {
     /// Unresponsive nodes to report to the managers, which still list tasks on these nodes as load
     /// balancer backends.
     pub(crate) reported: BTreeSet<NodeId>,
+    /// All peers, if none of them answers. Otherwise empty.
+    pub(crate) isolated_from: BTreeSet<NodeId>,
 }
 
 impl UnresponsiveNodes {
@@ -40,7 +42,9 @@ impl UnresponsiveNodes {
             let silent = reports.iter().filter(move |report| report.silence_secs >= secs);
             silent.filter_map(|report| Some((report.node, *serving.get(&report.node)?)))
         };
+        let is_isolated = reports.iter().all(|report| report.silence_secs >= REPORT_SECS);
         Self {
+            isolated_from: reports.iter().filter(|_| is_isolated).map(|report| report.node).collect(),
             avoided: silent_for(SILENCE_SECS_MAX).map(|(node, _)| node).collect(),
             reported: silent_for(REPORT_SECS).filter(|(_, serving)| *serving).map(|(node, _)| node).collect(),
         }
@@ -90,7 +94,10 @@ mod tests {
             |secs| UnresponsiveNodes::new(&objects, &[report(1, secs), report(2, secs), report(3, 0), report(4, secs)]);
         let nodes = |ids: &[u128]| ids.iter().map(|&id| NodeId::from_u128(id)).collect::<BTreeSet<_>>();
         assert_eq!(silence(2), UnresponsiveNodes::default());
-        assert_eq!(silence(7), UnresponsiveNodes { avoided: nodes(&[1, 2]), reported: nodes(&[]) });
-        assert_eq!(silence(20), UnresponsiveNodes { avoided: nodes(&[1, 2]), reported: nodes(&[1]) });
+        assert_eq!(silence(7), UnresponsiveNodes { avoided: nodes(&[1, 2]), ..Default::default() });
+        assert_eq!(
+            silence(20),
+            UnresponsiveNodes { avoided: nodes(&[1, 2]), reported: nodes(&[1]), ..Default::default() }
+        );
     }
 }

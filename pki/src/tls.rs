@@ -60,6 +60,7 @@ pub struct Signature {
 
 /// The algorithm of [`Signature`]. The keys of all nodes use it.
 const SIGNATURE_SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP256_SHA256;
+const RETURN_PURPOSE: &[u8] = b"skep: return after the expiry of a certificate\n";
 
 /// The error for TLS 1.2 handshakes, which no configuration allows.
 const NO_TLS12: rustls::Error = rustls::Error::PeerIncompatible(rustls::PeerIncompatible::Tls12NotOffered);
@@ -135,6 +136,21 @@ impl TlsIdentity {
         let algorithm = algorithms.iter().find(|(scheme, _)| *scheme == SIGNATURE_SCHEME)?.1.first()?;
         algorithm.verify_signature(&parsed.public_key().subject_public_key.data, message, &signature.bytes).ok()?;
         PeerIdentity::from_certificate(certificate).ok()
+    }
+
+    /// Signs a certificate request with the key of this node's expired certificate.
+    pub fn sign_return(&self, csr_pem: &[u8]) -> Result<Signature, TlsError> {
+        self.sign(&[RETURN_PURPOSE, csr_pem].concat())
+    }
+
+    /// Returns the node that has called [`sign_return`](Self::sign_return). This only tells which node it once was: the
+    /// caller must ask for a current credential, too.
+    #[must_use]
+    pub fn verify_return(&self, csr_pem: &[u8], signature: &Signature) -> Option<PeerIdentity> {
+        let claimed =
+            PeerIdentity::from_certificate(&CertificateDer::from(signature.certificates.first()?.as_slice())).ok()?;
+        let last_valid = SystemTime::UNIX_EPOCH + claimed.not_after.since(skep_model::Timestamp::from_nanos(0));
+        self.verify(&[RETURN_PURPOSE, csr_pem].concat(), signature, last_valid)
     }
 
     /// Returns the configuration of a server for nodes of the swarm and nodes that are joining it.

@@ -9,6 +9,8 @@ pub(crate) struct Rank {
     pub(crate) has_failed: bool,
     /// Whether the request's sticky cookie is missing or names another task.
     pub(crate) is_unfamiliar: bool,
+    /// Whether the task's requests fail or hang, unlike those of others. A sticky session may only work there.
+    pub(crate) is_outlier: bool,
     pub(crate) open_requests: usize,
 }
 

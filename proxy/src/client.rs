@@ -110,6 +110,11 @@ impl ProxyClient {
         Ok(())
     }
 
+    /// Checks that the proxy answers. Fails with `TimedOut` if it hangs.
+    pub async fn ping(&mut self) -> io::Result<()> {
+        call(&mut self.channel, Some(&Command::Metrics)).await.map(drop)
+    }
+
     /// Waits until the proxy has exited. This method is cancel safe.
     pub async fn exited(&mut self) {
         // A working proxy sends nothing unless it is asked.

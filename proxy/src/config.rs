@@ -21,6 +21,9 @@ pub struct ProxyConfig {
     /// The withdrawn tasks whose nodes do not answer. No request waits for their response.
     #[added]
     pub lost: BTreeSet<Ipv4Addr>,
+    /// Whether load balancers should send visitors to other nodes. The proxy still serves those that come.
+    #[added]
+    pub is_withdrawn: bool,
 }
 
 /// The addresses of the tasks that get new requests, by the name of their service. A service whose

@@ -75,6 +75,9 @@ impl Exchange<'_> {
             Err(delay) => too_many_requests(&delay),
         };
         options.response_headers.apply(response.headers_mut());
+        if let Some(host) = self.active.preview_host() {
+            crate::previews::keep_cookies_within(host, response.headers_mut());
+        }
         Ok(response)
     }
 
@@ -108,6 +111,10 @@ impl Exchange<'_> {
                 Refusal::WrongCredentials => self.ask_for_password(),
                 Refusal::TooManyAttempts(delay) => Ok(too_many_requests(&delay)),
             };
+        }
+        // Other previews may have the same password.
+        if options.users.is_some() && self.active.preview_host().is_some() {
+            head.headers.remove(http::header::AUTHORIZATION);
         }
         if let Some(service) = &options.auth_service
             && let Some(refusal) = Box::pin(self.ask_auth_service(service, head)).await?

@@ -39,6 +39,7 @@ mod origin;
 mod path;
 mod peer_process;
 mod pool;
+mod previews;
 mod process;
 mod proxy_protocol;
 mod request;

@@ -116,6 +116,7 @@ impl Client {
         let outcome = match (&authority, &host, path::normalize(uri.path())) {
             _ if !self.has_plain_length(&head) => Err(StatusCode::BAD_REQUEST),
             // Load balancers send their own name, an address, or no host at all.
+            _ if uri.path() == HEALTH_PATH && routing.is_withdrawn => Err(StatusCode::SERVICE_UNAVAILABLE),
             _ if uri.path() == HEALTH_PATH => Ok(text_response(StatusCode::OK, "ok\n")),
             (Some(_), Some(_), Some(_)) if head.method == Method::CONNECT => Err(StatusCode::METHOD_NOT_ALLOWED),
             (Some(_), Some(_), Some(path)) if let Some(answer) = answer_challenge(&routing, &path) => answer,

@@ -36,6 +36,8 @@ pub(crate) struct Routing {
     pub(crate) logs_queries: bool,
     /// See [`ProxyConfig::lost`].
     pub(crate) lost: BTreeSet<Ipv4Addr>,
+    /// See [`ProxyConfig::is_withdrawn`].
+    pub(crate) is_withdrawn: bool,
     /// The certificates by the host of their routes, which may be a wildcard.
     certificates: HashMap<String, Arc<CertifiedKey>>,
 }
@@ -50,6 +52,7 @@ impl Routing {
             error_pages: ErrorPages::new(String::new()),
             logs_queries: false,
             lost: BTreeSet::new(),
+            is_withdrawn: false,
             certificates: HashMap::new(),
         }
     }
@@ -75,6 +78,10 @@ pub(crate) struct ActiveRoute {
 }
 
 impl ActiveRoute {
+    pub(crate) fn preview_host(&self) -> Option<&str> {
+        self.served.preview_host.as_deref()
+    }
+
     pub(crate) const fn pause(&self) -> Option<&RoutePause> {
         self.served.pause.as_ref()
     }
@@ -168,6 +175,7 @@ impl RoutingBuilder {
             error_pages: ErrorPages::new(config.settings.error_page),
             logs_queries: config.settings.logs_queries,
             lost: config.lost,
+            is_withdrawn: config.is_withdrawn,
             certificates,
         };
         (routing, problems)

@@ -23,6 +23,12 @@ pub(crate) const THREADS_MAX: usize = 4;
 /// The time for which other tasks are preferred to one that did not accept a connection.
 const AVOIDANCE: Duration = Duration::from_secs(3);
 
+/// The number of requests in a row that must fail or hang before a task is an outlier.
+const OUTLIER_FAILURES: u64 = 3;
+/// The time for which other tasks are preferred to an outlier. Each further failure adds as much, up to [`OUTLIER_PERIODS_MAX`].
+const OUTLIER_PERIOD_MILLIS: u64 = 10_000;
+const OUTLIER_PERIODS_MAX: u64 = 12;
+
 /// The tasks of one service that get new requests.
 #[derive(Default)]
 pub(crate) struct TaskSet {
@@ -95,6 +101,7 @@ impl TaskSet {
             is_avoided: task.is_avoided(now),
             has_failed: preference.failed == Some(task.address),
             is_unfamiliar: preference.sticky != Some(task.address),
+            is_outlier: task.is_outlier(now),
             open_requests: task.open_requests.load(Ordering::Relaxed),
         };
         loop {
@@ -104,6 +111,19 @@ impl TaskSet {
                 task.open_requests.fetch_add(1, Ordering::Relaxed);
                 return Some(Lease { task: Arc::clone(task), thread, connection: None });
             }
+        }
+    }
+
+    /// Records that a request to `task` has failed or hangs. The task becomes an outlier if that repeats while at least half of
+    /// the tasks work, so a fault of the whole service does not put its load on a few tasks.
+    pub(crate) fn record_failure(&self, task: &Task) {
+        let failures = task.failures.fetch_add(1, Ordering::Relaxed) + 1;
+        let tasks = self.tasks.load();
+        let working = tasks.iter().filter(|other| other.failures.load(Ordering::Relaxed) == 0).count();
+        if failures >= OUTLIER_FAILURES && working * 2 >= tasks.len() {
+            let periods = (failures - OUTLIER_FAILURES + 1).min(OUTLIER_PERIODS_MAX);
+            let age_millis = u64::try_from(task.added.elapsed().as_millis()).unwrap_or(0);
+            task.outlier_until_millis.store(age_millis + periods * OUTLIER_PERIOD_MILLIS, Ordering::Relaxed);
         }
     }
 
@@ -133,6 +153,10 @@ pub(crate) struct Task {
     added: Instant,
     /// The end of the avoidance, in milliseconds after `added`. 0 if the task is not avoided.
     avoided_until_millis: AtomicU64,
+    /// The number of requests that have failed or hung since the last good response.
+    failures: AtomicU64,
+    /// The end of the time as an outlier, in milliseconds after `added`.
+    outlier_until_millis: AtomicU64,
     open_requests: AtomicUsize,
     is_withdrawn: AtomicBool,
     /// Cancelled if the task is no longer ready, or if it is withdrawn and no other serves. WebSockets and event streams
@@ -148,6 +172,8 @@ impl Task {
             address,
             added: Instant::now(),
             avoided_until_millis: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
+            outlier_until_millis: AtomicU64::new(0),
             open_requests: AtomicUsize::new(0),
             is_withdrawn: AtomicBool::new(false),
             end_streams: CancellationToken::new(),
@@ -164,6 +190,19 @@ impl Task {
 
     pub(crate) fn is_avoided(&self, now: Instant) -> bool {
         let until = self.avoided_until_millis.load(Ordering::Relaxed);
+        until != 0 && now - self.added < Duration::from_millis(until)
+    }
+
+    pub(crate) fn record_success(&self) {
+        // Most requests only read, which costs the other threads nothing.
+        if self.failures.load(Ordering::Relaxed) != 0 {
+            self.failures.store(0, Ordering::Relaxed);
+            self.outlier_until_millis.store(0, Ordering::Relaxed);
+        }
+    }
+
+    fn is_outlier(&self, now: Instant) -> bool {
+        let until = self.outlier_until_millis.load(Ordering::Relaxed);
         until != 0 && now - self.added < Duration::from_millis(until)
     }
 

@@ -1,7 +1,7 @@
 //! Sends a request to a task: waits for one, connects, and retries if that is safe.
 
 use std::io::ErrorKind;
-use std::net::Ipv4Addr;
+
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::pool::{self, Endpoint, TaskConnection};
 use crate::request_body::{Progress, RequestBody};
 use crate::routing::Routing;
 use crate::targets::RouteTargets;
-use crate::tasks::{Lease, Preference, TaskSet};
+use crate::tasks::{Lease, Preference, Task, TaskSet};
 use crate::timeout::RouteTimeouts;
 
 /// The maximum number of connections on which a request is tried. Then it gets status 502.
@@ -27,6 +27,8 @@ const ATTEMPTS_MAX: usize = 3;
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// The interval at which a waiting request checks whether its task was lost. A dead node closes no connection.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time without a response after which a request counts against its task. A multiple of [`LOSS_CHECK_INTERVAL`].
+const HANG_TIME: Duration = Duration::from_secs(2);
 /// A request that cannot be repeated only uses a connection that was used this recently. Servers
 /// close idle connections after as little as 2 s, and a request that is sent at that moment fails.
 const RECENT_USE: Duration = Duration::from_secs(1);
@@ -66,12 +68,17 @@ impl Upstream<'_> {
             };
             adapt(&mut request, self.targets.of(lease.task.address))?;
             let copy = is_repeatable.then(|| copy_head(&request));
-            let task = lease.task.address;
+            let task = &*lease.task;
             let Some(result) = self.await_response(task, pin!(connection.send(request)), progress.as_mut()).await?
             else {
                 request = copy.ok_or(StatusCode::BAD_GATEWAY)?;
                 continue;
             };
+            if result.as_ref().is_ok_and(|response| !response.status().is_server_error()) {
+                task.record_success();
+            } else {
+                self.tasks.record_failure(task);
+            }
             let mut error = match result {
                 Ok(response) => {
                     lease.reuse_later(connection);
@@ -155,7 +162,7 @@ impl Upstream<'_> {
     /// task was lost in the meantime.
     async fn await_response<F: Future>(
         &self,
-        task: Ipv4Addr,
+        task: &Task,
         mut response: Pin<&mut F>,
         mut progress: Option<&mut watch::Receiver<Progress>>,
     ) -> Result<Option<F::Output>, StatusCode> {
@@ -180,11 +187,15 @@ impl Upstream<'_> {
         }
         // Only gRPC calls reach a task with HTTP/2.
         let mut time_left = if self.is_http2 { self.timeouts.grpc_response } else { self.timeouts.response };
+        let hangs_at = time_left.saturating_sub(HANG_TIME);
         while !time_left.is_zero() {
+            if time_left == hangs_at {
+                self.tasks.record_failure(task);
+            }
             let wait = time_left.min(LOSS_CHECK_INTERVAL);
             match timeout(wait, &mut response).await {
                 Ok(output) => return Ok(Some(output)),
-                Err(_) if self.routing.load().lost.contains(&task) => return Ok(None),
+                Err(_) if self.routing.load().lost.contains(&task.address) => return Ok(None),
                 Err(_) => time_left -= wait,
             }
         }

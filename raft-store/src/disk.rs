@@ -21,8 +21,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::blocking;
 use crate::watermark::Watermark;
+use crate::{blocking, reserve};
 
 /// Maximum length in bytes of one record in sled. Longer records are split into parts. This keeps
 /// sled's pages small, as each holds up to about 20 records.
@@ -33,6 +33,7 @@ const CHANGE_LEN: u64 = 4 << 10;
 /// Maximum number of bytes written since the last sync. A write that exceeds it triggers a sync.
 /// The value is half of a segment, the 512 KiB unit in which sled allocates its file.
 const UNSYNCED_MAX: u64 = 256 << 10;
+const SEGMENT_LEN: u64 = 512 << 10;
 const CACHE_LEN: u64 = 8 << 20;
 
 /// A range of keys.
@@ -51,6 +52,11 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Completes once all previous changes are durable.
     fn sync(&self) -> Syncing;
+
+    /// Waits after a snapshot was encoded. In a simulation, that work takes no time by itself, so nothing could overtake it.
+    fn after_encoding(&self) -> Syncing {
+        Box::pin(std::future::ready(Ok(())))
+    }
 
     /// Returns the watermark: the stored minimum length of the Raft log. If the log is shorter than
     /// this at startup, it has lost entries.
@@ -107,13 +113,16 @@ struct Syncer {
 struct SyncProgress {
     written: AtomicU64,
     synced: AtomicU64,
+    /// The length of the database file in segments, when its reserve was last extended.
+    segments: AtomicU64,
 }
 
 impl SledDisk {
     /// Opens or creates two things in `directory`: the database, and the file that stores the
     /// minimum length of the log (the watermark).
     pub(crate) fn open(directory: &Path) -> io::Result<Self> {
-        let syncer = Syncer::open(&directory.join("db"))?;
+        let syncer = reserve::with_room(&directory.join("reserve"), || Syncer::open(&directory.join("db")))?;
+        reserve::extend(&syncer.file);
         Ok(Self { dir: directory.to_owned(), watermark: Watermark::open(&directory.join("watermark"))?, syncer })
     }
 }
@@ -203,7 +212,7 @@ impl Syncer {
             .mode(sled::Mode::HighThroughput)
             .open()
             .map_err(io_error)?;
-        let file = File::open(dir.join("db"))?;
+        let file = File::options().write(true).open(dir.join("db"))?;
         if is_new {
             db.flush().map_err(io_error)?;
             for entry in std::fs::read_dir(dir)? {
@@ -222,6 +231,12 @@ impl Syncer {
         self.db.flush().map_err(io_error)?;
         self.file.sync_data()?;
         self.progress.synced.fetch_max(written, Ordering::AcqRel);
+
+        // Sled also shortens its file, which frees the reserve.
+        let segments = self.file.metadata()?.len().div_ceil(SEGMENT_LEN);
+        if self.progress.segments.swap(segments, Ordering::Relaxed) != segments {
+            reserve::extend(&self.file);
+        }
         Ok(())
     }
 

@@ -12,6 +12,7 @@
 //! never returns data whose integrity it could not verify.
 
 mod disk;
+mod reserve;
 mod seal;
 mod watermark;
 

@@ -215,6 +215,11 @@ impl LogStore {
         self.snapshot.remove(keys(..generation.to_be_bytes()))
     }
 
+    /// See [`Disk::after_encoding`].
+    pub(crate) async fn after_encoding(&self) -> io::Result<()> {
+        self.disk.after_encoding().await
+    }
+
     /// Returns the metadata and parts of the stored snapshot, if there is one. If the snapshot is
     /// being replaced, waits for that to finish first.
     pub(crate) async fn current_snapshot(&self) -> io::Result<Option<(SnapshotMeta, Vec<bytes::Bytes>)>> {

@@ -215,6 +215,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let tables = self.tables.clone();
         let parts = blocking(move || Ok(encode_parts(&tables))).await?;
+        self.disk.after_encoding().await?;
         self.disk.save_snapshot(&self.meta, &parts).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: parts })
     }

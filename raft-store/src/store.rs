@@ -417,16 +417,29 @@ impl Store {
     ///
     /// [`transfer_leadership_to`]: Self::transfer_leadership_to
     pub async fn transfer_leadership(&self, timeout: Duration) -> bool {
+        match self.best_successor() {
+            Some(target) => self.transfer_leadership_to(target, timeout).await,
+            None => false,
+        }
+    }
+
+    /// Asks another voter to take over at once. Unlike a transfer, this needs no disk, and leaves the outcome of current
+    /// proposals unknown. Returns false if there is no other voter.
+    pub fn abdicate(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let Some(target) = self.best_successor() else { return false };
+            self.raft.trigger().transfer_leader(target).await.is_ok()
+        })
+    }
+
+    fn best_successor(&self) -> Option<RaftId> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let mut replication = metrics.replication.unwrap_or_default();
         // Consider only voters. A learner (a member without a vote) cannot become the leader.
         let voters = self.voters();
         replication.retain(|id, _| voters.contains(id));
         let recent = self.timers.lock().lease() * RECENT_LEASES;
-        match successor(metrics.id, &replication, &self.reachable(recent)) {
-            Some(target) => self.transfer_leadership_to(target, timeout).await,
-            None => false,
-        }
+        successor(metrics.id, &replication, &self.reachable(recent))
     }
 
     /// Transfers leadership to another member. Returns true once there is a new leader, or false if

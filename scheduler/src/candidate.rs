@@ -12,7 +12,7 @@ use crate::view::{NodeIndex, NodeView};
 pub(crate) struct Rank {
     /// Whether the caller asked to use this node only as a last resort ([`Group::avoided`]).
     pub(crate) avoided: bool,
-    /// Whether tasks of the service keep failing on this node.
+    /// Whether tasks of the service keep failing on this node, or its conditions make that likely.
     pub(crate) failing: bool,
     service_tasks: u32,
     /// Number of tasks of all services on this node.
@@ -71,7 +71,8 @@ impl<'a> Candidate<'a> {
     pub(crate) fn rank(&self, index: NodeIndex) -> Rank {
         Rank {
             avoided: self.group.avoided.contains(&self.node.node.id),
-            failing: self.node.failing.contains(&self.group.requirements.service),
+            failing: self.node.node.restrictions.is_last_resort
+                || self.node.failing.contains(&self.group.requirements.service),
             service_tasks: self.service_tasks + self.new_tasks,
             load: self.node.tasks + self.new_tasks,
             id: self.node.node.id,

@@ -6,7 +6,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use skep_engine::{ContainerState, Engine, LocalVolume, RemoveOptions};
+use skep_model::condition::{ConditionKind, Conditions};
 use skep_model::managed_volume::CopyId;
 use skep_model::node::{DiskUsage, NodeCsiInfo, NodeVolume, TlsInfo};
 use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, with_causes};
@@ -44,6 +47,8 @@ use crate::{floating_ip, host_state};
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 /// Interval at which the agent looks at the disk, the ports and the addresses of the host.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest time between two descriptions. Each lets the leader compare the clocks.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(300);
 const SEND_QUEUE_LEN: usize = 64;
 /// Space in the send queue that is reserved for heartbeats and pings, in messages.
 const SEND_QUEUE_RESERVE: usize = 16;
@@ -69,6 +74,9 @@ pub struct AgentConfig {
     pub description: NodeDescription,
     /// Returns the current addresses of the host's interfaces.
     pub host_addresses: fn() -> Vec<std::net::IpAddr>,
+    /// The background loops of the daemon. The agent reports those that are stuck.
+    pub loops: skep_loops::Loops,
+    pub conditions: watch::Receiver<Conditions>,
     /// The information about this node's TLS certificate that the agent reports to the managers.
     pub tls: watch::Receiver<TlsInfo>,
     pub bulk_port: u16,
@@ -124,6 +132,8 @@ pub struct Agent {
     /// The heartbeat period of the current or the last session.
     period: Duration,
     events: mpsc::Sender<AgentEvent>,
+    /// Whether this session has left out assignments, because the disk hangs.
+    has_skipped: bool,
 }
 
 impl std::fmt::Debug for Agent {
@@ -148,6 +158,7 @@ impl Agent {
             leases: Leases::default(),
             floating_ip_problem: watch::Sender::default(),
             period: Duration::ZERO,
+            has_skipped: false,
             events,
         }
     }
@@ -259,6 +270,9 @@ impl Agent {
                 // while a message from the manager is waiting to be read.
                 biased;
                 _ = heartbeat.tick(), if *welcomed => {
+                    if self.has_skipped && !self.disk_hangs() {
+                        return Err(Status::aborted("the disk works again: a new session brings all assignments"));
+                    }
                     send(&to_manager, worker_message::Kind::Heartbeat(Heartbeat {}))?;
                 }
                 message = from_manager.next() => {
@@ -304,6 +318,7 @@ impl Agent {
             }
             Some(manager_message::Kind::Welcome(welcome)) => {
                 *welcomed = true;
+                self.has_skipped = false;
                 self.reporter.begin_session();
                 self.config.attachments.begin_session();
                 self.config.work.begin_session();
@@ -334,8 +349,11 @@ impl Agent {
             Some(manager_message::Kind::Assignments(part)) => {
                 let update =
                     inbox.receive(part, &self.payloads).map_err(|e| Status::invalid_argument(e.to_string()))?;
-                if let Some(update) = update {
-                    self.apply(update);
+                self.has_skipped |= self.disk_hangs();
+                match update {
+                    Some(update) if self.has_skipped => self.kill_unwanted(&update),
+                    Some(update) => self.apply(update),
+                    None => {}
                 }
             }
             Some(manager_message::Kind::Attachment(reply)) => {
@@ -355,6 +373,28 @@ impl Agent {
     async fn notify(&self, event: AgentEvent) {
         // Sending fails only if the daemon is shutting down.
         drop(self.events.send(event).await);
+    }
+
+    fn disk_hangs(&self) -> bool {
+        self.config
+            .conditions
+            .borrow()
+            .get(&ConditionKind::DiskHangs)
+            .is_some_and(|condition| condition.blocks_data_root())
+    }
+
+    /// Kills the containers of the tasks that should stop. An orderly stop needs the disk, both in the engine and in the program.
+    fn kill_unwanted(&self, update: &AssignmentsUpdate) {
+        let containers = self.containers();
+        let stopped = update.tasks.iter().filter(|task| !task.desired_state.is_wanted()).map(|task| &task.id);
+        for id in stopped.chain(&update.removed).filter_map(|task| containers.get(task)) {
+            if let Ok(ContainerState::Running(running)) = self.config.engine.containers().inspect(id).map(|container| container.state)
+// The shim cannot record an exit now, so another process may have got the ID.
+&& std::fs::read_to_string(format!("/proc/{}/cgroup", running.pid)).is_ok_and(|cgroups| cgroups.contains(id))
+            {
+                let _ = kill(Pid::from_raw(running.pid), Signal::SIGKILL);
+            }
+        }
     }
 
     /// Starts, updates and removes task runners so that they match the assigned tasks.
@@ -461,7 +501,9 @@ struct NodeUpdates {
     held: watch::Receiver<u64>,
     compare: tokio::time::Interval,
     host_addresses: fn() -> Vec<std::net::IpAddr>,
+    loops: skep_loops::Loops,
     address_checks: tokio::time::Interval,
+    conditions: watch::Receiver<Conditions>,
     reporter: TaskStatusReporter,
     attachments: NetworkAttachments,
 }
@@ -505,7 +547,9 @@ impl NodeUpdates {
             held,
             compare,
             host_addresses: config.host_addresses,
+            loops: config.loops.clone(),
             address_checks: interval(ADDRESS_INTERVAL),
+            conditions: config.conditions.clone(),
             reporter,
             attachments,
         }
@@ -520,9 +564,12 @@ impl NodeUpdates {
         self.description.firewall_problems.clone_from(&self.firewall_problems.borrow_and_update());
         self.description.proxy_problem.clone_from(&self.proxy_problem.borrow_and_update());
         self.description.floating_ip_problem.clone_from(&self.floating_ip_problem.borrow_and_update());
+        self.description.conditions.clone_from(&self.conditions.borrow_and_update());
+        self.description.sent_at = Some(now());
         self.description.boot = Some(self.work.boot());
         self.description.needs_reboot = host_state::needs_reboot();
         self.description.addresses = (self.host_addresses)();
+        self.description.failing_loops = self.loops.stuck();
         self.description.is_shutting_down = *self.is_shutting_down.borrow_and_update();
         self.update_disk();
         self.update_subnets();
@@ -574,6 +621,11 @@ impl NodeUpdates {
             || before != self.description.port_conflicts
             || host_state::needs_reboot() != self.description.needs_reboot
             || (self.host_addresses)() != self.description.addresses
+            || self
+                .description
+                .sent_at
+                .is_some_and(|time| now().end_of_wait(time, CLOCK_INTERVAL).is_none() || now() < time)
+            || self.loops.stuck().keys().ne(self.description.failing_loops.keys())
     }
 
     /// Waits for the next message to send. Cancelling this call loses no message.
@@ -590,6 +642,7 @@ impl NodeUpdates {
                     return worker_message::Kind::Description(self.description());
                 },
                 Ok(()) = self.is_shutting_down.changed() => return worker_message::Kind::Description(self.description()),
+                Ok(()) = self.conditions.changed() => return worker_message::Kind::Description(self.description()),
                 batch = self.reporter.next_batch() => return worker_message::Kind::Statuses(batch),
                 result = self.work.next_result() => return worker_message::Kind::WorkResult(result),
                 Ok(()) = self.copy_sizes.changed() => return worker_message::Kind::Description(self.description()),
@@ -650,6 +703,10 @@ fn reported_volumes(volumes: Vec<LocalVolume>) -> Vec<NodeVolume> {
     let fitting = fitting.count();
     reported.truncate(fitting);
     reported
+}
+
+fn now() -> skep_model::Timestamp {
+    skep_model::Timestamp::from_system(std::time::SystemTime::now())
 }
 
 fn interval(period: Duration) -> tokio::time::Interval {

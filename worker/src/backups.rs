@@ -104,7 +104,8 @@ impl Backups {
             | Action::Receive { .. }
             | Action::Adopt(_)
             | Action::RunOnHost(_)
-            | Action::Reboot(_) => Err(permanent("this work does not use a repository")),
+            | Action::Reboot(_)
+            | Action::Install { .. } => Err(permanent("this work does not use a repository")),
         }
     }
 

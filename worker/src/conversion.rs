@@ -19,6 +19,9 @@ use skep_model::task::TaskAddress;
 use skep_model::units::Nanos;
 use skep_model::{NodeId, Owner, Task};
 
+/// The weight of a preview's task if the processors are busy. Other containers have 1024 by default.
+const PREVIEW_CPU_SHARES: u64 = 64;
+
 /// The container label with the id of the task.
 pub const TASK_ID_LABEL: &str = "com.docker.swarm.task.id";
 /// The label with which the worker records the owner of a task. A spec cannot set it.
@@ -75,6 +78,7 @@ pub(crate) fn container_config(
         cdi_devices: cdi_devices.into_iter().map(|device| device.path_on_host.clone()).collect(),
         privileged: spec.privileged,
         is_confined: task.is_confined,
+        budget: task.budget.as_deref().cloned(),
         needs_lease: task.spec.exclusive,
         payloads,
         init: spec.init,
@@ -90,7 +94,7 @@ pub(crate) fn container_config(
         cap_drop: spec.capability_drop.clone(),
         sysctls: spec.sysctls.clone(),
         ulimits: spec.ulimits.clone(),
-        oom_score_adj: spec.oom_score_adj,
+        oom_score_adj: crate::memory::oom_score_adj(task),
         limits: limits(task),
         stop_signal: spec.stop_signal.clone(),
         stop_timeout: spec.stop_grace_period.map(Nanos::duration),
@@ -284,7 +288,11 @@ fn limits(task: &Task) -> ResourceLimits {
     let reserved = resources.reserved();
     ResourceLimits {
         nano_cpus: limits.nano_cpus.0,
-        cpu_shares: u64::try_from(reserved.nano_cpus.0 * 1024 / 1_000_000_000).unwrap_or(0),
+        cpu_shares: if task.budget.is_some() {
+            PREVIEW_CPU_SHARES
+        } else {
+            u64::try_from(reserved.nano_cpus.0 * 1024 / 1_000_000_000).unwrap_or(0)
+        },
         memory_bytes: limits.memory_bytes.0,
         memory_reservation_bytes: reserved.memory_bytes.0,
         // The service spec limits swap alone, but the engine's limit is for memory plus swap.
@@ -293,7 +301,7 @@ fn limits(task: &Task) -> ResourceLimits {
             configured => configured.unwrap_or(0),
         },
         memory_swappiness: resources.memory_swappiness.and_then(|value| u64::try_from(value).ok()),
-        pids: limits.pids,
+        pids: if limits.pids == 0 { crate::host_state::default_process_limit() } else { limits.pids },
         ..ResourceLimits::default()
     }
 }

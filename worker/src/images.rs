@@ -8,12 +8,13 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use skep_engine::Engine;
-use skep_images::Platform;
 use skep_images::credentials::Credentials;
 use skep_images::sharing::{ImagePeer, PeerPull};
 use skep_images::store::ImageConfig;
+use skep_images::{Platform, Recipient};
 use skep_model::container::ContainerSpec;
-use skep_model::{SecretBytes, TaskSpec, with_causes};
+use skep_model::registry_login::RegistryLogin;
+use skep_model::{Owner, SecretBytes, Task, with_causes};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -39,11 +40,31 @@ pub(crate) struct ImagePuller {
     pulls: Arc<Mutex<Vec<PullInProgress>>>,
 }
 
+/// The credentials for one image, and the party that gets it.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct ImageAccess {
+    /// The credentials in the service's spec.
+    pub(crate) registry_auth: SecretBytes,
+    pub(crate) login: Option<RegistryLogin>,
+    pub(crate) recipient: Recipient,
+}
+
+impl ImageAccess {
+    pub(crate) fn of_task(task: &Task, image: &str) -> Self {
+        let recipient = match task.owner {
+            Owner::Cluster => Recipient::Host,
+            Owner::Application(_) if task.budget.is_some() && image.contains('@') => Recipient::Preview,
+            Owner::Application(_) => Recipient::Application,
+        };
+        let login = task.registry_logins.iter().find(|login| login.covers(image)).cloned();
+        Self { registry_auth: credentials_for(image, &task.spec.container), login, recipient }
+    }
+}
+
 struct PullInProgress {
     name: String,
-    /// The registry credentials of this pull. Tasks only share a pull if they use the same
-    /// credentials.
-    registry_auth: SecretBytes,
+    /// Tasks only share a pull if they have the same rights.
+    access: ImageAccess,
     pull: WeakShared<PullFuture>,
 }
 
@@ -58,20 +79,20 @@ impl ImagePuller {
         &self,
         engine: &Arc<Engine>,
         name: &str,
-        registry_auth: &SecretBytes,
+        access: &ImageAccess,
     ) -> Result<Arc<ImageConfig>, String> {
         if let Ok(image) = engine.images().get_for(name, Some(&Platform::host()))
             && engine.images().is_usable(&image)
         {
             return Ok(Arc::new(image.config));
         }
-        self.join(engine, name, registry_auth).await
+        self.join(engine, name, access).await
     }
 
     /// Pulls the images that a task mounts, unless they are stored for any platform.
-    pub(crate) async fn get_mounted(&self, engine: &Arc<Engine>, spec: &TaskSpec) -> Result<(), String> {
-        for name in spec.images().skip(1) {
-            self.get_for_any_platform(engine, name, &credentials_for(name, &spec.container)).await?;
+    pub(crate) async fn get_mounted(&self, engine: &Arc<Engine>, task: &Task) -> Result<(), String> {
+        for name in task.spec.images().skip(1) {
+            self.get_for_any_platform(engine, name, &ImageAccess::of_task(task, name)).await?;
         }
         Ok(())
     }
@@ -81,26 +102,25 @@ impl ImagePuller {
         &self,
         engine: &Arc<Engine>,
         name: &str,
-        registry_auth: &SecretBytes,
+        access: &ImageAccess,
     ) -> Result<(), String> {
         if engine.images().get(name).is_ok_and(|image| engine.images().is_usable(&image)) {
             return Ok(());
         }
-        self.join(engine, name, registry_auth).await.map(drop)
+        self.join(engine, name, access).await.map(drop)
     }
 
-    fn join(&self, engine: &Arc<Engine>, name: &str, registry_auth: &SecretBytes) -> Shared<PullFuture> {
+    fn join(&self, engine: &Arc<Engine>, name: &str, access: &ImageAccess) -> Shared<PullFuture> {
         let mut pulls = self.pulls.lock().expect("no thread panics while holding the lock");
         pulls.retain(|in_progress| in_progress.pull.upgrade().is_some());
-        let same = pulls.iter().find(|other| other.name == name && other.registry_auth == *registry_auth);
+        let same = pulls.iter().find(|other| other.name == name && other.access == *access);
         if let Some(pull) = same.and_then(|in_progress| in_progress.pull.upgrade()) {
             return pull;
         }
-        let pull: PullFuture =
-            Box::pin(pull(self.peers.clone(), engine.clone(), name.to_owned(), registry_auth.clone()));
+        let pull: PullFuture = Box::pin(pull(self.peers.clone(), engine.clone(), name.to_owned(), access.clone()));
         let pull = pull.shared();
         if let Some(weak) = pull.downgrade() {
-            pulls.push(PullInProgress { name: name.to_owned(), registry_auth: registry_auth.clone(), pull: weak });
+            pulls.push(PullInProgress { name: name.to_owned(), access: access.clone(), pull: weak });
         }
         pull
     }
@@ -118,9 +138,10 @@ async fn pull(
     peers: Arc<dyn ImagePeerFinder>,
     engine: Arc<Engine>,
     name: String,
-    registry_auth: SecretBytes,
+    ImageAccess { registry_auth, login, recipient }: ImageAccess,
 ) -> Result<Arc<ImageConfig>, String> {
-    let credentials = Credentials::from_header(registry_auth.expose()).map_err(|error| error.to_string())?;
+    let own = Credentials::from_header(registry_auth.expose()).map_err(|error| error.to_string())?;
+    let credentials = || engine.images().choose_credentials(&name, own.clone(), login.as_ref());
     let mut reason = String::new();
     if name.contains('@') {
         let peers = peers.find(&name).await;
@@ -128,10 +149,11 @@ async fn pull(
         let on_progress = |received, total| progress.send_modify(|now| *now = (received, total));
         let has_better_source = async {
             wait_until_slow(watched).await;
-            engine.images().is_in_registry(&name, &credentials).await
+            engine.images().resolve_in_registry(&name, &credentials().await).await.is_ok()
         };
+        let from_peers = PeerPull { image: &name, peers: &peers, on_progress: &on_progress, recipient };
         reason = tokio::select! {
-            pulled = engine.images().pull_from_peers(PeerPull { image: &name, peers: &peers, on_progress: &on_progress }) => {
+            pulled = engine.images().pull_from_peers(from_peers) => {
                 match pulled {
                     Ok(image) => return Ok(Arc::new(image.config)),
                     Err(error) => with_causes(&error),
@@ -143,7 +165,7 @@ async fn pull(
     }
     // Nothing reads the progress of this pull, so its progress messages are discarded.
     let (progress, _) = mpsc::channel(1);
-    match engine.images().pull(&name, None, &credentials, &progress).await {
+    match engine.images().pull(recipient, &name, None, &credentials().await, &progress).await {
         Ok(image) => Ok(Arc::new(image.config)),
         Err(error) if reason.is_empty() => Err(with_causes(&error)),
         Err(error) => Err(format!("{}; {reason}", with_causes(&error))),

@@ -31,6 +31,7 @@ pub use self::dashboard::{DASHBOARD_CONNECTIONS_MAX, DashboardConnector};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a proxy that could not start is started again.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
+const PING_INTERVAL: Duration = Duration::from_secs(3);
 const NETNS_FILE: &str = "netns";
 /// The file with the attachment that the proxy's network namespace is configured for.
 const ATTACHMENT_FILE: &str = "attachment";
@@ -74,6 +75,9 @@ pub struct ProxySupervisor {
     saved: Option<ProxyState>,
     /// The earliest time for the next attempt to start the proxy.
     retry_at: Instant,
+    ping_at: Instant,
+    /// The write of the state file that is in progress. The proxy gets its changes even if the disk hangs.
+    saving: tokio::task::JoinSet<()>,
     applied_revision: watch::Sender<u64>,
     problem: watch::Sender<Option<String>>,
     floating_ip: watch::Sender<Option<Ipv4Addr>>,
@@ -109,6 +113,8 @@ impl ProxySupervisor {
             dashboard: None,
             saved,
             retry_at: Instant::now(),
+            ping_at: Instant::now(),
+            saving: tokio::task::JoinSet::new(),
             applied_revision,
             problem,
             floating_ip,
@@ -159,17 +165,37 @@ impl ProxySupervisor {
                     if !is_known && state.is_none() {
                         self.hold_floating_ip(self.saved.as_ref());
                     }
+                    stop.run_until_cancelled(self.ping()).await;
                     if state.is_some() && self.client.is_none() {
                         stop.run_until_cancelled(self.reconcile(state.as_ref())).await;
                     }
                     if is_known {
-                        self.save(state.as_ref()).await;
+                        self.save(state.as_ref());
                     }
                 }
             }
         }
         if is_known {
-            self.save(state.as_ref()).await;
+            self.saving.join_next().await;
+            self.save(state.as_ref());
+            self.saving.join_next().await;
+        }
+    }
+
+    /// Kills a proxy that does not answer. The caller then starts a new proxy.
+    async fn ping(&mut self) {
+        let Some(client) = self.client.as_mut().filter(|_| self.ping_at <= Instant::now()) else { return };
+        self.ping_at = Instant::now() + PING_INTERVAL;
+        if let Err(error) = client.ping().await {
+            self.client = None;
+            self.kill_if_hung(&error).await;
+        }
+    }
+
+    async fn kill_if_hung(&self, error: &io::Error) {
+        if error.kind() == io::ErrorKind::TimedOut {
+            tracing::warn!("killing the proxy: it does not answer");
+            skep_proxy::terminate(&self.config.run_dir).await;
         }
     }
 
@@ -223,7 +249,11 @@ impl ProxySupervisor {
             Some(client) => client,
             None => self.client.insert(ProxyClient::open(program, run_dir, &netns).await?),
         };
-        client.apply(&state.config, &state.backends).await
+        let applied = client.apply(&state.config, &state.backends).await;
+        if let Err(error) = &applied {
+            self.kill_if_hung(error).await;
+        }
+        applied
     }
 
     /// Stops the proxy and frees its ports, because this node no longer serves routes.
@@ -239,9 +269,10 @@ impl ProxySupervisor {
     }
 
     /// Writes the state file, or deletes it if there is nothing to keep.
-    async fn save(&mut self, state: Option<&ProxyState>) {
+    fn save(&mut self, state: Option<&ProxyState>) {
         let state = state.filter(|_| !self.config.lock_file.exists());
-        if self.saved.as_ref() == state {
+        self.saving.try_join_next();
+        if self.saved.as_ref() == state || !self.saving.is_empty() {
             return;
         }
         self.saved = state.cloned();
@@ -251,9 +282,14 @@ impl ProxySupervisor {
             Some(content) => skep_durable_file::write(&path, &content, 0o600),
             None => skep_durable_file::remove(&path),
         };
-        if let Err(error) = tokio::task::spawn_blocking(write).await.map_err(io::Error::other).flatten() {
-            tracing::warn!(error = with_causes(&error), "cannot save the routes: after a reboot, they need a manager");
-        }
+        self.saving.spawn_blocking(move || {
+            if let Err(error) = write() {
+                tracing::warn!(
+                    error = with_causes(&error),
+                    "cannot save the routes: after a reboot, they need a manager"
+                );
+            }
+        });
     }
 }
 

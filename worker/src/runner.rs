@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use skep_engine::{ContainerState, Engine, EngineError, ExitCause, HealthStatus, NetworkMode};
+use skep_engine::{ContainerState, Engine, EngineError, Excess, ExitCause, HealthStatus, NetworkMode};
 use skep_images::store::ImageConfig;
 use skep_model::container::ContainerSpec;
 use skep_model::expansion::{TemplateContext, TemplateNode};
@@ -21,7 +21,7 @@ use crate::assignments::SecretAndConfigStore;
 use crate::conversion::{check_volumes, container_config, log_destination};
 use crate::copies::CopyKeeper;
 use crate::exits::TaskExits;
-use crate::images::ImagePuller;
+use crate::images::{ImageAccess, ImagePuller};
 use crate::leases::Leases;
 use crate::reporter::TaskStatusReporter;
 use crate::shutdown::{self, ShutdownNotice};
@@ -195,6 +195,7 @@ impl TaskRunner {
             container_status: self.container_status(),
             port_status: self.port_status(),
             start_sign: if state == TaskState::Running { self.start_sign() } else { None },
+            host_shortage: self.task.status.host_shortage.clone(),
             ..TaskStatus::default()
         };
         self.reporter.report(self.task.id, self.task.status.clone());
@@ -204,7 +205,13 @@ impl TaskRunner {
         self.report_failure(state, message, FailureKind::Other, error);
     }
 
-    fn report_failure(&mut self, state: TaskState, message: &str, kind: FailureKind, mut error: String) {
+    fn report_failure(&mut self, state: TaskState, message: &str, kind: FailureKind, error: String) {
+        let (kind, mut error) = match self.engine.budgets().excess_of(&self.name()) {
+            Some(excess @ (Excess::Reserve | Excess::Layer)) => (FailureKind::DiskShortage, excess.to_string()),
+            Some(excess @ (Excess::Disk(_) | Excess::Largest)) => (FailureKind::DiskBudget, excess.to_string()),
+            Some(excess @ Excess::Processes(_)) => (FailureKind::ProcessBudget, excess.to_string()),
+            None => (kind, error),
+        };
         self.report(state, message);
         self.task.status.failure = kind;
         error.truncate(error.floor_char_boundary(ERROR_LEN_MAX));
@@ -301,9 +308,10 @@ impl TaskRunner {
     /// Pulls the missing images of the task. Returns the configuration of the container's image.
     async fn get_images(&self) -> Result<Arc<ImageConfig>, String> {
         let spec: &ContainerSpec = &self.task.spec.container;
+        let access = ImageAccess::of_task(&self.task, &spec.image);
         let (image, ()) = tokio::try_join!(
-            self.images.get(&self.engine, &spec.image, &spec.registry_auth),
-            self.images.get_mounted(&self.engine, &self.task.spec),
+            self.images.get(&self.engine, &spec.image, &access),
+            self.images.get_mounted(&self.engine, &self.task),
         )?;
         Ok(image)
     }
@@ -584,7 +592,9 @@ impl TaskRunner {
     fn report_gone(&mut self, message: &str, kind: FailureKind) {
         let error = format!("No such container: {}: it was removed outside of the cluster", self.name());
         self.report_failure(TaskState::Failed, message, kind, error);
-        self.task.status.interruption = Some(Interruption::ContainerRemoved);
+        if self.task.status.failure != FailureKind::DiskShortage {
+            self.task.status.interruption = Some(Interruption::ContainerRemoved);
+        }
         self.reporter.report(self.task.id, self.task.status.clone());
     }
 
@@ -607,6 +617,12 @@ impl TaskRunner {
                 let detail = if exit.error.is_empty() { String::new() } else { format!(": {}", exit.error) };
                 let error = format!("task: non-zero exit ({}){killed}{detail}{}", exit.code, self.foreign_platform());
                 let kind = if exit.oom_killed { FailureKind::OutOfMemory } else { FailureKind::Other };
+                if let Some(peak) = exit.host_shortage {
+                    let engine = self.engine.clone();
+                    let killed = Some((self.name(), peak));
+                    self.task.status.host_shortage =
+                        tokio::task::spawn_blocking(move || crate::memory::largest_user(&engine, killed)).await.ok();
+                }
                 self.report_failure(TaskState::Failed, "started", kind, error);
             }
             ContainerState::Running(_) => {

@@ -239,6 +239,9 @@ impl VolumeWork {
             Action::Receive { from, copies, images } => self.0.receiver.receive(context, &from, &copies, &images).await,
             Action::Adopt(work) => self.0.adopter.run(context, &work).await.map(|()| WorkOutput::default()),
             Action::RunOnHost(command) => self.0.rebooter.run(context, &command).await.map(|()| WorkOutput::default()),
+            Action::Install { digest, unlock_key } => {
+                self.0.rebooter.install(context, &digest, &unlock_key).await.map(|()| WorkOutput::default())
+            }
             Action::Reboot(boot) => {
                 let ordered = context.cancelled.run_until_cancelled(self.0.rebooter.reboot(boot)).await;
                 ordered.unwrap_or(Ok(())).map(|()| WorkOutput::default())

@@ -4,10 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use skep_manager::alerts;
-use skep_manager::alerts::AlertSender;
-use skep_manager_core::alerts::{AlertCommand, Message};
+use skep_loops::Loops;
+use skep_manager::alerts::{self, AlertSender};
 use skep_manager_core::control::Command;
+use skep_manager_core::problems::alerts::{AlertCommand, Message};
 use skep_model::alert::ReceiverSpec;
 use skep_model::units::Nanos;
 use skep_model::user::Principal;
@@ -68,7 +68,9 @@ async fn watch(host: &Host, inbox: &Inbox) {
     loop {
         if let Some((manager, killed)) = host.manager() {
             tokio::select! {
-                _ = killed.run_until_cancelled(alerts::watch(&manager, inbox)) => {}
+                _ = killed.run_until_cancelled(async {
+                    alerts::watch(&manager, inbox, &mut Default::default(), Loops::default().add("alerts")).await;
+                }) => {}
                 () = manager.stopped() => {}
             }
         }

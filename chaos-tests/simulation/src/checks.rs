@@ -13,6 +13,7 @@ use skep_raft_store::{Store, Tables};
 use crate::allocations::{self, require_unique};
 use crate::availability::AvailabilityChecker;
 use crate::containers::Containers;
+use crate::results::{self, Facts};
 use crate::schedule::ScheduleChecker;
 use crate::storage::Storage;
 
@@ -21,6 +22,7 @@ use crate::storage::Storage;
 pub(crate) struct InvariantChecker {
     observed: Arc<Mutex<Observations>>,
     pub(crate) storage: Storage,
+    facts: Arc<Mutex<Facts>>,
 }
 
 #[derive(Default)]
@@ -39,6 +41,10 @@ struct Observations {
 impl InvariantChecker {
     fn observed(&self) -> MutexGuard<'_, Observations> {
         self.observed.lock().expect("no thread panics while holding the lock")
+    }
+
+    pub(crate) fn facts(&self) -> MutexGuard<'_, Facts> {
+        self.facts.lock().expect("no thread panics while holding the lock")
     }
 
     pub(crate) fn require(&self, holds: bool, violation: impl FnOnce() -> String) {
@@ -103,6 +109,9 @@ impl InvariantChecker {
         self.storage.observe(tables);
         allocations::check_unique(tables)?;
         check_at_one_release(tables)?;
+        check_most_nodes_in_service(&before, tables)?;
+        crate::planned_work::check(tables)?;
+        results::check(&before, tables, &self.facts(), &self.storage)?;
         let is_reachable = |node| tables.nodes.get(node).is_some_and(|node| node.status.state == NodeState::Ready);
         let running = tables.tasks.iter().filter(|task| {
             task.status.state == TaskState::Running
@@ -112,6 +121,14 @@ impl InvariantChecker {
         });
         require_unique("slot", running.map(|task| (task.service_id, task.slot)))
     }
+}
+
+fn check_most_nodes_in_service(before: &Tables, after: &Tables) -> Result<(), String> {
+    let count = |tables: &Tables| tables.nodes.iter().filter(|node| node.restrictions.is_out_of_service).count();
+    if count(after) > count(before) && count(after) > after.nodes.len() / 2 {
+        return Err("most nodes were taken out of service".to_owned());
+    }
+    Ok(())
 }
 
 /// Returns whether an update of the service, or a reboot, starts a new task before it stops the old one.
@@ -128,7 +145,11 @@ fn starts_first(tables: &Tables, service: ServiceId) -> bool {
 /// Returns the first difference from the desired state after the faults have ended. `running`
 /// contains the tasks whose containers run on any host.
 pub(crate) fn unmet_condition(tables: &Tables, running: &BTreeSet<TaskId>) -> Option<String> {
-    if let Some(node) = tables.nodes.iter().find(|node| node.status.state != NodeState::Ready) {
+    if let Some(node) = tables
+        .nodes
+        .iter()
+        .find(|node| node.status.state != NodeState::Ready || !node.description.conditions.is_empty())
+    {
         return Some(format!("node {} is {:?}", node.description.hostname, node.status));
     }
     let mut expected = BTreeSet::new();
@@ -197,7 +218,10 @@ pub(crate) fn check_at_one_release(tables: &Tables) -> Result<(), String> {
         // An application with a repository or a preview exists before its first release, and a preview after its last.
         let number = application.current;
         let is_ending = application.preview.as_ref().is_some_and(|preview| preview.is_removing());
-        if is_ending || number == 0 && applications::services_of(tables, application).next().is_none() {
+        if is_ending
+            || application.test_run.is_some()
+            || number == 0 && applications::services_of(tables, application).next().is_none()
+        {
             continue;
         }
         let current = applications::release(tables, application, number).ok_or("the current release is missing")?;

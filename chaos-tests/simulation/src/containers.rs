@@ -25,6 +25,12 @@ const POWER_LOSS_EXIT_CODE: i32 = 255;
 pub(crate) struct Boot {
     count: AtomicU32,
     is_reboot_requested: AtomicBool,
+    /// The digest of the binary that the host is installing, or has installed.
+    pub(crate) new_binary: watch::Sender<String>,
+    /// The digest of the binary that its daemon runs.
+    pub(crate) binary: watch::Sender<String>,
+    /// The results of the tests that the host makes of itself.
+    pub(crate) conditions: watch::Sender<skep_model::condition::Conditions>,
 }
 
 impl Boot {

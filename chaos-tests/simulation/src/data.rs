@@ -13,6 +13,7 @@ use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_manager_core::managed_volumes::{CopySelection, DrainMode, RestoreScope, VolumeCommand};
 use skep_model::backup::{Location, S3Location};
+use skep_model::condition::{Condition, ConditionKind};
 use skep_model::container::Mount;
 use skep_model::units::{ByteSize, Nanos};
 use skep_model::user::Principal;
@@ -22,9 +23,9 @@ use skep_raft_store::Tables;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
+use crate::storage::VOLUME;
 use crate::{faults, services};
 
-const VOLUME: &str = "data";
 const FAULTS_DURATION: Duration = Duration::from_secs(15);
 /// Durations of an outage: just shorter than a lease, around its end, and long enough for a failover.
 const OUTAGE_MILLIS: std::ops::Range<u64> = 13_000..28_000;
@@ -44,6 +45,11 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
         VolumeCommand::SetTarget { location: Location::S3(S3Location::default()), key: SecretBytes::default() };
     cluster.recover().await?;
     execute(cluster, Command::Volumes { command: target }).await?;
+    // The faults could make this operation fail, and the later steps need backups.
+    wait_until(cluster, "the backup target is set up", |tables| {
+        skep_manager_core::managed_volumes::target(tables).is_some()
+    })
+    .await?;
     for host in &cluster.hosts {
         let command = VolumeCommand::AllowStandbyCopies { node: host.tls.peer().node(), is_allowed: true };
         // The host may have been removed from the cluster.
@@ -65,19 +71,22 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     cluster.recover().await?;
     cut_off(cluster, if rand::random() { "db" } else { "queue" }).await;
     faults::end(cluster);
-    let is_idle = |tables: &Tables| tables.operations.iter().all(|it| it.phase.has_ended() || it.is_automatic);
+    let is_idle = |tables: &Tables| tables.volume_operations.iter().all(|it| it.phase.has_ended() || it.is_automatic);
     wait_until(cluster, "all operations end", is_idle).await?;
     activate_nodes(cluster).await?;
     cluster.recover().await?;
     match rand::random() {
-        true => mistakes::revert_disk(cluster).await?,
+        true => {
+            mistakes::revert_disk(cluster).await?;
+            mistakes::delete_unknown_copies(cluster);
+        }
         false => mistakes::replace_data(cluster).await?,
     }
     cluster.recover().await?;
     remove(cluster).await.map(|()| count + 2)
 }
 
-fn database(is_exclusive: bool) -> ServiceSpec {
+pub(crate) fn database(is_exclusive: bool) -> ServiceSpec {
     let mut spec = services::service("db", 1);
     let task = Arc::make_mut(&mut spec.task_template);
     task.container.mounts.push(Mount { source: VOLUME.into(), target: "/data".into(), ..Mount::default() });
@@ -113,15 +122,18 @@ async fn request(manager: &Manager, cluster: &Cluster, is_exclusive: bool) {
     drop(manager.execute(Principal::Root, Command::Volumes { command }).await);
 }
 
-/// Cuts off the host of a service, or kills its daemon, while its containers keep running.
+/// Cuts off the host of a service, kills its daemon or breaks its disk, while its containers keep running.
 async fn cut_off(cluster: &Cluster, service: &str) {
     let tables = cluster.checks.tables();
     let running = tables.tasks.iter().find(|it| it.service_name == service && it.status.state == TaskState::Running);
     let node = running.and_then(|task| task.node_id);
     let Some(host) = cluster.hosts.iter().find(|host| Some(host.tls.peer().node()) == node) else { return };
-    match rand::random() {
-        true => host.kill(),
-        false => cluster.network.set_partition(host.addr, 1),
+    match rand::random_range(0..3) {
+        0 => host.kill(),
+        1 => cluster.network.set_partition(host.addr, 1),
+        _ => drop(
+            host.containers.boot.conditions.send_replace([(ConditionKind::DiskErrors, Condition::default())].into()),
+        ),
     }
     tracing::info!(host = %host.addr, service, "cut off the host of a service");
     sleep(Duration::from_millis(rand::random_range(OUTAGE_MILLIS))).await;
@@ -139,7 +151,7 @@ async fn remove(cluster: &Cluster) -> Result<(), String> {
     wait_until(cluster, "all copies are deleted", |tables| is_gone(tables) && !cluster.checks.storage.has_files()).await
 }
 
-async fn activate_nodes(cluster: &Cluster) -> Result<(), String> {
+pub(crate) async fn activate_nodes(cluster: &Cluster) -> Result<(), String> {
     let is_evacuated =
         |it: &skep_model::Node| matches!(it.evacuation, Some(skep_model::node::Evacuation::InProgress { .. }));
     wait_until(cluster, "all drains end", |tables| !tables.nodes.iter().any(|node| is_evacuated(node))).await?;
@@ -150,12 +162,16 @@ async fn activate_nodes(cluster: &Cluster) -> Result<(), String> {
     Ok(())
 }
 
-async fn execute(cluster: &Cluster, command: Command) -> Result<(), String> {
+pub(crate) async fn execute(cluster: &Cluster, command: Command) -> Result<(), String> {
     let executed = cluster.first_manager().await?.execute(Principal::Root, command.clone()).await;
     executed.map(drop).map_err(|error| format!("{command:?} failed in a healthy cluster: {error}"))
 }
 
-async fn wait_until(cluster: &Cluster, goal: &str, is_reached: impl Fn(&Tables) -> bool) -> Result<(), String> {
+pub(crate) async fn wait_until(
+    cluster: &Cluster,
+    goal: &str,
+    is_reached: impl Fn(&Tables) -> bool,
+) -> Result<(), String> {
     let deadline = Instant::now() + END_TIMEOUT;
     loop {
         cluster.checks.violation().map_or(Ok(()), Err)?;
@@ -164,7 +180,10 @@ async fn wait_until(cluster: &Cluster, goal: &str, is_reached: impl Fn(&Tables) 
         }
         if Instant::now() > deadline {
             let tables = cluster.checks.tables();
-            let operations: Vec<_> = tables.operations.iter().filter(|it| !it.phase.has_ended()).collect();
+            let operations = skep_manager_core::operations::notes(&tables, skep_model::Timestamp::NEVER);
+            for task in tables.tasks.iter() {
+                tracing::info!(task = task.name(), ?task.node_id, ?task.desired_state, ?task.running_since, ?task.status, "a task at the end");
+            }
             return Err(format!("timed out waiting until {goal}: {operations:?}"));
         }
         sleep(POLL_INTERVAL).await;

@@ -9,6 +9,7 @@ use skep_raft_store::{DiskTable, KeyRange, Syncing};
 
 /// Longest duration of a sync.
 const SYNC_MILLIS_MAX: u64 = 10;
+const SNAPSHOT_MILLIS_MAX: u64 = 6000;
 const FREE_BYTES: u64 = 1 << 30;
 
 /// The disk of one host.
@@ -114,6 +115,15 @@ impl DiskHandle {
 impl skep_raft_store::Disk for DiskHandle {
     fn table(&self, name: &str) -> io::Result<Arc<dyn DiskTable>> {
         Ok(Arc::new(Table { handle: self.clone(), name: name.to_owned() }))
+    }
+
+    fn after_encoding(&self) -> Syncing {
+        // A large snapshot takes long enough for the leader to send a newer one.
+        let millis = if rand::random_ratio(1, 3) { rand::random_range(0..SNAPSHOT_MILLIS_MAX) } else { 0 };
+        Box::pin(async move {
+            tokio::time::sleep(Duration::from_millis(millis)).await;
+            Ok(())
+        })
     }
 
     fn sync(&self) -> Syncing {

@@ -5,8 +5,8 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use skep_manager::certificates::{Acme, AcmeFuture};
-use skep_manager_core::certificates::{AcmeError, Reply, Request};
 use skep_manager_core::routes;
+use skep_manager_core::routes::certificates::{AcmeError, Reply, Request};
 use skep_model::certificate::{AcmeAccount, Challenge};
 use skep_model::overlay::NetworkObject;
 use skep_model::{NodeId, NodeState, SecretBytes, Timestamp, encoding};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use skep_manager::dns::Dns;
-use skep_manager_core::dns::{DnsAction, DnsReply, DnsRequest};
+use skep_manager_core::routes::dns::{DnsAction, DnsReply, DnsRequest};
 use skep_model::dns::DnsControl;
 
 /// Longest time that the provider needs to answer.

@@ -1,7 +1,8 @@
-//! Causes faults: crashes, power cuts, partitions, slow links, full disks and clocks that jump.
+//! Causes faults: crashes, power cuts, partitions, slow links, full disks, sick nodes and clocks that jump.
 
 use std::time::Duration;
 
+use skep_model::condition::{Condition, ConditionKind};
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
@@ -21,7 +22,7 @@ pub(crate) async fn inject(cluster: &Cluster, duration: Duration) -> u64 {
     while Instant::now() < end {
         tokio::time::sleep(Duration::from_millis(rand::random_range(0..PAUSE_MILLIS_MAX))).await;
         let host = &cluster.hosts[rand::random_range(0..cluster.hosts.len())];
-        let fault = match rand::random_range(0..12) {
+        let fault = match rand::random_range(0..14) {
             0..=2 => {
                 host.kill();
                 "killed a daemon"
@@ -63,9 +64,27 @@ pub(crate) async fn inject(cluster: &Cluster, duration: Duration) -> u64 {
             }
             10 => {
                 for task in host.containers.running() {
-                    host.containers.exit(task, rand::random_range(0..2));
+                    // A migration only exits with 0 after its work.
+                    let tables = cluster.checks.tables();
+                    let is_migration =
+                        tables.tasks.get(task).is_some_and(|task| crate::images::schema_of(&task.spec).is_some());
+                    host.containers.exit(task, if is_migration { 1 } else { rand::random_range(0..2) });
                 }
                 "stopped the containers of a host"
+            }
+            11 | 12 => {
+                let kinds = [
+                    ConditionKind::DiskHangs,
+                    ConditionKind::DiskErrors,
+                    ConditionKind::Tunnels,
+                    ConditionKind::Memory,
+                ];
+                let peers = cluster.hosts.iter().map(|peer| peer.tls.peer().node()).collect();
+                let found = kinds
+                    .get(rand::random_range(0..6))
+                    .map(|&kind| (kind, Condition { peers, ..Condition::default() }));
+                host.containers.boot.conditions.send_replace(found.into_iter().collect());
+                "changed the conditions of a host"
             }
             _ => {
                 cluster.hosts.iter().for_each(|host| cluster.network.set_partition(host.addr, 0));
@@ -105,6 +124,7 @@ pub(crate) fn end(cluster: &Cluster) {
     for host in &cluster.hosts {
         cluster.network.set_partition(host.addr, 0);
         host.disk.set_full(false);
+        host.containers.boot.conditions.send_replace([].into());
     }
     cluster.start_daemons();
     tracing::info!("ended all faults");

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skep_manager::Manager;
+use skep_manager_core::applications::git::{self, CheckResult, GitCommand, GitReport, Lane};
+use skep_manager_core::applications::previews::{PreviewCommand, PreviewRequest, SettingsChange};
 use skep_manager_core::applications::{self, Deployment, ServiceRequest};
 use skep_manager_core::control::Command;
-use skep_manager_core::git::{self, CheckResult, GitCommand, GitReport, Lane};
-use skep_manager_core::previews::{PreviewCommand, PreviewRequest, SettingsChange};
 use skep_model::application::ReleaseState;
 use skep_model::git::{CommitFacts, GitRunId, GitRunState, GitSpec};
+use skep_model::owned_image::{ImageOrigin, OwnedImage};
 use skep_model::user::Principal;
 use skep_model::{GitSource, preview};
 use skep_raft_store::Tables;
@@ -172,7 +173,9 @@ async fn deploy(manager: &Manager, lane: Lane) -> Option<()> {
 
     let mut spec = services::service(&format!("{application}_web"), 1);
     Arc::make_mut(&mut spec.task_template).container.image = format!("shop:{}", run.commit);
+    let reference = spec.task_template.container.image.clone();
     let mut deployment = Box::new(Deployment {
+        images: vec![OwnedImage { tag: None, reference, origin: ImageOrigin::Registry, recorded_at: run.started_at }],
         application: application.clone(),
         services: vec![ServiceRequest { spec, ..ServiceRequest::default() }],
         based_on: run.base_release,

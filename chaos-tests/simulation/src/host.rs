@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use skep_csi::Drivers;
 use skep_manager::{ExternalClients, Manager, ManagerConfig, ManagerError};
+use skep_manager_core::control::Command;
 use skep_model::NodeRole;
+use skep_model::user::Principal;
 use skep_pki::TlsIdentity;
 use skep_raft_store::{DataKey, Leadership, OpenError};
 use tokio::sync::watch;
@@ -158,6 +160,7 @@ impl Host {
                     tokio::select! {
                         failure = manager.failed() => tracing::info!(addr = %self.addr, failure, "a manager failed"),
                         () = daemon.killed.cancelled() => {}
+                        () = manager.while_leader(|loops| take_over_logs(&manager, loops.add("logs"))) => {}
                     }
                     publish(None);
                     endpoint.network.close(self.addr);
@@ -205,6 +208,22 @@ async fn select_clock_while_leader(clock: WallClock, mut leadership: watch::Rece
         }
         if leadership.changed().await.is_err() {
             return;
+        }
+    }
+}
+
+/// Stands in for the loop of the leader that fetches the logs of a leaving node. The simulated nodes have none.
+async fn take_over_logs(manager: &Manager, rounds: skep_loops::Loop) {
+    loop {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        let tables = manager.stale_view();
+        if let Some(node) =
+            skep_manager_core::nodes::node_removal::awaiting_log_handover(&tables, skep_model::Timestamp::NEVER)
+        {
+            rounds
+                .step(manager.execute(Principal::Root, Command::EndLogHandover { id: node.id, error: None }))
+                .await
+                .ok();
         }
     }
 }

@@ -27,3 +27,13 @@ pub(crate) fn interruption(task: &Task) -> Option<Interruption> {
     let is_good = ![BAD_IMAGE, CRASHING_IMAGE].contains(&task.spec.container.image.as_str());
     (task.service_name.starts_with(NAME) && is_good).then_some(Interruption::HostFailure)
 }
+
+/// Returns the image of a job that gives the database this version of its schema.
+pub(crate) fn migration(version: u64) -> String {
+    format!("migrate:{version}")
+}
+
+/// Returns the version of a [`migration`].
+pub(crate) fn schema_of(spec: &skep_model::TaskSpec) -> Option<u64> {
+    spec.container.image.strip_prefix("migrate:")?.parse().ok()
+}

@@ -28,12 +28,15 @@ mod images;
 mod leases;
 mod linearizability;
 mod network;
+mod planned_work;
 mod reboots;
 mod removal;
+mod results;
 mod scenario;
 mod schedule;
 mod services;
 mod storage;
+mod team;
 mod thread;
 mod worker;
 

@@ -20,7 +20,7 @@ struct Args {
     #[arg(long, default_value_t = 1)]
     count: u64,
     /// Run this scenario, instead of those that the seed chooses (repeatable).
-    #[arg(long, conflicts_with = "count")]
+    #[arg(long)]
     only: Vec<Scenario>,
     /// Do not write a log.
     #[arg(long)]
@@ -30,7 +30,7 @@ struct Args {
 fn main() -> ExitCode {
     let Args { seed, count, only, quiet } = Args::parse();
     if count > 1 {
-        return run_all(seed, count);
+        return run_all(seed, count, &only);
     }
     if !quiet {
         // Limit Openraft to errors: at debug level, it logs hundreds of thousands of lines.
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs each seed in its own process, with one process per CPU at a time.
-fn run_all(seed: u64, count: u64) -> ExitCode {
+fn run_all(seed: u64, count: u64, only: &[Scenario]) -> ExitCode {
     let start = Instant::now();
     let (next, failures) = (AtomicU64::new(seed), AtomicU64::new(0));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -64,7 +64,7 @@ fn run_all(seed: u64, count: u64) -> ExitCode {
                     if current >= seed + count {
                         return;
                     }
-                    if let Err(failure) = run_process(current) {
+                    if let Err(failure) = run_process(current, only) {
                         println!("{failure}\n");
                         failures.fetch_add(1, Ordering::Relaxed);
                     }
@@ -79,10 +79,12 @@ fn run_all(seed: u64, count: u64) -> ExitCode {
 
 /// Runs one seed in a new process. Returns an error if an invariant was violated or a task
 /// panicked.
-fn run_process(seed: u64) -> Result<(), String> {
+fn run_process(seed: u64, only: &[Scenario]) -> Result<(), String> {
     let program =
         std::env::current_exe().map_err(|error| format!("cannot determine the path of this program: {error}"))?;
-    let output = Command::new(program).args(["--quiet", "--seed", &seed.to_string()]).output();
+    let options =
+        only.iter().filter_map(clap::ValueEnum::to_possible_value).map(|value| format!("--only={}", value.get_name()));
+    let output = Command::new(program).args(options).args(["--quiet", "--seed", &seed.to_string()]).output();
     let output = output.map_err(|error| format!("cannot start a process: {error}"))?;
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if output.status.success() && !stderr.contains("panicked at") {

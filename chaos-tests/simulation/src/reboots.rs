@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_manager_core::control::Command;
-use skep_manager_core::dns::DnsCommand;
-use skep_manager_core::reboots::{self, RebootCommand};
+use skep_manager_core::nodes::reboots::{self, RebootCommand};
+use skep_manager_core::routes::dns::DnsCommand;
 use skep_model::dns::DnsProvider;
 use skep_model::reboot::{RebootOptions, RebootPhase};
 use skep_model::route::Route;

@@ -70,12 +70,6 @@ async fn wait_until_ended(cluster: &Cluster, id: NodeId) -> Result<Result<BTreeS
         tokio::time::sleep(POLL_INTERVAL).await;
         let manager = cluster.first_manager().await?;
         let Ok(tables) = manager.read().await else { continue };
-        // The simulated nodes have no logs. If the report is lost, the next round repeats it.
-        if let Some(node) =
-            skep_manager_core::node_removal::awaiting_log_handover(&tables, skep_model::Timestamp::NEVER)
-        {
-            drop(manager.execute(Principal::Root, Command::EndLogHandover { id: node.id, error: None }).await);
-        }
         let has_roles = tables.nodes.iter().all(|node| node.role() == node.spec.role);
         match tables.nodes.get(id).map(|node| &node.removal) {
             None if has_roles => return Ok(Ok(managers(&tables))),

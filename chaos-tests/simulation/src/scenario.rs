@@ -47,6 +47,8 @@ pub enum Scenario {
     /// The cluster has a database and exclusive services.
     Database,
     NodeRemoval,
+    /// Several operators work at the same time. The run ends after this scenario.
+    Team,
 }
 
 impl Scenario {
@@ -56,7 +58,7 @@ impl Scenario {
             Self::ScheduledJob | Self::Restarts => 4,
             Self::NodeRemoval => 6,
             Self::Distance => 8,
-            Self::Application | Self::Database => 10,
+            Self::Application | Self::Database | Self::Team => 10,
             Self::Alerts | Self::Repository => 12,
             Self::Certificates | Self::Reboots => 16,
             Self::CrashingRelease => 40,
@@ -82,6 +84,18 @@ pub(crate) async fn run(only: &[Scenario]) -> Result<Summary, String> {
     let cluster = Arc::new(Cluster::create(round_trip).await?);
     if is_distant {
         distance::check_stable(&cluster, DISTANCE_DURATION).await?;
+    }
+    if choose(Scenario::Team) {
+        faults::end(&cluster);
+        let faults = crate::team::run(&cluster).await?;
+        let milliseconds = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        return Ok(Summary {
+            scenarios,
+            faults,
+            entries: cluster.checks.tables().index,
+            milliseconds,
+            ..Summary::default()
+        });
     }
     let mut faults = if choose(Scenario::Certificates) { certificates::run(&cluster).await? } else { 0 };
     if choose(Scenario::CrashingRelease) {

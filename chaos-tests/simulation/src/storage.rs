@@ -10,10 +10,13 @@ use std::time::Duration;
 use skep_model::backup::Backup;
 use skep_model::managed_volume::{CopyReport, CopyState, Generation};
 use skep_model::node::NodeVolume;
-use skep_model::operation::Request;
+use skep_model::volume_operation::Request;
 use skep_model::work::{Action, Consistency, CopyOrder, Work, WorkError, WorkId, WorkOutput};
 use skep_model::{CopyId, NodeDescription, NodeId, Timestamp};
 use skep_raft_store::Tables;
+
+/// The volume of the database. Tasks only read any other.
+pub(crate) const VOLUME: &str = "data";
 
 /// The content of a copy that was changed while it was read, or is being filled.
 const TORN: u64 = u64::MAX;
@@ -42,6 +45,10 @@ struct State {
     /// Older contents that the user has accepted.
     chosen_contents: BTreeSet<u64>,
     seen_choices: BTreeSet<(skep_model::OperationId, CopyId)>,
+    /// The version of the schema after each write.
+    schemas: BTreeMap<u64, u64>,
+    /// The version that a migration asks for with the next write.
+    migration: u64,
 }
 
 #[derive(Clone)]
@@ -76,8 +83,8 @@ impl Storage {
     pub(crate) fn observe(&self, tables: &Tables) {
         let mut state = self.state();
         let is_choice = |request: &Request| matches!(request, Request::Restore { .. } | Request::Promote { .. });
-        for operation in tables.operations.iter().filter(|operation| is_choice(&operation.request)) {
-            for copy in operation.parts.iter().filter_map(|part| part.new) {
+        for operation in tables.volume_operations.iter().filter(|operation| is_choice(&operation.request)) {
+            for copy in operation.parts.iter().filter(|part| part.volume == VOLUME).filter_map(|part| part.new) {
                 if state.seen_choices.insert((operation.id, copy)) {
                     state.chosen_copies.insert(copy);
                 }
@@ -113,10 +120,12 @@ impl Storage {
         }
     }
 
-    pub(crate) fn current(&self, node: NodeId) -> Option<CopyId> {
+    pub(crate) fn current(&self, node: NodeId, volume: &str) -> Option<CopyId> {
         let state = self.state();
         let mut copies = state.copies.iter();
-        copies.find(|((owner, _), files)| *owner == node && files.is_usable()).map(|(key, _)| key.1)
+        copies
+            .find(|((owner, _), files)| *owner == node && files.is_usable() && files.volume == volume)
+            .map(|(key, _)| key.1)
     }
 
     /// Acknowledges a write of the database. Fails if its copy lacks an earlier one.
@@ -128,6 +137,8 @@ impl Storage {
         }
         state.writes += 1;
         state.latest = state.writes;
+        let schema = state.schemas.get(&content).copied().unwrap_or(0).max(std::mem::take(&mut state.migration));
+        state.schemas.insert(state.latest, schema);
         state.last_writes.insert(copy, state.latest);
         state.copies.entry((node, copy)).and_modify(|files| {
             files.content = state.latest;
@@ -141,6 +152,26 @@ impl Storage {
     /// Returns the number of the last acknowledged write.
     pub(crate) fn writes(&self) -> u64 {
         self.state().writes
+    }
+
+    /// Returns the version of the schema on which the database runs.
+    pub(crate) fn schema(&self) -> u64 {
+        let state = self.state();
+        state.schemas.get(&state.latest).copied().unwrap_or(0)
+    }
+
+    /// Returns whether a migration has ever reached this version.
+    pub(crate) fn has_had_schema(&self, version: u64) -> bool {
+        self.state().schemas.values().any(|&schema| schema >= version)
+    }
+
+    /// Raises the version of the schema. Waits while the database does not run.
+    pub(crate) async fn migrate(&self, version: u64) {
+        let before = self.writes();
+        while self.writes() == before || self.schema() < version {
+            self.state().migration = version;
+            tokio::time::sleep(Duration::from_millis(rand::random_range(1..WORK_MILLIS_MAX))).await;
+        }
     }
 
     pub(crate) fn snapshot(&self, node: NodeId) -> DiskSnapshot {
@@ -168,6 +199,11 @@ impl Storage {
         self.state().last_writes.get(&copy) == Some(&content)
     }
 
+    /// Deletes a copy as a user would, without an order.
+    pub(crate) fn delete_by_hand(&self, node: NodeId, copy: CopyId) {
+        self.state().copies.remove(&(node, copy));
+    }
+
     pub(crate) fn has_files(&self) -> bool {
         self.state().copies.values().any(|files| files.state != CopyState::Deleted)
     }
@@ -189,7 +225,7 @@ impl Storage {
     pub(crate) async fn work(self, node: NodeId, Work { id, action }: Work) -> Result<WorkOutput, WorkError> {
         let take_time = || tokio::time::sleep(Duration::from_millis(rand::random_range(1..WORK_MILLIS_MAX)));
         let mut output = WorkOutput::default();
-        if matches!(action, Action::Send { .. } | Action::BackUp { .. }) && self.current(node).is_none() {
+        if matches!(action, Action::Send { .. } | Action::BackUp { .. }) && self.current(node, VOLUME).is_none() {
             return Err(WorkError { message: "the copy is not usable".into(), is_temporary: true });
         }
         match action {
@@ -215,7 +251,11 @@ impl Storage {
             }
             Action::BackUp { copies, .. } => output.backups.push(self.store(self.read(node, copies[0].0))),
             Action::BackUpCluster { .. } => output.backups.push(self.store(0)),
-            Action::TestCommand(_) | Action::Adopt(_) | Action::RunOnHost(_) | Action::Reboot(_) => {}
+            Action::TestCommand(_)
+            | Action::Adopt(_)
+            | Action::RunOnHost(_)
+            | Action::Reboot(_)
+            | Action::Install { .. } => {}
             Action::Restore { copies, .. } => {
                 take_time().await;
                 let content = self.state().snapshots[&copies[0].1];

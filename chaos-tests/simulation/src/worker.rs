@@ -100,7 +100,9 @@ impl Worker {
     fn description(&self) -> NodeDescription {
         let node = self.endpoint.identity.node();
         let mut description = testing::node(u128::from_be_bytes(node.to_bytes())).description;
+        description.conditions.clone_from(&self.containers.boot.conditions.borrow());
         description.boot = Some(self.containers.boot.id());
+        description.tls.cert_issuer_public_key = self.checks.facts().issuers.get(&node).cloned().unwrap_or_default();
         self.checks.storage.describe(node, &mut description);
         description
     }
@@ -153,6 +155,7 @@ impl Worker {
         for work in orders.work {
             let (id, storage, results) = (work.id, storage.clone(), self.results.clone());
             let boot = self.containers.boot.clone();
+            let checks = self.checks.clone();
             let run = async move {
                 let outcome = match work.action {
                     Action::RunOnHost(_) => {
@@ -163,8 +166,17 @@ impl Worker {
                         boot.request_reboot(id);
                         Ok(WorkOutput::default())
                     }
+                    Action::Install { digest, .. } => {
+                        boot.new_binary.send_replace(digest.clone());
+                        // Only the next daemon gets past this.
+                        drop(boot.binary.subscribe().wait_for(|binary| *binary == digest).await);
+                        Ok(WorkOutput::default())
+                    }
                     _ => storage.work(node, work).await,
                 };
+                if outcome.is_ok() {
+                    checks.facts().work.insert((id.operation, node));
+                }
                 let result = WorkResult { id, outcome };
                 results.send_modify(|results| drop(results.insert(id, encoding::encode(&result))));
             };
@@ -319,11 +331,13 @@ async fn run_task(
 ) {
     let id = task.id;
     let mut observed = task.status.state;
+    let schema = crate::images::schema_of(&task.spec);
     let report = |state: TaskState| {
         let timestamp = Timestamp::from_system(clock.now());
         let exit_code = containers.exit_code(id);
         let container_status = exit_code.map(|exit_code| ContainerStatus { exit_code, ..ContainerStatus::default() });
-        let interruption = crate::images::interruption(&task).filter(|_| state.is_terminal());
+        let is_done = schema.is_some() && state == TaskState::Complete;
+        let interruption = crate::images::interruption(&task).filter(|_| state.is_terminal() && !is_done);
         reporter.report(id, TaskStatus { timestamp, state, container_status, interruption, ..TaskStatus::default() });
         state
     };
@@ -370,6 +384,7 @@ async fn run_task(
                     }
                     changed = desired.changed() => if changed.is_err() { return },
                     () = crate::images::crash(&task) => containers.exit(id, 1),
+                    () = checks.storage.migrate(schema.unwrap_or(0)), if schema.is_some() => containers.exit(id, 0),
                 }
             }
             TaskStep::Stop => {
@@ -385,16 +400,21 @@ async fn run_task(
 /// with a volume is a database that keeps writing.
 fn try_start(task: &Task, containers: &Containers, checks: &InvariantChecker) -> bool {
     let (id, node) = (task.id, task.node_id.expect("the task is assigned to this node"));
-    let (has_volume, copy) = (!task.spec.container.mounts.is_empty(), checks.storage.current(node));
-    if task.spec.exclusive && containers.leases.end(id).is_none() || has_volume && copy.is_none() {
+    let mount = task.spec.container.mounts.first();
+    let copy = mount.and_then(|mount| checks.storage.current(node, &mount.source));
+    if task.spec.exclusive && containers.leases.end(id).is_none() || mount.is_some() && copy.is_none() {
         return false;
     }
     containers.start(id);
+    checks.facts().owners.insert(task.owner);
+    checks.facts().images.insert(task.spec.container.image.clone());
     if task.spec.exclusive {
         checks.require_exclusive(task, containers);
         tokio::spawn(containers.clone().enforce_lease(id));
     }
-    if let Some(copy) = copy.filter(|_| has_volume) {
+    if let Some(copy) =
+        copy.filter(|_| mount.is_some_and(|mount| mount.source == crate::storage::VOLUME && !mount.read_only))
+    {
         let (containers, checks) = (containers.clone(), checks.clone());
         tokio::spawn(async move {
             while containers.exit_code(id).is_none() {

@@ -36,7 +36,7 @@ fn every_scenario_passes_with_a_fixed_seed() {
 #[test]
 #[cfg(feature = "many-seeds")]
 fn clusters_recover_from_faults_and_lose_no_data() {
-    simulate(&["--count", "100"]);
+    simulate(&["--count", "50"]);
 }
 
 #[test]

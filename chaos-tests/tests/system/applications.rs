@@ -1,7 +1,7 @@
 //! Tests `skep up` and `skep down`, which deploy the application of a Compose file.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, wait_until};
 
@@ -166,8 +166,9 @@ fn failures_are_explained_and_waiting_can_be_interrupted() {
 fn interrupt_up(host: &Host, file: &Path) -> String {
     let output = host.dir().join("output");
     let mut command = Command::new(program());
-    command.arg("-H").arg(host.socket()).args(["up", "-f"]).arg(file).stderr(Stdio::null());
-    let mut client = command.stdout(std::fs::File::create(&output).unwrap()).spawn().unwrap();
+    command.arg("-H").arg(host.socket()).args(["up", "-f"]).arg(file);
+    let log = std::fs::File::create(&output).unwrap();
+    let mut client = command.stderr(log.try_clone().unwrap()).stdout(log).spawn().unwrap();
     wait_until("the client shows the state of the service", LIMIT, || {
         let text = std::fs::read_to_string(&output).unwrap();
         (text.lines().any(|line| line.starts_with("web  ")), text)

@@ -130,6 +130,7 @@ fn managers_only_accept_calls_from_nodes_with_the_required_role() {
         csr_pem: PendingIdentity::generate().unwrap().request_pem().unwrap().into_bytes(),
         join_token: String::new(),
         availability: String::new(),
+        ..CertificateRequest::default()
     };
     let refused = run_on(attacker, async {
         NodeCaClient::new(connect_without_certificate()).issue_certificate(without_token).await
@@ -163,6 +164,7 @@ fn managers_only_accept_calls_from_nodes_with_the_required_role() {
         csr_pem: PendingIdentity::generate().unwrap().request_pem().unwrap().into_bytes(),
         join_token: String::new(),
         availability: String::new(),
+        ..CertificateRequest::default()
     };
     let refused =
         run_on(attacker, async { NodeCaClient::new(connect_as(worker.clone())).issue_certificate(renewal).await });

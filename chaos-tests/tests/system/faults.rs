@@ -111,7 +111,7 @@ fn leader_with_a_full_disk_transfers_leadership_to_a_manager_with_space() {
     assert_eq!(third.ok(&["config", "ls", "-q"]).lines().count(), 5);
 }
 
-/// Tests a disk that fills up. First, the manager rejects new objects, then it stops. Containers
+/// Tests a disk that fills up. The manager rejects new objects, but has room for other changes. Containers
 /// and the engine keep running. Once there is space, the manager recovers without intervention.
 #[test]
 fn manager_reports_a_full_disk_and_recovers_once_there_is_space() {
@@ -131,17 +131,30 @@ fn manager_reports_a_full_disk_and_recovers_once_there_is_space() {
     assert!(host.ok(&["config", "ls"]).contains("before"));
     host.ok(&["config", "rm", "before"]);
     fill_disk(host, 0);
-    wait_until("the manager has stopped", LIMIT, || {
-        let ran = host.run(&["node", "update", "--label-add", &format!("a={}", "x".repeat(4000)), "n1"]);
-        // The write can fail before the node has noticed that its manager has stopped.
-        let info = host.ok(&["info"]);
-        (ran.stderr.contains("No space left") && info.contains("No space left"), format!("{ran:?}\n{info}"))
-    });
+    for number in 0..20 {
+        host.ok(&["node", "update", "--label-add", &format!("a={}", number.to_string().repeat(2000)), "n1"]);
+    }
     // The daemon can also start while the disk is full.
     host.kill_daemon();
     host.start_daemon();
     assert_eq!(host.ok(&["ps", "-q"]).lines().count(), 2);
     assert_eq!(host.ok(&["info", "--format", "{{.Driver}}"]).trim(), "overlay2");
+    host.ok(&["node", "update", "--label-rm", "a", "n1"]);
+
+    // Once its reserved space is used up too, the manager stops.
+    let mut number = 1000;
+    wait_until("the manager has stopped", LIMIT, || {
+        for _ in 0..10 {
+            number += 1;
+            let _ =
+                host.run(&["node", "update", "--label-add", &format!("a={}", number.to_string().repeat(8000)), "n1"]);
+        }
+        let log = host.log();
+        (
+            log.lines().any(|line| line.contains("the manager on this node failed") && line.contains("No space left")),
+            log,
+        )
+    });
     fill_disk(host, 40 << 10);
     host.await_replicas("web", "2/2");
     host.ok(&["config", "create", "late", "/etc/hostname"]);

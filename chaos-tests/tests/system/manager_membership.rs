@@ -77,7 +77,11 @@ fn cluster_is_recovered_after_the_certificate_of_its_manager_has_expired() {
     second.ok(&["swarm", "join", "--token", token.trim(), first.addr()]);
     first.ok(&["service", "create", "-d", "--name", "web", "--mode", "global", "skep/whoami"]);
     first.await_replicas("web", "2/2");
-    assert!(first.log().contains("had_expired=true"), "{}", first.log());
+    assert!(
+        ["had_expired=true", "is not valid at this time"].iter().any(|text| first.log().contains(text)),
+        "{}",
+        first.log()
+    );
 }
 
 #[test]

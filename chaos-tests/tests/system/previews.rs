@@ -73,8 +73,13 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.fails(&preview, "no domain for previews");
     shop.ok("skep preview settings --domain preview.test");
     shop.fails(&preview, "may not get the data of shop");
-    shop.ok("skep preview settings --allow-data-from shop -- false");
+    shop.ok("skep preview settings --allow-data-from shop -- sh -c 'tee /proc/1/fd/1 </data/names; false'");
     shop.fails(&preview, "has not got its data");
+    shop.prints(&format!("{{ {preview} || true; {ci} logs -p shop-preview-fix-cart || true; }} >../seen 2>&1; grep Ann ../seen || echo hidden"), "hidden");
+    shop.ok(&format!(
+        "skep preview settings --allow-data-from shop -- sleep 999; {preview} --detach; skep preview settings --no-data"
+    ));
+    shop.awaits("skep operation ls --all", "taken the permission back");
     shop.ok("skep preview settings --allow-data-from shop -- sh -c 'echo anonymous >/data/names; cp /run/preview-secrets/key /data/new'");
 
     let summary = shop.ok(&format!("{preview} --format markdown 2>../progress || cat ../progress"));
@@ -105,13 +110,17 @@ fn values_of_production_stay_in_production() {
     shop.write("compose.yaml", WITH_VALUES);
     shop.write("Dockerfile", "FROM busybox\nCOPY . /app\n");
     shop.ok("mkdir conf; echo LIVE >conf/password; ln conf/password link; echo a >conf/a; printf 'URL=LIVE\\nKEY=LIVE' >.env");
+    shop.write("compose.override.yaml", "services: {web: {environment: {MODE: strict}}}");
     shop.ok("skep up; skep preview settings --domain preview.test");
+    shop.fails("mv compose.override.yaml ..; skep up", "those in compose.override.yaml");
+    shop.ok("mv ../compose.override.yaml .");
 
     // A colleague has a fresh clone.
     shop.fails("mv .env ..; skep up", "empty or not set: KEY, URL, those in .env.");
     shop.ok("mv ../.env .");
 
     shop.fails("echo URL=staging >.env.staging; skep up --env staging", "for: KEY, file .env (");
+    shop.fails("COMPOSE_PROJECT_NAME=shop-staging skep up --env staging", "for: KEY");
     shop.prints("skep up --env staging --yes; skep exec shop-staging_web env", "\nURL=staging");
 
     let preview = "skep preview up feature/123-add-the-new-checkout-flow";
@@ -122,19 +131,6 @@ fn values_of_production_stay_in_production() {
     let exec = "skep exec $(skep service ls --format '{{.Name}}' | grep preview)";
     let seen = shop.ok(&format!("{exec} sh -c 'env; grep -r . /app /conf /run/secrets'"));
     assert!(seen.contains("/app/.env:URL=harmless") && !seen.contains("LIVE") && !seen.contains("=staging"), "{seen}");
-}
-
-#[test]
-fn deployer_cannot_load_an_image_into_another_repository() {
-    require_root!();
-    let cluster = TestCluster::swarm(1, 1);
-    cluster.host(1).import_busybox();
-    let shell = Terminal::new(cluster.host(1), cluster.host(1).dir().join("archive"));
-    shell.ok("skep user add pr --role deployer --app shop --previews-only >../token 2>/dev/null");
-    shell.ok(&format!("skep save busybox | tar -x; rm manifest.json; sed -i s/:latest/@sha256:{:064}/ index.json", 0));
-    let ci = "SKEP_TOKEN=$(cat ../token) SKEP_HOST=unix://$PWD/../run/users.sock skep";
-    shell.fails(&format!("tar -c * | {ci} load"), "you may not create");
-    shell.prints("tar -c * | skep load", "busybox@sha256:");
 }
 
 #[test]
@@ -157,7 +153,7 @@ fn builds_take_turns_on_their_node_and_are_killed_first() {
     blog.write("Dockerfile", "FROM busybox\nRUN true\n");
     blog.prints("skep up", "Building on node n2");
     shop.write("Dockerfile", "FROM blog-web\n");
-    shop.fails(&format!("{ci} up"), "not part of your applications");
+    shop.fails(&format!("{ci} up"), "cannot pull image \"blog-web\"");
 
     blog.write("Dockerfile", "FROM busybox\nRUN sleep 999\n");
     blog.ok(&format!("{} up >log 2>&1 </dev/null & echo $! >../pid", skep_chaos_tests::program().display()));

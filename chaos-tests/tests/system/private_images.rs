@@ -102,3 +102,34 @@ fn workers_get_a_private_image_that_the_manager_has_built_and_pushed() {
     host.ok(&["image", "prune", "--all", "--force"]);
     host.ok(&["image", "inspect", IMAGE]);
 }
+
+#[test]
+fn login_of_the_cluster_serves_builds_and_tasks_and_a_missing_image_stops_nothing() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    cluster.host(1).start_registry_with_users(HTPASSWD);
+    import(cluster.host(1), "the registry");
+    let shop = skep_chaos_tests::Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
+    let login = "skep registry login -u bee 10.77.0.1:5000";
+    shop.fails(&format!("echo wrong | {login} --password-stdin"), "incorrect username or password");
+    shop.ok(&format!("{login} --password-command 'echo secret'; skep push {IMAGE}; skep rmi {IMAGE}"));
+    for options in ["--name plain", "--name port -p mode=host,target=80,published=8080"] {
+        shop.ok(&format!("skep service create -d --init --constraint node.role==worker {options} {IMAGE}"));
+    }
+    ["plain", "port"].into_iter().for_each(|service| cluster.host(1).await_replicas(service, "1/1"));
+
+    let before = cluster.running();
+    shop.ok(&format!("echo secret | {login} --password-stdin; ! skep service inspect plain | grep -i auth"));
+    shop.fails(&format!("skep service update --image {IMAGE}x port"), "stays as it is");
+    shop.fails(&format!("skep service update --image {IMAGE}x plain"), "paused");
+    assert_eq!(cluster.running(), before);
+
+    // The image on the nodes does not replace a login.
+    shop.write("compose.yaml", "services: {web: {build: ., init: true, deploy: {update_config: {monitor: 100ms}}}}");
+    shop.write("Dockerfile", &format!("FROM {IMAGE}\nRUN true\n"));
+    shop.ok("skep registry logout 10.77.0.1:5000; skep builder settings --nodes n2");
+    shop.ok("skep user add ci --role deployer --app shop >../token 2>/dev/null");
+    let up = "SKEP_TOKEN=$(cat ../token) SKEP_HOST=unix://$PWD/../run/users.sock skep up";
+    shop.fails(up, "an admin can run 'skep registry login'");
+    shop.ok(&format!("echo secret | {login} --password-stdin -p shop; {up}"));
+}

@@ -12,7 +12,7 @@ use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, require_root, wa
 const FOR_VIEWERS: &str = "GET /_ping, HEAD /_ping, GET /version, GET /info, GET /nodes, GET /nodes/x, GET /services, \
     GET /services/x, GET /services/x/logs, GET /tasks, GET /tasks/x, GET /tasks/x/logs, GET /networks, GET /networks/x, \
     GET /volumes, GET /applications, GET /applications/shop, GET /applications/shop/diff, GET /backups, POST /connection, \
-    POST /dashboard/links, GET /logs, GET /metrics, GET /operations, GET /problems, GET /resolve, GET /routes, \
+    POST /dashboard/links, GET /logs, GET /metrics, GET /operations, GET /all-operations, GET /problems, GET /resolve, GET /routes, \
     GET /routes/ca, GET /routes/logs, GET /services/x/runs, GET /dns, GET /history, GET /logs/histogram, \
     GET /client, GET /git, GET /previews, GET /previews/x/settings";
 
@@ -107,8 +107,9 @@ impl<'a> User<'a> {
 fn all_requests() -> BTreeSet<String> {
     let paths =
         |source: &'static str| source.split('"').filter(|text| text.starts_with('/') && !text.contains(['\n', ' ']));
-    let docker = paths(include_str!("../../../server/http/src/lib.rs").split("fn run_to_completion").next().unwrap());
-    let own = paths(include_str!("../../../server/http/src/skep_routes.rs")).map(|path| format!("/skep/v1{path}"));
+    let docker =
+        paths(include_str!("../../../server/docker-api/src/lib.rs")).chain(["/unsupported-api-version/{version}"]);
+    let own = paths(include_str!("../../../server/skep-api/src/table.rs")).map(|path| format!("/skep/v1{path}"));
     let fill = |path: String| {
         let name = if path.contains("/applications/") { "shop" } else { "x" };
         path.split('/').map(|part| if part.starts_with('{') { name } else { part }).collect::<Vec<_>>().join("/")
@@ -179,7 +180,8 @@ fn team_shares_a_cluster_without_sharing_root() {
     }
     deployer.is_refused("exec --privileged web id", "only admins");
     host.ok(&["tag", "busybox", "shop-tool"]);
-    deployer.is_refused("build -t shop-tool web", "must not replace one of an admin");
+    deployer.ok("build -t shop-tool web");
+    assert_eq!(admin.ok("images -q shop-tool"), admin.ok("images -q busybox"));
     refuse_indirect_attacks(host, &deployer);
     assert_eq!(deployer.run("down").stderr, "");
     shop("environment: {VERSION: '2'}");

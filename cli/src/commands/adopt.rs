@@ -30,6 +30,7 @@ use crate::client::Client;
 use crate::confirmation::confirm;
 use crate::converge::release;
 use crate::output::print_line;
+use crate::watcher::DetachArg;
 
 #[derive(clap::Args)]
 pub(crate) struct AdoptArgs {
@@ -63,6 +64,8 @@ pub(crate) struct AdoptArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
+    #[command(flatten)]
+    wait: DetachArg,
 }
 
 pub(crate) async fn run(client: &Client, args: AdoptArgs) -> anyhow::Result<()> {
@@ -74,11 +77,11 @@ pub(crate) async fn run(client: &Client, args: AdoptArgs) -> anyhow::Result<()> 
         (None, _) => bail!("several things become one application: name it with --project-name"),
     };
     if args.undo {
-        return watch::undo(client, &name, args.yes, args.dry_run).await;
+        return watch::undo(client, &name, args.yes, args.dry_run, args.wait).await;
     }
     check_name(&name).context("choose a name with --project-name")?;
     ensure_cluster(client).await?;
-    if watch::resume(client, &name).await? {
+    if watch::resume(client, &name, args.wait).await? {
         return Ok(());
     }
 
@@ -169,7 +172,7 @@ async fn adopt(
     }
     add_deployment(client, &plan, &files.project, &options, Action::Deploy, &mut request).await?;
     client.update(&path, &request).await?;
-    watch::until_adopted(client, name).await?;
+    watch::until_adopted(client, name, args.wait).await?;
     print_line(&files.next_step(name))
 }
 

@@ -12,7 +12,7 @@ use skep_api_types::backup::{
     AdoptionRequest, Backup, BackupKey, BackupList, BackupLocation, BackupRequest, PruneRequest, TargetRequest,
 };
 use skep_api_types::managed_volume::ManagedVolume;
-use skep_api_types::operation::{Operation, OperationKind};
+use skep_api_types::volume_operation::VolumeOperation;
 use skep_model::managed_volume::CopyState;
 
 use super::service::schedule::format_time;
@@ -20,11 +20,11 @@ use super::volume::bind_mounts;
 use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
 use crate::confirmation::confirm;
-use crate::operations::{self, DetachArg, format_duration, print_escaped};
+use crate::operations::{self, format_duration, print_escaped};
 use crate::output::{ListArgs, bytes, escape_controls, print_line, print_note, print_prose, print_warning};
+use crate::watcher::DetachArg;
 
 pub(super) const BACKUPS_PATH: &str = "/skep/v1/backups";
-pub(super) const CANCEL_COMMAND: &str = "skep backup cancel";
 /// The text in place of a volume's name for a backup of the cluster's state.
 const CLUSTER_STATE: &str = "(cluster)";
 
@@ -102,8 +102,6 @@ pub(crate) enum BackupCommand {
         /// ID of the other cluster, from 'skep backup ls'
         cluster: String,
     },
-    /// Cancel the backups, restores, checks and tests that are in progress
-    Cancel,
 }
 
 pub(crate) async fn run(client: &Client, command: BackupCommand) -> anyhow::Result<()> {
@@ -126,19 +124,12 @@ pub(crate) async fn run(client: &Client, command: BackupCommand) -> anyhow::Resu
         BackupCommand::Prune { wait, .. } => {
             maintain(client, wait, "prune").await?.iter().try_for_each(|_| print_line("Pruned the backups."))
         }
-        BackupCommand::Cancel => {
-            use OperationKind::{Move, Promote, UpdateStandby};
-            let had_tests = testing::cancel_all(client).await?;
-            let found = operations::cancel(client, |it| !matches!(it.kind, Move | Promote | UpdateStandby)).await?;
-            anyhow::ensure!(found || had_tests, "no backup, restore, check or test is in progress");
-            Ok(())
-        }
     }
 }
 
 async fn init(client: &Client, request: &TargetRequest) -> anyhow::Result<()> {
     let started = client.post_json(&format!("{BACKUPS_PATH}/target"), request).await?;
-    operations::check(&DetachArg { detach: false }.watch(client, &started, CANCEL_COMMAND).await?)?;
+    operations::check(&DetachArg { detach: false }.watch(client, &started).await?)?;
     let location = &request.repository.location;
     print_note(format!("Backups now go to {location}. This is their key:"));
     print_key(client).await?;
@@ -202,7 +193,7 @@ async fn adopt(client: &Client, is_confirmed: bool, cluster: String) -> anyhow::
         format!("This cluster then restores the backups of {cluster}, and deletes them when they expire.");
     confirm(is_confirmed, &consequence)?;
     let started = client.post_json(&format!("{BACKUPS_PATH}/adopt"), &AdoptionRequest { cluster }).await?;
-    operations::check(&DetachArg { detach: false }.watch(client, &started, CANCEL_COMMAND).await?)?;
+    operations::check(&DetachArg { detach: false }.watch(client, &started).await?)?;
     print_line("Adopted the backups: 'skep backup ls' lists them.")
 }
 
@@ -219,7 +210,7 @@ async fn prune_damaged(client: &Client, is_confirmed: bool, wait: DetachArg) -> 
     }
     confirm(is_confirmed, "This deletes these backups, including their files that restic could still restore.")?;
     let started = client.post_json(&format!("{BACKUPS_PATH}/prune-damaged"), &PruneRequest { damaged }).await?;
-    let ended = wait.watch(client, &started, CANCEL_COMMAND).await?;
+    let ended = wait.watch(client, &started).await?;
     operations::check(&ended)?;
     ended.iter().try_for_each(|_| print_line("Deleted the damaged backups."))
 }
@@ -230,9 +221,9 @@ async fn print_key(client: &Client) -> anyhow::Result<()> {
 }
 
 /// Starts `verify`, `prune` or `refresh`, and returns its operation once it has succeeded.
-async fn maintain(client: &Client, wait: DetachArg, action: &str) -> anyhow::Result<Vec<Operation>> {
+async fn maintain(client: &Client, wait: DetachArg, action: &str) -> anyhow::Result<Vec<VolumeOperation>> {
     let started = read_json(client.send(Method::POST, &format!("{BACKUPS_PATH}/{action}")).await?).await?;
-    let ended = wait.watch(client, &started, CANCEL_COMMAND).await?;
+    let ended = wait.watch(client, &started).await?;
     operations::check(&ended).map(|()| ended)
 }
 
@@ -250,7 +241,7 @@ async fn back_up(client: &Client, wait: DetachArg, request: BackupRequest) -> an
         let names = escape_controls(&left_out.join(", "));
         print_note(format!("These volumes have 'x-backup: false', and are only backed up if you name them: {names}"));
     }
-    let ended = wait.watch(client, &started, CANCEL_COMMAND).await?;
+    let ended = wait.watch(client, &started).await?;
     for backup in ended.iter().flat_map(|operation| &operation.backups) {
         let BackupRow { id, volume, size, added, pause, .. } = BackupRow::from(backup);
         print_escaped(&match backup.volume.as_str() {

@@ -89,6 +89,8 @@ pub(super) async fn deploy(client: &Client, project: &ComposeProject, options: &
     if changes.is_new {
         print_line(&format!("Deploying release {number} of {name}"))?;
         print_changes(name, &changes)?;
+    } else if options.is_preview && number == 0 {
+        print_line(&format!("The cluster prepares the data of {name}, and then deploys it"))?;
     } else {
         print_line(&format!("No changes since release {number} of {name}"))?;
     }
@@ -108,6 +110,7 @@ pub(super) async fn services(client: &Client, application: &str) -> anyhow::Resu
 
 async fn send(client: &Client, project: ComposeProject, options: &Options, action: Action) -> anyhow::Result<Changes> {
     let path = application_path(&project.name);
+    let client = &client.for_application(&project.name);
     let value_files = project.value_files.clone();
     let Prepared { request, warnings, file_warnings, remarks } =
         prepare(client, project, options, action, BTreeMap::new()).await?;
@@ -197,7 +200,7 @@ pub(super) async fn prepare(
     let values = Some(project.value_files.used_values());
     let kept: BTreeMap<String, String> = client.post_json(&format!("{path}/images"), &query.reusable).await?;
     pinned.extend(kept.clone());
-    provide_images(client, &project, options, action, &mut pinned).await?;
+    provide_images(client, &project, action, &mut pinned).await?;
     let policy = if let Style::Stack(policy) = options.style { policy } else { ResolveImagePolicy::Missing };
     images::prepare(client, &mut project, &running, policy, &pinned).await?;
 
@@ -327,14 +330,13 @@ fn image_query(project: &ComposeProject, options: &Options) -> anyhow::Result<Pr
     for service in project.services.iter().filter(|service| is_refreshed(service)) {
         images.remove(&with_default_tag(&service.image));
     }
-    Ok(ProjectImages { build_digests, reusable: ImageQuery { images, adopts: options.adopts, trust: options.trust } })
+    Ok(ProjectImages { build_digests, reusable: ImageQuery { images, adopts: options.adopts } })
 }
 
 /// Builds the images that `pinned` lacks, and adds them. A plan only asks the registry about those that it would pull.
 async fn provide_images(
     client: &Client,
     project: &ComposeProject,
-    options: &Options,
     action: Action,
     pinned: &mut BTreeMap<String, String>,
 ) -> anyhow::Result<()> {
@@ -349,16 +351,12 @@ async fn provide_images(
         let image = match (&service.build, action) {
             (Some(_), Action::Plan) => format!("{tag}@new-build"),
             (Some(_), Action::Deploy) => {
-                let id = builds::build(client, project, service).await?;
+                builds::build(client, project, service).await?;
                 built.push(tag.clone());
                 if is_pulled {
                     continue;
                 }
-                let (image, _) = resolve_digest(client, &tag, LocalImageUse::Any).await?;
-                if let Some(id) = id.filter(|_| options.trust) {
-                    builds::check_unchanged(client, &id, &image).await?;
-                }
-                image
+                resolve_digest(client, &tag, LocalImageUse::Any).await?.0
             }
             (None, Action::Plan) if is_pulled || !client.exists(&format!("/images/{tag}/json")).await? => {
                 with_digest(client, &tag, LocalImageUse::Fallback).await

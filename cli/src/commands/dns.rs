@@ -15,8 +15,8 @@ use skep_model::units::parse_duration;
 use crate::client::{Client, escape};
 use crate::confirmation::confirm;
 use crate::local_files::read_text;
-use crate::operations::POLL_INTERVAL;
 use crate::output::{ListArgs, escape_controls, print_line, print_prose, print_warning};
+use crate::watcher::Watcher;
 
 const DNS_PATH: &str = "/skep/v1/dns";
 /// How long a command waits for the provider's answers before it shows the names as they are.
@@ -177,17 +177,20 @@ pub(super) async fn warn_of_nodes_without_address(client: &Client) -> anyhow::Re
     Ok(())
 }
 
+/// The time that the leader needs to notice a change.
+const PLAN_DELAY: Duration = Duration::from_millis(200);
+
 /// Waits until the provider has answered for each name.
 async fn settle(client: &Client) -> anyhow::Result<DnsStatus> {
     let start = Instant::now();
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let status: DnsStatus = client.get(DNS_PATH).await?;
-        let is_pending = status.names.iter().any(|name| name.state == DnsNameState::Pending && name.problem.is_empty());
-        if !is_pending || start.elapsed() > SETTLE_TIMEOUT {
-            return Ok(status);
-        }
-    }
+    Watcher::new("skep dns ls")
+        .run(async |_| {
+            let status: DnsStatus = client.get(DNS_PATH).await?;
+            let is_pending =
+                status.names.iter().any(|name| name.state == DnsNameState::Pending && name.problem.is_empty());
+            Ok((start.elapsed() > if is_pending { SETTLE_TIMEOUT } else { PLAN_DELAY }).then_some(status))
+        })
+        .await
 }
 
 /// Prints the names after a change, and fails if the provider has refused one.

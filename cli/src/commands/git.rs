@@ -16,13 +16,11 @@ use super::selection::{ApplicationArg, ProjectSelectionArgs};
 use crate::client::{Client, escape};
 use crate::converge::release::application_path;
 use crate::local_files::read_text;
-use crate::operations::get_with_retries;
 use crate::output::{ListArgs, ago, escape_controls, print_line, print_note, print_prose, print_warning};
 use crate::progress::for_each_object;
+use crate::watcher::Watcher;
 
 const GIT_PATH: &str = "/skep/v1/git";
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// The leader gives up on a server after 30 s, and may have to end another check first.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(70);
 
@@ -187,21 +185,26 @@ async fn choose(client: &Client, application: &ApplicationArg) -> anyhow::Result
 }
 
 async fn fetch(client: &Client, application: &str) -> anyhow::Result<Repository> {
-    let all: Vec<Repository> = get_with_retries(client, GIT_PATH).await?.unwrap_or_default();
+    let all: Vec<Repository> = client.find(GIT_PATH).await?.unwrap_or_default();
     let found = all.into_iter().find(|repository| repository.application.eq_ignore_ascii_case(application));
     found.with_context(|| format!("application {application} has no repository: see 'skep git ls'"))
 }
 
 async fn await_check(client: &Client, application: &str) -> anyhow::Result<Repository> {
     let deadline = Instant::now() + CHECK_TIMEOUT;
-    loop {
-        let repository = fetch(client, application).await?;
-        if !repository.is_checking {
-            return Ok(repository);
-        }
-        anyhow::ensure!(Instant::now() < deadline, "the leader has not checked the repository yet: see 'skep git ls'");
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    Watcher::new("skep git ls")
+        .poll(async |_| {
+            let repository = fetch(client, application).await?;
+            if !repository.is_checking {
+                return Ok(Some(repository));
+            }
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "the leader has not checked the repository yet: see 'skep git ls'"
+            );
+            Ok(None)
+        })
+        .await
 }
 
 fn require_readable(repository: Repository) -> anyhow::Result<Repository> {
@@ -390,38 +393,46 @@ async fn logs(client: &Client, args: &BranchArgs, follows: bool) -> anyhow::Resu
     let name = choose(client, &args.application).await?;
     // The run whose lines were printed, and their number.
     let mut printed = (String::new(), 0);
-    loop {
-        let mut repository = fetch(client, &name).await?;
-        if repository.branches.is_empty() || follows && repository.check_error.is_some() {
-            repository = require_readable(await_check(client, &name).await?)?;
-        }
-        let wanted = args.branch.as_ref().unwrap_or(&repository.spec.branch);
-        let branch = repository.branches.iter().find(|branch| branch.name == *wanted);
-        let branch =
-            branch.with_context(|| format!("the cluster does not follow a branch {wanted}: see 'skep git ls'"))?;
+    Watcher::new("skep git ls")
+        .run(async |display| {
+            let mut repository = fetch(client, &name).await?;
+            if repository.branches.is_empty() || follows && repository.check_error.is_some() {
+                if repository.is_checking {
+                    return Ok(None);
+                }
+                repository = require_readable(repository)?;
+            }
+            let wanted = args.branch.as_ref().unwrap_or(&repository.spec.branch);
+            let branch = repository.branches.iter().find(|branch| branch.name == *wanted);
+            let branch =
+                branch.with_context(|| format!("the cluster does not follow a branch {wanted}: see 'skep git ls'"))?;
 
-        // A branch that waits still has the run of its previous commit.
-        let is_outdated = follows && branch.state == BranchState::Waiting;
-        if !branch.run.is_empty() && !is_outdated {
-            let skipped = if printed.0 == branch.run { printed.1 } else { 0 };
-            printed = (branch.run.clone(), print_log(client, &name, &branch.run, skipped).await?);
-        }
-        let detail = escape_controls(branch.detail.lines().next().unwrap_or_default());
-        match branch.state {
-            BranchState::Deploying if follows => {}
-            BranchState::Waiting if follows && detail.is_empty() => {}
-            BranchState::Waiting if follows => print_warning(format!("commit {} waits: {detail}", branch.commit)),
-            BranchState::Failed | BranchState::Paused if follows => {
-                anyhow::bail!("commit {} does not run: {detail}", branch.commit)
+            // A branch that waits still has the run of its previous commit.
+            let is_outdated = follows && branch.state == BranchState::Waiting;
+            if !branch.run.is_empty() && !is_outdated {
+                display.remove_stale_rows();
+                let skipped = if printed.0 == branch.run { printed.1 } else { 0 };
+                printed = (branch.run.clone(), print_log(client, &name, &branch.run, skipped).await?);
             }
-            _ if branch.run.is_empty() => {
-                print_note(format!("Commit {} has no log yet. {detail}", branch.commit));
-                return Ok(());
+            let detail = escape_controls(branch.detail.lines().next().unwrap_or_default());
+            match branch.state {
+                BranchState::Deploying if follows => {}
+                BranchState::Waiting if follows && detail.is_empty() => {}
+                BranchState::Waiting if follows => {
+                    display.show(wanted, &format!("commit {} waits: {detail}", branch.commit))
+                }
+                BranchState::Failed | BranchState::Paused if follows => {
+                    anyhow::bail!("commit {} does not run: {detail}", branch.commit)
+                }
+                _ if branch.run.is_empty() => {
+                    print_note(format!("Commit {} has no log yet. {detail}", branch.commit));
+                    return Ok(Some(()));
+                }
+                _ => return Ok(Some(())),
             }
-            _ => return Ok(()),
-        }
-        tokio::time::sleep(LOG_INTERVAL).await;
-    }
+            Ok(None)
+        })
+        .await
 }
 
 /// Prints the lines of a run after the first `skipped` ones, and returns the number of all lines.

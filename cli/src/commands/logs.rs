@@ -1,6 +1,6 @@
 //! `skep logs`, and the options and output of all commands that show logs.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 
 use hyper::Method;
 use skep_api_types::commands::TaskLogLine;
@@ -9,6 +9,7 @@ use skep_api_types::container::Container;
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
 use crate::names::{Names, Target, full_name};
+use crate::output::log_text::only_colours;
 use crate::output::print_note;
 use crate::progress::for_each_object;
 use crate::streams::for_each_frame;
@@ -144,7 +145,7 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
             print_note(crate::output::escape_controls(line.text.trim_end()));
             return Ok(());
         }
-        Ok(std::io::stdout().write_all(format.apply(&line).as_bytes())?)
+        Ok(std::io::stdout().write_all(only_colours(&format.apply(&line)).as_bytes())?)
     });
     let is_closed_pipe = |error: &std::io::Error| error.kind() == std::io::ErrorKind::BrokenPipe;
     printed.await.or_else(|error| if error.downcast_ref().is_some_and(is_closed_pipe) { Ok(()) } else { Err(error) })
@@ -165,7 +166,7 @@ fn container_path(name: &str) -> String {
 async fn container_logs(client: &Client, name: &str, query: &str) -> anyhow::Result<()> {
     let container: Container = client.get(&container_path(name)).await?;
     let path = format!("/containers/{}/logs?{query}", escape(name));
-    if container.config.tty {
+    if container.config.tty && !std::io::stdout().is_terminal() {
         // The output of a terminal is a raw stream without frames.
         return super::files::write_body(client.send(Method::GET, &path).await?, &mut std::io::stdout()).await;
     }
@@ -213,6 +214,9 @@ pub(crate) async fn print_frames(
 ) -> anyhow::Result<()> {
     for_each_frame(client, path, |text, is_error| {
         let text = prefix(&text).map_or(text, |(front, rest)| format!("{front}{rest}"));
+        // A file gets the exact output, as with Docker.
+        let is_terminal = if is_error { std::io::stderr().is_terminal() } else { std::io::stdout().is_terminal() };
+        let text = if is_terminal { only_colours(&text) } else { text };
         if is_error {
             std::io::stderr().write_all(text.as_bytes())
         } else {

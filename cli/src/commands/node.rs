@@ -2,7 +2,7 @@
 
 mod add;
 mod drain;
-mod reboot;
+pub(super) mod reboot;
 mod remove;
 mod roles;
 

@@ -164,13 +164,7 @@ async fn rotate(client: &Client, RotateArgs { detach, name, file }: RotateArgs) 
                 }
             }
             None if service.spec.mode.is_job() => {}
-            None => {
-                let options = WaitArgs::default();
-                tokio::select! {
-                    waited = converge::wait(client, user, &options) => waited?,
-                    _ = interrupts.recv() => return Ok(()),
-                }
-            }
+            None => converge::wait(client, user, &WaitArgs::default()).await?,
         }
     }
     Ok(())

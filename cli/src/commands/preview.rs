@@ -1,5 +1,7 @@
 //! `skep preview …`: temporary copies of an application.
 
+mod limits;
+
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -10,6 +12,7 @@ use skep_model::SecretBytes;
 use skep_model::backup_test::{TestPhase, TestSpec};
 use skep_model::preview::{SECRETS_DIR, VISITOR, application_name, name_for};
 use skep_model::units::{Nanos, describe_duration};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::report::ReportArg;
 use super::selection::{ApplicationArg, ProjectSelectionArgs};
@@ -19,11 +22,10 @@ use super::values::lifetime;
 use crate::client::{Client, escape, is_not_found};
 use crate::converge::release::{RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::read_text;
-use crate::operations::get_with_retries;
 use crate::output::{ListArgs, escape_controls, print_line, print_note, print_prose, print_warning};
+use crate::watcher::{DETACHED, DetachArg, Interrupted, Watcher};
 
 const PREVIEWS_PATH: &str = "/skep/v1/previews";
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the client waits for a removal. That takes longer while a node is down.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 const VARIABLE_HINT: &str =
@@ -45,11 +47,13 @@ pub(crate) enum PreviewCommand {
     Down {
         #[command(flatten)]
         application: ApplicationArg,
+        #[command(flatten)]
+        wait: DetachArg,
         /// Name of the preview
         name: String,
     },
     /// Show or change the rules for the previews of an application
-    Settings(SettingsArgs),
+    Settings(Box<SettingsArgs>),
 }
 
 #[derive(clap::Args)]
@@ -95,6 +99,8 @@ pub(crate) struct SettingsArgs {
     /// Let new previews do without a password
     #[arg(long, conflicts_with = "password_file")]
     no_password: bool,
+    #[command(flatten)]
+    limits: limits::LimitArgs,
     /// Let deployers start previews on the backups of this application
     #[arg(long, value_name = "APPLICATION")]
     allow_data_from: Option<String>,
@@ -118,7 +124,8 @@ impl PreviewCommand {
         match self {
             Self::Up(args) => args.select.context(),
             Self::Ls { .. } => ProjectSelectionArgs::default().context(),
-            Self::Down { application, .. } | Self::Settings(SettingsArgs { application, .. }) => application.context(),
+            Self::Settings(args) => args.application.context(),
+            Self::Down { application, .. } => application.context(),
         }
     }
 }
@@ -127,8 +134,8 @@ pub(crate) async fn run(client: &Client, command: PreviewCommand) -> anyhow::Res
     match command {
         PreviewCommand::Up(args) => args.report.collect(async |report| deploy(client, &args, report).await).await,
         PreviewCommand::Ls { format } => list(client, format).await,
-        PreviewCommand::Down { application, name } => remove(client, &application.name()?, name).await,
-        PreviewCommand::Settings(args) => settings(client, args).await,
+        PreviewCommand::Down { application, wait, name } => remove(client, &application.name()?, name, wait).await,
+        PreviewCommand::Settings(args) => settings(client, *args).await,
     }
 }
 
@@ -147,7 +154,7 @@ fn read_password(file: &str) -> anyhow::Result<SecretBytes> {
 }
 
 async fn find(client: &Client, application: &str) -> anyhow::Result<Option<Preview>> {
-    let all: Vec<Preview> = get_with_retries(client, PREVIEWS_PATH).await?.unwrap_or_default();
+    let all: Vec<Preview> = client.find(PREVIEWS_PATH).await?.unwrap_or_default();
     Ok(all.into_iter().find(|preview| preview.application.eq_ignore_ascii_case(application)))
 }
 
@@ -182,25 +189,51 @@ async fn deploy(client: &Client, args: &UpArgs, report: &mut Report) -> anyhow::
     let created: Preview = client.post_json(&path(&original, "up"), &request).await?;
     let project = project.context("the settings of previews have changed in the meantime: try again")?;
     report.preview = Some(created.clone());
-    let preview = await_data(client, created).await?;
-    report.preview = Some(preview.clone());
+    let preview = if created.preparation.is_some() || created.has_pending_deployment {
+        await_earlier_command(client, &application).await?
+    } else {
+        created
+    };
+    let has_backup = preview.backup_time.is_some() || args.data_from.is_some();
 
     let generated: Vec<&str> = project.generated_secrets.iter().map(|name| short_name(&application, name)).collect();
     if !generated.is_empty() && preview.release == 0 {
         print_note(format!("note: these secrets get random values in the preview: {}", generated.join(", ")));
     }
-    if preview.backup_time.is_some() && !preview.has_password {
+    if has_backup && !preview.has_password {
         print_warning("the preview has data from a backup, but no password: add --password-file");
     }
-    let needs_passwords = preview.backup_time.is_some() && !generated.is_empty() && preview.release == 0;
+    let needs_passwords = has_backup && !generated.is_empty() && preview.release == 0;
 
     let options = args.select.rollout_options(&args.rollout, &project)?;
-    let outcome = up::deploy_preview(client, project, (options, &args.rollout), args.build, report).await;
+    let deploying = async {
+        let interrupts = &mut signal(SignalKind::interrupt())?;
+        up::submit_preview(client, project, options, args.build, interrupts, report).await?;
+        if report.release == 0 {
+            if args.rollout.detach {
+                return print_prose(DETACHED).map(|()| WaitOutcome::Detached);
+            }
+            let prepared = await_data(client, &application).await?;
+            report.release = prepared.release;
+            report.has_changes = true;
+            report.preview = Some(prepared);
+        }
+        up::await_release(client, &args.rollout, interrupts, report).await
+    };
+    let outcome = deploying.await;
+    if outcome.as_ref().is_err_and(|error| !error.is::<Interrupted>()) {
+        handle_failure(client, &preview).await?;
+    }
     if outcome.is_err() && report.release > 0 && needs_passwords {
         print_note(format!(
             "hint: a restored database still has the password of production. The command that removes personal \
              data can set the new one, from {SECRETS_DIR}."
         ));
+    }
+    if outcome.is_ok()
+        && let Ok(Some(current)) = find(client, &application).await
+    {
+        report.preview = Some(current);
     }
     report.urls.sort_by_key(|url| !url.ends_with(&format!("://{}", preview.host)));
     if outcome? == WaitOutcome::Succeeded {
@@ -214,27 +247,78 @@ async fn deploy(client: &Client, args: &UpArgs, report: &mut Report) -> anyhow::
     Ok(())
 }
 
-/// Shows the preparation of a preview's data, and returns the preview once that has succeeded.
-async fn await_data(client: &Client, mut preview: Preview) -> anyhow::Result<Preview> {
-    let mut shown = None;
-    while let Some(phase) = preview.preparation {
-        preview.omissions.iter().for_each(|text| print_warning(escape_controls(text)));
-        if shown.replace(phase) != Some(phase) {
-            print_line(match phase {
-                TestPhase::Restoring => "Restoring the backups",
-                TestPhase::Starting => "Starting an isolated copy on them",
-                TestPhase::Checking => "Removing personal data",
-                TestPhase::Removing => "Removing the isolated copy",
-            })?;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let found = find(client, &preview.application).await?.filter(|found| !found.is_removing);
-        preview = found.context("the preview was removed")?;
+/// Fails with the reason if the cluster has stopped a preview. Removes a new one that has got neither a release nor data.
+async fn handle_failure(client: &Client, before: &Preview) -> anyhow::Result<()> {
+    let Ok(Some(preview)) = find(client, &before.application).await else { return Ok(()) };
+    if let Some(reason) = &preview.stop_reason {
+        anyhow::bail!("the preview was stopped: {}", escape_controls(reason));
     }
+    if preview.data_error.is_some() {
+        return Ok(());
+    }
+    if preview.is_empty {
+        // Ignore errors: the user needs the cause of the failure, and the leader removes an empty preview anyway.
+        let request = PreviewRequest { name: preview.name, ..PreviewRequest::default() };
+        drop(client.update(&path(&preview.original, "down"), &request).await);
+        drop(await_removal(client, &preview.application).await);
+    }
+    print_note(
+        "note: a preview and its builds reach no private addresses or nodes, except those in 'skep preview settings'",
+    );
+    Ok(())
+}
+
+/// Returns whether the removal of a preview has ended in time.
+async fn await_removal(client: &Client, application: &str) -> anyhow::Result<bool> {
+    let deadline = Instant::now() + REMOVAL_TIMEOUT;
+    Watcher::new("skep preview ls")
+        .run(async |_| {
+            let is_gone = find(client, application).await?.is_none_or(|found| !found.is_removing);
+            Ok((is_gone || Instant::now() >= deadline).then_some(is_gone))
+        })
+        .await
+}
+
+/// Waits for the data and the release that another `preview up` has asked for.
+async fn await_earlier_command(client: &Client, application: &str) -> anyhow::Result<Preview> {
+    let preview = await_data(client, application).await?;
+    Watcher::new("skep preview ls")
+        .run(async |display| {
+            display.show(application, "Waiting for the first deployment");
+            let Application { is_rolling_out, .. } = client.get(&application_path(application)).await?;
+            Ok((!is_rolling_out).then_some(()))
+        })
+        .await?;
+    Ok(preview)
+}
+
+/// Shows the preparation of a preview's data, and returns the preview once its deployment has begun.
+async fn await_data(client: &Client, application: &str) -> anyhow::Result<Preview> {
+    let mut has_warned = false;
+    let preview = Watcher::new("skep preview ls")
+        .run(async |display| {
+            let preview = find(client, application)
+                .await?
+                .filter(|found| !found.is_removing)
+                .context("the preview was removed")?;
+            if !std::mem::replace(&mut has_warned, true) {
+                preview.omissions.iter().for_each(|text| print_warning(escape_controls(text)));
+            }
+            let text = match preview.preparation {
+                Some(TestPhase::Restoring) => "Restoring the backups",
+                Some(TestPhase::Starting) => "Starting an isolated copy on them",
+                Some(TestPhase::Checking) => "Removing personal data",
+                Some(TestPhase::Removing) => "Removing the isolated copy",
+                None => return Ok((!preview.has_pending_deployment).then_some(preview)),
+            };
+            display.show(application, text);
+            Ok(None)
+        })
+        .await?;
     if let Some(error) = &preview.data_error {
         anyhow::bail!("the preview has not got its data, which is deleted again: {}", escape_controls(error));
     }
-    if let Some(time) = preview.backup_time.filter(|_| shown.is_some()) {
+    if let Some(time) = preview.backup_time {
         print_line(&format!("The preview starts on the backup of {}.", format_time(time)))?;
     }
     Ok(preview)
@@ -250,10 +334,17 @@ struct PreviewRow {
     commit: String,
     data: String,
     expires: String,
+    state: &'static str,
 }
 
 async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
     let row = |preview: Preview| PreviewRow {
+        state: match preview {
+            Preview { stop_reason: Some(_), .. } => "stopped",
+            Preview { has_failed: true, .. } => "failed",
+            Preview { release: 0, .. } => "new",
+            _ => "deployed",
+        },
         data: match (preview.preparation, preview.backup_time) {
             _ if preview.data_error.is_some() => "failed".to_owned(),
             (Some(_), _) => "being prepared".to_owned(),
@@ -267,11 +358,18 @@ async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
         host: preview.host,
         commit: escape_controls(&preview.commit),
     };
-    let rows: Vec<PreviewRow> = client.get::<Vec<Preview>>(PREVIEWS_PATH).await?.into_iter().map(row).collect();
+    let all: Vec<Preview> = client.get(PREVIEWS_PATH).await?;
+    for preview in &all {
+        if let Some(reason) = &preview.stop_reason {
+            print_warning(format!("{} was stopped: {}", preview.application, escape_controls(reason)));
+        }
+    }
+    let rows: Vec<PreviewRow> = all.into_iter().map(row).collect();
     let columns = [
         ("Name", "NAME"),
         ("Of", "OF"),
         ("Host", "HOST"),
+        ("State", "STATE"),
         ("Commit", "COMMIT"),
         ("Data", "DATA"),
         ("Expires", "EXPIRES"),
@@ -279,7 +377,7 @@ async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
     ListArgs::with_format(format).print(&columns, &rows)
 }
 
-async fn remove(client: &Client, original: &str, name: String) -> anyhow::Result<()> {
+async fn remove(client: &Client, original: &str, name: String, wait: DetachArg) -> anyhow::Result<()> {
     let name = name_for(original, &name);
     let application = application_name(original, &name);
     let request = PreviewRequest { name: name.clone(), ..PreviewRequest::default() };
@@ -291,12 +389,8 @@ async fn remove(client: &Client, original: &str, name: String) -> anyhow::Result
         result => result?,
     }
 
-    let deadline = Instant::now() + REMOVAL_TIMEOUT;
-    while find(client, &application).await?.is_some_and(|found| found.is_removing) {
-        if Instant::now() >= deadline {
-            return print_prose("The removal continues in the cluster. 'skep preview ls' shows it.");
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    if wait.detach || !await_removal(client, &application).await? {
+        return print_prose("The removal continues in the cluster. 'skep preview ls' shows it.");
     }
     print_prose(&format!("Removed preview {name} of {original}, with its data."))
 }
@@ -305,7 +399,9 @@ async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
     let name = args.application.name()?;
     let cleaning = TestSpec { command: args.command, service: args.service, timeout: args.timeout.map(nanos) };
     let password = args.password_file.as_deref().map(read_password).transpose()?;
+    let before: Settings = client.get(&path(&name, "settings")).await?;
     let request = SettingsRequest {
+        limits: Some(args.limits.apply(before.limits.clone())?).filter(|limits| *limits != before.limits),
         domain: args.domain,
         limit: args.limit,
         lifetime: args.expires.map(nanos),
@@ -315,7 +411,10 @@ async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
             .or_else(|| args.no_data.then(String::new))
             .map(|source| DataGrant { source, cleaning }),
     };
-    if !matches!(request, SettingsRequest { domain: None, limit: None, lifetime: None, password: None, data: None }) {
+    if !matches!(
+        request,
+        SettingsRequest { domain: None, limit: None, lifetime: None, password: None, data: None, limits: None }
+    ) {
         client.update(&path(&name, "settings"), &request).await?;
     }
 
@@ -327,6 +426,7 @@ async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
     print_line(&format!("Limit:     {}", settings.limit))?;
     print_line(&format!("Expire:    {} after their last deployment", describe_duration(settings.lifetime.duration())))?;
     print_line(&format!("Password:  {}", if settings.has_password { "yes" } else { "no" }))?;
+    limits::print(&settings.limits)?;
     let Some(DataGrant { source, cleaning }) = settings.data else { return print_line("Data:      only their own") };
     if cleaning.command.is_empty() {
         print_warning(format!(

@@ -1,7 +1,6 @@
 //! `skep rebalance`: shows the moves that the cluster has chosen, starts them, and waits for them.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use skep_api_types::node::RebalancingPlan;
 use skep_api_types::service::Service;
@@ -9,9 +8,9 @@ use skep_model::service::UpdateObstacle;
 
 use crate::client::{Client, escape};
 use crate::output::{escape_controls, print_aligned, print_line, print_prose};
+use crate::watcher::Watcher;
 
 const PATH: &str = "/skep/v1/rebalancing";
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of services that are named for each reason to stay.
 const NAMES_MAX: usize = 10;
 
@@ -55,16 +54,15 @@ pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> anyhow::Result<
     print_prose("\nMoving the tasks. The cluster goes on if you press Ctrl-C.")?;
     let mut failed = Vec::new();
     for name in moves.iter().map(|it| it.service.as_str()).collect::<BTreeSet<_>>() {
-        while let Some(update) =
-            client.find::<Service>(&format!("/services/{}", escape(name))).await?.and_then(|it| it.update_status)
-        {
-            if !update.state.is_some_and(|state| state.is_in_progress()) {
-                if update.obstacle == Some(UpdateObstacle::FailedMoves) {
-                    failed.push(name);
-                }
-                break;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        let update = Watcher::new("skep operation ls")
+            .run(async |_| {
+                let service: Option<Service> = client.find(&format!("/services/{}", escape(name))).await?;
+                let update = service.and_then(|service| service.update_status).unwrap_or_default();
+                Ok(update.state.is_none_or(|state| !state.is_in_progress()).then_some(update))
+            })
+            .await?;
+        if update.obstacle == Some(UpdateObstacle::FailedMoves) {
+            failed.push(name);
         }
     }
     anyhow::ensure!(

@@ -4,21 +4,22 @@ use std::io::IsTerminal as _;
 
 use skep_api_types::backup::{BackedUpCluster, Backup, ClusterRestoreRequest, ClusterRestoreSummary, RestoreRequest};
 use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
-use skep_api_types::operation::Started;
+use skep_api_types::volume_operation::Started;
 use skep_model::SecretBytes;
 use skep_model::managed_volume::CopyState;
 
+use super::backup::BACKUPS_PATH;
 use super::backup::clusters::{DRILL_LIMITS, PurposeArgs};
 use super::backup::repository::RepositoryArgs;
-use super::backup::{BACKUPS_PATH, CANCEL_COMMAND};
 use super::service::schedule::format_time;
 use super::volume::copies::managed_volumes;
 use super::volume::trash::{TrashWatch, describe_age, describe_place};
 use crate::client::Client;
 use crate::confirmation::confirm;
 use crate::endpoint::from_environment;
-use crate::operations::{self, DetachArg, print_escaped};
+use crate::operations::{self, print_escaped};
 use crate::output::{bytes, escape_controls, print_note, print_warning};
+use crate::watcher::DetachArg;
 
 #[derive(clap::Args)]
 #[command(group(clap::ArgGroup::new("scope").required(true).args(["volume", "app", "all", "from"])))]
@@ -125,6 +126,9 @@ fn confirm_backups(backups: &[Backup], volumes: &[ManagedVolume], is_confirmed: 
         let size = bytes(backup.size);
         print_note(escape_controls(&format!("Backup {} from {age}, {size}, {effect}.", backup.short_id())));
     }
+    std::collections::BTreeSet::from_iter(backups.iter().flat_map(|backup| &backup.later_changes))
+        .into_iter()
+        .for_each(print_warning);
     let consequence = "The services lose all writes since then. The replaced data stays in the trash for 7 days.";
     confirm(is_confirmed || !replaces_data, consequence)
 }
@@ -143,7 +147,7 @@ fn newer_standby(volume: &ManagedVolume) -> Option<String> {
 }
 
 async fn watch(client: &Client, wait: DetachArg, started: &Started) -> anyhow::Result<()> {
-    let ended = wait.watch(client, started, CANCEL_COMMAND).await?;
+    let ended = wait.watch(client, started).await?;
     for operation in operations::succeeded(&ended) {
         let volumes = operation.volumes.join(", ");
         print_escaped(&format!("Restored {volumes} on {}: {}.", operation.node, bytes(operation.bytes)))?;

@@ -13,7 +13,7 @@ use skep_compose::variant::SecretCommands;
 
 use super::build::compact_progress;
 use crate::converge::release::RolloutArgs;
-use crate::local_files::{ask_git, local_host};
+use crate::local_files::{ask_git, local_host, repository_of};
 use crate::names::current_application;
 use crate::output::{print_note, print_warning};
 
@@ -56,6 +56,16 @@ pub(super) fn check_name(stack: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Fails for `-p shop --env staging`, which could mean `shop-staging`, but would act on `shop`.
+fn check_environment(application: &str, env: &str) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        application.split(['-', '_']).any(|word| word == env) || application.ends_with(&format!("-{env}")),
+        "-p names the whole application: write -p {application}-{env}. If {application} itself is the environment {env}, \
+         set x-environments.{env}.name in the Compose file instead of -p"
+    );
+    Ok(())
+}
+
 /// Options that select the Compose files and the project name.
 #[derive(Default, clap::Args)]
 pub(crate) struct ProjectSelectionArgs {
@@ -68,7 +78,7 @@ pub(crate) struct ProjectSelectionArgs {
     pub(crate) project_name: Option<String>,
     /// Environment, such as staging: adds compose.NAME.yaml and .env.NAME, and is the separate application PROJECT-NAME
     #[arg(long, value_name = "NAME")]
-    env: Option<String>,
+    pub(crate) env: Option<String>,
     #[command(flatten)]
     pub(super) project: ComposeProjectArgs,
     /// The commit, if the cluster runs this command on a checkout. It has no `git` there, and nobody reads warnings.
@@ -123,7 +133,13 @@ impl ProjectSelectionArgs {
 
     /// Returns the name of the application, without converting the files.
     pub(super) fn application(&self) -> anyhow::Result<String> {
-        self.project_name.clone().map_or_else(|| self.outline()?.application_name(self.env.as_deref()), Ok)
+        let Some(given) = &self.project_name else { return self.outline()?.application_name(self.env.as_deref()) };
+        if let Some(env) = &self.env
+            && self.git_commit.is_none()
+        {
+            check_environment(given, env)?;
+        }
+        Ok(given.clone())
     }
 
     pub(super) fn open(&self) -> anyhow::Result<ComposeSources> {
@@ -147,7 +163,11 @@ impl ProjectSelectionArgs {
         host: &str,
         value_files: &BTreeSet<String>,
     ) -> anyhow::Result<ComposeSources> {
-        let sources = self.outline()?.with_value_files(value_files).for_preview(name, host, &self.project.env_file)?;
+        let sources = self.outline()?.within_repository(repository_of).with_value_files(value_files).for_preview(
+            name,
+            host,
+            &self.project.env_file,
+        )?;
         Ok(self.restrict(sources.with_project_name(Some(application.to_owned()))))
     }
 

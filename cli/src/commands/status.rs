@@ -49,6 +49,7 @@ pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
     let Explanation { mut problems, notes, totals, survival, .. } =
         match client.get("/skep/v1/problems?survival=1").await {
             Ok(explanation) => explanation,
+            Err(error) if crate::client::is_forbidden(&error) => return Err(error),
             Err(error) => return print_without_quorum(&info, &error),
         };
     match totals.filter(|it| it.nodes > NODES_MAX || it.services > SERVICES_MAX || it.desired_tasks > TASKS_MAX) {

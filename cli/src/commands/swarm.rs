@@ -15,6 +15,7 @@ use skep_model::units::Nanos;
 use super::values::{fields, lifetime, nanos};
 use crate::client::Client;
 use crate::output::{FormatArg, print_line, print_note, print_prose, print_warning};
+use crate::watcher::Watcher;
 
 /// Maximum number of bytes to read from standard input for an unlock key.
 const KEY_LEN_MAX: u64 = 1024;
@@ -285,26 +286,26 @@ async fn reconnect(client: &Client, addresses: Vec<String>) -> anyhow::Result<()
     anyhow::ensure!(errors.len() < count, "no node has answered");
     let is_back =
         |node: &Node| node.is_ready() && node.manager_status.as_ref().is_none_or(|it| it.reachability == "reachable");
-    let deadline = tokio::time::Instant::now() + RECONNECT_TIMEOUT;
-    loop {
-        // A new leader takes a few seconds to notice that a node has not come back.
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let missing = client.get::<Vec<Node>>("/nodes").await.map(|nodes| {
-            Vec::from_iter(nodes.into_iter().filter(|node| !is_back(node)).map(|node| node.description.hostname))
-        });
-        match missing {
-            Ok(missing) if missing.is_empty() => {
-                return print_prose("The cluster has a leader, and its nodes are ready.");
-            }
-            _ if tokio::time::Instant::now() < deadline => {}
-            Ok(missing) => {
-                anyhow::bail!("the cluster has a leader, but these nodes are not back: {}", missing.join(", "))
-            }
-            Err(error) => {
-                return Err(error.context("the cluster has no leader yet: name the addresses of all managers"));
-            }
-        }
-    }
+    let start = std::time::Instant::now();
+    let watcher =
+        Watcher::with_farewell("If the cluster has no leader yet, name the addresses of all managers.".to_owned());
+    let missing = watcher
+        .outage_max(RECONNECT_TIMEOUT)
+        .run(async |_| {
+            let nodes: Vec<Node> = client.get("/nodes").await?;
+            let missing =
+                Vec::from_iter(nodes.into_iter().filter(|node| !is_back(node)).map(|node| node.description.hostname));
+            // A new leader takes a moment to notice that a node has not come back.
+            let limit = if missing.is_empty() { Duration::from_secs(1) } else { RECONNECT_TIMEOUT };
+            Ok((start.elapsed() > limit).then_some(missing))
+        })
+        .await?;
+    anyhow::ensure!(
+        missing.is_empty(),
+        "the cluster has a leader, but these nodes are not back: {}",
+        missing.join(", ")
+    );
+    print_prose("The cluster has a leader, and its nodes are ready.")
 }
 
 /// Creates or recovers a cluster. Warns if a recovery lost changes, or found no data and created an

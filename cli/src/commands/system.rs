@@ -245,7 +245,7 @@ async fn df(client: &Client, verbose: bool, format: &FormatArg) -> anyhow::Resul
     if verbose && format.format.is_some() {
         return format.print(&client.get_unparsed("/system/df").await?);
     }
-    let used: DiskUsageLists = client.get("/system/df").await?;
+    let used: DiskUsageLists = client.get("/system/df?directories=1").await?;
     if verbose {
         return df_verbose(&used);
     }
@@ -257,12 +257,29 @@ async fn df(client: &Client, verbose: bool, format: &FormatArg) -> anyhow::Resul
         (size, count > 0)
     });
     let builds = used.build_cache.iter().flatten().map(|record| (record.size, record.in_use));
-    let rows = [
-        DiskUsageRow::new("Images", &images.collect::<Vec<_>>(), Some(used.layers_size)),
-        DiskUsageRow::new("Containers", &containers.collect::<Vec<_>>(), None),
-        DiskUsageRow::new("Local Volumes", &volumes.collect::<Vec<_>>(), None),
-        DiskUsageRow::new("Build Cache", &builds.collect::<Vec<_>>(), None),
+
+    // The sizes of the directories make the rows add up to what `du` says.
+    let dirs = used.directories;
+    let cache_size = builds.clone().map(|(size, _)| size).sum::<u64>().min(dirs.map_or(u64::MAX, |dirs| dirs.images));
+    let mut rows = vec![
+        DiskUsageRow::new(
+            "Images",
+            &images.collect::<Vec<_>>(),
+            Some(dirs.map_or(used.layers_size, |dirs| dirs.images - cache_size)),
+        ),
+        DiskUsageRow::new("Containers", &containers.collect::<Vec<_>>(), dirs.map(|dirs| dirs.containers)),
+        DiskUsageRow::new("Local Volumes", &volumes.collect::<Vec<_>>(), dirs.map(|dirs| dirs.volumes)),
+        DiskUsageRow::new("Build Cache", &builds.collect::<Vec<_>>(), Some(cache_size)),
     ];
+    if let Some(dirs) = dirs {
+        let parts = [
+            ("Copies and Trash", dirs.copies),
+            ("Service Logs", dirs.logs),
+            ("Cluster State", dirs.cluster),
+            ("Other", dirs.other),
+        ];
+        rows.extend(parts.map(|(kind, size)| DiskUsageRow::new(kind, &[], Some(size))));
+    }
     let columns = [
         ("Type", "TYPE"),
         ("TotalCount", "TOTAL"),

@@ -28,10 +28,11 @@ use super::volume::removal::remove_copies;
 use super::volume::trash::TrashWatch;
 use crate::client::Client;
 use crate::confirmation::confirm;
-use crate::converge::release::{self, Interrupted, RolloutArgs, WaitOutcome, application_path, short_name};
+use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::LocalFiles;
 use crate::operations::print_escaped;
 use crate::output::{print_error, print_line, print_prose};
+use crate::watcher::{DETACHED, DetachArg, Interrupted};
 
 const GIT_HINT: &str = "commit the value in .env, after 'skep secret seal' if it is secret";
 const DOWN_BY_NAME_HINT: &str = "hint: 'skep down -p NAME' needs no Compose file. 'skep stack ls' lists the names.";
@@ -132,11 +133,13 @@ pub(crate) struct DownArgs {
     #[arg(short, long)]
     volumes: bool,
     /// Delete the data of the volumes for good, also its copies in the trash, and free the space
-    #[arg(long, requires = "volumes")]
+    #[arg(long, requires = "volumes", conflicts_with = "detach")]
     now: bool,
     /// Do not ask for confirmation before removing volumes
     #[arg(short, long)]
     yes: bool,
+    #[command(flatten)]
+    wait: DetachArg,
 }
 
 /// A parsed Compose project, and the files to watch for changes.
@@ -199,32 +202,33 @@ async fn run(
     let rollout = args.deploy.select.rollout_options(&args.rollout, &project)?;
     let options = args.deploy.options(project_id, args.force, rollout);
     ensure_cluster(client).await?;
-    release(client, &project, &options, &args.rollout, interrupts, report).await
+    submit(client, &project, &options, interrupts, report).await?;
+    await_release(client, &args.rollout, interrupts, report).await
 }
 
-/// Builds and deploys a preview that the cluster has created, and waits until it runs.
-pub(super) async fn deploy_preview(
+/// Builds the images of a preview that the cluster has created, and sends its deployment.
+pub(super) async fn submit_preview(
     client: &Client,
     mut project: ComposeProject,
-    rollout: (RolloutOptions, &RolloutArgs),
+    rollout: RolloutOptions,
     build: bool,
+    interrupts: &mut Signal,
     report: &mut Report,
-) -> anyhow::Result<WaitOutcome> {
+) -> anyhow::Result<()> {
     let args = DeployArgs { build, ..DeployArgs::default() };
     apply_options(&mut project, &args)?;
-    let options = Options { is_preview: true, ..args.options(String::new(), false, rollout.0) };
-    release(client, &project, &options, rollout.1, &mut signal(SignalKind::interrupt())?, report).await
+    let options = Options { is_preview: true, ..args.options(String::new(), false, rollout) };
+    submit(client, &project, &options, interrupts, report).await
 }
 
-/// Creates a release and waits for it. Prints the addresses if it succeeds.
-async fn release(
+/// Builds the images, and sends the deployment.
+async fn submit(
     client: &Client,
     project: &ComposeProject,
     options: &Options,
-    rollout: &RolloutArgs,
     interrupts: &mut Signal,
     report: &mut Report,
-) -> anyhow::Result<WaitOutcome> {
+) -> anyhow::Result<()> {
     let name = &project.name;
     report.application.clone_from(name);
     report.commit.clone_from(&options.rollout.origin.commit);
@@ -237,6 +241,17 @@ async fn release(
     report.has_changes = changes.is_new;
     report.services = changes.services;
     report.status = ReportStatus::Started;
+    Ok(())
+}
+
+/// Waits for the release in `report`. Prints the addresses if it succeeds.
+pub(super) async fn await_release(
+    client: &Client,
+    rollout: &RolloutArgs,
+    interrupts: &mut Signal,
+    report: &mut Report,
+) -> anyhow::Result<WaitOutcome> {
+    let name = &report.application;
 
     let outcome = release::wait(client, name, report.release, rollout, interrupts).await?;
     if outcome == WaitOutcome::Succeeded {
@@ -332,7 +347,7 @@ fn removal_question(removed: &BTreeSet<String>, with_copies: &BTreeSet<String>, 
 pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<()> {
     args.select.project.profile = vec!["*".to_owned()];
     let (name, project) = match &args.select.project_name {
-        Some(name) => (name.clone(), None),
+        Some(_) => (args.select.application()?, None),
         None => {
             let read = args.select.open().and_then(|mut sources| {
                 sources.variant.secret_commands = SecretCommands::Skip;
@@ -373,7 +388,10 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     let question = removal_question(&deleted, &with_copies, &purged);
     confirm(args.yes || question.is_empty(), &question)?;
     let watch = TrashWatch::of(&known);
-    removal::remove(client, &application, &deleted, false).await?;
+    removal::remove(client, &application, &deleted, args.wait.detach).await?;
+    if args.wait.detach {
+        return print_prose(DETACHED);
+    }
     if !purged.is_empty() {
         let request = RemoveRequest { volumes: Vec::from_iter(purged), trash: true, ..RemoveRequest::default() };
         remove_copies(client, &request).await?;

@@ -1,29 +1,25 @@
-//! `skep upgrade`: replaces the `skep` binary on all nodes, one node at a time.
+//! `skep upgrade`: copies a binary to all nodes, and asks the leader to install it on one at a time (ADR 89).
 
+mod from_client;
 mod history;
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
-use skep_api_types::node::Node;
-use skep_api_types::service::Service;
-use skep_api_types::swarm::{Swarm, UnlockKey};
+use skep_api_types::node::{Node, RebootStatus, UpgradeRequest};
+use skep_api_types::swarm::Swarm;
 use skep_api_types::system::Info;
+use skep_api_types::volume_operation::Started;
 use skep_model::ClusterVersion;
+use skep_model::reboot::PREVIOUS;
 
-use self::history::{History, PREVIOUS};
+use self::history::History;
+use super::node::reboot::{self, REBOOTS_PATH};
 use crate::client::Client;
 use crate::install::{Binaries, BinaryArgs, Processor, StagedBinary, reported_id};
 use crate::output::print_line;
-use crate::remote::{RootShell, line_as_input};
-
-/// Time within which a node and its services must be healthy after an upgrade.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time for which an upgraded node and all services must stay healthy before the next node is
-/// upgraded.
-const STABLE_TIME: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use crate::remote::RootShell;
+use crate::watcher::DetachArg;
 
 #[derive(clap::Args)]
 pub(crate) struct UpgradeArgs {
@@ -38,9 +34,10 @@ pub(crate) struct UpgradeArgs {
     /// SSH port [default: as in your SSH configuration, or 22]
     #[arg(short, long)]
     port: Option<u16>,
+    #[command(flatten)]
+    wait: DetachArg,
 }
 
-/// Upgrades workers first, then managers, and the leader last. Stops at the first failure.
 pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()> {
     let local_info: Info = client.get("/info").await?;
     ensure!(local_info.swarm.control_available, "this host is not a manager: run the command on a manager");
@@ -48,14 +45,31 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
     nodes.sort_by_key(|node| (node.is_leader(), node.is_manager()));
     let down: Vec<&str> =
         nodes.iter().filter(|node| !node.is_ready()).map(|node| node.description.hostname.as_str()).collect();
-    ensure!(down.is_empty(), "cannot upgrade while nodes are down: {}", down.join(", "));
+    let is_busy = is_series_running(client).await?;
+    ensure!(
+        down.is_empty() || is_busy,
+        "cannot upgrade while nodes are down: {}. If a new daemon does not start, run '{PREVIOUS} setup --force' on its host",
+        down.join(", ")
+    );
+    let Swarm { cluster_version, .. } = client.get("/swarm").await?;
+    let needs_client = cluster_version < ClusterVersion::OPERATIONS;
+    ensure!(!(needs_client && args.wait.detach), "the cluster is too old to upgrade itself: leave out --detach");
+    ensure!(
+        !(is_busy && (needs_client || args.rollback)),
+        "a reboot or an upgrade is running: 'skep node reboot' waits for its end"
+    );
+    if is_busy {
+        // The nodes may still need the files that they have. The leader refuses anything but the same upgrade.
+        return start(client, digests(&args.binary, &nodes)?, args.wait).await;
+    }
+
     // Connect to all nodes before anything changes.
     let connect = |node| {
         let shell = connect(client, &args, &local_info, node).context("no node was changed")?;
         Ok((node, shell))
     };
     let mut targets = nodes.iter().map(connect).collect::<anyhow::Result<Vec<_>>>()?;
-    let Swarm { cluster_version, .. } = client.get("/swarm").await?;
+    let mut binaries = BTreeMap::new();
     let mut staged = Vec::new();
     if args.rollback {
         targets = nodes_to_roll_back(targets)?;
@@ -63,44 +77,48 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
             let binary = format!("the previous binary on {}", node.description.hostname);
             let answer = shell.run(&format!("{PREVIOUS} cluster-version 2>/dev/null || true"), None)?;
             check_version(&binary, &answer, cluster_version).context("it is too late for a rollback")?;
+            binaries.insert(node.id.clone(), History::read(shell)?.previous.unwrap_or_default());
         }
     } else {
         staged = stage(&args.binary, &targets).context("no node was changed")?;
         for binary in &staged {
             check_version("the new binary", &binary.run("cluster-version || true")?, cluster_version)?;
         }
-        for ((_, shell), binary) in targets.iter().zip(&staged) {
+        for ((node, shell), binary) in targets.iter().zip(&staged) {
+            binaries.insert(node.id.clone(), binary.digest.clone());
             History::record(shell, &binary.digest).context("no node was changed")?;
         }
     }
-    let mut staged = staged.into_iter();
-    let UnlockKey { unlock_key } = client.find("/swarm/unlockkey").await?.unwrap_or_default();
-    let missing_before = missing_tasks(client).await?;
-    let total = targets.len();
-    for (index, (node, shell)) in targets.iter().enumerate() {
-        let name = &node.description.hostname;
-        let changed = match staged.next() {
-            Some(binary) => binary.install(),
-            None => shell.run(&format!("{PREVIOUS} setup"), None).map(drop),
-        };
-        let hint = "'skep upgrade --rollback' undoes the upgrade";
-        changed.with_context(|| match index {
-            0 => "no node was changed".to_owned(),
-            _ => format!(
-                "cannot install the binary on node {name}; {index} of {total} nodes were already changed. {hint}"
-            ),
-        })?;
-        if node.is_manager() && !unlock_key.is_empty() {
-            unlock(shell, &unlock_key).with_context(|| format!("cannot unlock {name} after its restart"))?;
-        }
-        let healthy = wait_until_healthy(client, node, missing_before).await;
-        healthy.with_context(|| {
-            format!("upgrade stopped at {name}, which is unhealthy; {index} of {total} nodes were completed. {hint}")
-        })?;
-        let version = if args.rollback { "runs the previous version" } else { "runs the new version" };
-        print_line(&format!("Node {name} {version} and is healthy."))?;
+
+    staged.into_iter().for_each(StagedBinary::keep);
+    if needs_client {
+        return from_client::run(client, &targets, &binaries).await;
     }
-    Ok(())
+
+    drop(targets);
+    start(client, binaries, args.wait).await
+}
+
+async fn is_series_running(client: &Client) -> anyhow::Result<bool> {
+    let series: Vec<RebootStatus> = client.find(REBOOTS_PATH).await?.unwrap_or_default();
+    Ok(series.iter().any(|status| !status.phase.has_ended()))
+}
+
+/// Returns the SHA-256 of the binary for each node, by its ID.
+fn digests(args: &BinaryArgs, nodes: &[Node]) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut binaries = Binaries::new(args)?;
+    let mut digests = BTreeMap::new();
+    for node in nodes {
+        let processor =
+            Processor::from_name(&node.description.platform.architecture).context("a node has an unknown processor")?;
+        digests.insert(node.id.clone(), binaries.get(&node.description.hostname, processor)?.digest.clone());
+    }
+    Ok(digests)
+}
+
+async fn start(client: &Client, binaries: BTreeMap<String, String>, wait: DetachArg) -> anyhow::Result<()> {
+    let Started { batch } = client.post_json("/skep/v1/upgrade", &UpgradeRequest { binaries }).await?;
+    if wait.detach { print_line(&batch) } else { reboot::watch(client, &batch).await }
 }
 
 /// Fails if a binary does not support the cluster's version. `answer` is its output for the command
@@ -166,54 +184,6 @@ fn nodes_to_roll_back(targets: Vec<(&Node, RootShell)>) -> anyhow::Result<Vec<(&
         }
     }
     Ok(selected)
-}
-
-/// Unlocks a manager after its restart, if autolock has locked it.
-fn unlock(shell: &RootShell, key: &str) -> anyhow::Result<()> {
-    // Send the key through standard input, because other users can see command lines.
-    let input = line_as_input(key)?;
-    shell.run("skep info | grep -q 'Swarm: locked' || exit 0; skep swarm unlock", Some(input)).map(drop)
-}
-
-/// Returns the number of desired tasks that are not running, summed over all services.
-async fn missing_tasks(client: &Client) -> anyhow::Result<u64> {
-    let services: Vec<Service> = client.get("/services?status=true").await?;
-    Ok(services.iter().map(Service::missing_tasks).sum())
-}
-
-/// Waits until a node is ready and the number of tasks that are not running is at most
-/// `missing_before`.
-async fn wait_until_healthy(client: &Client, node: &Node, missing_before: u64) -> anyhow::Result<()> {
-    let start = Instant::now();
-    let mut healthy_since: Option<Instant> = None;
-    loop {
-        // Tolerate failed requests, because the leader may change during the upgrade.
-        let state = match client.get::<Node>(&format!("/nodes/{}", node.id)).await {
-            Ok(now) if now.is_ready() && now.is_manager() && !now.is_reachable_manager() => {
-                "the node is not reachable as a manager".to_owned()
-            }
-            Ok(now) if now.is_ready() => match missing_tasks(client).await {
-                Ok(missing) if missing <= missing_before => String::new(),
-                Ok(missing) => format!("the node is ready, but {missing} service tasks are not running"),
-                Err(error) => format!("the node is ready, but listing the services failed: {error:#}"),
-            },
-            Ok(now) => now.status.state,
-            Err(error) => format!("cannot inspect the node: {error:#}"),
-        };
-        if state.is_empty() {
-            if healthy_since.get_or_insert_with(Instant::now).elapsed() >= STABLE_TIME {
-                return Ok(());
-            }
-        } else {
-            healthy_since = None;
-            ensure!(
-                start.elapsed() < HEALTH_TIMEOUT,
-                "node {} did not become healthy: {state}",
-                node.description.hostname
-            );
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }
 
 #[cfg(test)]

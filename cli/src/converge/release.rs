@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use std::time::{Duration, Instant};
-
 use anyhow::{Context as _, bail};
 use skep_api_types::application::{Application, RolloutOptions, ServiceState};
 use skep_compose::values::duration;
@@ -12,13 +10,10 @@ use skep_model::application::{Origin, ReleaseFailure, ReleaseState};
 use skep_model::units::Nanos;
 use tokio::signal::unix::Signal;
 
-use super::display::ProgressDisplay;
+use super::display::{print_log, show_service};
 use crate::client::{Client, escape};
-use crate::output::{escape_controls, print_line, print_prose};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long requests may fail, for example during an election or a restart of the daemon.
-const OUTAGE_MAX: Duration = Duration::from_secs(60);
+use crate::output::{Tone, escape_controls, print_prose};
+use crate::watcher::{Display, Watcher};
 
 /// The way in which [`wait`] has ended, if the release did not fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,23 +22,6 @@ pub(crate) enum WaitOutcome {
     /// The user passed `--detach`.
     Detached,
 }
-
-/// The error after Ctrl-C. The result of the release is unknown, so a script must not continue.
-#[derive(Debug)]
-pub(crate) struct Interrupted;
-
-impl Interrupted {
-    /// The exit code that shells use for SIGINT.
-    pub(crate) const EXIT_CODE: u8 = 130;
-}
-
-impl std::fmt::Display for Interrupted {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("interrupted")
-    }
-}
-
-impl std::error::Error for Interrupted {}
 
 /// Waits until release `number` has succeeded. If it fails, waits for the rollback, and returns the
 /// cause as an error.
@@ -54,33 +32,78 @@ pub(crate) async fn wait(
     args: &RolloutArgs,
     interrupts: &mut Signal,
 ) -> anyhow::Result<WaitOutcome> {
-    if !args.detach {
-        tokio::select! {
-            ended = watch(client, name, number, args.quiet) => return ended.map(|()| WaitOutcome::Succeeded),
-            _ = interrupts.recv() => print_line("\nStopped waiting.")?,
-        }
+    let farewell = format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result.");
+    if args.detach {
+        return print_prose(&farewell).map(|()| WaitOutcome::Detached);
     }
-    print_prose(&format!("The cluster continues with release {number}. 'skep releases -p {name}' shows the result."))?;
-    if args.detach { Ok(WaitOutcome::Detached) } else { Err(Interrupted.into()) }
+    let mut view = ReleaseView::default();
+    let look = async |display: &mut Display| {
+        let application =
+            client.find(&application_path(name)).await?.with_context(|| format!("application {name} was removed"))?;
+        view.show(client, display, &application, number).await;
+        result(&application, number)
+    };
+    Watcher::with_farewell(farewell).quiet(args.quiet).run_with(interrupts, look).await
 }
 
-pub(crate) async fn watch(client: &Client, name: &str, number: u64, is_quiet: bool) -> anyhow::Result<()> {
-    let mut application = fetch(client, name).await?;
-    let mut display = ProgressDisplay::new(is_quiet, application.services.iter().map(|it| short_name(name, &it.name)))?;
-    // The ids of failed tasks, and the names of services whose log was printed.
-    let mut reported = BTreeSet::new();
-    let mut logged = BTreeSet::new();
-    let mut is_rollback_shown = false;
-    loop {
-        let state = application.release(number).map_or(&ReleaseState::Replaced, |release| &release.state);
-        let is_deploying = *state == ReleaseState::Deploying;
-        for service in &application.services {
-            let short = short_name(name, &service.name);
-            for task in service.failed_tasks.iter().filter(|task| is_deploying && reported.insert(task.id.clone())) {
-                let error = if task.error.is_empty() { "it has exited with code 0" } else { &task.error };
-                display.print_failure(short, error);
-                if logged.insert(service.name.clone()) {
-                    display.print_log(client, &task.id, None).await;
+/// Returns the result of a release, or `None` while it or its rollback is being deployed.
+fn result(application: &Application, number: u64) -> anyhow::Result<Option<WaitOutcome>> {
+    let name = &application.name;
+    match application.release(number).map(|release| &release.state) {
+        Some(ReleaseState::Deploying) => Ok(None),
+        Some(ReleaseState::Succeeded) => Ok(Some(WaitOutcome::Succeeded)),
+        Some(ReleaseState::Failed(_)) if application.is_rolling_out && application.current < number => Ok(None),
+        Some(ReleaseState::Failed(failure)) => bail!(describe_failure(application, number, failure)),
+        None if application.current == 0 => bail!("application {name} was removed"),
+        Some(ReleaseState::Replaced) | None => {
+            bail!("release {number} of {name} was replaced by a later one: see 'skep releases -p {name}'")
+        }
+    }
+}
+
+/// The things that were printed about a release, so that none is repeated.
+#[derive(Default)]
+pub(crate) struct ReleaseView {
+    failures: BTreeSet<String>,
+    /// The names of the services whose log was printed.
+    logged: BTreeSet<String>,
+    is_explained: bool,
+}
+
+impl ReleaseView {
+    /// Shows the services of release `number`, or why it has failed.
+    pub(crate) async fn show(
+        &mut self,
+        client: &Client,
+        display: &mut Display,
+        application: &Application,
+        number: u64,
+    ) {
+        let state = application.release(number).map(|release| &release.state);
+        if let Some(ReleaseState::Failed(failure)) = state {
+            if !std::mem::replace(&mut self.is_explained, true) {
+                // Ticks for the other services would look like a success.
+                display.remove_stale_rows();
+                self.explain(client, display, &application.name, failure).await;
+                if application.current < number {
+                    display
+                        .print(&format!("Release {number} has failed. Returning to release {}.", application.current));
+                }
+            }
+            return;
+        }
+
+        let names = application.services.iter().map(|service| short_name(&application.name, &service.name));
+        let name_len = names.clone().map(|name| name.chars().count()).max().unwrap_or(0);
+        for (service, name) in application.services.iter().zip(names) {
+            for task in service.failed_tasks.iter().filter(|_| state == Some(&ReleaseState::Deploying)) {
+                self.print_failure(
+                    display,
+                    name,
+                    if task.error.is_empty() { "it has exited with code 0" } else { &task.error },
+                );
+                if self.logged.insert(service.name.clone()) {
+                    print_log(display, client, &task.id, None).await;
                 }
             }
             let text = match service.state {
@@ -91,73 +114,30 @@ pub(crate) async fn watch(client: &Client, name: &str, number: u64, is_quiet: bo
                 ServiceState::Stopped => "stopped",
                 ServiceState::Failed => "failed",
             };
-            if !matches!(state, ReleaseState::Failed(_)) {
-                display.show(short, text);
-            }
+            show_service(display, name, name_len, text);
         }
-        match state {
-            ReleaseState::Deploying => {}
-            ReleaseState::Succeeded => return Ok(()),
-            ReleaseState::Replaced => {
-                bail!("release {number} of {name} was replaced by a later one: see 'skep releases -p {name}'")
-            }
-            ReleaseState::Failed(failure) => {
-                let is_rolling_back = application.is_rolling_out && application.current < number;
-                if !std::mem::replace(&mut is_rollback_shown, true) {
-                    explain(client, &mut display, &application, failure, &logged).await;
-                    // Ticks for the other services would look like a success.
-                    display.clear();
-                    if application.current < number {
-                        display.print(&format!(
-                            "Release {number} has failed. Returning to release {}.",
-                            application.current
-                        ));
-                    }
-                }
-                if !is_rolling_back {
-                    bail!(describe_failure(&application, number, failure));
-                }
-            }
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        application = fetch(client, name).await?;
     }
-}
 
-/// Shows the service that has failed a release. Also prints its log, unless it is one of `logged`.
-async fn explain(
-    client: &Client,
-    display: &mut ProgressDisplay,
-    application: &Application,
-    failure: &ReleaseFailure,
-    logged: &BTreeSet<String>,
-) {
-    let is_logged = failure.service.as_ref().is_some_and(|name| logged.contains(name));
-    let mut title = Some("The log of the failed task ends with:");
-    if let (Some(name), Some(error)) = (&failure.service, &failure.service_error) {
-        let short = short_name(&application.name, name);
-        // The release can fail between two requests, before the failed task was seen.
-        if !is_logged {
-            display.print_failure(short, error);
+    /// Shows the service that has failed a release. That can happen between two looks, before its task was seen.
+    async fn explain(&mut self, client: &Client, display: &Display, application: &str, failure: &ReleaseFailure) {
+        if failure.service.as_ref().is_some_and(|name| self.logged.contains(name)) {
+            return;
+        }
+        let mut title = Some("The log of the failed task ends with:");
+        if let (Some(name), Some(error)) = (&failure.service, &failure.service_error) {
+            self.print_failure(display, short_name(application, name), error);
             title = None;
         }
+        if let Some(task) = failure.task {
+            print_log(display, client, &task.to_string(), title).await;
+        }
     }
-    if let Some(task) = failure.task.filter(|_| !is_logged) {
-        display.print_log(client, &task.to_string(), title).await;
-    }
-}
 
-async fn fetch(client: &Client, name: &str) -> anyhow::Result<Application> {
-    let start = Instant::now();
-    loop {
-        match client.find(&application_path(name)).await {
-            Ok(found) => return found.with_context(|| format!("application {name} was removed")),
-            Err(_) if start.elapsed() < OUTAGE_MAX => tokio::time::sleep(POLL_INTERVAL).await,
-            Err(error) => {
-                return Err(
-                    error.context(format!("the result is unknown: check 'skep releases -p {name}' on another manager"))
-                );
-            }
+    /// Prints why a task has failed, unless another task of the service has failed in the same way.
+    fn print_failure(&mut self, display: &Display, service: &str, cause: &str) {
+        let text = format!("{service} {} {cause}", Tone::Bad.paint("failed:").for_stderr());
+        if self.failures.insert(text.clone()) {
+            display.print(&text);
         }
     }
 }

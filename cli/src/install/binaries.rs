@@ -29,7 +29,7 @@ pub(crate) struct SkepBinary {
     source: Source,
     processor: Processor,
     /// SHA-256 of the file, in hexadecimal.
-    pub(super) digest: String,
+    pub(crate) digest: String,
 }
 
 enum Source {

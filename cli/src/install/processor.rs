@@ -32,7 +32,7 @@ impl Processor {
         }
     }
 
-    pub(super) fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         [Self::X86_64, Self::Arm64].into_iter().find(|processor| processor.name() == name)
     }
 

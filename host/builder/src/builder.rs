@@ -153,9 +153,12 @@ impl StageBuilder {
             }
             None => name,
         };
-        self.plan.rights.check_image(name).map_err(BuildError::Dockerfile)?;
-        let image = match self.plan.engine.images().get_for(name, platform) {
-            Ok(image) if !self.plan.options.pull || is_builtin(name) => image,
+        // An admin's base image stays, as with Docker.
+        let recipient = Some(self.plan.rights.recipient(&self.plan.options))
+            .filter(|_| self.plan.rights.is_confined())
+            .unwrap_or_default();
+        let image = match self.plan.local_image(name, platform) {
+            Some(image) if !self.plan.options.pull || is_builtin(name) => image,
             _ => {
                 let full = normalize(name).unwrap_or_default();
                 let registry = full.split('/').next().unwrap_or_default();
@@ -163,11 +166,14 @@ impl StageBuilder {
                 let (progress, mut messages) = mpsc::channel(64);
                 let drain = async { while messages.recv().await.is_some() {} };
                 let pulled = async {
-                    let pulled = self.plan.engine.images().pull(name, platform, &credentials, &progress).await;
+                    let pulled =
+                        self.plan.engine.images().pull(recipient, name, platform, &credentials, &progress).await;
                     drop(progress);
                     pulled
                 };
-                tokio::join!(pulled, drain).0?
+                let image = tokio::join!(pulled, drain).0?;
+                self.plan.remember_pull(name, platform, &image)?;
+                image
             }
         };
         self.plan.options.steps.lease(&self.plan.engine, &image.id);
@@ -277,7 +283,7 @@ impl StageBuilder {
         // As in BuildKit, a new WORKDIR directory belongs to the current USER.
         let owner = resolve_user(&mounted.root(), &user, &[]).map_err(|error| failed(io::Error::other(error)))?;
         root::ensure_dir(&mounted.root(), &clean(&dir), Some((owner.uid, owner.gid))).map_err(failed)?;
-        let layer = mounted.commit(store).map_err(failed)?;
+        let layer = mounted.commit(store, self.plan.rights.recipient(&self.plan.options)).map_err(failed)?;
         self.plan.store_result(&stage.key, Some(&layer))?;
         stage.add_layer(layer);
         self.add_history(stage, instruction, false);

@@ -47,7 +47,11 @@ impl StageBuilder {
         let opened = self.open(flags.from.as_deref().unwrap_or_default()).await?;
         let source_tree = &opened.sources(&self.plan.context).excluding(&flags.options.exclude).map_err(failed)?;
         let inputs = self.inputs(stage, instruction, sources, &flags, source_tree).await?;
-        let options = CopyOptions { keeps_owners: source_tree.has_owners(), ..flags.options };
+        let options = CopyOptions {
+            keeps_owners: source_tree.has_owners(),
+            spares_reserve: self.plan.rights.budget().is_some(),
+            ..flags.options
+        };
         let content = inputs.hash(source_tree).map_err(failed)?;
         let options_key = format!("{options:?}");
         stage.key = cache_key(&[&stage.key, &instruction.name, &content, &target, &options_key]);
@@ -59,7 +63,9 @@ impl StageBuilder {
         }
         let mounted = MountedLayers::new(self.plan.engine.images(), &stage.layers).map_err(failed)?;
         inputs.copy(source_tree, &mounted.root(), &target, &options).map_err(failed)?;
-        let layer = tokio::task::block_in_place(|| mounted.commit(&store)).map_err(failed)?;
+        let layer =
+            tokio::task::block_in_place(|| mounted.commit(&store, self.plan.rights.recipient(&self.plan.options)))
+                .map_err(failed)?;
         self.plan.store_result(&stage.key, Some(&layer))?;
         stage.add_layer(layer);
         self.add_history(stage, instruction, false);

@@ -14,6 +14,12 @@ pub enum BuildError {
     OutOfMemory { command: String },
     #[error("{step} failed: {reason}")]
     Step { step: String, reason: String },
+    #[error("the build of the preview was stopped, because {0}")]
+    Budget(skep_engine::Excess),
+    #[error(
+        "the build was stopped, because the disk is almost full and running containers need the rest: see 'skep system df'"
+    )]
+    DiskFull,
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error("build cancelled: the client disconnected")]

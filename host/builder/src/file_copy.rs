@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use skep_engine::resolve_user;
 use skep_host_files::chmod::Chmod;
+use skep_host_files::reserve::{GuardedReader, require_room};
 use skep_host_files::root::{self, clean};
 use skep_host_files::tree::{self, Changes};
 use skep_images::unpack::{self, UnpackOptions};
@@ -28,6 +29,8 @@ pub(crate) struct CopyOptions {
     pub(crate) parents: bool,
     /// Patterns of files to exclude, relative to each source.
     pub(crate) exclude: Vec<String>,
+    /// Whether to fail instead of using the reserve of the disk.
+    pub(crate) spares_reserve: bool,
 }
 
 struct SourceCopier<'a> {
@@ -35,6 +38,7 @@ struct SourceCopier<'a> {
     root: &'a Path,
     changes: Changes,
     files: tree::Copier,
+    spares_reserve: bool,
 }
 
 /// Copies `paths` to `target` within `root`.
@@ -57,7 +61,13 @@ pub(crate) fn copy(
         None => Some((0, 0)),
     };
     let changes = Changes { owner, mode: options.chmod.clone() };
-    let mut copier = SourceCopier { sources, root, files: tree::Copier::new(changes.clone()), changes };
+    let mut copier = SourceCopier {
+        sources,
+        root,
+        spares_reserve: options.spares_reserve,
+        files: tree::Copier::new(changes.clone()),
+        changes,
+    };
     let inside = clean(target);
     // As in BuildKit, each source is copied as if it were the only one. Several files therefore
     // overwrite each other, unless the target is a directory or ends with a slash.
@@ -81,7 +91,7 @@ pub(crate) fn copy(
             let into = copier.ensure_dir(&inside)?;
             let owner = owner.filter(|_| options.chown.is_some());
             unpack::unpack_into(
-                fs::File::open(&source)?,
+                GuardedReader { inner: fs::File::open(&source)?, dir: options.spares_reserve.then_some(root) },
                 &into,
                 UnpackOptions { no_overwrite_dir_non_dir: true, owner, skips_devices: false },
             )?;
@@ -158,6 +168,9 @@ impl SourceCopier<'_> {
             // Skip device files, because the container runtime creates the devices that a container
             // needs.
             return Ok(());
+        }
+        if self.spares_reserve {
+            require_room(self.root, meta.len())?;
         }
         self.files.copy_file(source, target, &meta)
     }

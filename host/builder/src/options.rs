@@ -46,6 +46,8 @@ pub struct BuildOptions {
     /// Whether the build gives way to all other containers: its steps run one at a time, get the processors and
     /// disks that nothing else needs, and are killed first if the host runs out of memory.
     pub is_background: bool,
+    /// Whether the image ends with the releases that use it.
+    pub is_for_application: bool,
     pub shm_size_bytes: i64,
     pub cgroup_parent: String,
     pub ulimits: Vec<Ulimit>,

@@ -83,8 +83,10 @@ impl BuildPlan {
             parse::require_frontend(&image)?;
         }
         rights.check_options(&options)?;
-        let allowed_layers = (!options.cache_from.is_empty()).then(|| layers_of(&engine, &options.cache_from));
-        let imported_steps = cache::imported_steps(&engine, &[&options.cache_from[..], &options.caches].concat());
+        let readable = |names: &[String]| Vec::from_iter(names.iter().filter_map(|name| rights.find_image(name)));
+        let cache_from = readable(&options.cache_from);
+        let allowed_layers = (!options.cache_from.is_empty()).then(|| layers_of(&engine, &cache_from));
+        let imported_steps = cache::imported_steps(&engine, &[cache_from, readable(&options.caches)].concat());
         let globals = platform_args(&options.platform.clone().unwrap_or_else(Platform::host));
         let (global_args, stages) = stages::parse(file.instructions)?;
         let mut plan = Self {
@@ -174,12 +176,8 @@ impl BuildPlan {
                 (None, Some(base)) => self.stages[base].on_build(),
                 (context, _) => {
                     let name = if let Some(NamedContext::Image(image)) = context { image } else { &base };
-                    if self.rights.check_image(name).is_err() {
-                        // The stage reports this, if it is needed.
-                        continue;
-                    }
                     let platform = self.platform(stage).ok().flatten();
-                    let image = self.engine.images().get_for(name, platform.as_ref());
+                    let image = self.local_image(name, platform.as_ref());
                     let image = image.inspect(|image| self.options.steps.lease(&self.engine, &image.id));
                     image.map(|image| image.config.on_build).unwrap_or_default()
                 }
@@ -188,6 +186,30 @@ impl BuildPlan {
             let triggers = commands.iter().filter_map(|command| parse::trigger(line, command).ok());
             self.stages[number].triggers = triggers.collect();
         }
+    }
+
+    /// Returns an image that the client has, or that one of its builds has pulled before.
+    pub(super) fn local_image(&self, name: &str, platform: Option<&Platform>) -> Option<Image> {
+        let get = |name: String| self.engine.images().get_for(&name, platform).ok();
+        let pulled = || fs::read_to_string(self.cache_path(&self.pull_key(name, platform))).ok();
+        self.rights.find_image(name).and_then(get).or_else(|| pulled().and_then(get))
+    }
+
+    /// Returns the key for the result of a pull. It changes when an admin pulls a newer image with that name.
+    fn pull_key(&self, name: &str, platform: Option<&Platform>) -> String {
+        let of_host =
+            self.engine.images().get_for(name, platform).map(|image| image.id.to_string()).unwrap_or_default();
+        cache_key(&["pull", name, &platform.cloned().unwrap_or_else(Platform::host).to_string(), &of_host])
+    }
+
+    /// Remembers the result of a pull for a client that cannot write the host's tags.
+    pub(super) fn remember_pull(
+        &self,
+        name: &str,
+        platform: Option<&Platform>,
+        image: &Image,
+    ) -> Result<(), BuildError> {
+        if self.rights.is_confined() { self.write_entry(&self.pull_key(name, platform), &image.id) } else { Ok(()) }
     }
 
     /// Returns the number of the stage to build.
@@ -295,12 +317,13 @@ impl BuildPlan {
         let kind = if self.options.embeds_cache { "image that tells its steps" } else { "image" };
         let epoch = self.epoch.map(|epoch| epoch.to_string()).unwrap_or_default();
         let image_key = cache_key(&[&stage.key, &labels, &stage.config_builder.author, kind, &epoch]);
+        let recipient = self.rights.recipient(&self.options);
         let existing = fs::read_to_string(self.cache_path(&image_key)).ok().filter(|_| !self.options.no_cache);
         let existing = existing.and_then(|id| id.parse::<Digest>().ok());
         let existing = existing.inspect(|id| self.options.steps.lease(&self.engine, id));
         if let Some(image) = existing.and_then(|id| self.engine.images().get(&id).ok()) {
             for tag in tags {
-                self.engine.images().store().tag(&image.id, tag).map_err(failed)?;
+                self.engine.images().store().tag_for(recipient, &image.id, tag).map_err(failed)?;
             }
             return Ok(self.engine.images().get(&image.id)?);
         }
@@ -315,7 +338,7 @@ impl BuildPlan {
         };
         let raw = serde_json::to_vec(&blob).map_err(|error| failed(error.into()))?;
         self.options.steps.lease(&self.engine, &Digest::of(&raw));
-        let image = self.engine.images().store().insert_image(&raw, tags, BTreeSet::new()).map_err(failed)?;
+        let image = self.engine.images().store().insert_for(recipient, &raw, tags, BTreeSet::new()).map_err(failed)?;
         self.write_entry(&image_key, &image.id)?;
         Ok(image)
     }

@@ -53,7 +53,7 @@ pub async fn build_for(
         };
         images.push(tokio::join!(building, relay).0?);
     }
-    if !options.tags.is_empty() {
+    if !options.tags.is_empty() && !rights.is_confined() {
         join_variants(engine, &images, &options.tags)?;
     }
     for tag in &options.tags {

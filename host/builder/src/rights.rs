@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use skep_engine::NetworkMode;
+use skep_images::Recipient;
+use skep_model::budget::Budget;
 
 use crate::options::BuildOptions;
 
@@ -24,9 +26,14 @@ pub struct RootRights;
 pub struct ConfinedClient {
     /// Builds only share cache mounts and the results of steps if they have the same ID.
     pub id: String,
-    /// Decides whether the build may read an image, by the reference as it is written.
-    pub may_read: Arc<dyn Fn(&str) -> bool + Send + Sync>,
+    pub find_image: ImageFinder,
+    /// Present if the build is for a preview.
+    pub budget: Option<Budget>,
 }
+
+/// A function that translates a client's name of an image to that of the host. It returns `None` if the client has no
+/// such image.
+type ImageFinder = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
 impl std::fmt::Debug for ConfinedClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -44,20 +51,33 @@ impl BuildRights {
         if self.is_confined() && !is_plain {
             return Err("only admins may choose the network, the cgroup or the ulimits of a build".to_owned());
         }
-        options.cache_from.iter().chain(&options.caches).try_for_each(|image| self.check_image(image))
+        Ok(())
     }
 
-    /// Fails unless the build may read an image.
-    pub(super) fn check_image(&self, reference: &str) -> Result<(), String> {
-        let Self::Confined(client) = self else { return Ok(()) };
-        // An ID does not tell whose image it is.
-        if skep_images::store::id_prefix(reference).is_some() {
-            return Err(format!("only admins may build from an image ID such as {reference}: use NAME:TAG"));
+    /// Returns the host's name for an image, if the build may read it.
+    pub(super) fn find_image(&self, name: &str) -> Option<String> {
+        match self {
+            Self::Root(_) => Some(name.to_owned()),
+            Self::Confined(client) => (client.find_image)(name),
         }
-        if !(client.may_read)(reference) {
-            return Err(format!("cannot build from image {reference}: it is not part of your applications"));
+    }
+
+    /// Returns the party that gets the images of the build.
+    #[must_use]
+    pub const fn recipient(&self, options: &BuildOptions) -> Recipient {
+        match self {
+            Self::Root(_) if options.is_for_application => Recipient::Application,
+            Self::Root(_) => Recipient::Host,
+            Self::Confined(ConfinedClient { budget: None, .. }) => Recipient::Deployer,
+            Self::Confined(_) => Recipient::Preview,
         }
-        Ok(())
+    }
+
+    pub(super) fn budget(&self) -> Option<Budget> {
+        match self {
+            Self::Root(_) => None,
+            Self::Confined(client) => client.budget.clone(),
+        }
     }
 
     pub(super) const fn is_confined(&self) -> bool {
@@ -80,20 +100,7 @@ mod tests {
     const ROOT: BuildRights = BuildRights::Root(RootRights);
 
     fn confined(id: &str) -> BuildRights {
-        let may_read = Arc::new(|reference: &str| !reference.starts_with("blog"));
-        BuildRights::Confined(ConfinedClient { id: id.to_owned(), may_read })
-    }
-
-    #[test]
-    fn confined_build_only_reads_allowed_images_by_name() {
-        for (reference, is_allowed) in
-            [("busybox", true), ("cafe:1", true), ("blog-web", false), ("cafe", false), ("sha256:0123abcd", false)]
-        {
-            let cached = BuildOptions { cache_from: vec![reference.to_owned()], ..BuildOptions::default() };
-            assert_eq!(confined("ci").check_image(reference).is_ok(), is_allowed, "{reference}");
-            assert_eq!(confined("ci").check_options(&cached).is_ok(), is_allowed, "{reference}");
-            assert_eq!(ROOT.check_options(&cached), Ok(()));
-        }
+        BuildRights::Confined(ConfinedClient { id: id.to_owned(), find_image: Arc::new(|_| None), budget: None })
     }
 
     #[test]

@@ -154,7 +154,11 @@ impl StageBuilder {
         resources.copies.push(dir.clone());
         let opened = self.open(from).await.map_err(io::Error::other)?;
         let sources = opened.sources(&self.plan.context);
-        let options = CopyOptions { keeps_owners: sources.has_owners(), ..CopyOptions::default() };
+        let options = CopyOptions {
+            keeps_owners: sources.has_owners(),
+            spares_reserve: self.plan.rights.budget().is_some(),
+            ..CopyOptions::default()
+        };
         tokio::task::block_in_place(|| {
             let paths = sources.find(source)?;
             file_copy::copy(sources, &paths, &dir, COPY_NAME, &options)

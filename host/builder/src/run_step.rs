@@ -64,6 +64,7 @@ impl StageBuilder {
             no_new_privileges: Some(false),
             network,
             is_confined: self.plan.rights.is_confined(),
+            budget: self.plan.rights.budget(),
             hosts: self.plan.options.hosts.clone(),
             limits: self.plan.options.limits.clone(),
             is_background,
@@ -76,7 +77,10 @@ impl StageBuilder {
             ..ContainerConfig::default()
         };
         let mount_resources = self.mount(&mounts, &mut config).await?;
-        let layer = self.run_container(config, stage.layers.clone(), &command, mounts).await?;
+        let name = config.name.clone();
+        let layer = self.run_container(config, stage.layers.clone(), &command, mounts).await;
+        let layer =
+            layer.map_err(|error| self.plan.engine.budgets().excess_of(&name).map_or(error, BuildError::Budget))?;
         drop(mount_resources);
         self.plan.store_result(&stage.key, Some(&layer))?;
         stage.add_layer(layer);
@@ -129,8 +133,11 @@ impl StageBuilder {
             return Err(BuildError::Command { command: command.join(" "), code: exit.code });
         }
         let engine = self.plan.engine.clone();
+        let recipient = self.plan.rights.recipient(&self.plan.options);
         let sealed = tokio::task::spawn_blocking(move || {
-            engine.files().commit_layer(&id, |changed| run_mounts::remove_mount_points(changed, &layer_dirs, &mounts))
+            engine
+                .files()
+                .commit_layer(&id, recipient, |changed| run_mounts::remove_mount_points(changed, &layer_dirs, &mounts))
         });
         let layer = sealed.await.map_err(io::Error::other).flatten().map_err(|error| BuildError::Step {
             step: format!("storing the files written by '{}'", command.join(" ")),

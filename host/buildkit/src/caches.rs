@@ -54,7 +54,8 @@ impl CacheSettings {
             let credentials = session.credentials(&registry_of(name)).await;
             // Discard per-layer pull progress, which is not shown to clients.
             let (layer_progress, _) = mpsc::channel(1);
-            let pulled = engine.images().pull(name, None, &credentials, &layer_progress).await;
+            let pulled =
+                engine.images().pull(skep_images::Recipient::Host, name, None, &credentials, &layer_progress).await;
             progress.finish(step, pulled.as_ref().err().map(|error| with_causes(error)).as_deref());
             found.extend(pulled.ok().map(|_| name.clone()));
         }

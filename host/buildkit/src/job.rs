@@ -205,8 +205,11 @@ impl BuildJob {
         // The build is cancelled and its containers are removed when nobody waits for the result.
         let building = AbortOnDropHandle::new(tokio::spawn(async move {
             // `BuildKit::begin` and `BuildKit::serve` only admit root.
-            let built =
-                build_for(&building_engine, &BuildRights::Root(RootRights), &platforms, &root, &options, &output).await;
+            let rights = BuildRights::Root(RootRights);
+            let built = tokio::select! {
+                built = build_for(&building_engine, &rights, &platforms, &root, &options, &output) => built,
+                () = building_engine.budgets().await_scarcity() => Err(BuildError::DiskFull),
+            };
             drop((dir, cached));
             built
         }));

@@ -8,6 +8,7 @@ pub(crate) mod cdi;
 pub(crate) mod cgroup;
 pub(crate) mod config;
 pub(crate) mod devices;
+pub(crate) mod egress;
 pub(crate) mod freezing;
 pub(crate) mod health;
 pub(crate) mod id_map;

@@ -4,6 +4,7 @@
 //!
 //! | parts | responsibility |
 //! | --- | --- |
+//! | [`Budgets`] | removes the containers of previews that use too much |
 //! | [`Files`] | copies, compares and commits the files of containers |
 //! | [`Containers`] | creates, starts, supervises, stops and removes containers |
 //! | `Launcher`, [`Execs`] | start the first process of a container, and additional ones |
@@ -12,6 +13,7 @@
 //! | [`Images`], [`Volumes`], [`Networks`] | the resources that containers use |
 //! | `ContainerTable`, [`Events`] | record which containers exist, and what has happened |
 
+mod budgets;
 mod config;
 mod container;
 mod containers;
@@ -38,6 +40,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+pub use budgets::{Budgets, Excess};
 pub use config::{ContainerDefaults, EngineConfig};
 pub use container::{ContainerDetails, HealthCheckResult};
 pub use containers::{Containers, RemoveOptions};
@@ -47,7 +50,7 @@ pub use events::{EngineEvent, Events};
 pub use execs::{Exec, ExecSpec, ExecState, Execs};
 pub use files::{ArchiveProcess, CommitOptions, ExtractOptions, FileChange, Files, PathStat};
 pub use freezer::{FreezeError, Freezer, WriteHold};
-pub use images::{BuildCache, ImageHistoryEntry, Images};
+pub use images::{BuildCache, ImageHistoryEntry, Images, LoadedImages};
 pub use launch::is_docker_socket;
 pub use layers::{ImageFiles, MountedLayers};
 pub use links::parse_link;
@@ -79,6 +82,7 @@ pub struct Engine {
     config: Arc<EngineConfig>,
     files: Arc<Files>,
     freezer: Freezer,
+    budgets: Budgets,
     containers: Arc<Containers>,
     execs: Arc<Execs>,
     images: Arc<Images>,
@@ -161,6 +165,7 @@ impl Engine {
             tasks.clone(),
         ));
         let freezer = Freezer::new(helper.clone(), volumes.clone());
+        let budgets = Budgets::new(config.data_dir.clone(), containers.clone(), volumes.clone(), table.clone());
         let files = Arc::new(Files::new(
             containers.clone(),
             mounter,
@@ -170,7 +175,7 @@ impl Engine {
             table,
             events.clone(),
         ));
-        Ok(Self { config, files, freezer, containers, execs, images, volumes, networks, events, tasks })
+        Ok(Self { config, files, freezer, budgets, containers, execs, images, volumes, networks, events, tasks })
     }
 
     #[must_use]
@@ -181,6 +186,11 @@ impl Engine {
     #[must_use]
     pub fn files(&self) -> &Arc<Files> {
         &self.files
+    }
+
+    #[must_use]
+    pub fn budgets(&self) -> &Budgets {
+        &self.budgets
     }
 
     #[must_use]

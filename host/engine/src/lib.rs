@@ -41,11 +41,11 @@ pub use container::targets::is_reserved_mount_target;
 pub use container::usage::{BlockIoCounter, ResourceUsage, UsageTotals};
 pub use container::user::{UserError, resolve as resolve_user};
 pub use engine::{
-    ArchiveProcess, AttachedStreams, BUILD_IMAGE, BuildCache, CommitOptions, ContainerDefaults, ContainerDetails,
-    Containers, CopyInventory, Engine, EngineConfig, EngineError, EngineEvent, Events, Exec, ExecSpec, ExecState,
-    Execs, ExtractOptions, FileChange, Files, FreezeError, Freezer, HealthCheckResult, ImageFiles, ImageHistoryEntry,
-    Images, InputWriter, LocalNetworkSpec, MountedLayers, NetworkRef, Networks, OutputReader, PathStat, RemoveOptions,
-    VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
+    ArchiveProcess, AttachedStreams, BUILD_IMAGE, Budgets, BuildCache, CommitOptions, ContainerDefaults,
+    ContainerDetails, Containers, CopyInventory, Engine, EngineConfig, EngineError, EngineEvent, Events, Excess, Exec,
+    ExecSpec, ExecState, Execs, ExtractOptions, FileChange, Files, FreezeError, Freezer, HealthCheckResult, ImageFiles,
+    ImageHistoryEntry, Images, InputWriter, LoadedImages, LocalNetworkSpec, MountedLayers, NetworkRef, Networks,
+    OutputReader, PathStat, RemoveOptions, VolumeCopies, Volumes, WriteHold, is_docker_socket, parse_link,
 };
 pub use skep_local_net::{
     AddressPool, BridgeConfig, ClusterPorts, ConnectParams, DEFAULT_NETWORK, Endpoint, EndpointSpec, HOST_BINDING,

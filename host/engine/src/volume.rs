@@ -13,6 +13,7 @@ use std::{fs, io};
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 use skep_host_files::mounts::{is_mounted, unmount, unmount_below};
+use skep_host_files::reserve::GuardedReader;
 use skep_host_files::tree::copy_attributes;
 use skep_host_files::{disk, quota};
 use skep_images::layer;
@@ -368,6 +369,11 @@ pub(crate) fn is_empty(volume: &Path) -> io::Result<bool> {
 
 /// Copies files of the image to a volume if the volume is empty.
 pub(crate) fn populate(volume: &Path, from: &Path) -> io::Result<()> {
+    populate_within(volume, from, None)
+}
+
+/// Like [`populate`], but fails once the reserve of the disk with `guarded_dir` is in use.
+pub(crate) fn populate_within(volume: &Path, from: &Path, guarded_dir: Option<&Path>) -> io::Result<()> {
     // Copy only from a directory into an empty directory. With `volume-subpath`, either path may be
     // a regular file.
     if !from.is_dir() || !volume.is_dir() || !is_empty(volume)? {
@@ -382,7 +388,7 @@ pub(crate) fn populate(volume: &Path, from: &Path) -> io::Result<()> {
             .stack_size(skep_host_files::tree::STACK_LEN)
             .spawn_scoped(scope, move || layer::pack_children(from, io::BufWriter::new(writer)))?;
         let options = UnpackOptions { skips_devices: true, ..UnpackOptions::default() };
-        let unpacked = unpack::unpack_into(&mut archive, volume, options);
+        let unpacked = unpack::unpack_into(GuardedReader { inner: &mut archive, dir: guarded_dir }, volume, options);
         // Drain the pipe: the packing thread blocks until all of its output is read.
         io::copy(&mut archive, &mut io::sink())?;
         unpacked.and(packing.join().map_err(|_| io::Error::other("reading the image's files panicked"))?)

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use skep_errors::with_causes;
+use skep_host_files::reserve::GuardedReader;
 use skep_host_files::root;
 
 use crate::attestation::{self, Attestation, AttestationManifest};
@@ -19,6 +20,7 @@ use crate::layer::LayerBlob;
 use crate::manifest::{self, OciDocument};
 use crate::oci::{self, Descriptor, UncheckedDocument};
 use crate::platform::{self, Platform};
+use crate::recipient::Recipient;
 use crate::store::{ConfigBlob, Image, ImageStore};
 use crate::unpack;
 use crate::variant::PlatformImage;
@@ -163,16 +165,17 @@ struct VariantFiles {
 
 /// Loads the images of an archive into the store. If `platforms` is not empty, loads only the
 /// variants for these platforms. Returns the images with the names they have in the archive.
-/// Fails at an image with a name for which `may_tag` returns false.
+/// For a recipient without the host's tags, each name ends with the image's digest.
 pub fn load(
     store: &ImageStore,
     archive: impl Read,
     platforms: &[Platform],
-    may_tag: &dyn Fn(&str) -> bool,
+    recipient: Recipient,
 ) -> io::Result<Vec<(Image, Vec<String>)>> {
     let dir = store.create_staging_dir()?;
     let loaded = unpack::decompress(archive).and_then(|decompressed| {
         let progress = unpack::ReadState::default();
+        let decompressed = GuardedReader { inner: decompressed, dir: store.guarded_dir(recipient) };
         let mut tar = tar::Archive::new(unpack::PaddingReader::new(decompressed, &progress));
         for entry in tar.entries()? {
             let mut entry = entry?;
@@ -181,7 +184,7 @@ pub fn load(
                 return Err(invalid("the archive has an entry with a path outside of it"));
             }
         }
-        load_from(store, &dir, platforms, may_tag)
+        load_from(store, &dir, platforms, recipient)
     });
     let removed = skep_host_files::removal::remove_tree(&dir);
     let loaded = loaded?;
@@ -192,7 +195,7 @@ fn load_from(
     store: &ImageStore,
     dir: &Path,
     platforms: &[Platform],
-    may_tag: &dyn Fn(&str) -> bool,
+    recipient: Recipient,
 ) -> io::Result<Vec<(Image, Vec<String>)>> {
     let found = match read_json::<Vec<LegacyEntry>>(dir, "manifest.json") {
         // `manifest.json` lists only one variant per image. For a multi-platform archive, read the
@@ -204,9 +207,6 @@ fn load_from(
     let mut loaded = Vec::new();
     let mut available = BTreeSet::new();
     for ArchivedImage { names, variants } in found {
-        if let Some(name) = names.iter().find(|name| !may_tag(name)) {
-            return Err(invalid(&format!("you may not create the tag {name}")));
-        }
         let variants = variants.into_iter().map(|files| {
             let raw = read_file(dir, &files.config)?;
             Ok((serde_json::from_slice::<ConfigBlob>(&raw)?, raw, files))
@@ -220,19 +220,9 @@ fn load_from(
             platforms.is_empty() || platforms.iter().any(|wanted| best(wanted).is_some_and(|(_, best, _)| best == raw))
         };
         let images = variants.iter().filter(|(_, raw, _)| is_wanted(raw));
-        let images = images.map(|(config, raw, files)| load_image(store, dir, config, raw, files));
+        let images = images.map(|(config, raw, files)| load_image(store, recipient, dir, config, raw, files));
         let images = images.collect::<io::Result<Vec<_>>>()?;
-        let (pinned, tags): (Vec<&String>, Vec<&String>) = names.iter().partition(|name| name.contains('@'));
-        let full_names: BTreeSet<String> = tags.iter().filter_map(|tag| super::normalize(tag)).collect();
-        // A name with a digest is not a tag. The store computes the digest itself, so an archive cannot
-        // claim another image's digest.
-        for name in pinned.iter().filter(|_| !images.is_empty()) {
-            store.assign_digest(&images, &super::repository(name))?;
-        }
-        match images.as_slice() {
-            [one] => full_names.into_iter().try_for_each(|tag| store.tag(&one.id, tag))?,
-            several => store.combine_variants(several, &full_names)?,
-        }
+        let names = assign_names(store, recipient, &images, names)?;
         loaded.extend(images.into_iter().map(|image| (image, names.clone())));
     }
     if loaded.is_empty() && !platforms.is_empty() {
@@ -247,8 +237,43 @@ fn load_from(
     Ok(loaded)
 }
 
+/// Gives the variants of an image the names that they have in an archive, and returns the names to report.
+fn assign_names(
+    store: &ImageStore,
+    recipient: Recipient,
+    images: &[Image],
+    mut names: Vec<String>,
+) -> io::Result<Vec<String>> {
+    let mut tags = BTreeSet::new();
+    for name in names.iter_mut().filter(|_| !images.is_empty()) {
+        if recipient.uses_host_tags() && !name.contains('@') {
+            tags.extend(super::normalize(name));
+            continue;
+        }
+        // The store computes the digest itself, so an archive cannot claim another image's digest.
+        let bare = name.split_once('@').map_or(name.as_str(), |(bare, _)| bare);
+        super::normalize(bare).ok_or_else(|| invalid(&format!("invalid image name {name:?}")))?;
+        let digest = store.assign_digest(images, &super::repository(bare))?;
+        if !recipient.uses_host_tags() {
+            let kept = if name.contains('@') {
+                super::repository(bare)
+            } else {
+                skep_image_spec::name::with_default_tag(bare)
+            };
+            *name = format!("{kept}@{digest}");
+        }
+    }
+    match images {
+        _ if tags.is_empty() => {}
+        [one] => tags.into_iter().try_for_each(|tag| store.tag_for(recipient, &one.id, tag))?,
+        several => store.combine_variants(several, &tags)?,
+    }
+    Ok(names)
+}
+
 fn load_image(
     store: &ImageStore,
+    recipient: Recipient,
     dir: &Path,
     config: &ConfigBlob,
     raw: &[u8],
@@ -258,11 +283,12 @@ fn load_image(
         .check_layers(files.layers.len())
         .map_err(|reason| invalid(&format!("an image in the archive has {reason}")))?;
     for (path, diff_id) in files.layers.iter().zip(&config.rootfs.diff_ids) {
-        if !store.has_layer(diff_id) {
-            load_layer(store, dir, path, diff_id)?;
+        // A deployer has to show the content of each layer: the stored one may be another owner's.
+        if !recipient.uses_host_tags() || !store.has_layer(diff_id) {
+            load_layer(store, recipient, dir, path, diff_id)?;
         }
     }
-    let image = store.insert_image(raw, BTreeSet::new(), BTreeSet::new())?;
+    let image = store.insert_for(recipient, raw, BTreeSet::new(), BTreeSet::new())?;
     if !files.manifest.is_empty() {
         store.save_manifest(&image.id, &files.manifest)?;
     }
@@ -276,18 +302,19 @@ fn load_image(
             }
         }
     }
-    if !statements.is_empty() {
+    if !statements.is_empty() && recipient.uses_host_tags() {
         store.set_attestations(&image.id, statements)?;
     }
     Ok(image)
 }
 
-fn load_layer(store: &ImageStore, dir: &Path, path: &str, diff_id: &Digest) -> io::Result<()> {
+fn load_layer(store: &ImageStore, recipient: Recipient, dir: &Path, path: &str, diff_id: &Digest) -> io::Result<()> {
     let into = store.create_staging_dir()?;
     let archive = into.with_extension("archive");
     let stored = (|| {
-        io::copy(&mut root::open_in_root(dir, Path::new(path))?, &mut File::create(&archive)?)?;
-        unpack::unpack(File::open(&archive)?, &into, diff_id).map_err(io::Error::other)?;
+        let guarded = |inner| GuardedReader { inner, dir: store.guarded_dir(recipient) };
+        io::copy(&mut guarded(root::open_in_root(dir, Path::new(path))?), &mut File::create(&archive)?)?;
+        unpack::unpack(guarded(File::open(&archive)?), &into, diff_id).map_err(io::Error::other)?;
         store.insert_layer(&into, &archive, &LayerBlob::from_file(&archive)?, diff_id)
     })();
     if stored.is_err() {
@@ -444,6 +471,22 @@ mod tests {
     }
 
     #[test]
+    fn deployer_has_to_send_each_layer_and_moves_no_tag_of_the_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(dir.path());
+        let layer = pack(&[]);
+        let mut config = config(&Digest::of(&layer));
+        load(&store, legacy(&config, &layer).as_slice(), &[], Recipient::Host).unwrap();
+        let genuine = store.find("hostile:1").unwrap();
+
+        config["comment"] = "changed".into();
+        assert!(load(&store, legacy(&config, b"unknown").as_slice(), &[], Recipient::Deployer).is_err());
+        let loaded = load(&store, legacy(&config, &layer).as_slice(), &[], Recipient::Deployer).unwrap();
+        assert!(store.find(&loaded[0].1[0]).unwrap().is_for_applications);
+        assert_eq!(store.find("hostile:1"), Some(genuine));
+    }
+
+    #[test]
     fn invalid_digests_in_an_archive_are_refused() {
         let top = tempfile::tempdir().unwrap();
         let outside = top.path().join("outside");
@@ -471,13 +514,13 @@ mod tests {
             hostile.push(oci(&good, &layer, set("index", "/manifests/0/digest")));
         }
         for archive in hostile {
-            let error = load(&store, archive.as_slice(), &[], &|_| true).unwrap_err().to_string();
+            let error = load(&store, archive.as_slice(), &[], Recipient::Host).unwrap_err().to_string();
             assert!(error.contains("invalid digest"), "{error}");
             assert!(store.list().is_empty());
         }
         assert!(outside.join("secret").exists());
         for archive in [legacy(&good, &layer), oci(&good, &layer, |_, _| ())] {
-            assert_eq!(load(&store, archive.as_slice(), &[], &|_| true).unwrap().len(), 1);
+            assert_eq!(load(&store, archive.as_slice(), &[], Recipient::Host).unwrap().len(), 1);
         }
     }
 
@@ -488,7 +531,7 @@ mod tests {
         let mut archive = oci(&config(&Digest::of(&layer)), &layer, |_, _| ());
         let at = archive.windows(5).position(|bytes| bytes == b"amd64").unwrap();
         archive[at..at + 5].copy_from_slice(b"arm64");
-        let error = load(&ImageStore::open(dir.path()), archive.as_slice(), &[], &|_| true).unwrap_err();
+        let error = load(&ImageStore::open(dir.path()), archive.as_slice(), &[], Recipient::Host).unwrap_err();
         assert!(error.to_string().contains("does not match its digest"), "{error}");
     }
 }

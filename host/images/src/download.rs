@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A download is interrupted and resumed if the registry sends nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The download of a layer whose size is not in the manifest fails after this many bytes.
-const UNKNOWN_LEN_MAX: u64 = 10 << 30;
+pub(super) const UNKNOWN_LEN_MAX: u64 = 10 << 30;
 
 /// The reason why a layer could not be downloaded.
 #[derive(Debug, thiserror::Error)]

@@ -137,7 +137,7 @@ fn fuzz_image_archives() {
         let outside = SentinelDir::new();
         let open = |name: &str| ImageStore::open(&outside.top.path().join(name));
         let store = open("image");
-        let loaded = archive::load(&store, with_checksums(bytes).as_slice(), &[], &|_| true);
+        let loaded = archive::load(&store, with_checksums(bytes).as_slice(), &[], crate::Recipient::Host);
         outside.check();
         let Ok(loaded) = loaded else { return };
         let ids =
@@ -146,7 +146,7 @@ fn fuzz_image_archives() {
             loaded.iter().map(|(image, _)| archive::ImageToSave { variants: vec![image.clone()], tags: Vec::new() });
         let mut written = Vec::new();
         archive::save(&store, &saved.collect::<Vec<_>>(), &mut written).unwrap();
-        let again = archive::load(&open("again"), written.as_slice(), &[], &|_| true).unwrap();
+        let again = archive::load(&open("again"), written.as_slice(), &[], crate::Recipient::Host).unwrap();
         assert_eq!(ids(&again), ids(&loaded));
     });
 }

@@ -5,9 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use skep_host_files::reserve::{GuardedReader, require_room};
+
 use crate::digest::Digest;
 use crate::layer::{LayerBlob, media_type};
 use crate::pull_error::PullError;
+use crate::recipient::Recipient;
 use crate::store::ImageStore;
 use crate::unpack;
 
@@ -16,13 +19,16 @@ use crate::unpack;
 pub(crate) struct IncomingLayer {
     dir: TempDir,
     archive: TempFile,
+    recipient: Recipient,
 }
 
 impl IncomingLayer {
-    pub(crate) fn create(store: &ImageStore) -> io::Result<Self> {
+    /// Prepares the download of an archive of `len` bytes.
+    pub(crate) fn create(store: &ImageStore, recipient: Recipient, len: u64) -> io::Result<Self> {
+        store.guarded_dir(recipient).map_or(Ok(()), |dir| require_room(dir, len))?;
         let dir = TempDir(store.create_staging_dir()?);
         let archive = TempFile(dir.0.with_extension("archive"));
-        Ok(Self { dir, archive })
+        Ok(Self { dir, archive, recipient })
     }
 
     /// Returns the path for the layer's archive, which does not exist yet.
@@ -50,7 +56,9 @@ impl IncomingLayer {
             let disk = |cause| PullError::Disk { image: image.clone(), cause };
             let dir = &self.dir.0;
             let archive = &self.archive.0;
-            unpack::unpack(File::open(archive).map_err(disk)?, dir, &diff_id)?;
+            let reader =
+                GuardedReader { inner: File::open(archive).map_err(disk)?, dir: store.guarded_dir(self.recipient) };
+            unpack::unpack(reader, dir, &diff_id)?;
             let media_type = media_type(archive).map_err(disk)?.to_owned();
             store.insert_layer(dir, archive, &LayerBlob { digest, media_type, size_bytes }, &diff_id).map_err(disk)
         });

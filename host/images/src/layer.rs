@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use skep_host_files::reserve::GuardedWriter;
 
 use crate::attributes;
 use crate::digest::Digest;
@@ -39,8 +40,9 @@ pub(crate) const TAR_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 pub(crate) const TAR_ZSTD: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
 
 /// Packs a directory into a new uncompressed archive and returns the archive's descriptor.
-pub(crate) fn pack_into(archive: &Path, dir: &Path) -> io::Result<LayerBlob> {
-    let mut hashed = HashingWriter { inner: BufWriter::new(File::create(archive)?), hash: Sha256::new(), len: 0 };
+pub(crate) fn pack_into(archive: &Path, dir: &Path, guarded_dir: Option<&Path>) -> io::Result<LayerBlob> {
+    let file = GuardedWriter { inner: File::create(archive)?, dir: guarded_dir };
+    let mut hashed = HashingWriter { inner: BufWriter::new(file), hash: Sha256::new(), len: 0 };
     pack(dir, &mut hashed)?;
     hashed.inner.flush()?;
     Ok(LayerBlob { digest: Digest::finish(hashed.hash), media_type: TAR.into(), size_bytes: hashed.len })

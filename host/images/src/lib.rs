@@ -21,6 +21,7 @@ mod pieces;
 pub mod pull;
 pub mod pull_error;
 pub mod push;
+mod recipient;
 pub mod redirects;
 mod registry;
 pub mod sharing;
@@ -32,6 +33,7 @@ pub mod variant;
 mod fuzz;
 
 pub use entries::OPAQUE;
+pub use recipient::Recipient;
 pub use skep_image_spec::name::{
     TagError, familiar, name_with_digest, normalize, normalize_new_tag, package_url, repository, repository_path,
     short_id,

@@ -42,7 +42,8 @@ impl OciDocument {
     /// Returns `bytes`, the manifest with which an image was pulled or loaded, as a document.
     /// Returns `None` unless the manifest lists exactly `config_digest` and `layers`.
     pub(crate) fn original_manifest(bytes: Vec<u8>, config_digest: &Digest, layers: &[LayerBlob]) -> Option<Self> {
-        let content = UncheckedDocument::parse(&bytes).ok()?;
+        // Another node would take a document with both `layers` and `manifests` for an index.
+        let content = UncheckedDocument::parse(&bytes).ok().filter(|content| content.manifests.is_none())?;
         let listed = content.layers.as_ref()?.iter().map(|layer| layer.digest.as_str());
         let is_same = listed.eq(layers.iter().map(|blob| blob.digest.as_str()));
         let media_type = content.media_type.as_deref().unwrap_or(MANIFEST);

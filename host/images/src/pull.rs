@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use crate::credentials::Credentials;
 use crate::digest::Digest;
-use crate::download::{Download, DownloadError};
+use crate::download::{Download, DownloadError, UNKNOWN_LEN_MAX};
 use crate::incoming::IncomingLayer;
 use crate::keyed_mutex::KeyedMutex;
 use crate::manifest::{INDEX, MANIFEST};
@@ -24,6 +24,7 @@ use crate::oci::{Descriptor, ManifestContent, ManifestOrIndex};
 use crate::partial::PartialLayers;
 use crate::platform::Platform;
 use crate::pull_error::PullError;
+use crate::recipient::Recipient;
 pub use crate::registry::config::{Proxies, RegistryConfig};
 use crate::registry::{RegistryClient, TokenScope};
 use crate::store::{ConfigBlob, Image, ImageStore};
@@ -159,21 +160,24 @@ impl ImageTransfer {
         .await
     }
 
-    /// Pulls `image` for a platform (by default, for this host) and returns the stored image.
+    /// Pulls `image` for a platform (by default, for this host) and returns it with only the names of this pull.
     pub async fn pull(
         &self,
+        recipient: Recipient,
         image: &str,
         platform: Option<&Platform>,
         credentials: &Credentials,
         progress: &mpsc::Sender<PullProgress>,
     ) -> Result<Image, PullError> {
-        self.try_registries(image, credentials, |client| self.pull_from(client, image, platform, progress)).await
+        self.try_registries(image, credentials, |client| self.pull_from(client, recipient, image, platform, progress))
+            .await
     }
 
     /// Pulls `image` from one registry or mirror. Skips layers that are already stored.
     async fn pull_from(
         &self,
         client: RegistryClient,
+        recipient: Recipient,
         image: &str,
         platform: Option<&Platform>,
         progress: &mpsc::Sender<PullProgress>,
@@ -196,21 +200,23 @@ impl ImageTransfer {
         // reported.
         let mut is_stored = self.store.find(&manifest.config.digest).is_some();
         for diff_id in &config.rootfs.diff_ids {
-            is_stored = is_stored && self.has_layer(diff_id).await;
+            is_stored = is_stored && self.may_reuse(recipient, image, diff_id).await;
         }
         let layers = manifest.layers.iter().zip(&config.rootfs.diff_ids).filter(|_| !is_stored);
         futures::stream::iter(layers.map(Ok))
-            .try_for_each_concurrent(self.config.load().max_concurrent_downloads, |(layer, diff_id)| {
-                self.layer(image, &client, layer, diff_id, progress)
+            .try_for_each_concurrent(self.config.load().max_concurrent_downloads, |layer| {
+                self.layer(recipient, image, &client, layer, progress)
             })
             .await?;
         let tags = reference.digest().is_none().then(|| super::normalize(image)).flatten().into_iter().collect();
         let digests = BTreeSet::from([format!("{}@{digest}", super::repository(image))]);
         let store = self.store.clone();
         let stored = tokio::task::spawn_blocking(move || {
-            let stored = store.insert_image(&raw, tags, digests)?;
+            let stored = store.insert_for(recipient, &raw, tags, digests)?;
             store.save_manifest(&stored.id, &raw_manifest)?;
-            store.set_attestations(&stored.id, statements)?;
+            if recipient.uses_host_tags() {
+                store.set_attestations(&stored.id, statements)?;
+            }
             store.save_root_document(&raw_root)?;
             Ok(stored)
         });
@@ -225,12 +231,21 @@ impl ImageTransfer {
         tokio::task::spawn_blocking(move || store.has_layer(&diff_id)).await.unwrap_or(false)
     }
 
+    /// Returns whether a pull can do without the download of a layer. Any registry can list the diff ID of another
+    /// owner's layer, so an application only reuses those that have come from the same repository.
+    async fn may_reuse(&self, recipient: Recipient, image: &str, diff_id: &Digest) -> bool {
+        let repository = super::repository(image);
+        let is_proof =
+            |stored: &Image| stored.layers.contains(diff_id) && stored.published_in(&repository).next().is_some();
+        (recipient == Recipient::Host || self.store.list().iter().any(is_proof)) && self.has_layer(diff_id).await
+    }
+
     async fn layer(
         &self,
+        recipient: Recipient,
         image: &str,
         client: &RegistryClient,
-        layer: &Descriptor,
-        diff_id: &Digest,
+        (layer, diff_id): (&Descriptor, &Digest),
         progress: &mpsc::Sender<PullProgress>,
     ) -> Result<(), PullError> {
         let digest = layer.digest.clone();
@@ -238,18 +253,21 @@ impl ImageTransfer {
         // Progress reports are best effort: the pull continues if the client has disconnected.
         let step = |status: &str, bytes| PullProgress { id: id.clone(), status: status.to_owned(), bytes };
         let report = |status: &str| drop(progress.try_send(step(status, None)));
-        if !self.has_layer(diff_id).await {
+        if !self.may_reuse(recipient, image, diff_id).await {
             report("Pulling fs layer");
         }
-        let _guard = self.layer_locks.lock(diff_id).await;
-        if self.has_layer(diff_id).await {
+        // Any registry can list a diff ID and then stall, so an application only holds up pulls from the same repository.
+        let scope = if recipient == Recipient::Host { String::new() } else { super::repository(image) };
+        let _guard = self.layer_locks.lock(&format!("{scope}{diff_id}")).await;
+        if self.may_reuse(recipient, image, diff_id).await {
             report("Already exists");
             return Ok(());
         }
         let disk = |cause| PullError::Disk { image: image.to_owned(), cause };
-        let incoming = IncomingLayer::create(&self.store).map_err(disk)?;
-        let mut file = tokio::fs::File::create(incoming.archive()).await.map_err(disk)?;
         let len = layer.size.filter(|&len| len > 0);
+        let incoming = IncomingLayer::create(&self.store, recipient, len.unwrap_or(UNKNOWN_LEN_MAX)).map_err(disk)?;
+        let mut file = tokio::fs::File::create(incoming.archive()).await.map_err(disk)?;
+
         let reported = AtomicU64::new(0);
         let report_bytes = |done: u64| {
             if done >= reported.load(Ordering::Relaxed) + REPORT_EVERY_BYTES {

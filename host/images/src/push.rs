@@ -80,15 +80,14 @@ impl ImageTransfer {
             known.unpublished.remove(&published);
             known.digests.insert(published);
             store.save_record(known).map_err(disk)?;
+            store.set_tag_digest(&image.id, &super::normalize(name).unwrap_or_default(), &root.digest).map_err(disk)?;
         }
         Ok(PushResult { tag, digest: root.digest.into(), size_bytes: root.bytes.len() as u64 })
     }
 
     /// Verifies credentials with a registry.
     pub async fn login(&self, registry: &str, credentials: &Credentials) -> Result<(), PullError> {
-        let bare = registry.trim_start_matches("https://").trim_start_matches("http://");
-        let host = bare.split('/').next().unwrap_or(bare);
-        let host = if matches!(host, "" | "index.docker.io") { "docker.io" } else { host };
+        let host = skep_image_spec::name::registry_host(registry);
         let reference = Reference::with_tag(host.to_owned(), String::new(), String::new());
         let failed = |error| {
             let reason = match error {

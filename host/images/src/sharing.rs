@@ -12,7 +12,7 @@
 pub mod directory;
 mod download;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -34,6 +34,7 @@ pub use crate::pieces::PieceSet;
 use crate::platform::Platform;
 use crate::pull::ImageTransfer;
 use crate::pull_error::PullError;
+use crate::recipient::Recipient;
 use crate::store::{ConfigBlob, Image, ImageStore, ManifestsAndConfigs};
 
 /// The maximum total size of the manifests and configuration of an image shared between nodes, in
@@ -76,6 +77,7 @@ pub struct PeerPull<'a> {
     pub peers: &'a [Arc<dyn ImagePeer>],
     /// Called with the number of bytes received so far, and the total.
     pub on_progress: &'a (dyn Fn(u64, u64) + Sync),
+    pub recipient: Recipient,
 }
 
 impl std::fmt::Debug for PeerPull<'_> {
@@ -92,6 +94,8 @@ struct VerifiedDocuments {
     config: Vec<u8>,
     layers: Vec<SharedLayer>,
     is_unpublished: bool,
+    /// Whether `layers` are other archives than those in `manifest`. Only their diff IDs are then verified.
+    is_recompressed: bool,
 }
 
 impl VerifiedDocuments {
@@ -99,9 +103,10 @@ impl VerifiedDocuments {
     /// message if one of the image's documents is missing or invalid.
     fn find(image: &str, root: &Digest, received: ManifestsAndConfigs) -> Result<Self, String> {
         let ManifestsAndConfigs { documents, is_unpublished } = received;
-        let mut documents: BTreeMap<Digest, Vec<u8>> =
-            documents.into_iter().map(|bytes| (Digest::of(&bytes), bytes)).collect();
-        let mut take = |digest: &Digest| documents.remove(digest).ok_or_else(|| format!("{digest} is missing"));
+        let take = |digest: &Digest| {
+            let found = documents.iter().find(|bytes| Digest::of(bytes) == *digest);
+            found.cloned().ok_or_else(|| format!("{digest} is missing"))
+        };
         let invalid = |error: serde_json::Error| format!("invalid manifest or configuration: {error}");
         let root = take(root)?;
         let manifest = match serde_json::from_slice::<ManifestOrIndex>(&root).map_err(invalid)?.content {
@@ -112,7 +117,14 @@ impl VerifiedDocuments {
             }
         };
         let parsed: ImageManifest = serde_json::from_slice(&manifest).map_err(invalid)?;
-        let config = take(&parsed.config.digest)?;
+
+        // One document can be valid as a manifest and as a configuration. Only its place shows that the node has
+        // checked the layers of a configuration.
+        let (pairs, _) = documents[1..].as_chunks::<2>();
+        let pair = pairs.iter().rfind(|[_, config]| Digest::of(config) == parsed.config.digest);
+        let [offered, config] = pair.cloned().ok_or_else(|| format!("{} is missing", parsed.config.digest))?;
+        let is_recompressed = offered != manifest;
+        let parsed: ImageManifest = serde_json::from_slice(&offered).map_err(invalid)?;
         let described: ConfigBlob = serde_json::from_slice(&config).map_err(invalid)?;
         described.check_layers(parsed.layers.len())?;
         let layer = |(descriptor, diff_id): (&Descriptor, &Digest)| {
@@ -123,7 +135,7 @@ impl VerifiedDocuments {
             Ok(SharedLayer { diff_id: diff_id.clone(), digest: descriptor.digest.clone(), size_bytes })
         };
         let layers = parsed.layers.iter().zip(&described.rootfs.diff_ids).map(layer).collect::<Result<_, String>>()?;
-        Ok(Self { root, manifest, config, layers, is_unpublished })
+        Ok(Self { root, manifest, config, layers, is_unpublished, is_recompressed })
     }
 }
 
@@ -157,8 +169,9 @@ impl ImageTransfer {
         let name = format!("{}@{digest}", super::repository(pull.image));
         let unpublished = verified.is_unpublished.then(|| name.clone());
         let store = self.store.clone();
+        let recipient = pull.recipient;
         let stored = tokio::task::spawn_blocking(move || {
-            let mut image = store.insert_image(&verified.config, BTreeSet::new(), BTreeSet::new())?;
+            let mut image = store.insert_for(recipient, &verified.config, BTreeSet::new(), BTreeSet::new())?;
             store.save_manifest(&image.id, &verified.manifest)?;
             store.save_root_document(&verified.root)?;
             image.digests.insert(name);
@@ -181,7 +194,7 @@ impl ImageTransfer {
             return Ok(());
         }
         let disk = |cause| PullError::Disk { image: pull.image.to_owned(), cause };
-        let incoming = IncomingLayer::create(&self.store).map_err(disk)?;
+        let incoming = IncomingLayer::create(&self.store, pull.recipient, layer.size_bytes).map_err(disk)?;
         let partial = Arc::new(PartialLayer::create(incoming.archive(), layer).map_err(disk)?);
         let _offer = self.partial_layers.offer(partial.clone());
         let download = LayerDownload { archive: incoming.archive(), partial, on_received };
@@ -211,19 +224,22 @@ async fn fetch_documents(pull: &PeerPull<'_>, digest: &Digest) -> Result<Verifie
             Some(found.map_err(|reason| format!("node {} sent invalid image metadata: {reason}", peer.name())))
         }
     };
-    let queries: Vec<BoxFuture<'_, _>> =
+    let queries: Vec<BoxFuture<'_, Option<Result<VerifiedDocuments, String>>>> =
         pull.peers.iter().map(|peer| Box::pin(query_peer(peer)) as BoxFuture<'_, _>).collect();
     let mut replies = futures::stream::iter(queries).buffer_unordered(CONCURRENT_LOOKUPS_MAX);
     let mut failures = Vec::new();
+    let mut last_resort = None;
     while let Some(reply) = replies.next().await {
         match reply {
+            // A faulty node could name archives that nobody has.
+            Some(Ok(verified)) if verified.is_recompressed => last_resort = Some(verified),
             Some(Ok(verified)) => return Ok(verified),
             Some(Err(reason)) => failures.push(reason),
             None => {}
         }
     }
     // A node that has not answered may have the image, and so may one that is down.
-    Err(match failures.len() {
+    last_resort.ok_or_else(|| match failures.len() {
         0 if pull.peers.is_empty() => "found no other node to ask for it".to_owned(),
         0 => "none of the other nodes that are up has it".to_owned(),
         count if count <= FAILURES_SHOWN_MAX => failures.join("; "),

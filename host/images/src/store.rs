@@ -12,7 +12,7 @@ mod leases;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Weak};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 use std::{fs, io};
 
 pub use documents::ManifestsAndConfigs;
@@ -30,6 +30,7 @@ use crate::layer::{LayerBlob, pack_into};
 use crate::layer_store::LayerStore;
 pub use crate::oci::RootFs;
 use crate::platform::Platform;
+use crate::recipient::Recipient;
 use crate::unpack;
 
 /// A stored image.
@@ -60,6 +61,12 @@ pub struct Image {
     /// The time at which the image last got a tag on this host, by a pull, a build or `tag`.
     #[serde(default)]
     pub tagged_at: Timestamp,
+    /// The digest that each tag stands for. Other names in `digests` do not change that.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tag_digests: BTreeMap<String, Digest>,
+    /// Whether the host only has the image for applications, and never got it for [`Recipient::Host`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_for_applications: bool,
 }
 
 impl Image {
@@ -72,7 +79,14 @@ impl Image {
 
     /// Returns whether both images belong to the same multi-platform index.
     fn is_variant_of(&self, other: &Self) -> bool {
-        !self.digests.is_disjoint(&other.digests)
+        self.platform() != other.platform() && !self.digests.is_disjoint(&other.digests)
+    }
+
+    /// Returns the digests under which a registry is known to have the image in a repository.
+    pub fn published_in<'a>(&'a self, repository: &'a str) -> impl Iterator<Item = &'a str> {
+        self.digests
+            .difference(&self.unpublished)
+            .filter_map(move |name| name.strip_prefix(repository)?.strip_prefix('@'))
     }
 }
 
@@ -175,6 +189,9 @@ pub struct ImageStore {
     images: Mutex<BTreeMap<Digest, Image>>,
     /// The images that must not be pruned. Lock order: `leases` first, then `images`.
     leases: Mutex<BTreeMap<Digest, Weak<()>>>,
+    /// The time of each image's last lease. The others count as used when the store was opened.
+    last_uses: Mutex<BTreeMap<Digest, Instant>>,
+    opened_at: Instant,
     /// False if the records could not be listed. Layers that look unused may then belong to images.
     knows_all_images: bool,
 }
@@ -191,8 +208,15 @@ impl ImageStore {
         let records = fs::read_dir(dir.join("records")).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let layers = LayerStore::open(dir);
         let knows_all_images = records.is_ok();
-        let store =
-            Self { dir: dir.to_owned(), layers, images: Mutex::default(), leases: Mutex::default(), knows_all_images };
+        let store = Self {
+            dir: dir.to_owned(),
+            layers,
+            images: Mutex::default(),
+            leases: Mutex::default(),
+            last_uses: Mutex::default(),
+            opened_at: Instant::now(),
+            knows_all_images,
+        };
         for entry in records.unwrap_or_default() {
             store.read_record(&entry.path());
         }
@@ -315,8 +339,23 @@ impl ImageStore {
 
     /// Stores an image from its configuration. Its layers must already be stored.
     pub fn insert_image(&self, raw: &[u8], tags: BTreeSet<String>, digests: BTreeSet<String>) -> io::Result<Image> {
+        self.insert_for(Recipient::Host, raw, tags, digests)
+    }
+
+    /// Like [`insert_image`](Self::insert_image). Ignores `tags` unless the recipient uses those of the host.
+    pub fn insert_for(
+        &self,
+        recipient: Recipient,
+        raw: &[u8],
+        mut tags: BTreeSet<String>,
+        digests: BTreeSet<String>,
+    ) -> io::Result<Image> {
         let config: ConfigBlob = serde_json::from_slice(raw)?;
         let id = Digest::of(raw);
+        let _lease = self.lease(&id);
+        tags.retain(|_| recipient.uses_host_tags());
+        let digest_of = |tag: &String| Some((tag.clone(), digests.first()?.split_once('@')?.1.parse().ok()?));
+        let tag_digests = tags.iter().filter_map(digest_of).collect();
         self.layers.sync()?;
         disk::write_whole(&self.config_path(&id), raw)?;
         let size_bytes = config.rootfs.diff_ids.iter().map(|layer| disk::usage(&self.layer_dir(layer))).sum();
@@ -334,6 +373,8 @@ impl ImageStore {
             config: config.config.unwrap_or_default(),
             unpublished: BTreeSet::new(),
             attestations: Vec::new(),
+            tag_digests,
+            is_for_applications: recipient != Recipient::Host,
         };
         self.save_record(image.clone())?;
         Ok(image)
@@ -375,6 +416,10 @@ impl ImageStore {
             image.tagged_at = image.tagged_at.max(before.tagged_at);
             image.tags.extend(before.tags.iter().cloned());
             image.digests.extend(before.digests.iter().cloned());
+            image.is_for_applications &= before.is_for_applications;
+            for (tag, digest) in before.tag_digests.iter().filter(|(tag, _)| before.tags.contains(*tag)) {
+                image.tag_digests.entry(tag.clone()).or_insert_with(|| digest.clone());
+            }
             if image.attestations.is_empty() {
                 image.attestations.clone_from(&before.attestations);
             }
@@ -386,12 +431,34 @@ impl ImageStore {
 
     /// Adds a tag to an image. The image that had the tag before loses it.
     pub fn tag(&self, id: &Digest, tag: String) -> io::Result<()> {
+        self.tag_for(Recipient::Host, id, tag)
+    }
+
+    /// Like [`tag`](Self::tag). Does nothing unless the recipient uses the tags of the host.
+    pub fn tag_for(&self, recipient: Recipient, id: &Digest, tag: String) -> io::Result<()> {
+        if !recipient.uses_host_tags() {
+            return Ok(());
+        }
         let _lease = self.lease(id);
         let image = self.lock().get(id).cloned();
         let mut image = image.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the image was deleted"))?;
         image.tags.insert(tag);
+        image.is_for_applications &= recipient != Recipient::Host;
         image.tagged_at = Timestamp::from_system(SystemTime::now());
         self.save_record(image)
+    }
+
+    /// Records the digest that a tag stands for, if the image still has the tag.
+    pub fn set_tag_digest(&self, id: &Digest, tag: &str, digest: &Digest) -> io::Result<()> {
+        let mut images = self.lock();
+        let Some(image) = images.get_mut(id).filter(|image| image.tags.contains(tag)) else { return Ok(()) };
+        let before = image.tag_digests.insert(tag.to_owned(), digest.clone());
+        if before.as_ref() == Some(digest) { Ok(()) } else { self.write(image) }
+    }
+
+    /// Returns the directory whose reserve a recipient must leave free, if any.
+    pub(crate) fn guarded_dir(&self, recipient: Recipient) -> Option<&Path> {
+        (recipient == Recipient::Preview).then_some(&self.dir)
     }
 
     fn write(&self, image: &Image) -> io::Result<()> {
@@ -446,6 +513,7 @@ impl ImageStore {
         // Ignore errors: without its record, the image is already gone.
         let _ = fs::remove_file(self.config_path(&image.id));
         images.remove(&image.id);
+        self.last_uses().remove(&image.id);
         let is_used =
             |digest: &Digest| images.values().flat_map(|other| &other.attestations).any(|one| one.digest == *digest);
         let unused = image.attestations.iter().map(|one| &one.digest).filter(|digest| !is_used(digest));
@@ -482,8 +550,13 @@ impl ImageStore {
     /// Moves the directory `dir` into the store as a new layer. Returns the digest and size of the
     /// layer's uncompressed archive.
     pub fn commit_layer(&self, dir: &Path) -> io::Result<(Digest, u64)> {
+        self.commit_layer_for(Recipient::Host, dir)
+    }
+
+    /// Like [`commit_layer`](Self::commit_layer). The archive of a preview's sparse files must not fill the disk.
+    pub fn commit_layer_for(&self, recipient: Recipient, dir: &Path) -> io::Result<(Digest, u64)> {
         let archive = dir.with_extension("archive");
-        let result = pack_into(&archive, dir).and_then(|blob| {
+        let result = pack_into(&archive, dir, self.guarded_dir(recipient)).and_then(|blob| {
             self.insert_layer(dir, &archive, &blob, &blob.digest)?;
             Ok((blob.digest, blob.size_bytes))
         });
@@ -499,7 +572,7 @@ impl ImageStore {
         let dir = self.create_staging_dir()?;
         let archive = dir.with_extension("archive");
         // A container that was never started has no upper directory: create an empty layer.
-        let result = pack_into(&archive, if upper.exists() { upper } else { &dir }).and_then(|blob| {
+        let result = pack_into(&archive, if upper.exists() { upper } else { &dir }, None).and_then(|blob| {
             unpack::unpack(fs::File::open(&archive)?, &dir, &blob.digest).map_err(io::Error::other)?;
             self.insert_layer(&dir, &archive, &blob, &blob.digest)?;
             Ok(blob.digest)

@@ -30,7 +30,9 @@ use crate::lease::AddressLease;
 const SOCKET: &str = "ports.sock";
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(2);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval of the checks whether the process still answers.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay before the proxy process is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
@@ -93,6 +95,14 @@ impl ProxyTask {
                     // The caller may have been cancelled.
                     let _ = done.send(());
                 }
+                () = tokio::time::sleep(CHECK_INTERVAL), if !self.current.is_empty() => {
+                    let current = self.current.clone();
+                    if self.send_forwards(&current).await.is_err() {
+                        self.stream = None;
+                        tokio::time::sleep(RESTART_DELAY).await;
+                        self.update(current).await;
+                    }
+                }
                 () = disconnected => {
                     self.stream = None;
                     if !self.current.is_empty() {
@@ -149,7 +159,16 @@ impl ProxyTask {
             }
             Ok(serde_json::from_str(&response)?)
         };
-        tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+        if let Ok(response) = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
+            return response;
+        }
+
+        // The process keeps the ports that its successor needs.
+        if let Some(pid) = stream.get_ref().peer_cred()?.pid().filter(|&pid| pid > 0) {
+            tracing::warn!("killing the proxy process for published ports: it does not answer");
+            nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL)?;
+        }
+        Err(io::ErrorKind::TimedOut.into())
     }
 
     async fn start(&self) -> io::Result<UnixStream> {

@@ -17,7 +17,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-pub use server::{ADDRESS, NameServerConfig, NameServers};
+pub use server::{ADDRESS, NameServerConfig, NameServers, upstream_answers};
 use skep_encoding::{Decode, Encode};
 
 /// Time to live of replies. It is short, because tasks are often replaced.

@@ -387,6 +387,22 @@ async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()>
     stream.write_all(&whole).await
 }
 
+/// Returns whether one of the host's DNS servers answers a query, as it would for a container.
+pub async fn upstream_answers() -> bool {
+    // A recursive query for the name servers of the root zone (RFC 1035, section 4.1), which every resolver has in its cache.
+    let [high, low]: [u8; 2] = rand::random();
+    let query = [high, low, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+    for resolver in host_resolvers().into_iter().take(UPSTREAMS_MAX) {
+        if let Ok(Ok(reply)) =
+            tokio::time::timeout(UPSTREAM_TIMEOUT, forward_udp(SocketAddr::new(resolver, PORT), &query)).await
+            && reply.get(3).is_some_and(|flags| flags & 0xf != ResponseCode::ServFail.low())
+        {
+            return true;
+        }
+    }
+    false
+}
+
 /// Returns the current DNS servers of the host.
 fn host_resolvers() -> Vec<IpAddr> {
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();

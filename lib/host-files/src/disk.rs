@@ -1,9 +1,14 @@
 //! Reads the size of the engine's files, writes them safely, and removes them.
 
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 pub use skep_durable_file::sync_directory_of;
+
+use crate::reserve::Unit;
 
 /// Permissions of the engine's own files.
 const MODE: u32 = 0o600;
@@ -59,23 +64,110 @@ pub fn remove_any(path: &Path) {
 
 /// Returns the total length of the files in a directory tree, in bytes. Ignores unreadable files.
 pub fn total_len(dir: &Path) -> u64 {
-    sum(dir, &fs::Metadata::len)
+    sum(dir, |meta| if meta.is_dir() { 0 } else { meta.len() }).bytes
 }
 
 /// Returns the disk space used by the files in a directory tree, in bytes. Ignores unreadable
 /// files.
 #[must_use]
 pub fn usage(dir: &Path) -> u64 {
-    sum(dir, &|meta| std::os::unix::fs::MetadataExt::blocks(meta) * 512)
+    sum(dir, |meta| if meta.is_dir() { 0 } else { meta.blocks() * 512 }).bytes
 }
 
-fn sum(dir: &Path, size: &dyn Fn(&fs::Metadata) -> u64) -> u64 {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
-        .map(|entry| match entry.metadata() {
-            Ok(meta) if meta.is_dir() => sum(&entry.path(), size),
-            Ok(meta) => size(&meta),
-            Err(_) => 0,
-        })
-        .sum()
+/// Like [`usage`], for a tree whose author may want to hide its size. Directories and empty files count as a block each.
+/// Returns `None` if the tree is too deep to be measured.
+#[must_use]
+pub fn strict_usage(dir: &Path) -> Option<u64> {
+    let total = sum(dir, |meta| (meta.blocks() * 512).max(4096));
+    (!total.is_too_deep).then_some(total.bytes)
+}
+
+/// The share of a directory tree in its file system.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Footprint {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+impl Footprint {
+    #[must_use]
+    pub const fn of(self, unit: Unit) -> u64 {
+        match unit {
+            Unit::Bytes => self.bytes,
+            Unit::Inodes => self.inodes,
+        }
+    }
+}
+
+/// Measures a tree as `du --one-file-system` does. With `age_max`, only counts the files that were written within that time.
+#[must_use]
+pub fn footprint(top: &Path, age_max: Option<Duration>) -> Footprint {
+    let Ok(top_metadata) = fs::metadata(top) else { return Footprint::default() };
+    let oldest = age_max.and_then(|age| SystemTime::now().checked_sub(age));
+    let mut total = Footprint::default();
+    let mut count = |meta: &fs::Metadata| {
+        if meta.modified().ok() >= oldest {
+            total.bytes += meta.blocks() * 512;
+            total.inodes += 1;
+        }
+    };
+    count(&top_metadata);
+    walk(top, |meta| {
+        let is_inside = !meta.is_dir() || meta.dev() == top_metadata.dev();
+        if is_inside {
+            count(meta);
+        }
+        is_inside
+    });
+    total
+}
+
+#[derive(Default)]
+struct Total {
+    bytes: u64,
+    is_too_deep: bool,
+}
+
+/// Adds up the sizes of a tree's entries.
+fn sum(top: &Path, size: fn(&fs::Metadata) -> u64) -> Total {
+    let mut bytes = 0u64;
+    let is_complete = walk(top, |meta| {
+        bytes = bytes.saturating_add(size(meta));
+        true
+    });
+    Total { bytes, is_too_deep: !is_complete }
+}
+
+/// Visits the entries of a tree, and a file with several hard links once. `visit` returns whether to enter a directory.
+/// Returns false if the tree is too deep.
+fn walk(top: &Path, mut visit: impl FnMut(&fs::Metadata) -> bool) -> bool {
+    let mut is_complete = true;
+    let mut linked = BTreeSet::new();
+    let mut unread = vec![top.to_owned()];
+    while let Some(dir) = unread.pop() {
+        let entries = fs::read_dir(dir);
+        is_complete &= !entries.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidFilename);
+        for entry in entries.into_iter().flatten().flatten() {
+            let Ok(meta) = entry.metadata() else { continue };
+            let is_known = !meta.is_dir() && meta.nlink() > 1 && !linked.insert((meta.dev(), meta.ino()));
+            if !is_known && visit(&meta) && meta.is_dir() {
+                unread.push(entry.path());
+            }
+        }
+    }
+    is_complete
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_with_several_names_counts_once() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("a"), vec![1; 100_000]).unwrap();
+        let before = usage(dir.path());
+        fs::hard_link(dir.path().join("a"), dir.path().join("b")).unwrap();
+        assert_eq!(usage(dir.path()), before);
+    }
 }

@@ -11,5 +11,6 @@ pub mod identity;
 pub mod mounts;
 pub mod quota;
 pub mod removal;
+pub mod reserve;
 pub mod root;
 pub mod tree;

@@ -281,6 +281,7 @@ impl Replay<'_> {
         let Some(file) = self.open.get(&call.number(0)).and_then(|open| open.file) else { return false };
         let len = match call.name.as_str() {
             "ftruncate" => index(call.number(1)),
+            _ if call.text(1).contains("KEEP_SIZE") => return false,
             _ => self.disk.len(file).max(index(call.number(2)) + index(call.number(3))),
         };
         self.disk.resize(file, len);

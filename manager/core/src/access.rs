@@ -6,11 +6,19 @@
 //! - `deployers` keeps deployers to their own, confined applications.
 //! - `grants` gives an application what an admin deploys, and makes it trusted if it needs that.
 //! - `users` manages users and join tokens.
+//!
+//! `ownership`, `confinement`, `owned_images`, `preview_limits` and `registry_logins` say what an application has.
 
+pub mod confinement;
 mod deployers;
 mod grants;
+pub mod owned_images;
+pub mod ownership;
+pub mod preview_limits;
+pub mod registry_logins;
 mod users;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::owner::{Author, Trust};
@@ -19,15 +27,13 @@ use skep_model::user::{Principal, Role};
 use skep_model::{Application, Owner, ServiceSpec, Task, Timestamp, User};
 use skep_tables::{Action, Tables, Transaction};
 
-pub use self::deployers::{application_for_tag, may_use_image, preview_image_prefix};
-pub(crate) use self::deployers::{claim_image, has_image_from_deployer};
+use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
+
 pub use self::grants::AccessChange;
-pub(crate) use self::grants::{grant_built_image, grant_names, update_access};
+pub(crate) use self::grants::{grant_image, grant_names, update_access};
 pub use self::users::AccessCommand;
 pub(crate) use self::users::{execute, use_join_token};
-use crate::draft::Draft;
-use crate::outcome::ControlError;
-use crate::{confinement, ownership};
 
 /// The rights with which a command runs.
 #[derive(Clone, Debug)]
@@ -59,11 +65,16 @@ impl Rights {
         }
     }
 
+    /// Returns the ID of the user, unless it is an admin.
+    pub(crate) fn deployer(&self) -> Option<skep_model::UserId> {
+        match self {
+            Self::Admin => None,
+            Self::Deployer(user) => Some(user.id),
+        }
+    }
+
     /// Returns the author of a spec that the user sends for a single service.
     pub(crate) fn author_of(&self, tables: &Tables, spec: &ServiceSpec) -> Author {
-        if has_image_from_deployer(tables, spec, &[]) {
-            return Author::Deployer;
-        }
         let container = &spec.task_template.container;
         let of_secrets = container.secrets.iter().filter_map(|used| Some(tables.secrets.get(used.secret_id)?.author));
         let of_configs = container.configs.iter().filter_map(|used| Some(tables.configs.get(used.config_id)?.author));
@@ -131,7 +142,26 @@ impl Rights {
             deployers::check(user, before, draft.tables(), &transaction).map_err(ControlError::forbidden)?;
         }
         confinement::check(before, &transaction).map_err(ControlError::forbidden)?;
+        self.check_images_and_limits(before, draft.tables(), &transaction).map_err(ControlError::forbidden)?;
         Ok(transaction)
+    }
+
+    /// Checks the applications that a deployer changes. A preview runs a branch, so it is checked for admins, too.
+    fn check_images_and_limits(
+        &self,
+        before: &Tables,
+        after: &Tables,
+        transaction: &Transaction,
+    ) -> Result<(), String> {
+        let owners: BTreeSet<Owner> =
+            transaction.actions.iter().filter_map(|action| after.get(action.key())?.owner()).collect();
+        for application in owners.into_iter().filter_map(|owner| after.application(owner)) {
+            if self.deployer().is_some() || preview_limits::of(after, application).is_some() {
+                owned_images::check(before, after, application)?;
+                preview_limits::check(before, after, application)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -162,6 +192,9 @@ pub fn check_change(tables: &Tables, user: &User, owner: Owner, subject: &str) -
     // Its volumes still have personal data, and its services have the secrets of the original.
     if application.test_run.is_some() {
         return Err(format!("only admins have access to {name} while its data is prepared"));
+    }
+    if let Some(reason) = application.preview.as_ref().and_then(|preview| preview.stop_reason.as_ref()) {
+        return Err(format!("{name} was stopped: {reason}"));
     }
     // The next attempt would meet whatever a deployer has left there.
     if application.preview.as_ref().is_some_and(|preview| matches!(preview.data, PreviewData::Failed(_))) {

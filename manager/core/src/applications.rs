@@ -14,15 +14,21 @@
 //! - `temporary` creates an isolated copy of an application, and removes it.
 //! - `previews` removes the settings that a preview cannot have.
 //! - [`dry_run()`] predicts the effect of a deployment.
+//!
+//! `adoptions`, `backup_tests`, `git` and `previews` are operations that build on deployments.
 
+pub mod adoptions;
+pub mod backup_tests;
 pub(crate) mod deployment;
 mod directories;
 mod directory_mounts;
-mod dry_run;
+pub(crate) mod dry_run;
 pub mod failing_requests;
+pub mod git;
 mod host_files;
 mod predecessors;
-pub(crate) mod previews;
+pub(crate) mod preview_deployment;
+pub mod previews;
 mod probation;
 pub(crate) mod removal;
 mod request;
@@ -42,6 +48,6 @@ pub use self::dry_run::{DryRun, dry_run};
 pub use self::removal::volumes_of;
 pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, WantedImage, kept_image};
 pub use self::rollout::progress;
-pub use crate::orchestrator::forecast::ServiceForecast;
-pub use crate::orchestrator::readiness::{Readiness, ServiceProgress};
-pub use crate::releases::{release, releases, services_of};
+pub use crate::queries::releases::{changes_since, release, releases, services_of};
+pub use crate::services::orchestrator::forecast::ServiceForecast;
+pub use crate::services::orchestrator::readiness::{Readiness, ServiceProgress};

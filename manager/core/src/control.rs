@@ -1,5 +1,6 @@
 //! Executes the commands of clients: validates them and changes the cluster state on the leader.
 
+mod cancellation;
 #[cfg(test)]
 mod fuzz;
 mod request;
@@ -9,8 +10,6 @@ mod tests;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-pub use request::{RequestId, outcome_after_retry};
-use skep_model::GitSourceId;
 use skep_model::application::Origin;
 use skep_model::build_settings::BuildSettings;
 use skep_model::certificate::RouteSettingsSpec;
@@ -22,34 +21,40 @@ use skep_model::units::Nanos;
 use skep_model::user::{Principal, TokenDigest};
 use skep_model::{
     AdoptionId, Availability, ClusterSpec, ClusterVersion, ConfigId, ConfigSpec, CsiVolumeId, CsiVolumeSpec,
-    Extensible, NetworkId, NetworkSpec, Node, NodeId, NodeRole, NodeSpec, ReleaseId, SecretBytes, SecretId, SecretSpec,
-    ServiceId, ServiceSpec, Timestamp,
+    Extensible, GitSourceId, NetworkId, NetworkSpec, Node, NodeId, NodeRole, NodeSpec, ReleaseId, SecretBytes,
+    SecretId, SecretSpec, ServiceId, ServiceSpec, Timestamp,
 };
 use skep_tables::{Tables, Transaction};
 
+use crate::access::registry_logins::{self, LoginCommand};
 use crate::access::{self, AccessChange, AccessCommand, Rights};
-use crate::adoptions::{self, AdoptionRequest};
-use crate::alerts::{self, AlertCommand};
+use crate::applications::adoptions::{self, AdoptionRequest};
+use crate::applications::backup_tests::{self, TestCommand};
 use crate::applications::failing_requests::{self, RequestSample};
-use crate::applications::previews::check_service;
+use crate::applications::git::{self, GitCommand, GitReport};
+use crate::applications::preview_deployment::check_service;
+use crate::applications::previews::{self, PreviewCommand};
 use crate::applications::risks::check_scaling;
 use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal, rotation};
-use crate::autoscaling::{self, ServiceLoad};
-use crate::backup_tests::{self, TestCommand};
-use crate::builds;
-use crate::dns::{self, DnsCommand};
-use crate::draft::Draft;
-use crate::git::{self, GitCommand, GitReport};
 use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
-pub use crate::objects::service::ServiceChange;
-use crate::objects::{cluster, csi_volume, managers, network, node, one_off, payload, service, service_state};
-use crate::orchestrator::rebalance;
+use crate::nodes::quorum::Quorum;
+use crate::nodes::reboots::{self, RebootCommand};
+use crate::nodes::{builds, cluster, managers, node};
+use crate::operations;
 use crate::outcome::{ControlError, Outcome};
-use crate::previews::{self, PreviewCommand};
-use crate::quorum::Quorum;
-use crate::reboots::{self, RebootCommand};
-use crate::route_errors::{self, RouteTraffic};
-use crate::{certificates, floating_ip, public_addresses, routes};
+use crate::plan::draft::Draft;
+use crate::problems::alerts::{self, AlertCommand};
+use crate::routes::dns::{self, DnsCommand};
+use crate::routes::route_errors::{self, RouteTraffic};
+use crate::routes::{self, certificates, floating_ip, public_addresses};
+use crate::services::autoscaling::{self, ServiceLoad};
+use crate::services::orchestrator::rebalance;
+use crate::services::{csi_volume, network, one_off, payload, service, service_state};
+
+pub use cancellation::supervise_operations;
+pub use request::{RequestId, outcome_after_retry};
+
+pub use crate::services::service::ServiceChange;
 
 /// A change that a client requests. Any manager accepts it, and the leader executes it.
 ///
@@ -180,9 +185,10 @@ pub enum Command {
         application: String,
         change: AccessChange,
     },
-    /// Reserves the name of an image that a deployer is about to build or load.
-    ClaimImage {
-        tag: String,
+    /// Gives an application images. A manager sends this once the user has built, loaded or pulled them.
+    RecordImages {
+        application: skep_model::ApplicationId,
+        images: Vec<skep_model::owned_image::OwnedImage>,
     },
     /// Creates the next version of a secret, and updates the services that use it.
     RotateSecret {
@@ -310,6 +316,15 @@ pub enum Command {
         key: SecretBytes,
     },
     DeletePreviousSealingKey,
+    /// Without an application, the command is for the logins of the whole cluster.
+    RegistryLogin {
+        application: Option<String>,
+        command: LoginCommand,
+    },
+    /// Cancels an operation and its parts.
+    CancelOperation {
+        id: skep_model::OperationId,
+    },
 }
 
 impl Command {
@@ -344,9 +359,11 @@ impl Command {
             | Self::Reboot { .. }
             | Self::Access { .. }
             | Self::UpdateAccess { .. }
-            | Self::ClaimImage { .. }
+            | Self::RecordImages { .. }
+            | Self::RegistryLogin { .. }
             | Self::Alerts { .. }
             | Self::Rebalance
+            | Self::CancelOperation { .. }
             | Self::Autoscale { .. }
             | Self::EndLogHandover { .. }
             | Self::ReportTraffic { .. }
@@ -391,11 +408,34 @@ pub fn change(
     let rights = Rights::of(tables, principal, now)?;
     authorize(tables, &rights, &command)?;
     // The cluster itself gives a preview its domains and its data, within an admin's settings.
-    let rights = if matches!(command, Command::Preview { .. }) { Rights::Admin } else { rights };
+    let awaits_data = matches!(&command, Command::Deploy { deployment } if previews::wants_data(tables, deployment));
+    let rights = if awaits_data || matches!(command, Command::Preview { .. }) { Rights::Admin } else { rights };
     let mut draft = Draft::new(tables, now);
-    let outcome = apply(&mut draft, quorum, &rights, request.object_id(), command)?;
-    let transaction = rights.finish(draft)?;
+    let cancelled = if let Command::CancelOperation { id } = command { Some(id) } else { None };
+    if let Command::Preview { command: PreviewCommand::Up(request), .. } = &command {
+        git::require_branch(&mut draft, principal, &request.name)?;
+    }
+    let outcome = match command {
+        Command::Deploy { deployment } if awaits_data => {
+            previews::deploy_after_data(&mut draft, principal, &deployment)?;
+            Outcome::Done
+        }
+        command => apply(&mut draft, quorum, &rights, request.object_id(), command)?,
+    };
+    let after = draft.tables().clone();
+    // The rollback after a cancellation must not grant what a deployer has put into an earlier release.
+    let mut transaction = if cancelled.is_some() { draft.transaction() } else { rights.finish(draft)? };
     routes::check(tables, &transaction)?;
+
+    operations::admit_command(tables, &mut transaction, &operations::running(tables), &operations::running(&after))?;
+    let user = if let Principal::User(id) = principal { tables.users.get(id) } else { None };
+    operations::record_command(
+        tables,
+        &after,
+        &mut transaction,
+        user.map_or("root", |user| &user.spec.name),
+        cancelled,
+    );
     Ok((transaction, outcome))
 }
 
@@ -411,17 +451,22 @@ fn authorize(tables: &Tables, rights: &Rights, command: &Command) -> Result<(), 
         | Command::StartService { id, .. }
         | Command::TriggerJob { id, .. }
         | Command::CreateOneOff { service: id, .. }
-        | Command::RenewOneOff { id, .. } => tables.services.get(*id).map(|it| (it.owner, "service", &it.spec.name)),
+        | Command::RenewOneOff { id, .. } => {
+            tables.services.get(*id).map(|service| (service.owner, "service", &service.spec.name))
+        }
         Command::RemoveSecret { id, .. } | Command::RotateSecret { id, .. } => {
-            tables.secrets.get(*id).map(|it| (it.owner, "secret", &it.spec.name))
+            tables.secrets.get(*id).map(|secret| (secret.owner, "secret", &secret.spec.name))
         }
-        Command::RemoveConfig { id, .. } => tables.configs.get(*id).map(|it| (it.owner, "config", &it.spec.name)),
+        Command::RemoveConfig { id, .. } => {
+            tables.configs.get(*id).map(|config| (config.owner, "config", &config.spec.name))
+        }
         Command::RollBackApplication { name, .. } | Command::RemoveApplication { name, .. } => {
-            tables.applications.by_name(name).map(|it| (it.owner(), "application", &it.name))
+            tables.applications.by_name(name).map(|application| (application.owner(), "application", &application.name))
         }
-        Command::Git { application, command } if command.is_for_deployers() => {
-            tables.applications.by_name(application).map(|it| (it.owner(), "application", &it.name))
-        }
+        Command::Git { application, command } if command.is_for_deployers() => tables
+            .applications
+            .by_name(application)
+            .map(|application| (application.owner(), "application", &application.name)),
         Command::Preview { application, command: PreviewCommand::Up(_) | PreviewCommand::Down(_) } => {
             return rights.require_previews(tables, application);
         }
@@ -431,7 +476,7 @@ fn authorize(tables: &Tables, rights: &Rights, command: &Command) -> Result<(), 
         | Command::CreateConfig { .. }
         | Command::Deploy { .. }
         | Command::PauseRoutes { .. }
-        | Command::ClaimImage { .. } => None,
+        | Command::RecordImages { .. } => None,
         _ => return Err(ControlError::forbidden("only admins may use this command")),
     };
     target.map_or(Ok(()), |(owner, kind, name)| rights.require(tables, owner, &format!("{kind} {name}")))
@@ -491,7 +536,6 @@ fn apply(
             draft.change(|tables, tx| csi_volume::create(tables, tx, CsiVolumeId::from_u128(new), owner, spec))
         }
         Command::Deploy { deployment } => {
-            adoptions::require_none_running(draft.tables(), &deployment.application)?;
             let mut notes = Notes::default();
             deployment::deploy(draft, rights, release, &deployment, &mut notes)?;
             if notes.needs_client() {
@@ -513,7 +557,13 @@ fn apply(
         Command::UpdateAccess { application, change } => {
             access::update_access(draft, &application, &change).map(|()| Outcome::Done)
         }
-        Command::ClaimImage { tag } => access::claim_image(draft, rights, &tag).map(|()| Outcome::Done),
+        Command::RegistryLogin { application, command } => {
+            registry_logins::execute(draft, application.as_deref(), command)
+        }
+        Command::RecordImages { application, images } => {
+            access::owned_images::record(draft, application, &images).map(|()| Outcome::Done)
+        }
+        Command::CancelOperation { id } => cancellation::execute(draft, id).map(|()| Outcome::Done),
         Command::Access { command } => access::execute(draft, new, command),
         Command::BackupTarget { command } => managed_volumes::target_commands::execute(draft, new, command),
         Command::BackupTest { application, command } => backup_tests::execute(draft, new, &application, command),
@@ -534,6 +584,12 @@ fn apply(
 fn remove_application(draft: &mut Draft<'_>, name: &str, volumes: BTreeSet<String>) -> Result<Outcome, ControlError> {
     if let Some(preview) = draft.base().applications.by_name(name).filter(|found| found.preview.is_some()) {
         return previews::start_removal(draft, preview).map(|()| Outcome::Done);
+    }
+    // A queued restore would bring a volume back.
+    for operation in managed_volumes::unfinished(draft.base()).filter(|operation| operation.blocker.is_some()) {
+        if operation.volumes().iter().any(|name| volumes.contains(*name)) {
+            managed_volumes::commands::cancel(draft, operation.id, "its volume was removed")?;
+        }
     }
     git::pause(draft, name, "the application was removed".to_owned())?;
     crate::applications::risks::forget_dropped_mounts(draft, name)?;
@@ -639,6 +695,8 @@ fn fill(
         | Command::Preview { .. }
         | Command::Git { .. }
         | Command::ReportGit { .. }
-        | Command::ClaimImage { .. } => unreachable!("`apply` handles the commands that concern an owner"),
+        | Command::CancelOperation { .. }
+        | Command::RegistryLogin { .. }
+        | Command::RecordImages { .. } => unreachable!("`apply` handles the commands that concern an owner"),
     }
 }

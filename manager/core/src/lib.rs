@@ -3,56 +3,32 @@
 //! Nothing here waits, reads the clock or does I/O. A function returns a transaction, which `skep-manager`
 //! writes to the store. The modules are listed from the top: each only uses those in the groups below it.
 
-// The commands of clients, and who may give them.
+// The commands of clients.
 pub mod control;
 
-pub mod access;
-
-// Work that takes several steps.
-pub mod adoptions;
-pub mod alerts;
+// Releases, previews, repositories, adoptions and tests of backups.
 pub mod applications;
-pub mod autoscaling;
-pub mod backup_tests;
-pub mod git;
-pub mod node_removal;
-pub mod previews;
-pub mod reboots;
 
-// Single objects, and what is wrong with them.
-pub mod objects;
+// Problems, alerts and the history.
 pub mod problems;
-pub mod survival;
 
-// Tasks, and what they need.
-pub mod certificates;
-pub mod dns;
-pub mod floating_ip;
-pub mod history;
-pub mod images;
+// Roles, reboots, upgrades and removals.
+pub mod nodes;
+
+// Services, their tasks and their networks.
+pub mod services;
+
+// Copies of data, and backups.
 pub mod managed_volumes;
-pub mod orchestrator;
 
-// Queries and rules that several of the above share.
-mod alert_events;
-pub mod allocator;
-pub mod bind_mounts;
-pub mod builds;
-pub mod cluster_version;
-pub mod confinement;
-mod host_names;
-pub mod leases;
-mod listening;
-pub mod ownership;
-pub mod platforms;
-pub mod public_addresses;
-pub mod quorum;
-mod references;
-mod releases;
-pub mod route_errors;
+// Permissions, and the claims of operations.
+pub mod access;
+pub mod operations;
+
+// Domains and certificates.
 pub mod routes;
 
-mod draft;
-pub mod entry_limits;
+// Shared result types, drafts and queries.
 pub mod outcome;
-pub mod wakeup;
+pub mod plan;
+pub mod queries;

@@ -17,6 +17,7 @@
 
 mod backup_plans;
 mod backup_sets;
+pub mod bind_mounts;
 mod catalog;
 pub(crate) mod choice;
 pub(crate) mod commands;
@@ -26,6 +27,7 @@ mod failed_restore;
 pub(crate) mod findings;
 mod group;
 pub(crate) mod holds;
+mod migrations;
 pub(crate) mod mounts;
 pub(crate) mod neighbours;
 pub mod orders;
@@ -54,16 +56,18 @@ pub use group::policies;
 pub(crate) use problems::problems;
 pub use problems::{backup_note, empty_start_warnings};
 pub use readings::pause_note;
-pub use reverted::{lacks_directory, reverted_to};
+pub use reverted::{lacks_directory, reverted_to, unknown_copies};
 pub(crate) use schedule::failover_after_loss;
+
 use skep_model::{Timestamp, with_causes};
 use skep_tables::{Tables, Transaction};
+
+use crate::outcome::ControlError;
+use crate::plan::wakeup::NextWakeup;
+
 pub use steps::{needed_nodes, unfinished};
 pub use target_commands::TargetCommand;
 pub use trash::TRASH_ID_LEN;
-
-use crate::outcome::ControlError;
-use crate::wakeup::NextWakeup;
 
 /// Returns the next step of an operation, or the operations that are due. The transaction is empty
 /// if everything has to wait.

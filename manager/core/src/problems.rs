@@ -2,11 +2,16 @@
 //!
 //! [`find`] is a pure function of the store. `skep status`, `skep why`, `skep up`, the dashboard and
 //! alerts all show its texts.
+//!
+//! `alerts` announces problems, `survival` predicts them, and `history` records what has happened.
 
+pub mod alerts;
 mod backups;
+mod conditions;
 mod effect;
 mod failures;
 mod git;
+pub mod history;
 mod nodes;
 mod placement;
 mod ports;
@@ -14,26 +19,30 @@ pub(crate) mod releases;
 mod runs;
 mod services;
 mod sockets;
+pub mod survival;
 #[cfg(test)]
 mod tests;
 mod undecided;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_model::list::shortened;
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::{NodeState, Timestamp};
+use skep_tables::{Key, Tables};
+
+use crate::managed_volumes;
+use crate::routes::{self, certificates, dns, floating_ip};
+
 pub use backups::backup_notes;
+pub use conditions::of_condition;
 pub use effect::{Effect, effect};
 pub use failures::interruption_note;
 pub(crate) use failures::of_failed_task;
 pub use nodes::{network_problems, single_point_of_failure};
 pub use services::{TaskCounts, of_service, task_counts, waiting_reason};
-use skep_model::list::shortened;
-use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
-use skep_model::{NodeState, Timestamp};
-use skep_tables::{Key, Tables};
 pub use sockets::socket_warning;
 pub use undecided::Undecided;
-
-use crate::{certificates, dns, floating_ip, managed_volumes, routes};
 
 /// Returns all problems, those of nodes first. `reachable` has the Raft IDs of the managers that answer
 /// the leader.
@@ -48,6 +57,12 @@ pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<P
 /// reboot, which fails if it takes too long.
 pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = current(tables, reachable, now);
+    // The store keeps the kinds of open alerts, and the managers of an earlier version could not read these.
+    if tables.cluster().is_some_and(|cluster| cluster.version < skep_model::ClusterVersion::CONDITIONS) {
+        problems.retain(|problem| {
+            !matches!(problem.key.kind, ProblemKind::Condition(_) | ProblemKind::Loop(_) | ProblemKind::Operation(_))
+        });
+    }
     for node in
         tables.nodes.find(Key::Reboot).filter(|node| node.is_rebooting() && node.status.state == NodeState::Down)
     {
@@ -57,19 +72,32 @@ pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Ve
 }
 
 fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
-    let mut problems = nodes::find(tables, reachable);
-    let mut all: Vec<_> = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none()).collect();
+    let mut problems = nodes::find(tables, reachable, now);
+    let mut all: Vec<_> =
+        tables.services.iter().filter(|service| !service.removed && service.one_off.is_none()).collect();
     all.retain(|service| !tables.is_temporary(service.owner));
     all.sort_by_key(|service| &service.spec.name);
     let refusals = placement::Refusals::default();
     problems.extend(all.into_iter().flat_map(|service| services::find(tables, service, &refusals, now)));
     // A service without a running task has a problem that says more.
     let is_running =
-        |name: &String| tables.services.by_name(name).is_some_and(|it| task_counts(tables, it).running > 0);
-    problems.extend(crate::route_errors::problems(tables).into_iter().filter(|it| it.services.iter().all(is_running)));
+        |name: &String| tables.services.by_name(name).is_some_and(|service| task_counts(tables, service).running > 0);
+    problems.extend(
+        routes::route_errors::problems(tables).into_iter().filter(|problem| problem.services.iter().all(is_running)),
+    );
     problems.extend(managed_volumes::problems(tables, now));
     problems.extend(backups::find(tables, now));
     problems.extend(git::find(tables));
+    problems.extend(crate::operations::problems(tables, now));
+    for (name, reason) in tables.cluster().into_iter().flat_map(|cluster| &cluster.failing_loops) {
+        let problem = Problem::new(format!("the leader's work on {name} is stuck: {reason}"))
+            .about(ProblemSubject::Cluster, ProblemKind::Loop(name.clone()));
+        problems.push(
+            problem
+                .with_remedy("Read the log of the leader's daemon. Restart that daemon to let another manager lead."),
+        );
+    }
+    problems.extend(crate::access::registry_logins::problems(tables));
     problems.extend(of_certificates(tables, now));
     problems.extend(dns::problems(tables));
     problems.extend(floating_ip::problem(tables));

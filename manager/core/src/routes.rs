@@ -1,4 +1,12 @@
 //! Checks the routes of services against each other, and chooses the nodes that serve them.
+//!
+//! `certificates`, `dns`, `floating_ip` and `public_addresses` bring visitors to the routes. `route_errors` counts failures.
+
+pub mod certificates;
+pub mod dns;
+pub mod floating_ip;
+pub mod public_addresses;
+pub mod route_errors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -66,7 +74,8 @@ pub fn selected_nodes(tables: &Tables) -> Vec<&Arc<Node>> {
     if served(tables).next().is_none() {
         return Vec::new();
     }
-    let constraints: Vec<Constraint> = settings(tables).constraints.iter().filter_map(|it| it.parse().ok()).collect();
+    let constraints: Vec<Constraint> =
+        settings(tables).constraints.iter().filter_map(|constraint| constraint.parse().ok()).collect();
     tables.nodes.iter().filter(|node| constraints.iter().all(|constraint| constraint.is_satisfied_by(node))).collect()
 }
 

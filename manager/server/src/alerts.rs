@@ -9,10 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::future::{BoxFuture, join_all};
-use skep_manager_core::alerts::{Message, Observations};
+use skep_loops::Loop;
 use skep_manager_core::outcome::ControlError;
 use skep_manager_core::problems;
+use skep_manager_core::problems::alerts::{Message, Observations};
 use skep_model::alert::{AlertFormat, OpenAlert, ReceiverSpec};
+use skep_model::condition::ConditionKind;
 use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
 use skep_model::{AlertReceiver, AlertReceiverId, Timestamp, with_causes};
 use skep_raft_store::{Tables, Transaction};
@@ -32,24 +34,31 @@ pub trait AlertSender: Send + Sync {
     fn send<'a>(&'a self, receiver: &'a ReceiverSpec, message: &'a Message) -> BoxFuture<'a, Result<(), String>>;
 }
 
-/// Sends the cluster's alerts while `manager` is the leader, and its own while it has no quorum. Never
-/// returns.
-pub async fn watch(manager: &Manager, sender: &dyn AlertSender) {
-    let mut watcher = Watcher {
-        manager,
-        sender,
-        of_cluster: None,
-        of_quorum: Observations::new(Instant::now().into_std()),
-        told_about_quorum: BTreeMap::new(),
-        paused_until: BTreeMap::new(),
-    };
+/// The alerts about a manager's own node that the store cannot have. They outlast a restart of the manager.
+#[derive(Debug)]
+pub struct OwnAlerts {
+    observations: Observations,
+    /// The open alerts of each receiver.
+    open: BTreeMap<AlertReceiverId, BTreeMap<ProblemKey, OpenAlert>>,
+}
+
+impl Default for OwnAlerts {
+    fn default() -> Self {
+        Self { observations: Observations::new(Instant::now().into_std()), open: BTreeMap::new() }
+    }
+}
+
+/// Sends the cluster's alerts while `manager` is the leader, and its own while it has no quorum or no working disk. That also
+/// works after the manager has stopped. Never returns.
+pub async fn watch(manager: &Manager, sender: &dyn AlertSender, own: &mut OwnAlerts, rounds: Loop) {
+    let mut watcher = Watcher { manager, sender, of_cluster: None, own, paused_until: BTreeMap::new() };
     let mut applied = manager.store().applied();
     loop {
         applied.mark_unchanged();
         let shortest = manager.stale_view().alert_receivers.iter().map(|it| it.spec.delay.duration()).min();
         match shortest {
             Some(delay) => {
-                watcher.check().await;
+                rounds.step(watcher.check()).await;
                 tokio::time::sleep((delay / 10).clamp(CHECK_INTERVALS.0, CHECK_INTERVALS.1)).await;
             }
             None if applied.changed().await.is_err() => std::future::pending().await,
@@ -63,9 +72,7 @@ struct Watcher<'a> {
     sender: &'a dyn AlertSender,
     /// `None` unless this manager is the leader.
     of_cluster: Option<Observations>,
-    of_quorum: Observations,
-    /// The open alerts of each receiver about this manager's quorum. The store cannot have them.
-    told_about_quorum: BTreeMap<AlertReceiverId, BTreeMap<ProblemKey, OpenAlert>>,
+    own: &'a mut OwnAlerts,
     /// The time before which a receiver gets nothing, after a heartbeat or a failure.
     paused_until: BTreeMap<AlertReceiverId, Instant>,
 }
@@ -79,26 +86,39 @@ impl Watcher<'_> {
         let current = self.manager.read().await;
         let tables = self.manager.stale_view();
         self.paused_until.retain(|_, until| *until > Instant::now());
-        self.check_quorum(&tables, current.as_ref().err().map(ToString::to_string)).await;
+        let problem = self.own_problem(&tables, current.as_ref().err().map(ToString::to_string));
+        let can_store = problem.is_none();
+        self.announce_own(&tables, problem).await;
         match current {
-            Ok(tables) if self.manager.is_leader() => self.check_cluster(&tables).await,
+            Ok(tables) if self.manager.is_leader() && can_store => self.check_cluster(&tables).await,
             _ => self.of_cluster = None,
         }
     }
 
-    async fn check_quorum(&mut self, tables: &Tables, error: Option<String>) {
-        let id = self.manager.node();
-        let node = tables.nodes.get(id).map_or_else(|| id.to_string(), |node| node.display_name());
-        let cause = format!("manager {node} has no quorum, so it cannot change or repair anything");
-        let problem = error.map(|error| Problem {
-            evidence: vec![error],
-            node,
-            ..Problem::new(cause).about(ProblemSubject::Node(id), ProblemKind::Quorum)
-        });
-        self.of_quorum.update(Vec::from_iter(problem), Instant::now().into_std());
+    /// Returns the problem of this manager's disk or quorum. `error` is the reason why reading the store has failed.
+    fn own_problem(&self, tables: &Tables, error: Option<String>) -> Option<Problem> {
+        let node = tables.nodes.get(self.manager.node())?;
+        for (kind, condition) in self.manager.own_conditions() {
+            let blocks_leader = condition.blocks_data_root() && self.manager.is_leader();
+            let explains_error = error.is_some() && (kind.is_disk_fault() || kind == ConditionKind::DiskFull);
+            if blocks_leader || explains_error {
+                return Some(problems::of_condition(node, kind, &condition));
+            }
+        }
+        let name = node.display_name();
+        let cause = format!("manager {name} has no quorum, so it cannot change or repair anything");
+        Some(Problem {
+            evidence: vec![error?],
+            node: name,
+            ..Problem::new(cause).about(ProblemSubject::Node(node.id), ProblemKind::Quorum)
+        })
+    }
+
+    async fn announce_own(&mut self, tables: &Tables, problem: Option<Problem>) {
+        self.own.observations.update(Vec::from_iter(problem), Instant::now().into_std());
         for receiver in tables.alert_receivers.iter().filter(|it| it.spec.format != AlertFormat::Heartbeat) {
-            let open = self.told_about_quorum.entry(receiver.id).or_default();
-            let message = self.of_quorum.message(open, receiver.spec.delay.duration());
+            let open = self.own.open.entry(receiver.id).or_default();
+            let message = self.own.observations.message(open, receiver.spec.delay.duration());
             if message.is_empty() || self.paused_until.contains_key(&receiver.id) {
                 continue;
             }

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use skep_manager_core::control::Command;
 use skep_model::user::TokenDigest;
 use skep_model::{Availability, ClusterVersion, NodeId, NodeRole, SecretBytes, Timestamp};
-use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Subject};
+use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Signature, Subject, TlsIdentity};
 use skep_raft_store::Tables;
 use skep_rpc::grpc::{CertificateRequest, IssuedCertificate};
 use tonic::Status;
@@ -59,6 +59,32 @@ pub(crate) fn decide(
         command: Box::new(Command::AdmitNode { id, role, availability, supported, token }),
         subject,
     })
+}
+
+/// Authenticates a node that returns after its certificate has expired. Its old key shows which node it is, and the join token
+/// shows that an admin wants it back.
+pub(crate) fn decide_return(
+    request: &CertificateRequest,
+    tls: &TlsIdentity,
+    tables: &Tables,
+    now: SystemTime,
+) -> Result<CertificateDecision, Status> {
+    let (role, temporary) = check_token(&request.join_token, tables, Timestamp::from_system(now))?;
+    let signature = Signature { certificates: request.expired_certificates.clone(), bytes: request.signature.clone() };
+    let former =
+        tls.verify_return(&request.csr_pem, &signature).filter(|former| former.cluster() == tls.peer().cluster());
+    let node = former.and_then(|former| tables.nodes.get(former.node())).ok_or_else(|| {
+        Status::permission_denied(
+            "the cluster no longer knows this node: run 'skep swarm leave --force', and join again",
+        )
+    })?;
+    if temporary.is_some() || (node.spec.role == NodeRole::Manager && role != NodeRole::Manager) {
+        return Err(Status::permission_denied(format!(
+            "this node needs the token of 'skep swarm join-token {}'",
+            node.spec.role.as_str()
+        )));
+    }
+    Ok(CertificateDecision::Renew(Subject { node: node.id, role: node.spec.role, cluster: tls.peer().cluster() }))
 }
 
 /// Returns the role for a join token, and its digest if it is a temporary one.

@@ -11,15 +11,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::FutureExt as _;
-use skep_manager_core::certificates::{AcmeError, Reply, Request, plan, record};
+use skep_loops::Loop;
+use skep_manager_core::routes::certificates::{AcmeError, Reply, Request, plan, record};
 use skep_model::{ObjectKey, Timestamp, with_causes};
 use skep_raft_store::{Commit, Store};
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
 
+use crate::dispatcher::Dispatcher;
+
 pub use self::acme::{Acme, AcmeFuture};
 pub(crate) use self::client::AcmeClient;
-use crate::dispatcher::Dispatcher;
 
 /// Maximum number of concurrent checks of names, and of concurrent requests to the CA. The others wait.
 /// Both are counted separately, so that names that do not answer cannot delay orders.
@@ -34,7 +36,7 @@ const DEBOUNCE: Duration = Duration::from_millis(20);
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Obtains and renews certificates until the future is dropped, which also cancels all requests.
-pub(crate) async fn reconcile(store: &Store, dispatcher: &Dispatcher, acme: Arc<dyn Acme>) {
+pub(crate) async fn reconcile(store: &Store, dispatcher: &Dispatcher, acme: Arc<dyn Acme>, rounds: Loop) {
     let mut commits = store.watch();
     let mut running = RunningRequests::default();
     loop {
@@ -43,7 +45,7 @@ pub(crate) async fn reconcile(store: &Store, dispatcher: &Dispatcher, acme: Arc<
         let now = Timestamp::from_system(SystemTime::now());
         let planned =
             store.update(|tables| Ok::<_, Infallible>(plan(tables, &|node| dispatcher.applied_revision(node), now)));
-        let Ok(plan) = planned.await else {
+        let Some(plan) = rounds.round(planned).await else {
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };

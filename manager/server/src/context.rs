@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use skep_csi::Drivers;
 use skep_manager_core::control::{Command, RequestId};
 use skep_manager_core::outcome::{ControlError, Outcome};
+use skep_model::condition::Conditions;
 use skep_model::node::RaftMember;
 use skep_model::user::Principal;
 use skep_model::{Node, NodeId, NodeRole, Timestamp};
@@ -42,6 +43,11 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 #[error("{0}")]
 pub struct ReadError(String);
 
+/// Returns whether a manager with these conditions cannot write its log at the moment.
+pub(crate) fn has_broken_disk(conditions: &Conditions) -> bool {
+    conditions.values().any(|condition| condition.blocks_data_root())
+}
+
 /// State shared by the services and background tasks of a manager.
 pub(crate) struct ManagerContext {
     pub(crate) store: Store,
@@ -53,10 +59,14 @@ pub(crate) struct ManagerContext {
     /// The address of a manager that has run a disaster recovery without this one.
     recovered: OnceLock<String>,
     dispatcher: Mutex<Option<Dispatcher>>,
+    /// The current or the last term of this manager as the leader.
+    pub(crate) term: tokio::sync::watch::Sender<Option<leader::Term>>,
     pub(crate) tasks: TaskTracker,
     pub(crate) stop: CancellationToken,
     /// Whether the leader compares each incremental result with the complete one. Simulations do.
     pub(crate) verifies_plans: bool,
+    /// The conditions of this manager's own node. With a broken disk, the store may never learn of them.
+    pub(crate) conditions: tokio::sync::watch::Sender<Conditions>,
 }
 
 impl ManagerContext {
@@ -77,9 +87,11 @@ impl ManagerContext {
             raft_transport,
             recovered: OnceLock::new(),
             dispatcher: Mutex::default(),
+            term: Default::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
             verifies_plans: false,
+            conditions: Default::default(),
         }
     }
 
@@ -108,6 +120,12 @@ impl ManagerContext {
 
     /// Returns the error message for a read or write that found no leader.
     pub(crate) fn explain_no_leader(&self) -> String {
+        if let Some(condition) = self.conditions.borrow().values().find(|condition| condition.blocks_data_root()) {
+            return format!(
+                "This manager cannot work, because {}. Run the command on another manager.",
+                condition.cause
+            );
+        }
         let mut contacts = Contacts { recovered: self.recovered.get().cloned(), ..Contacts::default() };
         let voters = self.store.voters();
         for RaftMember { raft_id: id, addr } in self.located_members() {
@@ -315,13 +333,15 @@ impl ManagerContext {
                 tracing::info!(term = term.term, "this manager became the leader");
                 let drivers = self.drivers.clone();
                 let clients = self.clients.clone();
+                let own_term = leader::Term { loops: Default::default(), end: stop.clone() };
+                self.term.send_replace(Some(own_term.clone()));
                 let work = tokio::spawn(leader::lead(
                     self.store.clone(),
                     dispatcher,
                     drivers,
                     clients,
                     self.verifies_plans,
-                    stop.clone(),
+                    own_term,
                 ));
                 let over = leadership.wait_for(|now| !now.is_leader || now.term != term.term);
                 tokio::select! {
@@ -332,6 +352,10 @@ impl ManagerContext {
                 stop.cancel();
                 drop(work.await);
                 tracing::info!(term = term.term, "this manager is no longer the leader");
+                // It may have won the next election already, and that change is marked as seen.
+                if leadership.borrow().term != term.term {
+                    continue;
+                }
             }
             tokio::select! {
                 () = self.stop.cancelled() => return,

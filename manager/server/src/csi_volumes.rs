@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use skep_csi::{CsiError, Drivers, Secrets};
+use skep_loops::Loop;
 use skep_model::csi_volume::{PublishState, VolumeInfo};
 use skep_model::{CsiVolume, CsiVolumeId, NodeId, NodeState, ObjectKey, Timestamp};
 use skep_raft_store::{Store, Tables, Transaction};
@@ -48,7 +49,7 @@ enum CallOutcome {
 }
 
 /// Makes the driver calls that the stored volumes require. Runs until its future is dropped.
-pub(crate) async fn reconcile(store: &Store, drivers: &Drivers) {
+pub(crate) async fn reconcile(store: &Store, drivers: &Drivers, rounds: Loop) {
     let mut applied = store.applied();
     let mut calls: JoinSet<(VolumeCall, Result<CallOutcome, CsiError>)> = JoinSet::new();
     // Volumes with a call in progress. There is only one call per volume at a time.
@@ -79,7 +80,7 @@ pub(crate) async fn reconcile(store: &Store, drivers: &Drivers) {
             }
             Some(Ok((call, outcome))) = calls.join_next(), if !calls.is_empty() => {
                 running.remove(&call.0);
-                let failed = match write(store, call, &outcome).await {
+                let failed = match rounds.step(write(store, call, &outcome)).await {
                     Ok(()) => !matches!(outcome, Ok(CallOutcome::Created(_) | CallOutcome::Published(_) | CallOutcome::Done)),
                     Err(_) => true,
                 };

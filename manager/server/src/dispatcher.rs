@@ -24,8 +24,12 @@ use assignments::SentAssignments;
 use inboxes::Inboxes;
 use network_objects::{NetworkObjectChanges, SentObjects};
 use node_description::{check_keys, read_description};
-use skep_manager_core::floating_ip::{self, Contact};
-use skep_manager_core::{adoptions, leases, managed_volumes, reboots};
+use skep_loops::Loop;
+use skep_manager_core::applications::adoptions;
+use skep_manager_core::managed_volumes;
+use skep_manager_core::nodes::reboots;
+use skep_manager_core::routes::floating_ip::{self, Contact};
+use skep_manager_core::services::leases;
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
 use skep_model::work::WorkResult;
@@ -39,13 +43,14 @@ use skep_rpc::grpc::{
     WorkerMessage, manager_message, worker_message,
 };
 use skep_rpc::session;
-pub(crate) use statuses::StatusWriter;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Status;
 
 use crate::csi_volumes;
 use crate::dispatcher::announcement::Announcement;
+
+pub(crate) use statuses::StatusWriter;
 
 /// Number of heartbeat periods without a message after which a node counts as down.
 const GRACE_PERIODS: u32 = 3;
@@ -169,12 +174,12 @@ impl Dispatcher {
     }
 
     /// Wakes the sessions that the changes of the store concern. Runs while this manager is the leader.
-    pub(crate) async fn announce_changes(&self) {
-        self.inboxes.follow(&self.store).await;
+    pub(crate) async fn announce_changes(&self, rounds: Loop) {
+        self.inboxes.follow(&self.store, rounds).await;
     }
 
     /// Marks each node that misses its deadline as down. Runs while this manager is the leader.
-    pub(crate) async fn watch_deadlines(&self) {
+    pub(crate) async fn watch_deadlines(&self, rounds: Loop) {
         let mut tick = tokio::time::interval(Duration::from_millis(100));
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         let mut last = Instant::now();
@@ -198,7 +203,7 @@ impl Dispatcher {
                 deadlines.extract_if(.., |_, deadline| deadline.at < now).collect()
             };
             for batch in Vec::from_iter(overdue).chunks_mut(DOWN_BATCH_MAX) {
-                let Err(error) = self.mark_down(batch).await else { continue };
+                let Err(error) = rounds.step(self.mark_down(batch)).await else { continue };
                 for (node, deadline) in batch {
                     if deadline.record_failure() {
                         tracing::warn!(%node, error = with_causes(&error), "cannot mark a node as down: retrying until the managers have a quorum");
@@ -218,6 +223,10 @@ impl Dispatcher {
             let mut transaction = Transaction::new(now);
             let mut marked = Vec::new();
             for (id, deadline) in overdue {
+                // A node that is out of service is down already. Now even its last tasks and its address are lost.
+                if let Some(node) = tables.nodes.get(*id).filter(|node| node.restrictions.is_out_of_service) {
+                    transaction.update(Node { restrictions: Default::default(), ..Node::clone(node) });
+                }
                 let Some(node) = tables.nodes.get(*id).filter(|node| node.status.state != NodeState::Down) else {
                     continue;
                 };
@@ -389,7 +398,11 @@ impl Dispatcher {
         self.change_node(id, |node| {
             let addr = address_of(node, addr.ip()).to_string();
             let since = if node.status.state == NodeState::Ready { node.status.since } else { now };
-            let status = NodeStatus { state: NodeState::Ready, addr, since, ..NodeStatus::default() };
+            let status = if node.restrictions.is_out_of_service {
+                NodeStatus { addr, ..node.status.clone() }
+            } else {
+                NodeStatus { state: NodeState::Ready, addr, since, ..NodeStatus::default() }
+            };
             Node { description: description.clone(), bulk_port, status, ..node.clone() }
         })
         .await
@@ -441,11 +454,11 @@ impl Dispatcher {
             return Err(Status::aborted("the node has started a newer session"));
         }
         // Do not act on a message of a node that was removed.
-        let state = self.store.view().nodes.get(id).map(|node| node.status.state).ok_or_else(|| removed(id))?;
+        let node = self.store.view().nodes.get(id).cloned().ok_or_else(|| removed(id))?;
         // A node with an open session can still be marked as down, if a slow `mark_down` finished
         // after the session began. End the session, because only a new one marks the node as ready
-        // again.
-        if current.is_none() || state == NodeState::Down {
+        // again. A node that is out of service keeps its session, to stop its tasks and to keep its proxy up to date.
+        if current.is_none() || (node.status.state == NodeState::Down && !node.restrictions.is_out_of_service) {
             return Err(Status::aborted("the node was marked as down: start a new session"));
         }
         self.extend_deadline(id, session, sent.period, false);

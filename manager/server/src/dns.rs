@@ -10,7 +10,8 @@ use std::time::{Duration, SystemTime};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use skep_manager_core::dns::{DnsAction, DnsPlanner, DnsReply, DnsRequest, record};
+use skep_loops::Loop;
+use skep_manager_core::routes::dns::{DnsAction, DnsPlanner, DnsReply, DnsRequest, record};
 use skep_model::{ObjectKey, Timestamp};
 use skep_raft_store::{Commit, Store};
 use tokio::sync::broadcast;
@@ -37,7 +38,7 @@ fn now() -> Timestamp {
 }
 
 /// Maintains the records until the future is dropped, which also cancels all requests.
-pub(crate) async fn reconcile(store: &Store, dns: &dyn Dns) {
+pub(crate) async fn reconcile(store: &Store, dns: &dyn Dns, rounds: Loop) {
     let mut commits = store.watch();
     let mut planner = DnsPlanner::default();
     let mut running = FuturesUnordered::new();
@@ -51,7 +52,7 @@ pub(crate) async fn reconcile(store: &Store, dns: &dyn Dns) {
                 let now = now();
                 let (transaction, plan) = planner.plan(&store.view(), now);
                 // If the store rejects the transaction, the next plan makes a new one.
-                let is_settled = transaction.is_empty() || store.propose(&transaction).await.is_ok();
+                let is_settled = rounds.round(crate::writes::propose(store, &transaction)).await.is_some();
                 for request in plan.requests {
                     if busy.len() < REQUESTS_MAX && busy.insert(request.host.clone()) {
                         running.push(execute(store, dns, request));

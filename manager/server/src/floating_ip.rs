@@ -3,7 +3,8 @@
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use skep_manager_core::floating_ip::{self, HookCall};
+use skep_loops::Loop;
+use skep_manager_core::routes::floating_ip::{self, HookCall};
 use skep_model::{Node, Timestamp, with_causes};
 use skep_raft_store::{Store, Tables};
 
@@ -18,14 +19,6 @@ const HOOK_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 fn now() -> Timestamp {
     Timestamp::from_system(SystemTime::now())
-}
-
-/// Runs both loops until the store is closed.
-pub(crate) async fn reconcile(store: &Store, dispatcher: &Dispatcher) {
-    tokio::select! {
-        () = choose_holder(store, dispatcher) => {}
-        () = run_hooks(store) => {}
-    }
 }
 
 /// Waits for the next check. While the cluster has no floating address, that is after a change of the store. Returns false
@@ -43,12 +36,12 @@ async fn next_check(store: &Store) -> bool {
     true
 }
 
-async fn choose_holder(store: &Store, dispatcher: &Dispatcher) {
+pub(crate) async fn choose_holder(store: &Store, dispatcher: &Dispatcher, rounds: Loop) {
     while next_check(store).await {
         let contact = |node: &Node| dispatcher.contact(node);
         let transaction = floating_ip::plan(&store.view(), &contact, now());
         // If the store rejects the transaction, the next check makes a new one.
-        if !transaction.is_empty() && store.propose(&transaction).await.is_ok() {
+        if rounds.round(crate::writes::propose(store, &transaction)).await.is_some() && !transaction.is_empty() {
             let node = floating_ip::holder(&store.view()).map(|holder| holder.node.to_string());
             tracing::info!(node, "the floating address has a new holder");
         }
@@ -56,7 +49,7 @@ async fn choose_holder(store: &Store, dispatcher: &Dispatcher) {
 }
 
 /// Runs one hook at a time, so that the provider hears of the holders in their order.
-async fn run_hooks(store: &Store) {
+pub(crate) async fn run_hooks(store: &Store, rounds: Loop) {
     let mut failed: Option<(HookCall, tokio::time::Instant, Duration)> = None;
     while next_check(store).await {
         let Some(call) = floating_ip::due_hook(&store.view()) else { continue };
@@ -66,7 +59,7 @@ async fn run_hooks(store: &Store) {
             continue;
         }
         let env: Vec<(&str, &str)> = call.env.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let ran = skep_script::run(call.script.expose(), &[], &env, HOOK_TIMEOUT).await;
+        let ran = rounds.step(skep_script::run(call.script.expose(), &[], &env, HOOK_TIMEOUT)).await;
         let result = ran.map(drop).map_err(|error| with_causes(&error));
         if let Err(error) = &result {
             tracing::warn!(node = %call.node, error, "the hook of the floating address has failed");

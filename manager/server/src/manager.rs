@@ -8,8 +8,9 @@ use std::time::{Duration, SystemTime};
 
 use skep_csi::Drivers;
 use skep_manager_core::control::Command;
+use skep_manager_core::nodes::quorum::Quorum;
 use skep_manager_core::outcome::{ControlError, Outcome};
-use skep_manager_core::quorum::Quorum;
+use skep_model::condition::Conditions;
 use skep_model::node::RaftMember;
 use skep_model::user::Principal;
 use skep_model::version::NodeTooOld;
@@ -99,7 +100,7 @@ impl ManagerConfig {
             election_timeout: self.heartbeat * MISSED_HEARTBEATS,
             snapshot_interval: self.snapshot_interval,
             log_entries_kept: self.log_entries_kept,
-            check: skep_manager_core::confinement::check,
+            check: skep_manager_core::access::confinement::check,
         }
     }
 }
@@ -314,7 +315,7 @@ impl Manager {
     /// Creates a new swarm with this node as its only manager.
     pub async fn bootstrap(&self, addr: &str, cluster: Cluster, node: Node) -> Result<(), ManagerError> {
         let routed = node.description.routed_subnets.iter().copied().collect();
-        let ingress = skep_manager_core::objects::network::build_network(
+        let ingress = skep_manager_core::services::network::build_network(
             &[],
             &routed,
             &cluster,
@@ -394,8 +395,9 @@ impl Manager {
 
     /// Signs a certificate request of this manager's own node. Unlike a renewal over the network,
     /// this works after the node's certificate has expired.
-    pub async fn issue_own_certificate(&self, csr_pem: String) -> Result<IssuedCertificate, Status> {
-        let tables = self.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    pub fn issue_own_certificate(&self, csr_pem: String) -> Result<IssuedCertificate, Status> {
+        // Without a valid certificate, this manager cannot reach a quorum. The others still check its role in their own state.
+        let tables = self.stale_view();
         let request = CertificateRequest { csr_pem: csr_pem.into_bytes(), ..CertificateRequest::default() };
         // A temporary certificate does not have the cluster's ID.
         let own = self.context.tls.peer().subject;
@@ -476,6 +478,41 @@ impl Manager {
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.context.dispatcher().is_some()
+    }
+
+    /// Runs further loops of the leader: `start` is called at the beginning of each of this manager's terms, and its future is
+    /// dropped at the end. Never returns.
+    pub async fn while_leader<F: Future>(&self, start: impl Fn(skep_loops::Loops) -> F) {
+        let mut terms = self.context.term.subscribe();
+        loop {
+            let term = terms.borrow_and_update().clone();
+            if let Some(term) = term {
+                term.end.run_until_cancelled(start(term.loops)).await;
+            }
+            terms.changed().await.expect("this manager has the sender");
+        }
+    }
+
+    /// Follows the conditions of this manager's node, and gives up the leadership while its disk is broken. Returns when
+    /// their sender is gone.
+    pub async fn follow_conditions(&self, mut conditions: tokio::sync::watch::Receiver<Conditions>) {
+        loop {
+            let current = conditions.borrow_and_update().clone();
+            let is_broken = crate::context::has_broken_disk(&current);
+            self.context.conditions.send_replace(current);
+            if is_broken && self.is_leader() && self.store().abdicate().await {
+                tracing::warn!("handed over the leadership, because this node's disk is broken");
+            }
+            // The first choice of a successor may be down.
+            tokio::select! {
+                changed = conditions.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(LEADERSHIP_TRANSFER_TIMEOUT), if is_broken => {}
+            }
+        }
+    }
+
+    pub(crate) fn own_conditions(&self) -> Conditions {
+        self.context.conditions.borrow().clone()
     }
 
     /// Waits until [`stop`](Self::stop) is called.

@@ -14,13 +14,13 @@ use skep_model::backup::{Attempt, Backup};
 use skep_model::constraint::Constraint;
 use skep_model::container::MountKind;
 use skep_model::managed_volume::CopyState;
-use skep_model::operation::{Request, RestoredVolume};
 use skep_model::schedule::RunState;
 use skep_model::service::UpdateState;
 use skep_model::task::Slot;
+use skep_model::volume_operation::{Request, RestoredVolume};
 use skep_model::{
     Application, BackupTarget, Certificate, Cluster, ClusterSpec, CsiVolume, Extensible, ManagedVolume, Node, NodeId,
-    Object, Operation, OperationId, Release, Service, Timestamp,
+    Object, OperationId, Release, Service, Timestamp, VolumeOperation,
 };
 use skep_raft_store::Tables;
 
@@ -35,6 +35,8 @@ pub struct ClusterSettings {
     pub sealing_key: skep_model::SecretBytes,
     #[added]
     pub previous_sealing_key: Option<skep_model::SecretBytes>,
+    #[added]
+    pub registry_logins: Vec<skep_model::registry_login::RegistryLogin>,
 }
 
 impl ClusterSettings {
@@ -52,6 +54,7 @@ impl ClusterSettings {
             subnet_size,
             sealing_key,
             previous_sealing_key: cluster.previous_sealing_key.clone(),
+            registry_logins: cluster.registry_logins.clone(),
         }
     }
 }
@@ -79,8 +82,9 @@ pub fn backed_up_objects(tables: &Tables) -> impl Iterator<Item = Object> {
         | Object::Task(_)
         | Object::NetworkAttachment(_)
         | Object::BackupTarget(_)
-        | Object::Operation(_)
+        | Object::VolumeOperation(_)
         | Object::Adoption(_)
+        | Object::Operation(_)
         | Object::DnsName(_) => false,
     })
 }
@@ -154,7 +158,7 @@ impl Recovery {
                             .into(),
                     );
                 }
-                Object::GitSource(source) => last.push(skep_manager_core::git::restored(&source).into()),
+                Object::GitSource(source) => last.push(skep_manager_core::applications::git::restored(&source).into()),
                 Object::CsiVolume(volume) => {
                     first.push(CsiVolume { publish_status: Vec::new(), ..Arc::unwrap_or_clone(volume) }.into());
                 }
@@ -199,7 +203,7 @@ impl Recovery {
     }
 
     /// Returns one operation for the copies of each replica and old node.
-    fn operations(&self, volumes: &[ManagedVolume], report: &mut RecoveryReport) -> Vec<Operation> {
+    fn operations(&self, volumes: &[ManagedVolume], report: &mut RecoveryReport) -> Vec<VolumeOperation> {
         let mut groups: BTreeMap<(String, NodeId), Vec<RestoredVolume>> = BTreeMap::new();
         for (volume, copy) in volumes.iter().flat_map(|volume| volume.copies.iter().map(move |copy| (volume, copy))) {
             let name = volume.name.clone();
@@ -217,9 +221,9 @@ impl Recovery {
         }
         let batch = OperationId::from_u128(self.batch);
         report.batch = (!groups.is_empty()).then_some(batch);
-        let operation = |(index, volumes)| {
-            let id = OperationId::from_u128(self.batch.wrapping_add(index));
-            Operation { batch, ..Operation::new(id, Request::Restore { volumes, node: None }, self.now) }
+        let operation = |(index, volumes): (u128, _)| {
+            let id = OperationId::from_u128(self.batch.wrapping_add(index << 96));
+            VolumeOperation { batch, ..VolumeOperation::new(id, Request::Restore { volumes, node: None }, self.now) }
         };
         (0..).zip(groups.into_values()).map(operation).collect()
     }

@@ -95,7 +95,12 @@ impl NodeCa for GrpcServices {
         // changed roles take effect on all managers immediately.
         let unavailable = |error: ReadError| Status::unavailable(error.to_string());
         let tables = self.0.read().await.map_err(unavailable)?;
-        let (subject, tables) = match ca_server::decide(&request, info.identity.as_ref(), &tables, SystemTime::now())? {
+        let decision = if request.expired_certificates.is_empty() {
+            ca_server::decide(&request, info.identity.as_ref(), &tables, SystemTime::now())?
+        } else {
+            ca_server::decide_return(&request, &self.0.tls, &tables, SystemTime::now())?
+        };
+        let (subject, tables) = match decision {
             CertificateDecision::Renew(subject) => (subject, tables),
             CertificateDecision::Admit { command, subject } => {
                 self.0.execute(Principal::Root, *command).await.map_err(|error| match error.reason {

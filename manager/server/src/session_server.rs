@@ -8,7 +8,7 @@ use skep_rpc::session;
 use tonic::Status;
 
 use crate::authorization::Permission;
-use crate::context::ManagerContext;
+use crate::context::{ManagerContext, has_broken_disk};
 use crate::dispatcher::{FromWorker, ToWorker, send};
 use crate::transport::PeerInfo;
 
@@ -38,5 +38,14 @@ async fn serve_if_leader(
 ) -> Result<Option<String>, Status> {
     let peer = context.check(info, Permission::AnyNode)?;
     let Some(dispatcher) = context.dispatcher() else { return Ok(Some(context.redirect_target())) };
-    dispatcher.session(peer.node(), info.addr, from_worker, to_worker).await.map(|()| None)
+
+    // A leader whose disk hangs cannot record that it has a successor. That successor would mark the nodes as down that stay here.
+    let mut conditions = context.conditions.subscribe();
+    let has_abdicated =
+        async { conditions.wait_for(|own| has_broken_disk(own) && context.store.voters().len() > 1).await.is_ok() };
+    tokio::select! {
+        biased;
+        true = has_abdicated => Ok(Some(String::new())),
+        ended = dispatcher.session(peer.node(), info.addr, from_worker, to_worker) => ended.map(|()| None),
+    }
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use skep_manager_core::control::{Command, RequestId, change};
+use skep_manager_core::nodes::quorum::Quorum;
 use skep_manager_core::outcome::{ControlError, ControlErrorKind, Outcome};
-use skep_manager_core::quorum::Quorum;
 use skep_model::Timestamp;
 use skep_model::user::Principal;
 use skep_raft_store::{ProposeError, Store, Tables, Transaction, UpdateError};
@@ -73,4 +73,9 @@ pub(crate) fn to_control_error(error: UpdateError<ControlError>) -> ControlError
         ProposeError::TooLarge(_) => ControlError::invalid(error),
         ProposeError::TimedOut(_) | ProposeError::Stopped(_) => ControlError::new(ControlErrorKind::Unknown, error),
     }
+}
+
+/// Writes a transaction, unless it is empty.
+pub(crate) async fn propose(store: &Store, transaction: &Transaction) -> Result<(), ProposeError> {
+    if transaction.is_empty() { Ok(()) } else { store.propose(transaction).await.map(drop) }
 }

@@ -100,8 +100,6 @@ pub struct ImageQuery {
     pub images: BTreeMap<String, Option<String>>,
     /// Whether the images are for an adoption. Otherwise, the request fails while Docker runs the application.
     pub adopts: bool,
-    /// See `DeployRequest`.
-    pub trust: bool,
 }
 
 /// What an application may do. `GET /skep/v1/applications` returns a list of these.

@@ -121,6 +121,9 @@ pub struct Backup {
     pub cluster: String,
     /// Whether the target lacks data of the backup.
     pub is_damaged: bool,
+    /// In the plan of a restore: the releases and jobs since the backup, in one text for each application.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub later_changes: Vec<String>,
 }
 
 impl Backup {
@@ -144,6 +147,7 @@ impl From<&skep_model::backup::Backup> for Backup {
             is_manual: backup.is_manual,
             cluster: backup.cluster.map(|id| id.to_string()).unwrap_or_default(),
             is_damaged: backup.is_damaged,
+            later_changes: Vec::new(),
         }
     }
 }

@@ -25,6 +25,7 @@ pub mod operation;
 pub mod payload;
 pub mod preview;
 pub mod progress;
+pub mod registry;
 pub mod route;
 pub mod service;
 pub mod stats;
@@ -34,6 +35,7 @@ pub mod task;
 pub mod team;
 pub mod usage;
 pub mod volume;
+pub mod volume_operation;
 
 use serde::{Deserialize, Serialize, Serializer};
 

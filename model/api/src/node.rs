@@ -251,6 +251,16 @@ pub struct PublicAddressesRequest {
     pub addresses: BTreeSet<IpAddr>,
 }
 
+/// The request of `skep upgrade`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct UpgradeRequest {
+    /// The SHA-256 of the binary for each node, by its name or ID. The node must have it in `/usr/local/bin/.skep-new`,
+    /// or as its current or previous binary.
+    pub binaries: BTreeMap<String, String>,
+}
+
 /// The request to reboot nodes, one at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -294,6 +304,8 @@ pub struct RebootStatus {
     pub phase: RebootPhase,
     /// What the phase waits for, or why the reboot has failed. It can contain text from the node.
     pub message: String,
+    /// Whether only the daemon restarts, with another binary.
+    pub is_upgrade: bool,
 }
 
 /// What the loss of a node would do.

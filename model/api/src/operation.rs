@@ -1,62 +1,47 @@
-//! The operations on volumes and backups that the cluster carries out. Not part of Docker's API.
+//! The operations of all kinds. Not part of Docker's API.
 
 use serde::{Deserialize, Serialize};
-use skep_model::operation::Phase;
-use skep_model::units::Nanos;
-use skep_model::work::Progress;
+use skep_model::Timestamp;
+use skep_model::operation::OperationKind;
 
-use crate::backup::Backup;
-
-/// The response to a command that starts operations.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Started {
-    /// The ID that the command's operations share. Empty if the command has none.
-    pub batch: String,
-}
-
-/// An operation and its progress.
+/// Work of several steps that the cluster carries out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct Operation {
     #[serde(rename = "ID")]
     pub id: String,
-    pub batch: String,
+    /// The ID of the operation that this one is a part of.
+    pub parent: Option<String>,
     pub kind: OperationKind,
-    pub volumes: Vec<String>,
-    pub phase: Phase,
-    /// The reason why the operation waits, was retried, or has failed. May contain text from a node.
-    pub message: String,
-    /// The host name of the node that does the work. Empty until the operation starts.
-    pub node: String,
-    /// The number of bytes that the finished steps have sent, stored or checked.
-    pub bytes: u64,
-    /// The time for which services were frozen or stopped, in nanoseconds.
-    pub pause: Nanos,
-    /// The progress of the current step, if the node has answered in time.
-    pub progress: Option<Progress>,
-    /// The backups that the operation has made.
-    pub backups: Vec<Backup>,
-    /// A sentence for each user's directory that the operation has left, with the new place of the files.
-    #[serde(default)]
-    pub left_directories: Vec<String>,
+    /// A name for people, such as "restore of shop_data".
+    pub title: String,
+    pub application: Option<String>,
+    /// The user who has started it. `None` for the cluster.
+    pub author: Option<String>,
+    pub state: OperationState,
+    /// The ID of the operation that has to end first.
+    pub waits_for: Option<String>,
+    /// The current phase, or the cause of a failure. May contain text from a node.
+    pub details: String,
+    /// The time at which the phase began, or at which the operation ended.
+    pub since: Timestamp,
 }
 
-/// The goal of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "kebab-case")]
-pub enum OperationKind {
-    Move,
-    Promote,
-    UpdateStandby,
-    BackUp,
-    BackUpCluster,
-    Restore,
-    SetTarget,
-    Prune,
-    Verify,
-    TestCommand,
+#[serde(rename_all = "lowercase")]
+pub enum OperationState {
+    Queued,
+    Running,
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+impl OperationState {
+    #[must_use]
+    pub const fn has_ended(self) -> bool {
+        !matches!(self, Self::Queued | Self::Running)
+    }
 }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skep_model::backup_test::{TestPhase, TestSpec};
+use skep_model::preview::PreviewLimits;
 use skep_model::units::Nanos;
 use skep_model::{SecretBytes, Timestamp};
 
@@ -44,6 +45,14 @@ pub struct Preview {
     pub backup_time: Option<Timestamp>,
     /// The reason why it has not got that data.
     pub data_error: Option<String>,
+    /// The reason why the cluster has stopped it.
+    pub stop_reason: Option<String>,
+    /// Whether it gives up its place when a new preview needs one.
+    pub has_failed: bool,
+    /// Whether it has neither a release nor a volume.
+    pub is_empty: bool,
+    /// Whether the cluster has a deployment that follows the preparation.
+    pub has_pending_deployment: bool,
 }
 
 /// The rules for the previews of an application.
@@ -57,6 +66,7 @@ pub struct Settings {
     pub lifetime: Nanos,
     pub has_password: bool,
     pub data: Option<DataGrant>,
+    pub limits: PreviewLimits,
 }
 
 /// The permission to start previews on the backups of an application.
@@ -81,4 +91,6 @@ pub struct SettingsRequest {
     /// An empty password removes it.
     pub password: Option<SecretBytes>,
     pub data: Option<DataGrant>,
+    /// Replaces all limits.
+    pub limits: Option<PreviewLimits>,
 }

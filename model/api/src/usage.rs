@@ -35,6 +35,9 @@ pub struct DiskUsageLists {
     pub containers: Option<Vec<ContainerSummary>>,
     pub volumes: Option<Vec<Volume>>,
     pub build_cache: Option<Vec<CacheRecord>>,
+    /// The space of the daemon's directories, on request. Not part of Docker's API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directories: Option<DirectoryUsage>,
 }
 
 /// The disk usage of one type of objects.
@@ -50,4 +53,20 @@ pub struct Usage<T> {
     /// The individual objects. Only present if the request has `verbose=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub items: Option<Vec<T>>,
+}
+
+/// The disk space of the parts of the data directory in bytes, as `du` counts it. The parts do not overlap.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DirectoryUsage {
+    /// Packed and unpacked layers, including those of the build cache.
+    pub images: u64,
+    /// Writable layers and log files.
+    pub containers: u64,
+    pub volumes: u64,
+    /// Standby copies and the trash.
+    pub copies: u64,
+    pub logs: u64,
+    pub cluster: u64,
+    pub other: u64,
 }

@@ -45,6 +45,9 @@ pub struct Adoption {
     pub is_open: bool,
     /// The time from `stopped_at` until they did.
     pub downtime: Nanos,
+    /// Whether a user has asked to go back after the adoption had succeeded.
+    #[added]
+    pub is_undoing: bool,
 }
 
 impl Adoption {

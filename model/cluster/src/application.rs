@@ -13,9 +13,11 @@ use skep_encoding::Extensible;
 use crate::backup_test::{BackupTests, TestRun};
 use crate::id::{TaskId, ids};
 use crate::meta::Meta;
+use crate::owned_image::OwnedImage;
 use crate::owner::{ApplicationId, Grants, Owner, Trust};
 use crate::preview::{Preview, PreviewSettings};
 use crate::project::UsedValues;
+use crate::registry_login::RegistryLogin;
 use crate::task::Slot;
 use crate::units::Nanos;
 use crate::{CsiVolumeSpec, NetworkSpec, ServiceSpec, Timestamp};
@@ -74,6 +76,14 @@ pub struct Application {
     /// The names of the services whose start page fails for all visitors, after the probation of the current release.
     #[added]
     pub unavailable_services: BTreeSet<String>,
+    /// The images that its deployers have got, oldest first. They may also use those of its services and releases.
+    #[added]
+    pub images: Vec<OwnedImage>,
+    #[added]
+    pub registry_logins: Vec<RegistryLogin>,
+    /// The jobs whose work a restore or a promotion may have undone. The next deployment runs them again.
+    #[added]
+    pub undone_jobs: BTreeSet<crate::id::ServiceId>,
 }
 
 impl Application {
@@ -96,7 +106,10 @@ impl Application {
             backup_tests: BackupTests::default(),
             preview: None,
             preview_settings: None,
+            images: Vec::new(),
+            registry_logins: Vec::new(),
             unavailable_services: BTreeSet::new(),
+            undone_jobs: BTreeSet::new(),
             host_names: HostNames::PerTask,
         }
     }
@@ -214,6 +227,9 @@ pub struct ApplicationService {
     /// The client's digest of the files and options from which it has built the image. `None` if the
     /// image was not built.
     pub build_digest: Option<String>,
+    /// The deployer who has sent `build_digest`, which the cluster cannot verify. `None` for an admin.
+    #[added]
+    pub built_by: Option<crate::UserId>,
 }
 
 /// The author of a release, as reported by the client.

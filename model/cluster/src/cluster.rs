@@ -288,6 +288,11 @@ pub struct Cluster {
     /// The `sealing_key` from before a rotation, until that is finished. It only opens values.
     #[added]
     pub previous_sealing_key: Option<SecretBytes>,
+    #[added]
+    pub registry_logins: Vec<crate::registry_login::RegistryLogin>,
+    /// The loops of the leader that keep failing or hang, each with the reason.
+    #[added]
+    pub failing_loops: BTreeMap<String, String>,
 }
 
 /// A join token that expires, and that may be limited to one node.
@@ -355,6 +360,8 @@ pub mod testing {
             builds: Default::default(),
             sealing_key: SecretBytes::default(),
             previous_sealing_key: None,
+            failing_loops: [].into(),
+            registry_logins: Vec::new(),
             version: ClusterVersion::LATEST,
         }
     }

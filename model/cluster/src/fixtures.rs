@@ -36,6 +36,8 @@ pub fn task(id: u8, node: u128, network: u128) -> Task {
         awaited_ports: Vec::new(),
         host_name: None,
         usual_ports: None,
+        budget: None,
+        registry_logins: Vec::new(),
         targets: BTreeMap::new(),
         drain_timeout: None,
         application_name: String::new(),

@@ -112,6 +112,9 @@ pub struct GitRun {
     pub base_release: u64,
     pub state: GitRunState,
     pub facts: CommitFacts,
+    /// The time of the next attempt, if the run has failed through no fault of the commit.
+    #[added]
+    pub retry_at: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]

@@ -10,6 +10,7 @@
 /// The version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+pub mod condition;
 pub mod id;
 pub mod name;
 pub mod version;
@@ -22,6 +23,7 @@ pub mod attachment;
 pub mod backup;
 pub mod backup_plan;
 pub mod backup_test;
+pub mod budget;
 pub mod build_settings;
 pub mod certificate;
 pub mod cluster;
@@ -44,6 +46,7 @@ pub mod object;
 pub mod one_off;
 pub mod operation;
 pub mod overlay;
+pub mod owned_image;
 pub mod owner;
 pub mod port;
 pub mod preview;
@@ -52,6 +55,7 @@ pub mod project;
 pub mod proxy;
 pub mod readiness;
 pub mod reboot;
+pub mod registry_login;
 pub mod resources;
 pub mod route;
 pub mod scaling;
@@ -63,6 +67,7 @@ pub mod survival;
 pub mod target;
 pub mod task;
 pub mod user;
+pub mod volume_operation;
 pub mod volume_policy;
 pub mod work;
 
@@ -93,7 +98,7 @@ pub use network::{Network, NetworkSpec};
 pub use node::{Availability, Node, NodeDescription, NodeRole, NodeSpec, NodeState};
 pub use object::{Object, ObjectKey};
 pub use operation::Operation;
-pub use owner::{ApplicationId, Owner};
+pub use owner::{ApplicationId, Owner, UserId};
 pub use secret::{Secret, SecretSpec};
 pub use service::{Service, ServiceSpec};
 pub use skep_encoding::{self as encoding, Extensible};
@@ -102,7 +107,8 @@ pub use skep_ip::{IpSubnet, OverlayIpv6, Subnet, SubnetUsage, SubnetV6, ipv6, su
 pub use skep_secret_bytes::SecretBytes;
 pub use skep_units::{self as units, Timestamp};
 pub use task::{Task, TaskSpec, TaskState, TaskStatus};
-pub use user::{User, UserId};
+pub use user::User;
 pub use version::ClusterVersion;
+pub use volume_operation::VolumeOperation;
 
 pub use crate::id::{AlertReceiverId, OperationId};

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
 use crate::Timestamp;
+use crate::condition::{Conditions, Restrictions};
 use crate::id::{NodeId, TaskId};
 use crate::managed_volume::{CopyId, CopyReport, CopyState, VolumeCopy};
 use crate::meta::Meta;
@@ -176,6 +177,17 @@ pub struct NodeDescription {
     #[serde(skip)]
     #[added]
     pub floating_ip_problem: Option<String>,
+    /// The background loops of the daemon that keep failing or hang, each with the reason.
+    #[serde(skip)]
+    #[added]
+    pub failing_loops: BTreeMap<String, String>,
+    #[serde(skip)]
+    #[added]
+    pub conditions: Conditions,
+    /// The time on the node's clock when it sent this description. The leader does not store it.
+    #[serde(skip)]
+    #[added]
+    pub sent_at: Option<Timestamp>,
 }
 
 /// The usage of a file system, as `df` shows it. Both sizes are zero if it is unknown.
@@ -265,6 +277,10 @@ pub struct TlsInfo {
     pub trust_root: String,
     pub cert_issuer_subject: String,
     pub cert_issuer_public_key: String,
+    /// The end of the validity of the node's certificate.
+    #[serde(skip)]
+    #[added]
+    pub expires: Option<Timestamp>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize)]
@@ -398,6 +414,9 @@ pub struct Node {
     #[serde(skip)]
     #[added]
     pub reboot: Option<Box<NodeReboot>>,
+    #[serde(skip)]
+    #[added]
+    pub restrictions: Restrictions,
 }
 
 impl Node {
@@ -417,6 +436,7 @@ impl Node {
             takes_standby_copies: false,
             public_addresses: BTreeSet::new(),
             reboot: None,
+            restrictions: Restrictions::default(),
         }
     }
 
@@ -451,10 +471,16 @@ impl Node {
             && !self.is_rebooting()
     }
 
+    /// Returns whether a task on this node must be treated as lost.
+    #[must_use]
+    pub fn is_down_for(&self, task: TaskId) -> bool {
+        self.status.state == NodeState::Down && !self.restrictions.kept_tasks.contains(&task)
+    }
+
     /// Returns whether `skep node reboot` has taken the node out of service.
     #[must_use]
     pub fn is_rebooting(&self) -> bool {
-        self.reboot.as_ref().is_some_and(|reboot| reboot.phase.is_out_of_service())
+        self.reboot.as_ref().is_some_and(|reboot| !reboot.is_upgrade() && reboot.phase.is_out_of_service())
     }
 }
 

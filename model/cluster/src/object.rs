@@ -79,8 +79,8 @@ macro_rules! with_object_kinds {
             BackupTarget($crate::BackupTarget, $crate::BackupTargetId) {
                 table: backup_targets, since: 1, name: |_target| None, spec: |target| &target.location,
             }
-            Operation($crate::Operation, $crate::OperationId) {
-                table: operations, since: 1, name: |_operation| None, spec: |operation| &operation.batch,
+            VolumeOperation($crate::VolumeOperation, $crate::OperationId) {
+                table: volume_operations, since: 1, name: |_operation| None, spec: |operation| &operation.batch,
             }
             User($crate::User, $crate::UserId) {
                 table: users, since: 1, name: |user| Some(&user.spec.name), spec: |user| &user.spec,
@@ -102,6 +102,9 @@ macro_rules! with_object_kinds {
             }
             GitSource($crate::GitSource, $crate::GitSourceId) {
                 table: git_sources, since: 1, name: |_source| None, spec: |source| &source.spec,
+            }
+            Operation($crate::Operation, $crate::OperationId) {
+                table: operations, since: 2, name: |_operation| None, spec: |operation| &operation.kind,
             }
         }
     };
@@ -229,11 +232,12 @@ impl Object {
             | Self::RouteSettings(_)
             | Self::Certificate(_)
             | Self::BackupTarget(_)
-            | Self::Operation(_)
+            | Self::VolumeOperation(_)
             | Self::User(_)
             | Self::AlertReceiver(_)
             | Self::Adoption(_)
-            | Self::DnsName(_) => None,
+            | Self::DnsName(_)
+            | Self::Operation(_) => None,
         }
     }
 }

@@ -1,193 +1,187 @@
-//! Operations on volumes and backups. Commands and schedules create them, and the leader takes
-//! them from phase to phase.
+//! The header that all work of several steps has in common, and its claims (ADR 88).
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
-use crate::backup::Location;
+use crate::Timestamp;
 use crate::id::{NodeId, OperationId};
-use crate::managed_volume::{CopyId, VolumeUser};
+use crate::managed_volume::ManagedVolumeId;
 use crate::meta::Meta;
-use crate::units::{ByteSize, Nanos};
-use crate::work::{Hook, WorkResult};
-use crate::{SecretBytes, Timestamp};
+use crate::owner::{ApplicationId, Owner};
+use crate::units::Nanos;
 
-/// A request, and its progress. It is kept for a while after it has ended, for clients.
-#[derive(Clone, Debug, PartialEq, Extensible)]
+/// The header of an operation. Its phases are stored in the object that it changes.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub struct Operation {
     pub id: OperationId,
     pub meta: Meta,
-    /// The ID of the first operation that the same command has created.
-    pub batch: OperationId,
-    pub request: Request,
-    /// Whether a schedule or a failure created the operation, instead of a user.
-    pub is_automatic: bool,
-    pub phase: Phase,
-    /// The time at which `phase` began, or was last retried.
+    pub kind: OperationKind,
+    /// A name for people, such as "restore of shop_data".
+    pub title: String,
+    pub owner: Owner,
+    /// The name of the user who has started it. `None` if the cluster has done so, or an earlier version of Skep.
+    pub author: Option<String>,
+    /// The operation that this one is a part of. If a command starts several, that is the first one.
+    pub parent: Option<OperationId>,
+    pub state: OperationState,
+    /// The current phase, for people. May contain text from a node.
+    pub progress: String,
+    /// The time at which that phase began, or at which the operation ended.
     pub since: Timestamp,
-    /// A counter that rises whenever the nodes get new work. Results of earlier steps are ignored.
-    pub step: u32,
-    /// The number of steps that have failed and were repeated.
-    pub retries: u32,
-    /// The node that does the work and reports the result. Set when the operation starts.
-    pub node: Option<NodeId>,
-    /// The copies that the operation reads, fills or replaces. Set when it starts.
-    pub parts: Vec<Part>,
-    /// The replicas that must stop before their copies are replaced.
-    pub users: BTreeSet<VolumeUser>,
-    /// The result of the current step, until the leader has acted on it.
-    pub result: Option<WorkResult>,
-    /// The reason why the operation waits, was retried, or has failed. May contain text from a node.
-    pub message: String,
-    /// The number of bytes that the finished steps have sent, stored or checked.
-    pub bytes: ByteSize,
-    /// The time for which services were frozen or stopped.
-    pub pause: Nanos,
-    /// The manager that passes the requests of `node` on to S3, because only managers have the credentials.
-    #[added]
-    pub relay: Option<NodeId>,
-}
-
-/// The goal of an [`Operation`].
-#[derive(Clone, Debug, PartialEq, Extensible)]
-pub enum Request {
-    /// Moves the current copy on `from`, and the other volumes of its tasks.
-    Move {
-        volume: String,
-        from: NodeId,
-        to: NodeId,
-        /// The limit in bytes per second while the service runs. Zero: none.
-        rate: ByteSize,
-        /// Whether this undoes a move after which the service did not become healthy.
-        is_return: bool,
-    },
-    /// Makes a standby, outdated or trashed copy the current one, with the matching copies of the other
-    /// volumes of its tasks.
-    Promote { volume: String, copy: CopyId },
-    /// Updates the standby copy of a volume, and of the other volumes of its tasks.
-    UpdateStandby { volume: String },
-    /// Backs up the copies of one replica at the same instant.
-    BackUp {
-        volumes: Vec<String>,
-        replica: String,
-        /// Those of `volumes` that are only included because a task writes to them and to another one.
-        #[added]
-        companions: BTreeSet<String>,
-    },
-    /// Fills new copies from backups, and makes them the current ones on one node.
-    Restore {
-        volumes: Vec<RestoredVolume>,
-        /// `None`: the node of the current copy, or any suitable node if there is none.
-        node: Option<NodeId>,
-    },
-    /// Opens or creates a repository, and makes it the cluster's target.
-    SetTarget { location: Location, key: SecretBytes },
-    /// Backs up the cluster's state and images.
-    BackUpCluster,
-    /// Deletes expired backups, and the data that no backup needs any more.
-    Prune { snapshots: Vec<String> },
-    /// Checks the repository. Reads all data if a user has asked for it, and otherwise the next share.
-    Verify,
-    /// Runs the command of a backup test.
-    TestCommand(Hook),
-}
-
-/// One volume of a restore.
-#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
-pub struct RestoredVolume {
-    pub snapshot: String,
-    /// The name of the volume to replace or create.
-    pub volume: String,
-    /// The replica whose copy is replaced. See [`crate::managed_volume::VolumeCopy::replica`].
-    pub replica: String,
-}
-
-/// One volume of an operation.
-#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
-pub struct Part {
-    pub volume: String,
-    /// The copy that was current when the operation started, if any.
-    pub old: Option<CopyId>,
-    /// The copy that is filled or promoted. `None` for a backup.
-    pub new: Option<CopyId>,
-}
-
-/// The phase of an [`Operation`]. Each kind of request skips some phases.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Extensible, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "lowercase")]
-pub enum Phase {
-    /// Another operation uses the volumes or the repository.
-    #[default]
-    Waiting,
-    /// A node copies or checks data, while the services run.
-    Copying,
-    /// The tasks that use the old copies are stopping.
-    Stopping,
-    /// A node copies the last changes, while the services are stopped.
-    Finishing,
-    /// The new copies are current. The old ones stay until the tasks are healthy.
-    Starting,
-    Succeeded,
-    Failed,
-}
-
-impl Phase {
-    #[must_use]
-    pub const fn has_ended(self) -> bool {
-        matches!(self, Self::Succeeded | Self::Failed)
-    }
-
-    /// Returns whether the users of the operation must not run.
-    #[must_use]
-    pub const fn stops_users(self) -> bool {
-        matches!(self, Self::Stopping | Self::Finishing)
-    }
+    /// The time after which a phase is a problem. `None` if the kind has its own time limits.
+    pub patience: Option<Nanos>,
+    /// The resources that the operation holds, or asks for while it is queued.
+    pub claims: BTreeMap<Resource, Claim>,
+    pub priority: Priority,
+    /// The lowest priority that ends this operation to get one of its resources.
+    pub yields_to: Option<Priority>,
+    /// The name of the user who has cancelled it. It may still be undoing its changes.
+    pub cancelled_by: Option<String>,
 }
 
 impl Operation {
-    /// Returns an operation that waits for its start.
+    /// Returns a running operation of the cluster that claims nothing.
     #[must_use]
-    pub fn new(id: OperationId, request: Request, now: Timestamp) -> Self {
+    pub fn new(id: OperationId, kind: OperationKind, title: String, since: Timestamp) -> Self {
         Self {
             id,
             meta: Meta::default(),
-            batch: id,
-            request,
-            is_automatic: false,
-            phase: Phase::Waiting,
-            since: now,
-            step: 0,
-            retries: 0,
-            node: None,
-            parts: Vec::new(),
-            users: BTreeSet::new(),
-            result: None,
-            message: String::new(),
-            bytes: ByteSize::default(),
-            pause: Nanos::default(),
-            relay: None,
+            kind,
+            title,
+            owner: Owner::Cluster,
+            author: None,
+            parent: None,
+            state: OperationState::Running,
+            progress: String::new(),
+            since,
+            patience: None,
+            claims: BTreeMap::new(),
+            priority: Priority::Routine,
+            yields_to: None,
+            cancelled_by: None,
         }
     }
 
-    /// Returns the names of the volumes that the request names, and that the operation has added.
+    /// Returns whether both operations claim a resource, and one of them needs it alone.
     #[must_use]
-    pub fn volumes(&self) -> BTreeSet<&str> {
-        let mut volumes: BTreeSet<&str> = self.parts.iter().map(|part| part.volume.as_str()).collect();
-        match &self.request {
-            Request::Move { volume, .. } | Request::Promote { volume, .. } | Request::UpdateStandby { volume } => {
-                volumes.insert(volume);
-            }
-            Request::BackUp { volumes: named, .. } => volumes.extend(named.iter().map(String::as_str)),
-            Request::Restore { volumes: named, .. } => volumes.extend(named.iter().map(|it| it.volume.as_str())),
-            Request::SetTarget { .. }
-            | Request::BackUpCluster
-            | Request::Prune { .. }
-            | Request::Verify
-            | Request::TestCommand(_) => {}
-        }
-        volumes
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        self.claims.iter().any(|(resource, own)| {
+            other.claims.get(resource).is_some_and(|theirs| [own, theirs].contains(&&Claim::Exclusive))
+        })
     }
+
+    #[must_use]
+    pub const fn has_ended(&self) -> bool {
+        matches!(self.state, OperationState::Ended(_))
+    }
+
+    /// Returns the ID of its parent, or else its own.
+    #[must_use]
+    pub fn family(&self) -> OperationId {
+        self.parent.unwrap_or(self.id)
+    }
+
+    /// Returns the time for which the operation has been in its phase, if that is too long.
+    #[must_use]
+    pub fn stalled_for(&self, now: Timestamp) -> Option<Duration> {
+        let age = now.since(self.since);
+        self.patience.filter(|patience| !self.has_ended() && age >= patience.duration()).map(|_| age)
+    }
+}
+
+/// Returns the start of an ID that people type.
+#[must_use]
+pub fn short_id(id: OperationId) -> String {
+    format!("{:.12}", id.to_string())
+}
+
+/// The state machine that carries an operation out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum OperationKind {
+    Release,
+    /// The removal of an application or of a preview.
+    Down,
+    /// The rolling update of a single service.
+    Update,
+    /// A move, a promotion, a backup, a restore, or work on the backup target.
+    Volume,
+    /// A test of backups, or the preparation of a preview's data.
+    BackupTest,
+    GitRun,
+    Adoption,
+    Reboot,
+    Drain,
+    NodeRemoval,
+    Demotion,
+    CaRotation,
+    Upgrade,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum OperationState {
+    /// The operation holds no claims yet.
+    Queued(WaitReason),
+    Running,
+    Ended(OperationResult),
+}
+
+/// The reason why an operation has not started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum WaitReason {
+    /// This other operation holds one of the claims.
+    Claim(OperationId),
+    /// A condition of its kind is not met, such as a node that is up.
+    Precondition,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum OperationResult {
+    Succeeded,
+    /// The text is the cause. It may come from a node.
+    Failed(String),
+    /// A user has cancelled the operation, or a later command has replaced it.
+    Cancelled,
+}
+
+/// A thing that operations claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]
+pub enum Resource {
+    Application(ApplicationId),
+    /// The current copies of a volume.
+    Volume(ManagedVolumeId),
+    /// A node that stays up.
+    Node(NodeId),
+    /// A node that keeps accepting the tasks whose data arrives there.
+    Destination(NodeId),
+    /// The managers that the cluster can spare.
+    Quorum,
+    /// The data in the backup target.
+    BackupTarget,
+    /// The list of all backups in the target.
+    BackupList,
+    /// The next backup of a volume, or of the cluster's state.
+    NextBackup(Option<ManagedVolumeId>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum Claim {
+    Shared,
+    Exclusive,
+}
+
+/// The urgency of an operation, from the lowest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Extensible)]
+pub enum Priority {
+    Routine,
+    /// The move of a volume.
+    Relocation,
+    /// A restore.
+    Recovery,
+    /// A failover, a rollback or a removal. It never waits.
+    Emergency,
 }

@@ -13,6 +13,8 @@ use crate::port::{PortConfig, Protocol};
 ids! {
     /// The ID of an application.
     ApplicationId,
+    /// The ID of a user. A new user of the same name has another one.
+    UserId,
 }
 
 /// The label in which Docker's clients expect the name of an object's stack. The leader derives it from
@@ -62,8 +64,7 @@ pub struct Grants {
     /// The aliases and host names that containers of other owners resolve, too. In lower case.
     pub names: BTreeSet<String>,
     /// The repositories of the images that were built for the application, such as
-    /// `docker.io/library/shop-web`. Deployers of other applications cannot use them.
-    /// `Deployer` means that a deployer has set a tag in the repository at some time.
+    /// `docker.io/library/shop-web`. Other applications do not see a host's tags in them. The values are not used.
     pub images: BTreeMap<String, Author>,
 }
 

@@ -1,9 +1,11 @@
 //! Previews: temporary copies of an application that run other files, such as those of a branch (ADR 76).
 
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::backup_test::TestSpec;
-use crate::units::Nanos;
+use crate::route::AddressRange;
+use crate::units::{ByteSize, Nanos};
 use crate::{ApplicationId, Extensible, SecretBytes, Timestamp};
 
 /// The defaults of [`PreviewSettings`].
@@ -28,6 +30,44 @@ pub struct PreviewSettings {
     /// The password of the previews that have none of their own. May be empty.
     pub password: SecretBytes,
     pub data: Option<DataGrant>,
+    #[added]
+    pub limits: PreviewLimits,
+}
+
+/// What each preview of an application may use (ADR 86).
+#[derive(Clone, Debug, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PreviewLimits {
+    /// The memory of each task.
+    pub memory: ByteSize,
+    /// The number of processes and threads of each task.
+    pub processes: u32,
+    /// The space for its containers and volumes on each node.
+    pub disk: ByteSize,
+    /// The number of its services, jobs and one-off containers, which have one task each.
+    pub tasks: u32,
+    /// The number of its host names.
+    pub hosts: u32,
+    /// The placement constraints that all of its tasks get.
+    pub constraints: Vec<String>,
+    /// The private addresses, and those of nodes, that its tasks and builds reach.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+    pub allowed_addresses: Vec<AddressRange>,
+}
+
+impl Default for PreviewLimits {
+    fn default() -> Self {
+        Self {
+            memory: ByteSize(1 << 30),
+            processes: 1024,
+            disk: ByteSize(10 << 30),
+            tasks: 20,
+            hosts: 5,
+            constraints: Vec::new(),
+            allowed_addresses: Vec::new(),
+        }
+    }
 }
 
 /// The permission to start previews on the backups of an application.
@@ -51,6 +91,12 @@ pub struct Preview {
     /// The random bytes from which its generated secrets are derived.
     pub seed: SecretBytes,
     pub data: PreviewData,
+    /// The reason why the cluster has removed its services. The next deployment clears it.
+    #[added]
+    pub stop_reason: Option<String>,
+    /// The deployment that follows the preparation of its data.
+    #[added]
+    pub pending: Option<PendingDeployment>,
 }
 
 /// The origin of the data in a preview's volumes.
@@ -64,6 +110,17 @@ pub enum PreviewData {
     Backup(Timestamp),
     /// The restore or the cleaning has failed with this error, and the data is deleted.
     Failed(String),
+    /// Its first deployment begins with the backups of this application. Until then, it may only get images.
+    Wanted(ApplicationId),
+}
+
+/// A deployment that the leader has checked, and carries out later.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct PendingDeployment {
+    /// The user who has sent it, and who must still have the rights for it then. `None` for root.
+    pub user: Option<crate::UserId>,
+    /// The encoded request, with the values of its secrets.
+    pub request: SecretBytes,
 }
 
 impl Preview {

@@ -122,6 +122,15 @@ pub enum ProblemKind {
     GitCommit(String, String),
     /// The users of a volume should share it, but have separate copies.
     Split,
+    /// The password for this registry cannot be renewed.
+    RegistryLogin(String),
+    /// A preview has exceeded a limit.
+    PreviewStopped,
+    /// The operation with this ID makes no progress.
+    Operation(String),
+    /// The loop of the leader with this name fails or hangs.
+    Loop(String),
+    Condition(crate::condition::ConditionKind),
 }
 
 impl ProblemKey {

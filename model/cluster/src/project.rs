@@ -19,7 +19,7 @@ const SYSTEM_DIRS: [&str; 7] = ["/dev", "/etc", "/lib", "/proc", "/run", "/sys",
 /// The file names of the sockets that serve the Engine API without a token.
 const SOCKET_NAMES: [&str; 3] = ["docker.sock", "skep.sock", "read-only.sock"];
 /// The files that only name the time zone of a host.
-const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+pub const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 /// The highest number of characters of a directory's path in the name of its volume.
 const PATH_IN_NAME_LEN_MAX: usize = 100;
 
@@ -121,6 +121,9 @@ pub struct UsedValues {
     pub given_files: BTreeSet<String>,
     /// The optional env files that do not exist.
     pub missing_files: BTreeSet<String>,
+    /// The name of the environment, or `default`. An earlier client has not reported it.
+    #[added]
+    pub environment: Option<String>,
 }
 
 /// Returns whether every host has a path, such as `/var/run/docker.sock`.

@@ -33,6 +33,9 @@ pub struct ProxySettings {
     /// Whether the log of requests has their query strings.
     #[added]
     pub logs_queries: bool,
+    /// The nodes whose proxies tell load balancers to send visitors elsewhere.
+    #[added]
+    pub withdrawn_nodes: Vec<NodeId>,
 }
 
 /// The dashboard's route, and the managers that can answer its requests.
@@ -61,6 +64,9 @@ pub struct ServedRoute {
     pub certificate_pem: SecretBytes,
     #[added]
     pub pause: Option<RoutePause>,
+    /// The main host of the preview that the route belongs to, if any.
+    #[added]
+    pub preview_host: Option<String>,
 }
 
 /// The part of a [`Certificate`](crate::certificate::Certificate) that proxies need.

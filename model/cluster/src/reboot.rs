@@ -1,4 +1,4 @@
-//! The planned reboot of a node (ADR 72).
+//! The planned reboot of a node (ADR 72), and the upgrade of its daemon (ADR 89).
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,22 @@ use skep_encoding::Extensible;
 use crate::Timestamp;
 use crate::id::{OperationId, ServiceId, ids};
 use crate::units::Nanos;
+
+/// The path of the installed binary.
+pub const INSTALLED: &str = "/usr/local/bin/skep";
+/// The path of a binary that is not installed yet.
+pub const STAGED: &str = "/usr/local/bin/.skep-new";
+/// The path of the binary that the last installation has replaced.
+pub const PREVIOUS: &str = "/usr/local/lib/skep/previous";
+
+/// The shell script that installs a binary. Its first lines describe its arguments.
+pub const INSTALLER: &str = include_str!("reboot/install.sh");
+
+/// Returns the shell command that installs the host's binary with this SHA-256. It reads `SKEP_UNLOCK_KEY`.
+#[must_use]
+pub fn install_command(digest: &str) -> String {
+    format!("set -- {digest} {INSTALLED} {STAGED} {PREVIOUS}\n{INSTALLER}")
+}
 
 ids! {
     /// A random ID that a node keeps until its host boots again.
@@ -46,6 +62,34 @@ pub struct NodeReboot {
     pub message: String,
     /// The boot that the order to reboot is meant for.
     pub boot: Option<BootId>,
+    /// The operation that holds a claim for which the reboot waits.
+    #[added]
+    pub blocker: Option<OperationId>,
+    /// For an upgrade, the SHA-256 of the binary to install, in hexadecimal. Only the daemon restarts then.
+    #[added]
+    pub binary: Option<String>,
+    /// Whether the node's proxy did not run before the series began. Nothing waits for it then.
+    #[added]
+    pub had_proxy_problem: bool,
+}
+
+impl NodeReboot {
+    #[must_use]
+    pub const fn is_upgrade(&self) -> bool {
+        self.binary.is_some()
+    }
+
+    /// Returns "reboot" or "upgrade", for messages.
+    #[must_use]
+    pub const fn noun(&self) -> &'static str {
+        if self.is_upgrade() { "upgrade" } else { "reboot" }
+    }
+
+    /// Returns whether the node has an order that stops its daemon. Nothing can take that order back.
+    #[must_use]
+    pub fn is_restarting(&self) -> bool {
+        self.phase == if self.is_upgrade() { RebootPhase::Running } else { RebootPhase::Rebooting }
+    }
 }
 
 /// The phases of a [`NodeReboot`], in their order.
@@ -61,7 +105,7 @@ pub enum RebootPhase {
     MovingVolumes,
     /// The node gives up its visitors, its tasks and the leadership.
     Emptying,
-    /// The node runs [`RebootOptions::command`].
+    /// The node runs [`RebootOptions::command`], or installs [`NodeReboot::binary`].
     Running,
     /// The leader checks the cluster again, because the earlier phases may have taken long.
     Confirming,

@@ -228,6 +228,17 @@ pub struct AddressRange {
 }
 
 impl AddressRange {
+    /// Returns the first address and the length of the prefix.
+    #[must_use]
+    pub fn subnet(&self) -> (IpAddr, u8) {
+        let len = u32::from(self.prefix_len);
+        let first = match self.base {
+            IpAddr::V4(base) => IpAddr::V4((base.to_bits() & !u32::MAX.checked_shr(len).unwrap_or(0)).into()),
+            IpAddr::V6(base) => IpAddr::V6((base.to_bits() & !u128::MAX.checked_shr(len).unwrap_or(0)).into()),
+        };
+        (first, self.prefix_len)
+    }
+
     /// Returns whether the range contains an address. `::ffff:a.b.c.d` counts as an IPv4 address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {

@@ -115,6 +115,10 @@ pub struct TaskStatus {
     #[added]
     #[serde(skip)]
     pub start_sign: Option<StartSign>,
+    /// Present if the task was killed because the whole host lacked memory: the largest user of that memory.
+    #[serde(skip)]
+    #[added]
+    pub host_shortage: Option<String>,
 }
 
 /// The best sign that a task's program has started. It depends on the image, which only the node knows.
@@ -165,6 +169,12 @@ pub enum FailureKind {
     Unhealthy,
     /// The container could not be started, so its program has not run.
     Start,
+    /// The node has removed the container of a preview to free its disk.
+    DiskBudget,
+    /// The container of a preview had as many processes as it may have.
+    ProcessBudget,
+    /// The node has removed the container, because its disk is almost full. Its volumes stay.
+    DiskShortage,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
@@ -470,6 +480,14 @@ pub struct Task {
     #[added]
     #[serde(skip)]
     pub usual_ports: Option<Vec<u16>>,
+    /// Present if the task belongs to a preview.
+    #[added]
+    #[serde(skip)]
+    pub budget: Option<Box<crate::budget::Budget>>,
+    /// The cluster's logins for its images. Only the copy that the leader sends to its node has them.
+    #[added]
+    #[serde(skip)]
+    pub registry_logins: Vec<crate::registry_login::RegistryLogin>,
 }
 
 impl Task {

@@ -6,15 +6,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use skep_encoding::Extensible;
 
-use crate::id::ids;
 use crate::meta::Meta;
-use crate::owner::ApplicationId;
+use crate::owner::{ApplicationId, UserId};
 use crate::{Application, SecretBytes, Timestamp};
-
-ids! {
-    /// The ID of a user. A new user of the same name has another one.
-    UserId,
-}
 
 /// A person or a program with a token.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]

@@ -59,7 +59,13 @@ impl ClusterVersion {
     /// The highest version that this build supports.
     ///
     /// 1. The first release.
-    pub const LATEST: Self = Self(1);
+    /// 2. The headers of operations, upgrades by the leader, and deployments that wait for the data of a preview.
+    ///    Also the conditions of nodes.
+    pub const LATEST: Self = Self(2);
+    /// The first version whose leader stores all operations, and carries them out.
+    pub const OPERATIONS: Self = Self(2);
+    /// The first version whose leader acts on the conditions of nodes.
+    pub const CONDITIONS: Self = Self(2);
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

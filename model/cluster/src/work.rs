@@ -117,6 +117,8 @@ pub enum Action {
     RunOnHost(String),
     /// Reboots the host, unless it has booted since it reported this ID.
     Reboot(BootId),
+    /// Installs the binary of the host that has this SHA-256, and restarts the daemon. The key may be empty.
+    Install { digest: String, unlock_key: SecretBytes },
 }
 
 /// The only snapshots that the client of [`Action::ServeRepository`] may add, each of them once.
@@ -151,6 +153,8 @@ pub struct Peer {
 pub struct NeededImage {
     pub image: String,
     pub registry_auth: SecretBytes,
+    #[added]
+    pub login: Option<crate::registry_login::RegistryLogin>,
 }
 
 /// A command that runs in the container of a task on the same node.

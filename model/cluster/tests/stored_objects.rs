@@ -70,6 +70,8 @@ fn cluster() -> Cluster {
         builds: Default::default(),
         sealing_key: SecretBytes::default(),
         previous_sealing_key: None,
+        failing_loops: [].into(),
+        registry_logins: Vec::new(),
         version: skep_model::ClusterVersion(1),
     }
 }
@@ -83,12 +85,14 @@ fn node() -> Node {
         meta: meta(4),
         spec: NodeSpec { labels: labels(), ..NodeSpec::default() },
         description: NodeDescription {
+            failing_loops: [].into(),
             cluster_version: skep_model::ClusterVersion(1),
             hostname: "n1".into(),
             platform,
             resources,
             engine: EngineDescription { engine_version: "0.1.0".into(), labels: labels() },
             tls: TlsInfo {
+                expires: None,
                 trust_root: "root".into(),
                 cert_issuer_subject: "c3ViamVjdA==".into(),
                 cert_issuer_public_key: "a2V5".into(),
@@ -98,6 +102,8 @@ fn node() -> Node {
             unreachable: BTreeSet::new(),
             firewall_problems: Vec::new(),
             proxy_problem: None,
+            conditions: [].into(),
+            sent_at: None,
             copies: Vec::new(),
             disk: skep_model::node::DiskUsage::default(),
             port_conflicts: Vec::new(),
@@ -120,6 +126,7 @@ fn node() -> Node {
         takes_standby_copies: false,
         public_addresses: BTreeSet::new(),
         reboot: None,
+        restrictions: Default::default(),
     }
 }
 
@@ -196,6 +203,8 @@ fn task() -> Task {
         awaited_ports: Vec::new(),
         host_name: None,
         usual_ports: None,
+        budget: None,
+        registry_logins: Vec::new(),
         targets: BTreeMap::new(),
         drain_timeout: None,
         application_name: String::new(),

@@ -135,6 +135,16 @@ impl ComposeSources {
         Ok(Self { files, dir, environment, host, variant, is_file_list_given })
     }
 
+    /// Records whether the default files include an override file. It often has values, and Git often ignores it.
+    pub(crate) fn record_override_file(&self, value_files: &crate::value_files::ValueFiles) {
+        let mut usage = value_files.usage.lock();
+        if self.files.iter().any(|file| OVERRIDE_NAMES.iter().any(|name| file.ends_with(name))) {
+            usage.given_files.insert("compose.override.yaml".to_owned());
+        } else if !self.is_file_list_given {
+            usage.missing_files.insert("compose.override.yaml".to_owned());
+        }
+    }
+
     /// Leaves out `compose.override.yaml`, unless the user has named it. Returns its path if it was left out.
     pub fn skip_override_file(&mut self) -> Option<PathBuf> {
         if self.is_file_list_given || self.files.len() == 1 { None } else { self.files.pop() }

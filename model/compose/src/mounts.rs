@@ -108,7 +108,7 @@ fn locate(
     mount: &mut Mount,
 ) -> anyhow::Result<Option<LocalBindMount>> {
     let mut source = field.resolve(&mount.source);
-    if !scope.reader.is_dir(&source) {
+    if !scope.reader.is_dir(&source) && !skep_model::project::TIME_ZONE_FILES.contains(&mount.source.as_str()) {
         source = field.with_location(scope.variant.files.require(scope.reader, &source, None))?;
     }
     mount.source = source.display().to_string();

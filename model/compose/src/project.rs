@@ -83,7 +83,7 @@ impl ComposeProject {
     /// Converts the merged and interpolated Compose files to a project.
     pub fn read(
         stack: &str,
-        ComposeSources { dir, environment, host, variant, .. }: &ComposeSources,
+        sources @ ComposeSources { dir, environment, host, variant, .. }: &ComposeSources,
         settings: &ComposeConversionSettings,
         loaded: &MergedComposeFiles,
     ) -> anyhow::Result<Self> {
@@ -93,7 +93,8 @@ impl ComposeProject {
         keys.ignore("name");
         let mut project =
             Self { name: stack.to_owned(), dir: dir.clone(), value_files: variant.files.clone(), ..Self::default() };
-        project.value_files.is_main = stack == variant.original;
+        project.value_files.is_main = stack == variant.original && !variant.files.ends_name(stack);
+        sources.record_override_file(&project.value_files);
         project.value_files.record_env_files(&*host.files, &environment.files);
         let services = entries(&mut keys, "services")?;
         let mut scope = ComposeContext {

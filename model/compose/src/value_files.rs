@@ -19,6 +19,8 @@ use crate::host::FileReader;
 
 /// The name of the environment whose files all previews get.
 pub(crate) const PREVIEW: &str = "preview";
+/// The name that stands for no environment.
+pub(crate) const DEFAULT: &str = "default";
 const DOTENV: &str = ".env";
 /// The endings of files such as `.env.example`, which have no values of production.
 const EXAMPLES: [&str; 9] = ["dev", "development", "test", "testing", "example", "sample", "template", "dist", PREVIEW];
@@ -36,6 +38,8 @@ pub struct ValueFiles {
     pub(crate) of_main: BTreeSet<PathBuf>,
     identities: BTreeSet<(u64, u64)>,
     pub(crate) usage: Usage,
+    /// The directory that all files must be in, without symbolic links.
+    pub(crate) boundary: Option<PathBuf>,
 }
 
 /// The file that an application gets.
@@ -62,6 +66,7 @@ impl ValueFiles {
         // An included file or an env file can set a variable for itself.
         values.missing = &values.missing - &values.given;
         values.missing_files = &values.missing_files - &values.given_files;
+        values.environment = Some(self.name.as_deref().unwrap_or(DEFAULT).to_owned());
         if self.is_main {
             values.shared.clear();
         }
@@ -73,6 +78,14 @@ impl ValueFiles {
         let mut usage = self.usage.lock();
         usage.files.extend(paths.iter().map(|path| self.relative(path)));
         usage.missing_files.extend((!reader.exists(&self.dir.join(DOTENV))).then(|| DOTENV.to_owned()));
+    }
+
+    /// Returns whether the name of an application ends with that of the environment, such as `shop-staging`.
+    pub(crate) fn ends_name(&self, application: &str) -> bool {
+        self.name
+            .as_deref()
+            .and_then(|name| application.strip_suffix(name))
+            .is_some_and(|rest| rest.ends_with(['-', '_']))
     }
 
     fn relative(&self, path: &Path) -> String {
@@ -123,6 +136,9 @@ impl ValueFiles {
 
         // A branch is not trusted. It must not select a production file through a setting or a link.
         if !is_foreign && is_own_setting != Some(false) {
+            // A link in a build context or in a mounted directory is sent as a link.
+            let is_kept_link = setting.is_none() && reader.is_symlink(path);
+            self.check_boundary(reader, path.parent().filter(|_| is_kept_link).unwrap_or(path))?;
             return Ok(Choice::Named);
         }
         anyhow::ensure!(
@@ -130,7 +146,21 @@ impl ValueFiles {
             "{} is a link to a file with values of production: give previews their own file",
             own.display()
         );
-        Ok(if reader.exists(&own) { Choice::Own(own) } else { Choice::Nothing })
+        if !reader.exists(&own) {
+            return Ok(Choice::Nothing);
+        }
+        self.check_boundary(reader, &own).map(|()| Choice::Own(own))
+    }
+
+    /// Fails if a branch asks for one of the user's other files, such as a key in `~/.ssh`.
+    fn check_boundary(&self, reader: &dyn FileReader, path: &Path) -> anyhow::Result<()> {
+        if let Some(boundary) = &self.boundary
+            && reader.exists(path)
+            && !reader.resolve_links(path).starts_with(boundary)
+        {
+            anyhow::bail!("a preview does not read {}, which is outside of {}", path.display(), boundary.display());
+        }
+        Ok(())
     }
 
     /// Returns the file to send in place of `path`, or `None` if the application gets nothing. Fails if the file for
@@ -178,7 +208,8 @@ impl ValueFiles {
         path: &Path,
         setting: Option<&YamlNode>,
     ) -> anyhow::Result<PathBuf> {
-        self.select_for(reader, path, setting)?.ok_or_else(|| withheld(path))
+        let chosen = self.select_for(reader, path, setting)?.ok_or_else(|| withheld(path))?;
+        self.check_boundary(reader, &chosen).map(|()| chosen)
     }
 
     /// Returns the env files to read for `path`. For example, staging reads `.env` and then `.env.staging`.
@@ -198,6 +229,7 @@ impl ValueFiles {
             Choice::Nothing if is_required => return Err(withheld(path)),
             Choice::Nothing => Vec::new(),
         };
+        files.iter().try_for_each(|file| self.check_boundary(reader, &file.path))?;
         if !is_required {
             files.retain(|file| reader.exists(&file.path) && !reader.is_dir(&file.path));
             let mut usage = self.usage.lock();

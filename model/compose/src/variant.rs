@@ -8,7 +8,7 @@ pub struct Variant {
     pub(crate) kind: VariantKind,
     /// The name that the project has in its files.
     pub(crate) original: String,
-    /// Whether built images get the names of their services, whatever `image` says. Deployers need that.
+    /// Whether built images get the names of their services, whatever `image` says.
     pub renames_images: bool,
     pub secret_commands: SecretCommands,
     pub(crate) files: ValueFiles,
@@ -118,10 +118,13 @@ secrets: {file: {file: key}, variable: {environment: KEY}, external: {external: 
             "services: {web: {volumes: ['./key:/key:ro']}}",
             "services: {web: {configs: [a]}}\nconfigs: {a: {file: key}}",
             "secrets: {own: {file: key}}",
+            "secrets: {own: {file: ../private}}",
+            "secrets: {own: {x-command: cat key}}",
         ] {
-            let sources = open(&[("web.env.preview", ""), ("compose.preview.yaml", overlay)]);
+            let sources = open(&[("web.env.preview", ""), ("../private", "a"), ("compose.preview.yaml", overlay)])
+                .within_repository(|_| None);
             let error = read("p", &sources.for_preview("a", "a.test", &[]).unwrap()).unwrap_err();
-            assert!(format!("{error:#}").contains("a preview does not read"), "{overlay}: {error:#}");
+            assert!(format!("{error:#}").contains("a preview does not "), "{overlay}: {error:#}");
         }
     }
 

@@ -130,10 +130,18 @@ pub fn name_with_digest(name: &str) -> Option<String> {
     Some(format!("{}@{digest}", repository(bare)))
 }
 
+/// Returns the host of a registry as the names of its images have it. `address` is a host, a URL, or empty for Docker Hub.
+#[must_use]
+pub fn registry_host(address: &str) -> &str {
+    let bare = address.trim_start_matches("https://").trim_start_matches("http://");
+    let host = bare.split('/').next().unwrap_or(bare);
+    if matches!(host, "" | "index.docker.io" | "registry-1.docker.io") { "docker.io" } else { host }
+}
+
 /// Returns whether `name` refers to the built-in image, which no registry has.
 #[must_use]
 pub fn is_builtin(name: &str) -> bool {
-    normalize(name).is_some_and(|name| Some(name) == normalize(WHOAMI))
+    !name.contains('@') && normalize(name).is_some_and(|name| Some(name) == normalize(WHOAMI))
 }
 
 /// Adds the tag `latest` to an image name without tag and digest.

@@ -19,6 +19,12 @@ pub struct CertificateRequest {
     /// The highest cluster version that the node supports. Only used when the node joins.
     #[prost(uint32, tag = "4")]
     pub cluster_version: u32,
+    /// The certificate chain, in DER, of a node that returns with a join token after its certificate has expired.
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub expired_certificates: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// The signature of the request by the key of that certificate.
+    #[prost(bytes = "vec", tag = "6")]
+    pub signature: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IssuedCertificate {

@@ -32,6 +32,8 @@ pub enum Key {
     TunnelKey([u8; 16]),
     /// The nodes that have the manager role, or are still members of the Raft group.
     Manager,
+    /// The nodes that have conditions or restrictions.
+    Impaired,
     /// The nodes that have never connected.
     Unconnected,
     /// The nodes that are being removed or evacuated, and the services that are being removed.
@@ -52,7 +54,8 @@ pub enum Key {
     Routes,
     /// The services that are scaled automatically.
     Autoscaled,
-    /// The applications that are being deployed or removed, or have a release on probation.
+    /// The applications that are being deployed or removed, or have a release on probation. Also the services that are being
+    /// updated, and the operations that have not ended.
     Changing,
     /// The applications that exist for a test of backups, or have a schedule for such tests.
     Testing,
@@ -110,6 +113,7 @@ impl Indexed for Service {
                 (spec.ingress_ports().next().is_some(), Key::Ingress),
                 (!self.endpoint.ports.is_empty(), Key::Ports),
                 (spec.autoscale.is_some(), Key::Autoscaled),
+                (self.update_status.as_ref().is_some_and(|status| status.state.is_in_progress()), Key::Changing),
             ]));
         }
         keys
@@ -128,6 +132,7 @@ impl Indexed for Node {
             (self.role() == NodeRole::Manager, Key::Manager),
             (!self.has_connected(), Key::Unconnected),
             (is_leaving, Key::Leaving),
+            (!description.conditions.is_empty() || self.restrictions != Default::default(), Key::Impaired),
             (self.reboot.is_some(), Key::Reboot),
             (has_volumes, Key::Volumes),
         ]);
@@ -210,5 +215,11 @@ impl Indexed for skep_model::BackupTarget {}
 impl Indexed for skep_model::Certificate {}
 impl Indexed for skep_model::Cluster {}
 impl Indexed for skep_model::DnsName {}
-impl Indexed for skep_model::Operation {}
+impl Indexed for skep_model::VolumeOperation {}
 impl Indexed for skep_model::RouteSettings {}
+
+impl Indexed for skep_model::Operation {
+    fn keys(&self) -> Vec<Key> {
+        those_that_apply([(!self.has_ended(), Key::Changing)]).collect()
+    }
+}

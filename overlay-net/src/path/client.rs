@@ -37,9 +37,9 @@ impl DataPathClient {
                 return Ok((client, false));
             }
             tracing::info!("restarting the data path process: its binary differs from the daemon's");
-            drop(client);
-            terminate_process(&config.socket).await;
         }
+        // A process that hangs still has the UDP port.
+        terminate_process(&config.socket).await;
         let file = dir.join("datapath.json");
         fs::write(&file, serde_json::to_vec(config)?)?;
         let log = fs::OpenOptions::new().create(true).append(true).open(dir.join("datapath.log"))?;

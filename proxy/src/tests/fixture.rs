@@ -75,6 +75,7 @@ impl TestProxy {
         let routes = routes.into_iter().map(|route| ServedRoute { route, ..ServedRoute::default() }).collect();
         let config = ProxyConfig {
             settings: ProxySettings {
+                withdrawn_nodes: Vec::new(),
                 cluster: ClusterId::from_u128(7),
                 trusted_proxies: Vec::new(),
                 ticket_keys: Vec::new(),
@@ -88,6 +89,7 @@ impl TestProxy {
             own_targets: BTreeMap::new(),
             cut_off: BTreeSet::new(),
             lost: BTreeSet::new(),
+            is_withdrawn: false,
         };
         let (backends, roots) = (Backends::new(), RootCertStore::empty());
         let mut proxy = Self { dir, config, backends, client, server, ports, timeouts, roots };

@@ -75,6 +75,24 @@ async fn task_that_is_not_ready_loses_its_streams() {
 }
 
 #[tokio::test]
+async fn task_whose_requests_fail_is_avoided_while_its_sibling_works() {
+    let task = ManualTask::new().await;
+    start_echo((TASK_2, task.port)).await;
+    let mut proxy = TestProxy::start([plain("a.test", task.port)]).await;
+    proxy.set_tasks([TASK_1, TASK_2]).await;
+    tokio::spawn(async move {
+        loop {
+            write(&mut task.accept().await.0, "HTTP/1.1 500 Error|Connection: close|Content-Length: 0||").await;
+        }
+    });
+    let mut failures = 0;
+    for _ in 0..20 {
+        failures += usize::from(!proxy.get("a.test/", "").await.contains("200 OK"));
+    }
+    assert_eq!(failures, 3);
+}
+
+#[tokio::test]
 async fn requests_do_not_wait_for_a_lost_task() {
     for (request, expected) in
         [("GET / HTTP/1.1|Host: a.test|Connection: close||", "200 OK"), (POST, "502 Bad Gateway")]

@@ -54,6 +54,15 @@ async fn basic_authentication_fails_closed() {
         let header = format!("Authorization: Basic {}|", BASE64_STANDARD.encode(credentials));
         check(&proxy.get(&format!("a.test/{path}"), &header).await, &[expected]);
     }
+
+    // A preview does not get the password.
+    let credentials = BASE64_STANDARD.encode("ann:plain");
+    for preview_host in [None, Some("a.test".to_owned())] {
+        proxy.route(0).preview_host.clone_from(&preview_host);
+        proxy.apply().await;
+        let echo = proxy.get("a.test/admin", &format!("Authorization: Basic {credentials}|")).await;
+        assert!(echo.contains("200 OK") && echo.contains(&credentials) == preview_host.is_none(), "{echo}");
+    }
 }
 
 #[tokio::test]

@@ -22,6 +22,7 @@ use tokio_util::task::TaskTracker;
 use crate::{listeners, metrics};
 
 const RELEASE_MEMORY_INTERVAL: Duration = Duration::from_secs(10);
+const WAKEUP_INTERVAL: Duration = Duration::from_millis(500);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The signal that tells the daemon that the host shuts down. Its sender then stops the containers.
 pub(crate) const SHUTDOWN_SIGNAL: Signal = Signal::SIGPWR;
@@ -63,6 +64,7 @@ fn swarm_config(config: &DaemonConfig, engine: &Engine, calls: CallSender, visit
         heartbeat: config.raft_heartbeat,
         queues: config.data_path_queues,
         reboot_command: config.reboot_command.clone(),
+        loops: skep_loops::Loops::default(),
         calls,
         visits,
     }
@@ -75,6 +77,15 @@ pub fn run(
     config: DaemonConfig,
     set_log_level: &dyn Fn(&str),
 ) -> anyhow::Result<()> {
+    // If the thread that has polled the sockets blocks on a disk, tokio's idle threads only take over once a task wakes one.
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new().spawn(move || {
+        loop {
+            std::thread::sleep(WAKEUP_INTERVAL);
+            drop(handle.spawn(async {}));
+        }
+    })?;
+
     // Keep `run` non-generic and synchronous. Otherwise the daemon's code would be compiled in the
     // caller's crate, which is optimized less, and would run more slowly.
     runtime.block_on(run_until_stopped(config, set_log_level))
@@ -85,6 +96,8 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     #[allow(deprecated, reason = "the provider with post-quantum algorithms needs the C library AWS-LC")]
     drop(rustls::crypto::ring::default_provider().install_default());
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "the daemon must run as root: start it with sudo");
+    // The shims, the proxy and the data path inherit this, and containers get their own. It is forbidden in some containers.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "-999");
     create_dirs(&config)?;
     let _lock = lock(&config.data_root)?;
     crate::volume_mount::require_mounted(&config.data_root)?;
@@ -98,9 +111,12 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     let engine = Engine::open(engine_config(&config, listeners::unix_paths(&sockets))?)?;
     let (calls, accepted_calls) = listeners::ManagerCalls::new();
     let (visits, accepted_visits) = tokio::sync::mpsc::channel(1);
-    let swarm = Swarm::resume(swarm_config(&config, &engine, calls, visits), engine.clone()).await;
+    let swarm_config = swarm_config(&config, &engine, calls, visits);
+    let loops = swarm_config.loops.clone();
+    let swarm = Swarm::resume(swarm_config, engine.clone()).await;
     let (id, (browsers, browser_connections)) = (daemon_id(&config.data_root)?, tokio::sync::mpsc::channel(1));
     let daemon = Arc::new(DaemonState::new(id, config, engine.clone(), swarm.clone(), browsers));
+    skep_http::set_routes(&daemon, skep_docker_api::router().merge(skep_api::router()));
     // Handle signals before the first client can conclude that the daemon is ready.
     let mut hangup = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -111,7 +127,7 @@ async fn run_until_stopped(config: DaemonConfig, set_log_level: &dyn Fn(&str)) -
     listeners::serve(&daemon, &dashboard, sockets, &servers)?;
     servers.spawn(dashboard.clone().serve_route(accepted_visits));
     servers.spawn(dashboard.serve_tunnels(browser_connections));
-    servers.spawn(skep_http::run_background_tasks(daemon.clone()));
+    servers.spawn(crate::runner::run(daemon.clone(), loops));
     accepted_calls.serve(&daemon, &servers);
     if let Some(addr) = &daemon.config.metrics_addr {
         servers.spawn(metrics::serve(listeners::bind_tcp(addr).await?, daemon.clone()));

@@ -60,6 +60,9 @@ pub async fn check_host(roots: &Roots) -> Vec<Finding> {
         check_file_system(kernel.trim()),
         if daemon_pid(&roots.data).is_some() {
             finding("ports", Severity::Ok, "Skep is running")
+        } else if roots.has_cluster_data() {
+            // The data path outlasts the daemon, and keeps its port. That must not prevent the repair of a node.
+            finding("ports", Severity::Ok, "this node has chosen its ports")
         } else {
             check_ports()
         },

@@ -6,6 +6,7 @@ mod daemon;
 mod host_check;
 mod listeners;
 mod metrics;
+mod runner;
 mod shutdown;
 mod tls_listener;
 mod uninstall;

@@ -184,5 +184,5 @@ impl Dashboard {
 
 async fn receive_webhook(state: State, name: axum::extract::Path<String>, request: Request) -> Response {
     let (head, body) = request.into_parts();
-    skep_http::webhook(&state.daemon, name.0, &head.headers, body).await
+    skep_git::webhook(&state.daemon, name.0, &head.headers, body).await
 }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant, SystemTime};
 use axum::http::StatusCode;
 use skep_http::{DaemonState, NodeLoads};
 use skep_manager::Manager;
-use skep_manager_core::route_errors::RouteTraffic;
-use skep_manager_core::{history, problems};
+use skep_manager_core::problems::{self, history};
+use skep_manager_core::routes::route_errors::RouteTraffic;
 use skep_model::history::HistoryEvent;
 use skep_model::problem::{Problem, ProblemKey};
 use skep_model::{NodeId, Timestamp};
@@ -102,7 +102,7 @@ impl Shared {
             problem.log = answers.logs.get(&problem.key).cloned().unwrap_or_default();
             problem.evidence.extend(history::preceding_change(&tables, &activity.events, problem));
         }
-        let loads = skep_http::node_loads(&self.daemon, &tables);
+        let loads = skep_monitoring::metrics::node_loads(&self.daemon, &tables);
         let leader = manager.store().leadership().borrow().leader;
         let node = manager.node();
         let is_stale = answers.is_stale;
@@ -130,8 +130,8 @@ impl Shared {
             return snapshot.activity.clone();
         }
         let (traffic, events) = tokio::join!(
-            skep_http::route_traffic(&self.daemon, &snapshot.tables),
-            skep_http::recent_events(&self.daemon, &snapshot.tables)
+            skep_monitoring::metrics::route_traffic(&self.daemon, &snapshot.tables),
+            skep_monitoring::history::recent_events(&self.daemon, &snapshot.tables)
         );
         Arc::new(Activity { traffic, events, received: Some(Instant::now()) })
     }
@@ -140,7 +140,7 @@ impl Shared {
         let confirm = async { manager.read().await.is_ok().then_some(manager.reachable().await) };
         let with_task = snapshot.problems.iter().filter(|problem| !problem.task.is_empty()).take(LOGS_MAX);
         let (keys, logs): (Vec<_>, Vec<_>) = with_task
-            .map(|it| (it.key.clone(), skep_http::last_lines(&self.daemon, &snapshot.tables, &it.task)))
+            .map(|it| (it.key.clone(), skep_monitoring::problems::last_lines(&self.daemon, &snapshot.tables, &it.task)))
             .unzip();
         let (reachable, logs, activity) = tokio::join!(
             tokio::time::timeout(LEADER_TIMEOUT, confirm),

@@ -3,16 +3,17 @@
 //! - `peer` identifies the caller.
 //! - `rules` has the table of the routes that viewers, deployers and the read-only socket may use, and
 //!   `redaction` removes from responses what they may not see. The leader checks the changes themselves.
+//! - `previews` narrows that table for the deployers that only have previews.
 //! - `audit` writes and reads the audit log.
 //! - `connections` and `sessions` bring clients and browsers to the API.
 
-pub(crate) mod audit;
-pub(crate) mod connections;
-pub(crate) mod peer;
+pub mod audit;
+pub mod connections;
+pub mod peer;
+mod previews;
 mod redaction;
 mod rules;
-pub(crate) mod sessions;
-pub(crate) mod users;
+pub mod sessions;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequestParts as _, MatchedPath, RawPathParams, Request};
@@ -23,9 +24,9 @@ use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use hyper::body::Body as _;
 use peer::Peer;
-pub(crate) use redaction::EventFilter;
+pub use redaction::EventFilter;
 use redaction::LimitedClient;
-pub(crate) use rules::{ImageRights, may_use_image};
+
 use skep_model::history::{EventKind, HistoryEvent};
 use skep_model::user::Role;
 
@@ -149,7 +150,13 @@ async fn serve_limited(
     body: Body,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let redaction = rules::check(state, client, &call).await?;
+    let mut redaction = rules::check(state, client, &call).await?;
+    if let LimitedClient::User(user) = client
+        && user.spec.previews_only
+        && rules::is_for_viewers(&call)
+    {
+        redaction = previews::check(&*state.swarm.manager().await?.read().await?, user, &call)?.unwrap_or(redaction);
+    }
     call.head.extensions.insert(EventFilter::PUBLIC);
     let response = next.run(Request::from_parts(call.head, body)).await;
     if !response.status().is_success() {

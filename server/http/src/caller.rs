@@ -97,7 +97,7 @@ impl Caller {
     }
 
     /// Returns whether the caller may see the variables, commands, labels and configs of an owner.
-    pub(crate) fn may_see_details(&self, tables: &Tables, owner: skep_model::Owner) -> bool {
+    pub fn may_see_details(&self, tables: &Tables, owner: skep_model::Owner) -> bool {
         match &self.identity {
             Identity::Root => true,
             Identity::User(user) => skep_manager_core::access::may_see_details(tables, user, owner),
@@ -117,6 +117,6 @@ pub enum Identity {
     User(Arc<User>),
 }
 
-pub(crate) fn now() -> Timestamp {
+pub fn now() -> Timestamp {
     Timestamp::from_system(SystemTime::now())
 }

@@ -4,6 +4,7 @@ use axum::Json;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use skep_api_types::ErrorMessage;
+use skep_docker::DockerError;
 use skep_engine::{EngineError, VolumeError};
 use skep_images::pull_error::PullError;
 use skep_manager::ReadError;
@@ -18,55 +19,55 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    pub(crate) fn new(status: StatusCode, message: impl ToString) -> Self {
+    pub fn new(status: StatusCode, message: impl ToString) -> Self {
         Self { status, message: message.to_string() }
     }
 
-    pub(crate) fn bad_request(message: impl ToString) -> Self {
+    pub fn bad_request(message: impl ToString) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    pub(crate) fn forbidden(message: impl ToString) -> Self {
+    pub fn forbidden(message: impl ToString) -> Self {
         Self::new(StatusCode::FORBIDDEN, message)
     }
 
-    pub(crate) fn not_found(message: impl ToString) -> Self {
+    pub fn not_found(message: impl ToString) -> Self {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
-    pub(crate) fn is_not_found(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         self.status == StatusCode::NOT_FOUND
     }
 
     /// Changes status 404 to 400. Clients would understand a 404 as a missing image and pull it.
-    pub(crate) fn into_bad_request(mut self) -> Self {
+    pub fn into_bad_request(mut self) -> Self {
         if self.status == StatusCode::NOT_FOUND {
             self.status = StatusCode::BAD_REQUEST;
         }
         self
     }
 
-    pub(crate) fn internal(message: impl ToString) -> Self {
+    pub fn internal(message: impl ToString) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 
-    pub(crate) fn unavailable(message: impl ToString) -> Self {
+    pub fn unavailable(message: impl ToString) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
-    pub(crate) fn is_unavailable(&self) -> bool {
+    pub fn is_unavailable(&self) -> bool {
         self.status == StatusCode::SERVICE_UNAVAILABLE
     }
 
-    pub(crate) fn unauthorized(message: impl ToString) -> Self {
+    pub fn unauthorized(message: impl ToString) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, message)
     }
 
-    pub(crate) fn conflict(message: impl ToString) -> Self {
+    pub fn conflict(message: impl ToString) -> Self {
         Self::new(StatusCode::CONFLICT, message)
     }
 
-    pub(crate) fn unsupported(message: impl ToString) -> Self {
+    pub fn unsupported(message: impl ToString) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 }
@@ -136,6 +137,16 @@ impl From<ControlError> for ApiError {
             }
         };
         Self::new(status, error.message)
+    }
+}
+
+impl From<DockerError> for ApiError {
+    fn from(error: DockerError) -> Self {
+        match error {
+            DockerError::NotFound(_) => Self::not_found(error),
+            DockerError::NotRunning | DockerError::Connection(_) => Self::unavailable(error),
+            DockerError::Refused(_) | DockerError::Unexpected(_) => Self::conflict(error),
+        }
     }
 }
 

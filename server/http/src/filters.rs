@@ -10,7 +10,7 @@ use skep_model::units::parse_duration;
 
 /// The filters of a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Filters(BTreeMap<String, BTreeSet<String>>);
+pub struct Filters(BTreeMap<String, BTreeSet<String>>);
 
 /// The values of one filter.
 #[derive(Deserialize)]
@@ -23,7 +23,7 @@ enum Values {
 
 impl Filters {
     /// Parses the `filters` parameter. Returns an error for a filter that is not in `known`.
-    pub(crate) fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, String> {
+    pub fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, String> {
         let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(Self::default()) };
         let json: BTreeMap<String, Values> =
             serde_json::from_str(text).map_err(|error| format!("invalid filter {text:?}: {error}"))?;
@@ -46,12 +46,12 @@ impl Filters {
     }
 
     /// Returns whether any of the filter's values passes `test`, or the filter is not set.
-    pub(crate) fn any(&self, name: &str, test: impl Fn(&str) -> bool) -> bool {
+    pub fn any(&self, name: &str, test: impl Fn(&str) -> bool) -> bool {
         self.0.get(name).is_none_or(|values| values.iter().any(|value| test(value)))
     }
 
     /// Returns whether `labels` contains all of the filter's `key` or `key=value` entries.
-    pub(crate) fn labels(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub fn labels(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         self.0.get(name).is_none_or(|wanted| {
             wanted.iter().all(|text| match text.split_once('=') {
                 Some((key, value)) => labels.get(key).is_some_and(|have| have == value),
@@ -61,7 +61,7 @@ impl Filters {
     }
 
     /// Returns whether `labels` contains any of the filter's `key` or `key=value` entries.
-    pub(crate) fn any_label(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub fn any_label(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(name).any(|text| match text.split_once('=') {
             Some((key, value)) => labels.get(key).is_some_and(|have| have == value),
             None => labels.contains_key(text),
@@ -69,7 +69,7 @@ impl Filters {
     }
 
     /// Returns the filter as a boolean, or `None` if it is not set.
-    pub(crate) fn flag(&self, name: &str) -> Result<Option<bool>, String> {
+    pub fn flag(&self, name: &str) -> Result<Option<bool>, String> {
         self.values(name)
             .next()
             .map(|text| match text {
@@ -81,7 +81,7 @@ impl Filters {
     }
 
     /// Returns the time of the `until` filter, which is a timestamp or a duration before now.
-    pub(crate) fn until(&self) -> Result<Option<Timestamp>, String> {
+    pub fn until(&self) -> Result<Option<Timestamp>, String> {
         let Some(text) = self.values("until").next() else { return Ok(None) };
         let now = Timestamp::from_system(std::time::SystemTime::now());
         let ago = parse_duration(text).and_then(|ago| i64::try_from(ago.as_nanos()).ok());
@@ -92,11 +92,11 @@ impl Filters {
     }
 
     /// Returns the filter's values.
-    pub(crate) fn values(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub fn values(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0.get(name).into_iter().flatten().map(String::as_str)
     }
 
-    pub(crate) fn is_set(&self, name: &str) -> bool {
+    pub fn is_set(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 }

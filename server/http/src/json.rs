@@ -18,7 +18,8 @@ use super::ApiError;
 use crate::predefined_networks::predefined_name;
 
 /// A request body with the content type JSON, or without a content type.
-pub(super) struct JsonBody(Bytes);
+#[derive(Debug)]
+pub struct JsonBody(Bytes);
 
 impl std::ops::Deref for JsonBody {
     type Target = Bytes;
@@ -42,7 +43,7 @@ impl<S: Send + Sync> FromRequest<S> for JsonBody {
 }
 
 /// Returns an error if a request has another content type than JSON.
-pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
+pub fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
     let kind = headers.get(header::CONTENT_TYPE).map(|kind| String::from_utf8_lossy(kind.as_bytes()));
     let is_json =
         |kind: &str| kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"));
@@ -55,7 +56,7 @@ pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// Parses a request body. An empty one is the same as `{}`.
-pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+pub fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     if has_nul(body) {
         return Err(ApiError::bad_request(
             "the request contains a NUL character, which is not allowed in names, paths and arguments",
@@ -112,7 +113,7 @@ struct OtherPrivileges {
 }
 
 /// Parses and validates a service's spec.
-pub(super) fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
+pub fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
     let OtherSettings { networks, task_template: others } = parse(body)?;
     for (setting, what) in [
         (others.plugin_spec, "a plugin as a service"),
@@ -134,7 +135,7 @@ pub(super) fn parse_service(body: &[u8]) -> Result<ServiceSpec, ApiError> {
 }
 
 /// Fails if `data` has a sealed value. Outside of a deployment, a container would get the encrypted text.
-pub(super) fn refuse_sealed(data: &[u8], kind: &str) -> Result<(), ApiError> {
+pub fn refuse_sealed(data: &[u8], kind: &str) -> Result<(), ApiError> {
     if skep_sealed::is_in(data) {
         return Err(ApiError::bad_request(format!(
             "the {kind} has a sealed value, which only a deployment opens: run 'skep up', or pass the plain value"
@@ -144,7 +145,7 @@ pub(super) fn refuse_sealed(data: &[u8], kind: &str) -> Result<(), ApiError> {
 }
 
 /// Gives settings with several spellings a single one, and checks templates and the seccomp profile.
-pub(super) fn normalize_service(spec: &mut ServiceSpec) -> Result<(), ApiError> {
+pub fn normalize_service(spec: &mut ServiceSpec) -> Result<(), ApiError> {
     let template = Arc::make_mut(&mut spec.task_template);
     for network in &mut template.networks {
         if let Some(name) = predefined_name(&network.target) {

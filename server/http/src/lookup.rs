@@ -7,10 +7,10 @@ use skep_raft_store::Tables;
 
 use crate::ApiError;
 /// The length of an id in tables.
-pub(crate) const SHORT_ID_LEN: usize = 12;
+pub const SHORT_ID_LEN: usize = 12;
 
 /// Finds a node by id, unique id prefix, or unique hostname.
-pub(crate) fn find_node<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Node>, ApiError> {
+pub fn find_node<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Node>, ApiError> {
     if let Some(node) = name.parse().ok().and_then(|id| tables.nodes.get(id)) {
         return Ok(node);
     }
@@ -29,7 +29,7 @@ pub(crate) fn find_node<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<No
 }
 
 /// Finds a service by id, name or unique id prefix.
-pub(crate) fn find_service<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Service>, ApiError> {
+pub fn find_service<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Service>, ApiError> {
     let live = |service: &&Arc<Service>| !service.removed;
     if let Some(service) = name.parse().ok().and_then(|id| tables.services.get(id)).filter(live) {
         return Ok(service);

@@ -18,7 +18,8 @@ use crate::{ApiError, State};
 #[derive(Default, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct ResolveQuery {
+#[derive(Debug)]
+pub struct ResolveQuery {
     name: String,
     /// The application in whose directory the client runs, if any.
     application: String,
@@ -26,7 +27,7 @@ pub(super) struct ResolveQuery {
     services_only: String,
 }
 
-pub(super) async fn resolve(state: State, Query(query): Query<ResolveQuery>) -> Result<Json<Resolution>, ApiError> {
+pub async fn resolve(state: State, Query(query): Query<ResolveQuery>) -> Result<Json<Resolution>, ApiError> {
     let ResolveQuery { name, application, services_only } = &query;
     if is_on(services_only) {
         let tables = state.swarm.manager().await?.read().await?;
@@ -53,7 +54,7 @@ pub(super) async fn resolve(state: State, Query(query): Query<ResolveQuery>) -> 
 }
 
 /// Lists the running containers of all tasks. The list is empty if this node is not a manager.
-pub(super) async fn task_containers(state: State) -> Json<Vec<TaskContainer>> {
+pub async fn task_containers(state: State) -> Json<Vec<TaskContainer>> {
     let Ok(manager) = state.swarm.manager().await else { return Json(Vec::new()) };
     let tables = manager.stale_view();
     let mut containers: Vec<_> = tables.tasks.iter().filter_map(|task| running_container(&tables, task)).collect();
@@ -62,20 +63,20 @@ pub(super) async fn task_containers(state: State) -> Json<Vec<TaskContainer>> {
 }
 
 /// Splits `web.2` into the name of a service and the number of a replica.
-pub(crate) fn split_replica(name: &str) -> (&str, Option<u64>) {
+pub fn split_replica(name: &str) -> (&str, Option<u64>) {
     let split = name.rsplit_once('.').and_then(|(service, number)| Some((service, Some(number.parse().ok()?))));
     split.unwrap_or((name, None))
 }
 
 /// Returns the name that a service has in its Compose file.
-pub(crate) fn short_name<'a>(tables: &Tables, service: &'a Service) -> Option<&'a str> {
+pub fn short_name<'a>(tables: &Tables, service: &'a Service) -> Option<&'a str> {
     let application =
         tables.application_name(service.owner).filter(|_| !service.removed && service.one_off.is_none())?;
     service.spec.name.strip_prefix(application)?.strip_prefix('_')
 }
 
 /// Finds a service of `application` by its short name, or else any service by its full name.
-pub(crate) fn find<'a>(tables: &'a Tables, application: &str, name: &str) -> Option<&'a Arc<Service>> {
+pub fn find<'a>(tables: &'a Tables, application: &str, name: &str) -> Option<&'a Arc<Service>> {
     let owner = tables.applications.by_name(application).map(|application| application.owner());
     let own = owner.and_then(|owner| tables.service_of(owner, &scoped_service_name(application, name)));
     own.or_else(|| tables.services.by_name(name))

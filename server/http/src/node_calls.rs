@@ -64,7 +64,7 @@ const CONTENT_TYPES: [&str; 8] = [
     "text/plain",
 ];
 
-pub(crate) async fn send(state: &DaemonState, node: &Node, request: Request) -> Result<Response, ApiError> {
+pub async fn send(state: &DaemonState, node: &Node, request: Request) -> Result<Response, ApiError> {
     match state.swarm.node().await?.bulk().call(node, request).await {
         Ok(response) => Ok(response.map(Body::new)),
         Err(error) => {
@@ -75,13 +75,7 @@ pub(crate) async fn send(state: &DaemonState, node: &Node, request: Request) -> 
 
 /// Calls a route of a node's API, and returns the body of the response. An error response of the
 /// node keeps its status and its message. If the node cannot be reached, the status is 503.
-pub(crate) async fn call(
-    state: &DaemonState,
-    node: &Node,
-    method: Method,
-    path: &str,
-    body: Body,
-) -> Result<Body, ApiError> {
+pub async fn call(state: &DaemonState, node: &Node, method: Method, path: &str, body: Body) -> Result<Body, ApiError> {
     let request = Request::builder().method(method).uri(path).header(header::HOST, "skep");
     let request = request.body(body).map_err(ApiError::internal)?;
     let calling = async {
@@ -99,7 +93,7 @@ pub(crate) async fn call(
 
 /// Sends a GET request to several nodes, and reads up to `count` JSON values from each. A node that is
 /// down or does not answer in time gets `None`.
-pub(crate) async fn ask_all<T: DeserializeOwned + Send>(
+pub async fn ask_all<T: DeserializeOwned + Send>(
     state: &DaemonState,
     nodes: Vec<Arc<Node>>,
     path: &str,
@@ -119,21 +113,21 @@ pub(crate) async fn ask_all<T: DeserializeOwned + Send>(
 }
 
 /// Reads a response that has one JSON value per line. A lost connection is an error with status 503.
-pub(crate) fn json_lines<T: DeserializeOwned>(body: Body) -> impl Stream<Item = Result<T, ApiError>> + Unpin {
+pub fn json_lines<T: DeserializeOwned>(body: Body) -> impl Stream<Item = Result<T, ApiError>> + Unpin {
     lines(body, JSON_LEN_MAX).map(|line| {
         serde_json::from_str(&line?).map_err(|error| ApiError::internal(format!("invalid response: {error}")))
     })
 }
 
 /// Reads the lines of a response. A lost connection is an error with status 503, and so is a line that is too long.
-pub(crate) fn lines(body: Body, len_max: usize) -> impl Stream<Item = Result<String, ApiError>> + Unpin {
+pub fn lines(body: Body, len_max: usize) -> impl Stream<Item = Result<String, ApiError>> + Unpin {
     let reader = StreamReader::new(body.into_data_stream().map_err(std::io::Error::other));
     FramedRead::new(reader, LinesCodec::new_with_max_length(len_max))
         .map_err(|error| ApiError::unavailable(format!("the connection was lost: {}", with_causes(&error))))
 }
 
 /// Passes a client's request on to `path` on a node, and the node's response back.
-pub(crate) async fn forward(
+pub async fn forward(
     state: &Arc<DaemonState>,
     node: &Node,
     path: &str,
@@ -187,7 +181,7 @@ fn restrict(mut response: Response) -> Result<Response, ApiError> {
 
 /// Copies data between two upgraded connections until the node's output ends. Calls `on_loss` if
 /// it ends because the connection to the node has failed.
-pub(crate) async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOnce()) {
+pub async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOnce()) {
     let (Ok(client), Ok(node)) = tokio::join!(client, node) else { return };
     let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
     let (mut from_node, mut to_node) = tokio::io::split(TokioIo::new(node));
@@ -215,7 +209,7 @@ pub(crate) async fn relay(client: OnUpgrade, node: OnUpgrade, on_loss: impl FnOn
 }
 
 /// Handles `/skep/v1/nodes/{id}/proxy/PATH` by sending the request to `/PATH` on that node.
-pub(super) async fn proxy(
+pub async fn proxy(
     state: State,
     Path((name, _)): Path<(String, String)>,
     request: Request,

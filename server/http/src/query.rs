@@ -6,17 +6,20 @@ use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
+use skep_model::Timestamp;
+use skep_model::units::parse_duration;
 
-use super::ApiError;
+use crate::ApiError;
 
 /// The query parameters of a request. An empty parameter counts as missing. If a parameter is
 /// repeated, the first one counts.
 ///
 /// Use `axum::extract::Query` for parameters that can have several values.
-pub(super) struct Query<T>(pub(super) T);
+#[derive(Debug)]
+pub struct Query<T>(pub T);
 
 impl<T: DeserializeOwned> Query<T> {
-    pub(super) fn from_uri(uri: &Uri) -> Result<Self, ApiError> {
+    pub fn from_uri(uri: &Uri) -> Result<Self, ApiError> {
         let parsed = axum::extract::Query::try_from_uri(&without_ignored_parameters(uri)?);
         parsed.map(|axum::extract::Query(value)| Self(value)).map_err(|error| ApiError::bad_request(error.body_text()))
     }
@@ -42,17 +45,28 @@ fn without_ignored_parameters(uri: &Uri) -> Result<Uri, ApiError> {
 
 /// Returns whether a boolean parameter is true. As in dockerd, every value is true except for "",
 /// "0", "no", "false" and "none".
-pub(crate) fn is_on(text: &str) -> bool {
+pub fn is_on(text: &str) -> bool {
     !matches!(text.trim().to_ascii_lowercase().as_str(), "" | "0" | "no" | "false" | "none")
 }
 
 /// Parses a boolean parameter for which dockerd does not accept arbitrary values.
-pub(super) fn parse_flag(name: &str, text: &str) -> Result<bool, ApiError> {
+pub fn parse_flag(name: &str, text: &str) -> Result<bool, ApiError> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "" | "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
         other => Err(ApiError::bad_request(format!("invalid value for {name}: {other:?}: use true or false"))),
     }
+}
+
+/// Parses a time, which is in RFC 3339 format, in seconds, or a duration before now.
+pub fn time(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, ApiError> {
+    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
+    let now = Timestamp::from_system(std::time::SystemTime::now());
+    let ago = parse_duration(text).and_then(|ago| i64::try_from(ago.as_nanos()).ok());
+    let at = Timestamp::parse(text).or_else(|| ago.map(|ago| Timestamp::from_nanos(now.as_nanos() - ago)));
+    at.map(Some).ok_or_else(|| {
+        ApiError::bad_request(format!("invalid {name} time {text:?}: use RFC 3339, seconds, or a duration such as 10m"))
+    })
 }
 
 #[cfg(test)]

@@ -3,27 +3,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::Json;
-use axum::extract::Path;
-use skep_api_types::application::{DeployRequest, SealRequest, Sealed, SealingKeyRequest};
-use skep_manager_core::control::Command;
-use skep_model::user::Principal;
+use skep_api_types::application::DeployRequest;
 use skep_model::{SecretBytes, ServiceSpec};
 use skep_raft_store::Tables;
 use skep_sealed::{OpenError, SealingKey};
 
-use crate::json::{JsonBody, parse};
-use crate::{ApiError, Caller, State};
+use crate::{ApiError, Caller};
 
 /// The deployments that can open a value. It has a name and not an ID, so that the values in a repository outlast
 /// `skep down`.
-struct Audience {
+#[derive(Debug)]
+pub struct Audience {
     application: String,
-    is_previews: bool,
+    pub is_previews: bool,
 }
 
 impl Audience {
-    fn of_deployment(tables: &Tables, name: &str) -> Self {
+    pub fn of_deployment(tables: &Tables, name: &str) -> Self {
         let found = tables.applications.by_name(name);
         match found.and_then(|found| tables.applications.get(found.copy_of?)) {
             Some(original) => Self { application: original.name.clone(), is_previews: true },
@@ -32,7 +28,7 @@ impl Audience {
     }
 
     /// Returns `None` if the cluster has never sealed anything, and was created by an earlier version.
-    fn key(&self, tables: &Tables) -> Option<SealingKey> {
+    pub fn key(&self, tables: &Tables) -> Option<SealingKey> {
         let root = tables.cluster().map(|cluster| &cluster.sealing_key).filter(|key| !key.is_empty())?;
         Some(self.derive(root))
     }
@@ -47,50 +43,13 @@ impl Audience {
     }
 }
 
-fn random_key() -> SecretBytes {
+pub fn random_key() -> SecretBytes {
     SecretBytes::new(rand::random::<[u8; 32]>().to_vec())
-}
-
-pub(crate) async fn rotate_key(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {
-    let SealingKeyRequest { finish } = parse(&body)?;
-    let command =
-        if finish { Command::DeletePreviousSealingKey } else { Command::RotateSealingKey { key: random_key() } };
-    state.swarm.manager().await?.execute(caller.principal(), command).await?;
-    Ok(())
-}
-
-pub(crate) async fn seal(state: State, Path(name): Path<String>, body: JsonBody) -> Result<Json<Sealed>, ApiError> {
-    let SealRequest { values, for_previews } = parse(&body)?;
-    if values.iter().any(|value| skep_sealed::has_old_format(value.expose())) {
-        let reason = OpenError::OldFormat;
-        return Err(ApiError::bad_request(format!("cannot seal a value again: {reason}. Seal the original value")));
-    }
-
-    let manager = state.swarm.manager().await?;
-    let mut tables = manager.read().await?;
-    let mut audience = Audience::of_deployment(&tables, &name);
-    audience.is_previews |= for_previews;
-
-    if audience.key(&tables).is_none() {
-        manager.execute(Principal::Root, Command::AddSealingKey { key: random_key() }).await?;
-        tables = manager.read().await?;
-    }
-    let key = audience.key(&tables).ok_or_else(|| ApiError::internal("the cluster has no key for sealed values"))?;
-
-    let opener = Opener::new(&tables, audience);
-    let seal = |value: &SecretBytes| {
-        let text = value.expose();
-        if skep_sealed::is_in(text) && key.open_all(text).is_ok() {
-            return Ok(String::from_utf8_lossy(text).into_owned());
-        }
-        opener.open(text, "the input").map(|plain| key.seal(&plain))
-    };
-    Ok(Json(Sealed { values: values.iter().map(seal).collect::<Result<_, _>>()?, recipient: key.recipient() }))
 }
 
 /// Replaces the sealed values in the secrets of a build. The build can print them, so the caller must be allowed to deploy
 /// the application.
-pub(crate) fn open_for_build(
+pub fn open_for_build(
     tables: &Tables,
     caller: &Caller,
     application: &str,
@@ -109,7 +68,7 @@ pub(crate) fn open_for_build(
 
 /// Replaces the sealed values in the secrets, configs, variables and commands of a deployment. Fails if another
 /// setting has one.
-pub(crate) fn open(tables: &Tables, application: &str, request: &mut DeployRequest) -> Result<(), ApiError> {
+pub fn open(tables: &Tables, application: &str, request: &mut DeployRequest) -> Result<(), ApiError> {
     let opener = Opener::new(tables, Audience::of_deployment(tables, application));
 
     for (kind, payloads) in [("secret", &mut request.secrets), ("config", &mut request.configs)] {
@@ -120,19 +79,20 @@ pub(crate) fn open(tables: &Tables, application: &str, request: &mut DeployReque
     request.services.iter_mut().try_for_each(|service| opener.open_service(&mut service.spec))
 }
 
-struct Opener {
+#[derive(Debug)]
+pub struct Opener {
     audience: Audience,
     key: Option<SealingKey>,
     previous_key: Option<SealingKey>,
 }
 
 impl Opener {
-    fn new(tables: &Tables, audience: Audience) -> Self {
+    pub fn new(tables: &Tables, audience: Audience) -> Self {
         Self { key: audience.key(tables), previous_key: audience.previous_key(tables), audience }
     }
 
     /// `place` names the setting for an error.
-    fn open(&self, text: &[u8], place: &str) -> Result<Vec<u8>, ApiError> {
+    pub fn open(&self, text: &[u8], place: &str) -> Result<Vec<u8>, ApiError> {
         let Audience { application, is_previews } = &self.audience;
         let reason = match self
             .key

@@ -18,8 +18,8 @@ use skep_images::pull::RegistryConfig;
 use skep_log_archive::Archive;
 use skep_membership::Swarm;
 use skep_model::NodeId;
-use skep_monitoring::EventWriter;
-use skep_monitoring::{AuditFile, Collector, History, RequestTally};
+use skep_records::EventWriter;
+use skep_records::{AuditFile, Collector, History, RequestTally};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -44,23 +44,23 @@ pub struct DaemonState {
     /// The unique id of this daemon, shown by `docker info`.
     pub id: String,
     pub stop: CancellationToken,
-    pub(crate) build_kit: Arc<BuildKit>,
-    pub(crate) build_agents: OfferedAgents,
-    pub(crate) build_queue: build_queue::BuildQueue,
-    pub(crate) image_warnings: PendingImageWarnings,
+    pub build_kit: Arc<BuildKit>,
+    pub build_agents: OfferedAgents,
+    pub build_queue: build_queue::BuildQueue,
+    pub image_warnings: PendingImageWarnings,
     pub(crate) remote_execs: RemoteExecs,
     /// The execs on other nodes whose output was cut off.
     pub(crate) interrupted_execs: RemoteExecs,
-    pub(crate) image_platforms: ResolvedPlatforms,
+    pub image_platforms: ResolvedPlatforms,
     pub(crate) exec_owners: ExecOwners,
     pub(crate) links: Links,
     pub(crate) audit: AuditFile,
-    pub(crate) logs: Archive,
-    pub(crate) log_searches: Arc<tokio::sync::Semaphore>,
-    pub(crate) history: EventWriter,
+    pub logs: Archive,
+    pub log_searches: Arc<tokio::sync::Semaphore>,
+    pub history: EventWriter,
     pub metrics: Collector,
-    pub(crate) requests: RequestTally,
-    pub(crate) loads: LoadCache,
+    pub requests: RequestTally,
+    pub loads: LoadCache,
     /// The routes of the API, which all connections share.
     pub(crate) router: OnceLock<axum::Router>,
     /// Passes the connections of `skep dashboard` on to the dashboard's server.
@@ -178,15 +178,15 @@ pub struct BrowserConnection {
 pub type NodeLoads = Arc<BTreeMap<NodeId, MetricValues>>;
 
 /// The samples that this manager has fetched, and the time at which it last asked for them.
-#[derive(Default)]
-pub(crate) struct LoadCache(pub(crate) Mutex<(NodeLoads, Option<Instant>)>);
+#[derive(Default, Debug)]
+pub struct LoadCache(pub Mutex<(NodeLoads, Option<Instant>)>);
 
 /// The connections to SSH agents that wait for their build, by key.
-#[derive(Default)]
-pub(crate) struct OfferedAgents(Mutex<BTreeMap<String, OnUpgrade>>);
+#[derive(Default, Debug)]
+pub struct OfferedAgents(Mutex<BTreeMap<String, OnUpgrade>>);
 
 impl OfferedAgents {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<String, OnUpgrade>> {
+    pub fn lock(&self) -> MutexGuard<'_, BTreeMap<String, OnUpgrade>> {
         self.0.lock().expect("no thread panics while holding the lock")
     }
 }

@@ -80,7 +80,7 @@ pub(super) async fn drain_request_body(request: Request, next: Next) -> Response
 }
 
 /// Reads a request's body with blocking code.
-pub(super) fn read_body<T: Send + 'static>(
+pub fn read_body<T: Send + 'static>(
     body: Body,
     read: impl FnOnce(&mut dyn Read) -> T + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {
@@ -90,7 +90,8 @@ pub(super) fn read_body<T: Send + 'static>(
 }
 
 /// Writes a response's body from blocking code. Returns an error once the client has disconnected.
-pub(super) struct BodyWriter {
+#[derive(Debug)]
+pub struct BodyWriter {
     chunks: mpsc::Sender<io::Result<Bytes>>,
     buffer: Vec<u8>,
 }
@@ -121,7 +122,7 @@ impl Write for BodyWriter {
 
 /// Returns a response with the media type `kind` and the output of `write`, which runs on its
 /// own thread. If `write` fails, the body ends early, which clients detect.
-pub(super) fn stream_response(
+pub fn stream_response(
     kind: &'static str,
     write: impl FnOnce(&mut BodyWriter) -> io::Result<()> + Send + 'static,
 ) -> Response {
@@ -143,14 +144,14 @@ pub(super) fn stream_response(
 }
 
 /// Returns a value as a line of JSON.
-pub(super) fn json_line(value: &impl Serialize) -> io::Result<Bytes> {
+pub fn json_line(value: &impl Serialize) -> io::Result<Bytes> {
     let mut line = serde_json::to_vec(value)?;
     line.push(b'\n');
     Ok(line.into())
 }
 
 /// Streams progress messages, one per line.
-pub(super) fn progress_response(messages: mpsc::Receiver<Progress>) -> Response {
+pub fn progress_response(messages: mpsc::Receiver<Progress>) -> Response {
     let line = |message| serde_json::to_string(&message).map(|text| text + "\r\n");
     let body = ReceiverStream::new(messages).map(line);
     ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(body)).into_response()
@@ -161,7 +162,7 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tells the client that the output has ended, and discards its remaining input. If the socket were
 /// closed with unread input, the client would get "connection reset" instead of the end of the output.
-pub(crate) async fn close(mut from_client: impl AsyncRead + Unpin, mut to_client: impl tokio::io::AsyncWrite + Unpin) {
+pub async fn close(mut from_client: impl AsyncRead + Unpin, mut to_client: impl tokio::io::AsyncWrite + Unpin) {
     // Ignore errors: the client may have disconnected.
     drop(to_client.shutdown().await);
     drop(tokio::time::timeout(LINGER_TIMEOUT, tokio::io::copy(&mut from_client, &mut tokio::io::sink())).await);

@@ -11,12 +11,13 @@ use skep_engine::Engine;
 use skep_manager::transport::Channels;
 use skep_manager::{Manager, ManagerConfig, ManagerError};
 use skep_manager_core::control::Command;
+use skep_model::condition::Conditions;
 use skep_model::node::{DataPath, TlsInfo};
 use skep_model::node_ports::NodePorts;
 use skep_model::user::Principal;
 use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes, with_causes};
 use skep_overlay_net::Overlay;
-use skep_pki::{CaDigest, KeyLock, NodeIdentity, TlsIdentity};
+use skep_pki::{CaDigest, KeyLock, NodeIdentity, PendingIdentity, TlsIdentity};
 use skep_rpc::session::Connection;
 use skep_transport::BulkEndpoint;
 use skep_worker::{
@@ -43,6 +44,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 /// some managers may not know the new role yet.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const ROLE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The longest sleep before a renewal. A sleep does not notice that the clock was set, or that the host was suspended.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const RENEW_RETRY: Duration = Duration::from_secs(30);
 /// Maximum random delay before renewing the certificate after a rotation of the root CA.
 const REISSUE_JITTER: Duration = Duration::from_millis(500);
@@ -64,6 +67,8 @@ pub struct ActiveNode {
     channels: Channels,
     engine: Arc<Engine>,
     description: NodeDescription,
+    loops: skep_loops::Loops,
+    conditions: watch::Sender<Conditions>,
     state: Mutex<NodeStateFile>,
     pub(super) manager: watch::Sender<Option<Manager>>,
     /// The reason why this node's manager is not running although it should.
@@ -149,6 +154,8 @@ impl ActiveNode {
         let work =
             VolumeWork::new(engine.clone(), peers.clone(), peers, Arc::new(Backups::new(Arc::new(exporter))), rebooter);
         Ok(Arc::new(Self {
+            loops: swarm.config.loops.clone(),
+            conditions: swarm.conditions.clone(),
             dir: swarm.config.dir.clone(),
             proxy_dir: swarm.proxy_dir(),
             heartbeat: swarm.config.heartbeat,
@@ -311,6 +318,8 @@ impl ActiveNode {
             node: self.id(),
             description: self.description.clone(),
             host_addresses: super::address::host_addrs,
+            loops: self.loops.clone(),
+            conditions: self.conditions.subscribe(),
             tls: self.tls_info.subscribe(),
             bulk_port: self.state().bulk_port(),
             managers: self.known_managers(),
@@ -330,6 +339,8 @@ impl ActiveNode {
         self.engine.networks().set_provider(Some(Arc::new(networks)));
         self.tasks.spawn(self.overlay.clone().run(self.stop.clone()));
         self.tasks.spawn(proxy.run(self.stop.clone()));
+        let tests = skep_worker::test_node(self.engine.clone(), self.overlay.clone(), self.conditions.clone());
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(tests));
         let peers = self.overlay.peers();
         self.tasks.spawn(cluster_ports::protect(self.engine.clone(), self.state(), peers, self.stop.clone()));
         self.bulk.set_work(Some(self.work.clone()));
@@ -375,6 +386,7 @@ impl ActiveNode {
 
     /// Handles the events of the agent.
     async fn handle_agent_events(self: Arc<Self>, mut events: mpsc::Receiver<AgentEvent>) {
+        let mut saved_managers = None;
         let mut moved = self.bulk.moved_managers().latest.subscribe();
         loop {
             let event = tokio::select! {
@@ -391,7 +403,11 @@ impl ActiveNode {
                     self.bulk.set_managers(ids.clone());
                     self.bulk.moved_managers().known.send_replace(ids.clone());
                     self.bulk.set_manager_addrs(addrs.clone());
-                    self.change_state(|state| (state.managers, state.manager_ids) = (addrs, ids));
+                    // Each session begins with this list, and must also work while the disk hangs.
+                    let managers = (addrs, ids);
+                    if saved_managers.replace(managers.clone()).as_ref() != Some(&managers) {
+                        self.change_state(|state| (state.managers, state.manager_ids) = managers);
+                    }
                 }
                 Some(AgentEvent::Role(role)) => {
                     if let Err(error) = self.change_role(role).await {
@@ -493,7 +509,40 @@ impl ActiveNode {
         }
     }
 
+    /// Returns whether the node's certificate is invalid by the node's own clock.
+    pub(super) fn has_expired(&self) -> bool {
+        !self.tls.peer().is_valid_at(SystemTime::now())
+    }
+
+    /// Replaces the certificate of a manager by one that it signs itself, with the key of the CA in its store.
+    pub(super) async fn issue_own_certificate(&self, manager: &Manager) -> anyhow::Result<()> {
+        let pending = PendingIdentity::generate()?;
+        let issued = manager.issue_own_certificate(pending.request_pem()?);
+        let issued = issued.map_err(|status| anyhow::anyhow!("cannot renew the certificate: {}", status.message()))?;
+        let [certificate, root] = [issued.certificate_pem, issued.root_certificate_pem].map(String::from_utf8);
+        let identity = pending.certified(&certificate?, &root?)?;
+        self.replace_identity(|_| identity).await?;
+        self.channels.forget_all();
+        Ok(())
+    }
+
+    /// Replaces an expired certificate by one from `manager`, and connects to that manager. The known ones may be gone by now.
+    pub(super) async fn return_with(&self, identity: NodeIdentity, manager: &str) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            identity.peer.node() == self.id(),
+            "the managers have an earlier version of Skep: upgrade them first"
+        );
+        self.replace_identity(|_| identity).await?;
+        self.channels.forget_all();
+        self.bulk.moved_managers().latest.send_replace(manager.to_owned());
+        Ok(())
+    }
+
     async fn renew(&self, role: Option<NodeRole>) -> anyhow::Result<()> {
+        if let Some(manager) = self.manager().filter(|_| self.has_expired()) {
+            tracing::warn!("the certificate of this manager is not valid at this time: it issues a new one");
+            return self.issue_own_certificate(&manager).await;
+        }
         let root_pem = self.tls.identity().root_pem;
         let mut managers = self.known_managers();
         if role.is_some() {
@@ -542,23 +591,28 @@ impl ActiveNode {
     async fn run_certificate_renewal(self: Arc<Self>) {
         let mut wanted = self.expected_issuer.subscribe();
         let mut retry = Duration::ZERO;
+        let jitter = rand::random();
         loop {
             let due = match self.has_old_issuer() {
                 // Choose a random delay, so that the nodes do not all renew their certificates at
                 // the same moment after a change of the root CA.
                 true => REISSUE_JITTER.mul_f64(rand::random()),
-                false => self.tls.identity().renew_after(SystemTime::now(), rand::random()),
+                false if self.has_expired() => Duration::ZERO,
+                false => self.tls.identity().renew_after(SystemTime::now(), jitter),
             };
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = wanted.changed() => if changed.is_ok() { continue } else { return },
-                () = tokio::time::sleep(due.max(retry)) => {}
+                () = tokio::time::sleep(due.min(EXPIRY_CHECK_INTERVAL).max(retry)) => {}
             }
             retry = Duration::ZERO;
+            if due > EXPIRY_CHECK_INTERVAL {
+                continue;
+            }
             let is_urgent = self.has_old_issuer();
             if let Err(error) = self.renew(None).await {
                 tracing::warn!(error = format!("{error:#}"), "cannot renew the certificate: trying again later");
-                retry = RENEW_RETRY;
+                retry = if self.has_expired() && self.is_manager() { EXPIRY_CHECK_INTERVAL } else { RENEW_RETRY };
             }
             if is_urgent && self.has_old_issuer() {
                 // Retry soon, because the manager that issued the certificate may not know the new
@@ -708,6 +762,7 @@ impl ActiveNode {
 pub(super) fn tls_info(identity: &NodeIdentity) -> anyhow::Result<TlsInfo> {
     let issuer = identity.issuer()?;
     Ok(TlsInfo {
+        expires: Some(identity.peer.not_after),
         trust_root: identity.root_pem.clone(),
         cert_issuer_subject: issuer.subject,
         cert_issuer_public_key: issuer.public_key,

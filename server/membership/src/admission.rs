@@ -10,7 +10,7 @@ use rustls::pki_types::UnixTime;
 use skep_manager::transport::{Channels, channel};
 use skep_model::node_ports::NodePorts;
 use skep_model::{ClusterId, NodeRole};
-use skep_pki::{CaDigest, JoinToken, NodeIdentity, PendingIdentity, pinned_client_config};
+use skep_pki::{CaDigest, JoinToken, NodeIdentity, PendingIdentity, TlsIdentity, pinned_client_config};
 use skep_rpc::grpc::node_ca_client::NodeCaClient;
 use skep_rpc::grpc::{CertificateRequest, RootCertificateRequest};
 use tonic::Code;
@@ -22,19 +22,21 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time in which a manager must answer to count as running.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Obtains the certificate for a new node. Retries with all managers until `timeout`.
+/// Obtains the certificate for a new node, or for the node with the expired identity `former`.
+/// Retries with all managers until `timeout`.
 pub(super) async fn join(
     managers: &[String],
     token: &JoinToken,
     token_text: &str,
     availability: &str,
+    former: Option<&TlsIdentity>,
     timeout: Duration,
 ) -> Result<JoinResponse, SwarmError> {
     let deadline = tokio::time::Instant::now() + timeout;
     loop {
         let mut last = String::new();
         for addr in managers {
-            match try_join(addr, token, token_text, availability).await {
+            match try_join(addr, token, token_text, availability, former).await {
                 Ok(admitted) => return Ok(admitted),
                 Err(JoinAttemptError::Fatal(error)) => return Err(error),
                 Err(JoinAttemptError::Retry(reason)) => last = describe_failure(addr, &reason),
@@ -75,6 +77,7 @@ async fn try_join(
     token: &JoinToken,
     token_text: &str,
     availability: &str,
+    former: Option<&TlsIdentity>,
 ) -> Result<JoinResponse, JoinAttemptError> {
     let fatal = |error: &dyn std::fmt::Display| JoinAttemptError::Fatal(failed("joining the cluster")(error));
     let (config, seen) = pinned_client_config(&[b"h2"]).map_err(|error| fatal(&error))?;
@@ -93,12 +96,18 @@ async fn try_join(
         ))));
     }
     let pending = PendingIdentity::generate().map_err(|error| fatal(&error))?;
-    let request = CertificateRequest {
+    let mut request = CertificateRequest {
         csr_pem: pending.request_pem().map_err(|error| fatal(&error))?.into_bytes(),
         join_token: token_text.trim().to_owned(),
         availability: availability.to_owned(),
         cluster_version: crate::supported_version().0,
+        ..CertificateRequest::default()
     };
+    if let Some(former) = former {
+        let signature = former.sign_return(&request.csr_pem).map_err(|error| fatal(&error))?;
+        request.expired_certificates = signature.certificates;
+        request.signature = signature.bytes;
+    }
     let issued = call_with_timeout(client.issue_certificate(request)).await?;
     let certificate = String::from_utf8_lossy(&issued.certificate_pem).into_owned();
     let identity = pending.certified(&certificate, &root_pem).map_err(|error| fatal(&error))?;

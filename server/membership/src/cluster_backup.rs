@@ -13,7 +13,7 @@ use skep_engine::Engine;
 use skep_images::sharing::directory;
 use skep_manager::Manager;
 use skep_manager::recovery::{ClusterSettings, backed_up_objects};
-use skep_manager_core::images::service_images;
+use skep_manager_core::nodes::images::service_images;
 use skep_manager_core::{managed_volumes, routes};
 use skep_model::backup::History;
 use skep_model::encoding::{Decode, decode, encode};

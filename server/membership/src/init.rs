@@ -97,6 +97,8 @@ impl Swarm {
             builds: BuildSettings::default(),
             sealing_key: SecretBytes::new(rand::random::<[u8; 32]>().to_vec()),
             previous_sealing_key: None,
+            failing_loops: [].into(),
+            registry_logins: Vec::new(),
             version: crate::supported_version(),
             spec,
         };
@@ -117,6 +119,7 @@ impl Swarm {
             takes_standby_copies: false,
             public_addresses: BTreeSet::new(),
             reboot: None,
+            restrictions: Default::default(),
         };
         Ok(NewCluster { identity, state, cluster, first, restored: None })
     }

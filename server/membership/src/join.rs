@@ -26,10 +26,14 @@ pub struct JoinRequest {
 }
 
 impl Swarm {
-    /// Joins a swarm. The token determines whether this node becomes a manager or a worker.
+    /// Joins a swarm. The token determines whether this node becomes a manager or a worker. A member whose certificate
+    /// has expired only gets a new certificate.
     pub async fn join(&self, request: JoinRequest) -> Result<(), SwarmError> {
         let _guard = self.membership_lock.lock().await;
-        self.require_not_member().await?;
+        let expired = self.active().await.filter(|node| node.has_expired());
+        if expired.is_none() {
+            self.require_not_member().await?;
+        }
         if request.token.is_empty() {
             let text = "join token is necessary to join a cluster: get it from 'swarm join-token' on a manager";
             return Err(SwarmError::Invalid(text.into()));
@@ -45,6 +49,14 @@ impl Swarm {
             return Err(SwarmError::Invalid("the manager's address is missing: use HOST:2377".into()));
         }
         let managers: Vec<String> = request.managers.iter().map(|addr| with_default_port(addr)).collect();
+        if let Some(node) = expired {
+            let identity =
+                admission::join(&managers, &token, &request.token, "", Some(&node.tls), JOIN_TIMEOUT).await?.identity;
+            return node
+                .return_with(identity, &managers[0])
+                .await
+                .map_err(|error| failed("returning to the cluster")(&format!("{error:#}")));
+        }
         let listen = match_address_family(match_address_family(listen, &advertise), &managers[0]);
         // Validate all addresses first: after the admission, a failure leaves a node in `node ls`.
         let (data_path_addr, _) = data_path(&request.data_path_addr, DATA_PATH_PORT)?;
@@ -52,7 +64,8 @@ impl Swarm {
         if let Err(error) = UdpSocket::bind(bulk_addr) {
             return Err(failed("joining the cluster")(&format!("cannot listen on {bulk_addr}/udp: {error}")));
         }
-        let admitted = admission::join(&managers, &token, &request.token, &request.availability, JOIN_TIMEOUT).await?;
+        let admitted =
+            admission::join(&managers, &token, &request.token, &request.availability, None, JOIN_TIMEOUT).await?;
         let peer = &admitted.identity.peer;
         let node_id = peer.node();
         // If a worker has no advertised address, other nodes reach it at the source address of its

@@ -20,7 +20,6 @@ mod recovery;
 mod restore;
 mod state;
 
-use std::collections::BTreeSet;
 use std::num::NonZeroU8;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
@@ -37,6 +36,7 @@ pub use restore::{BackedUpCluster, RestoreRequest, RestoreSource, RestoreSummary
 use skep_csi::Drivers;
 use skep_engine::Engine;
 use skep_manager::Manager;
+use skep_model::condition::Conditions;
 use skep_model::generic_resource::GenericResource;
 use skep_model::node::{EngineDescription, TlsInfo};
 use skep_model::node_ports::NodePorts;
@@ -47,7 +47,7 @@ use skep_overlay_net::{Overlay, OverlayConfig};
 use skep_pki::{KeyLock, LockError, NodeIdentity, UnlockKey};
 use skep_worker::{ClusterVolumeMounter, TASK_ID_LABEL, remove_task_container};
 use state::NodeStateFile;
-use tokio::sync::{Notify, RwLock};
+use tokio::sync::{Notify, RwLock, watch};
 
 use crate::state::LOCK_FILE;
 
@@ -145,6 +145,8 @@ pub struct SwarmConfig {
     pub queues: Option<NonZeroU8>,
     /// The shell command with which `skep node reboot` reboots this host.
     pub reboot_command: String,
+    /// The background loops of this node, whose state it reports to the managers.
+    pub loops: skep_loops::Loops,
     /// Receives the calls of managers to this node's API.
     pub calls: skep_transport::CallSender,
     /// Receives the connections that come through the route of the dashboard.
@@ -180,6 +182,7 @@ pub struct Swarm {
     membership_lock: tokio::sync::Mutex<()>,
     /// Notified when another manager has removed this node from the cluster.
     removed: Arc<Notify>,
+    conditions: watch::Sender<Conditions>,
 }
 
 impl std::fmt::Debug for Swarm {
@@ -216,6 +219,7 @@ impl Swarm {
             volumes,
             membership_lock,
             removed: removed.clone(),
+            conditions: watch::Sender::default(),
         });
         if let Err(error) = NodeStateFile::finish_deletion(&swarm.config.dir) {
             tracing::warn!(
@@ -423,6 +427,11 @@ impl Swarm {
         self.active.read().await.clone()
     }
 
+    /// Returns the conditions that this node has found in itself.
+    pub fn conditions(&self) -> watch::Receiver<Conditions> {
+        self.conditions.subscribe()
+    }
+
     /// Returns the log of swarm events. It only covers times when this node was a manager.
     pub const fn events(&self) -> &EventLog {
         &self.events
@@ -432,6 +441,9 @@ impl Swarm {
     pub async fn manager(&self) -> Result<Manager, SwarmError> {
         let none = || self.inactive().map_or(SwarmError::NoSwarm, SwarmError::from);
         let active = self.active.read().await.clone().ok_or_else(none)?;
+        if active.has_expired() && !active.is_manager() {
+            return Err(SwarmError::Refused("the certificate of this worker has expired, or its clock is wrong. To return to the cluster with all data, run the command here that 'skep swarm join-token worker' prints on a manager".to_owned()));
+        }
         active
             .manager()
             .ok_or_else(|| active.manager_failure().map_or(SwarmError::NotManager, SwarmError::ManagerNotRunning))
@@ -561,19 +573,7 @@ impl Swarm {
             cluster_version: supported_version(),
             has_docker: skep_docker::Installation::find().is_some_and(|docker| docker.has_data()),
             // The agent fills in the remaining fields.
-            volumes: Vec::new(),
-            unreachable: BTreeSet::new(),
-            firewall_problems: Vec::new(),
-            proxy_problem: None,
-            copies: Vec::new(),
-            disk: skep_model::node::DiskUsage::default(),
-            port_conflicts: Vec::new(),
-            subnet_conflicts: Vec::new(),
-            is_shutting_down: false,
-            exited_tasks: BTreeSet::new(),
-            boot: None,
-            needs_reboot: false,
-            floating_ip_problem: None,
+            ..NodeDescription::default()
         }
     }
 

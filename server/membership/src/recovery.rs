@@ -74,12 +74,8 @@ impl ActiveNode {
     pub(super) async fn start_recovered_manager(&self, addr: String) -> anyhow::Result<()> {
         let manager = self.start_first_manager(Some(addr)).await?;
         let had_expired = !self.tls.peer().is_valid_at(SystemTime::now());
-        let pending = PendingIdentity::generate()?;
-        let issued = manager.issue_own_certificate(pending.request_pem()?).await;
-        let issued = issued.map_err(|status| anyhow::anyhow!("cannot renew the certificate: {}", status.message()))?;
-        let [certificate, root] = [issued.certificate_pem, issued.root_certificate_pem].map(String::from_utf8);
-        let identity = pending.certified(&certificate?, &root?)?;
-        self.replace_identity(|_| identity).await?;
+        manager.read().await?;
+        self.issue_own_certificate(&manager).await?;
         tracing::info!(had_expired, "replaced this node's certificate");
         Ok(())
     }

@@ -113,6 +113,7 @@ impl Swarm {
         if !settings.sealing_key.is_empty() {
             cluster.cluster.sealing_key = settings.sealing_key;
             cluster.cluster.previous_sealing_key = settings.previous_sealing_key;
+            cluster.cluster.registry_logins = settings.registry_logins;
         }
         let mut missing_images: Vec<_> =
             summary.missing_images.iter().map(|it| format!("{it}: not in the backup")).collect();
@@ -208,7 +209,14 @@ impl Swarm {
             ManifestsAndConfigs { documents: image.documents.clone(), is_unpublished: image.is_unpublished };
         let peers: [Arc<dyn ImagePeer>; 1] = [Arc::new(DirectoryPeer { dir: dir.to_owned(), documents })];
         let images = self.engine.images();
-        images.pull_from_peers(PeerPull { image: &image.name, peers: &peers, on_progress: &|_, _| () }).await?;
+        images
+            .pull_from_peers(PeerPull {
+                image: &image.name,
+                recipient: skep_images::Recipient::Application,
+                peers: &peers,
+                on_progress: &|_, _| (),
+            })
+            .await?;
         if image.tag.is_empty() { Ok(()) } else { images.tag(&image.name, &image.tag) }
     }
 }

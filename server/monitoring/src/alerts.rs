@@ -11,9 +11,10 @@ use lettre::message::header::ContentType;
 use lettre::{SmtpTransport, Transport as _};
 use reqwest::Url;
 use skep_api_types::monitoring::ReceiverRequest;
+use skep_loops::Loop;
 use skep_manager::Manager;
-use skep_manager::alerts::AlertSender;
-use skep_manager_core::alerts::Message;
+use skep_manager::alerts::{self, AlertSender};
+use skep_manager_core::problems::alerts::Message;
 use skep_model::alert::{AlertFormat, ReceiverSpec};
 use skep_model::units::Nanos;
 use skep_model::{SecretBytes, with_causes};
@@ -93,7 +94,7 @@ impl AlertSender for Sender {
     }
 }
 
-async fn send(receiver: &ReceiverSpec, cluster: &str, message: &Message) -> Result<(), String> {
+pub async fn send(receiver: &ReceiverSpec, cluster: &str, message: &Message) -> Result<(), String> {
     let url = parse_url(&receiver.url)?;
     let text = text::Text::new(cluster, message);
     let failed = |error: reqwest::Error| with_causes(&error.without_url());
@@ -128,6 +129,11 @@ async fn send_mail(receiver: &ReceiverSpec, url: Url, text: text::Text) -> Resul
     let mail = mail.message_id(None).body(text.body).map_err(|error| with_causes(&error))?;
     let send = move || mail_server(url)?.send(&mail).map(drop).map_err(|error| error.to_string());
     tokio::task::spawn_blocking(send).await.map_err(|error| error.to_string())?
+}
+
+/// Sends the alerts of a manager. Never returns.
+pub async fn run(manager: Manager, own: &mut alerts::OwnAlerts, rounds: Loop) {
+    alerts::watch(&manager, &Sender(manager.clone()), own, rounds).await;
 }
 
 #[cfg(test)]

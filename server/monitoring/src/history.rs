@@ -1,184 +1,208 @@
-//! Stores metrics for 30 days at falling resolution, in files of a fixed size.
-//!
-//! Each object has one file with three rings of records. A sample is added to one record of each ring.
-//! A record names its interval, so a reader ignores the ones that are left from earlier rounds.
+//! Records the events of the cluster on each manager, and merges them for `skep history` (ADR 74).
 
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use sha2::{Digest as _, Sha256};
-use skep_api_types::monitoring::{MetricKind, MetricRange, MetricValues, Series};
+use serde::Deserialize;
+use skep_api_types::monitoring::History;
+use skep_http::caller::now;
+use skep_http::query::{is_on, time};
+use skep_http::{ApiError, DaemonState, node_calls};
+use skep_log_archive::{LogKind, Millis, Packing, Period, Reply, Search, Selection, pack};
+use skep_loops::Loop;
+use skep_manager::Manager;
+use skep_manager_core::problems::history::{fold, of_commit};
+use skep_model::history::{EventKind, HistoryEvent};
+use skep_model::{NodeRole, escape};
+use skep_raft_store::{Key, Tables};
+use skep_records::EventWriter;
+use tokio::sync::broadcast::error::RecvError;
 
-/// The time between two samples.
-pub const INTERVAL: Duration = Duration::from_secs(15);
-/// Maximum number of files, of 40 kB each. A new one replaces the one that was not written for longest.
-const FILES_MAX: usize = 1000;
-const RECORD_LEN: usize = 32;
+/// The interval at which a manager copies the events of the others, and the delay until one of them answers.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(300);
+const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Maximum number of events in the answer of a node. It leaves out the oldest.
+pub const EVENTS_MAX: usize = 10_000;
+/// In a cluster with more nodes, only the managers are asked. A worker only has events if it was a manager.
+const ASKED_NODES_MAX: usize = 20;
 
-/// A part of each file: the length of its intervals in seconds, their number, and its first record.
-#[derive(Clone, Copy)]
-struct Ring {
-    step: u64,
-    len: u64,
-    first: u64,
-}
-
-impl Ring {
-    const fn of(range: MetricRange) -> Self {
-        match range {
-            MetricRange::Hour => Self { step: INTERVAL.as_secs(), len: 240, first: 0 },
-            MetricRange::Day => Self { step: 300, len: 288, first: 240 },
-            MetricRange::Month => Self { step: 3600, len: 720, first: 528 },
-        }
-    }
-
-    const fn offset(self, interval: u64) -> u64 {
-        (self.first + interval % self.len) * RECORD_LEN as u64
-    }
-}
-
-/// The sum of the samples in one interval.
-#[derive(Clone, Copy, Default)]
-struct Record {
-    /// The start of the interval, divided by its length.
-    interval: u32,
-    samples: u32,
-    sums: MetricValues,
-}
-
-impl Record {
-    /// Returns an empty record unless the file has one for this interval.
-    fn read(file: &File, ring: Ring, interval: u64) -> Self {
-        let mut bytes = [0; RECORD_LEN];
-        let empty = Self { interval: u32::try_from(interval).unwrap_or_default(), ..Self::default() };
-        let is_read = file.read_exact_at(&mut bytes, ring.offset(interval)).is_ok();
-        let words = bytes.as_chunks::<4>().0;
-        let sums: MetricValues = std::array::from_fn(|index| f32::from_le_bytes(words[2 + index]));
-        let is_valid =
-            is_read && u32::from_le_bytes(words[0]) == empty.interval && sums.iter().all(|it| it.is_finite());
-        if is_valid { Self { samples: u32::from_le_bytes(words[1]), sums, ..empty } } else { empty }
-    }
-
-    fn write(&self, file: &File, ring: Ring) -> io::Result<()> {
-        let words =
-            [self.interval, self.samples].map(u32::to_le_bytes).into_iter().chain(self.sums.map(f32::to_le_bytes));
-        file.write_all_at(&words.flatten().collect::<Vec<u8>>(), ring.offset(self.interval.into()))
-    }
-}
-
-/// Returns a series without values whose last interval contains `now`, in seconds since 1970.
-#[must_use]
-pub fn empty_series(range: MetricRange, now: u64) -> Series {
-    let Ring { step, len, .. } = Ring::of(range);
-    let points = (0..len).map(|_| None).collect();
-    Series { start: (now / step + 1).saturating_sub(len) * step, step, points, missing_nodes: Vec::new() }
-}
-
-/// The directory with the metrics of a node. All functions block.
-#[derive(Clone, Debug)]
-pub struct History(PathBuf);
-
-impl History {
-    #[must_use]
-    pub const fn new(dir: PathBuf) -> Self {
-        Self(dir)
-    }
-
-    fn path(&self, kind: MetricKind, name: &str) -> PathBuf {
-        let name = if kind == MetricKind::Node { "" } else { name };
-        self.0.join(hex::encode(&Sha256::digest(format!("{kind:?} {name}"))[..16]))
-    }
-
-    /// Adds a sample. `now` is in seconds since 1970.
-    pub(crate) fn add(&self, kind: MetricKind, name: &str, now: u64, values: MetricValues) -> io::Result<()> {
-        let path = self.path(kind, name);
-        if !path.exists() {
-            self.make_room()?;
-        }
-        let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-        for ring in [MetricRange::Hour, MetricRange::Day, MetricRange::Month].map(Ring::of) {
-            let mut record = Record::read(&file, ring, now / ring.step);
-            record.samples = record.samples.saturating_add(1);
-            record.sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += value);
-            record.write(&file, ring)?;
-        }
-        Ok(())
-    }
-
-    fn make_room(&self) -> io::Result<()> {
-        fs::create_dir_all(&self.0)?;
-        let files: Vec<_> = fs::read_dir(&self.0)?.flatten().collect();
-        if files.len() < FILES_MAX {
-            return Ok(());
-        }
-        let node = self.path(MetricKind::Node, "");
-        let others = files.iter().filter(|file| file.path() != node);
-        let oldest = others.min_by_key(|file| file.metadata().and_then(|meta| meta.modified()).ok());
-        oldest.map_or(Ok(()), |file| fs::remove_file(file.path()))
-    }
-
-    /// Returns the averages of an object up to `now`. The time in which a service ran elsewhere counts
-    /// as zero, so the series of all nodes can be added.
-    #[must_use]
-    pub fn read(&self, kind: MetricKind, name: &str, range: MetricRange, now: u64) -> Series {
-        let ring = Ring::of(range);
-        let mut series = empty_series(range, now);
-        let (Ok(file), Ok(node)) = (File::open(self.path(kind, name)), File::open(self.path(MetricKind::Node, "")))
-        else {
-            return Series { points: Vec::new(), ..series };
+/// Adds the events of each commit to the archive, as long as this node is a manager. Never returns.
+pub async fn record(state: Arc<DaemonState>, rounds: Loop) {
+    let mut commits = state.swarm.events().commits();
+    loop {
+        let commit = match commits.recv().await {
+            Ok(commit) => commit,
+            // The other managers have the events that this one has missed.
+            Err(RecvError::Lagged(_)) => continue,
+            Err(RecvError::Closed) => return,
         };
-        for (interval, point) in (series.start / ring.step..).zip(&mut series.points) {
-            let record = Some(Record::read(&file, ring, interval)).filter(|record| record.samples > 0);
-            *point = record.map(|record| {
-                let samples = Record::read(&node, ring, interval).samples.max(record.samples);
-                record.sums.map(|sum| sum / samples as f32)
-            });
+        let Ok(manager) = state.swarm.manager().await else { continue };
+        let events = Vec::from_iter(of_commit(&manager.stale_view(), &commit));
+        if !events.is_empty() {
+            let state = state.clone();
+            rounds.round(tokio::task::spawn_blocking(move || state.history.add(events))).await;
         }
-        series
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Adds the event that this node has become the leader, as soon as the store has its name.
+pub async fn record_election(state: Arc<DaemonState>, manager: Manager) {
+    let mut applied = manager.store().applied();
+    loop {
+        if let Some(node) =
+            manager.stale_view().nodes.get(manager.node()).filter(|node| !node.description.hostname.is_empty())
+        {
+            let node = node.display_name();
+            let text = format!("node {node} became the leader");
+            return state.history.add([HistoryEvent { node, ..HistoryEvent::new(now(), EventKind::Node, text) }]);
+        }
+        if applied.changed().await.is_err() {
+            return;
+        }
+    }
+}
 
-    const START: u64 = 1_800_000_000;
-    const DAY: u64 = 86_400;
+/// Copies the events that only other managers have: those from before this node was a manager or while it was down,
+/// and the commands that they have received. Never returns.
+pub async fn catch_up(state: Arc<DaemonState>, manager: Manager, rounds: Loop) {
+    let mut caught_up_at: Option<Instant> = None;
+    loop {
+        tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
 
-    #[test]
-    fn samples_are_averaged_and_expire_with_their_ring() {
-        let dir = tempfile::tempdir().unwrap();
-        let history = History::new(dir.path().into());
-        // The service runs here for half of an hour.
-        for number in 0..240 {
-            history.add(MetricKind::Node, "", START + number * 15, [1.0; 6]).unwrap();
-            if number < 120 {
-                history.add(MetricKind::Service, "web", START + number * 15, [4.0; 6]).unwrap();
+        if caught_up_at.is_some_and(|time| time.elapsed() < CATCH_UP_INTERVAL) {
+            continue;
+        }
+        let tables = manager.stale_view();
+        let others = tables.nodes.find(Key::Manager).filter(|node| node.id != manager.node()).cloned().collect();
+        let query = HistoryQuery {
+            since: if caught_up_at.is_some() { "24h" } else { "" }.to_owned(),
+            ..HistoryQuery::default()
+        };
+        let answers = node_calls::ask_all(&state, others, &query.local_path(), EVENTS_MAX).await;
+        let answers: Vec<Vec<HistoryEvent>> = answers.into_iter().filter_map(|(_, events)| events).collect();
+        if !answers.is_empty() {
+            caught_up_at = Some(Instant::now());
+            let state = state.clone();
+            let copying = tokio::task::spawn_blocking(move || add_missing(&state, &query, fold(answers.concat())));
+            rounds.round(async { copying.await.map_err(ApiError::internal)? }).await;
+        }
+    }
+}
+
+/// Blocks.
+fn add_missing(state: &DaemonState, query: &HistoryQuery, events: Vec<HistoryEvent>) -> Result<(), ApiError> {
+    let own: BTreeSet<_> = read_local(state, query)?.into_iter().map(|event| (event.time, event.text)).collect();
+    let writer = EventWriter::new(&state.logs);
+    for event in events.into_iter().filter(|event| !own.contains(&(event.time, event.text.clone()))) {
+        writer.add([event]);
+        // Each hour of events becomes a segment, and a writer only leaves a few of them unpacked.
+        pack(&state.logs, Packing::Superseded).map_err(ApiError::internal)?;
+    }
+    Ok(())
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+#[derive(Debug)]
+pub struct HistoryQuery {
+    /// The name of an application. Events of the whole cluster, such as the loss of a node, are always listed.
+    pub application: String,
+    /// A time in RFC 3339 or in seconds since 1970, or a duration before now such as `24h`.
+    pub since: String,
+    /// A time like `since`.
+    pub until: String,
+    /// Whether to list only the changes of the current release.
+    switches: String,
+}
+
+impl HistoryQuery {
+    fn local_path(&self) -> String {
+        let [application, since, until, switches] =
+            [&self.application, &self.since, &self.until, &self.switches].map(|text| escape(text));
+        format!("/skep/v1/history/local?application={application}&since={since}&until={until}&switches={switches}")
+    }
+}
+
+/// Blocks.
+pub fn read_local(state: &DaemonState, query: &HistoryQuery) -> Result<Vec<HistoryEvent>, ApiError> {
+    let search = Search::new(skep_log_archive::Query {
+        selection: Selection { kind: LogKind::History, ..Selection::default() },
+        since: time("since", Some(&query.since))?.map(Millis::from).unwrap_or_default(),
+        until: time("until", Some(&query.until))?.map(Millis::from),
+        patterns: is_on(&query.switches).then(|| r#","Switch":"#.to_owned()).into_iter().collect(),
+        ..Default::default()
+    });
+    let replies = search.map_err(ApiError::bad_request)?.collect(&state.logs).map_err(ApiError::internal)?;
+    let parse = |reply| if let Reply::Line(line) = reply { serde_json::from_str(&line.text).ok() } else { None };
+    Ok(fold(replies.into_iter().filter_map(parse).filter(|event| concerns(event, &query.application)).collect()))
+}
+
+fn concerns(event: &HistoryEvent, application: &str) -> bool {
+    let is_of_cluster = event.application.is_empty() && event.service.is_empty() && event.kind != EventKind::Command;
+    application.is_empty() || event.application == application || is_of_cluster
+}
+
+pub async fn ask_nodes(state: &DaemonState, tables: &Tables, query: &HistoryQuery) -> History {
+    let path = query.local_path();
+    let nodes =
+        tables.nodes.iter().filter(|node| tables.nodes.len() <= ASKED_NODES_MAX || node.role() == NodeRole::Manager);
+    let mut history = History::default();
+    for (node, events) in node_calls::ask_all(state, nodes.cloned().collect(), &path, EVENTS_MAX).await {
+        match events {
+            Some(events) if events.len() == EVENTS_MAX => {
+                history.warnings.push(format!("only the last {EVENTS_MAX} events are listed"));
+                history.events.extend(events);
             }
+            Some(events) => history.events.extend(events),
+            None if node.role() == NodeRole::Manager => history.warnings.push(format!(
+                "manager {} does not answer: events that only it has seen are missing",
+                node.display_name()
+            )),
+            None => {}
         }
-        let values = |range, now| -> Vec<f32> {
-            history.read(MetricKind::Service, "web", range, now).points.into_iter().flatten().map(|it| it[0]).collect()
-        };
-        assert_eq!(values(MetricRange::Hour, START + 3599), [4.0; 120]);
-        assert_eq!(values(MetricRange::Day, START + 3599), [4.0; 6]);
-        assert_eq!(values(MetricRange::Month, START + 30 * DAY - 1), [2.0]);
-        assert!(
-            values(MetricRange::Hour, START + 7200).is_empty()
-                && values(MetricRange::Month, START + 30 * DAY).is_empty()
-        );
     }
+    history.warnings.dedup();
+    History { events: fold(history.events), ..history }
+}
 
-    #[test]
-    fn history_stays_below_50_mb() {
-        let dir = tempfile::tempdir().unwrap();
-        let history = History::new(dir.path().into());
-        (0..FILES_MAX + 5)
-            .for_each(|number| history.add(MetricKind::Route, &number.to_string(), START, [0.0; 6]).unwrap());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), FILES_MAX);
-        let Ring { first, len, .. } = Ring::of(MetricRange::Month);
-        assert!((RECORD_LEN as u64 * (first + len)).next_multiple_of(4096) * (FILES_MAX as u64) < 50_000_000);
+/// Returns the events of the last day, including those that only admins may see.
+pub async fn recent_events(state: &DaemonState, tables: &Tables) -> Vec<HistoryEvent> {
+    ask_nodes(state, tables, &HistoryQuery { since: "24h".to_owned(), ..HistoryQuery::default() }).await.events
+}
+
+/// Returns the times in which a release was the current one of an application.
+pub async fn periods(
+    state: &DaemonState,
+    tables: &Tables,
+    application: &str,
+    number: u64,
+) -> Result<Vec<Period>, ApiError> {
+    let query =
+        HistoryQuery { application: application.to_owned(), switches: "1".to_owned(), ..HistoryQuery::default() };
+    let events = ask_nodes(state, tables, &query).await.events;
+    let current = tables.applications.by_name(application).map_or(0, |it| it.current);
+    let first = events.iter().find_map(|event| event.switch.as_ref()).map_or(current, |switch| switch.from);
+    // The release may have begun before the oldest event.
+    let mut periods = Vec::from_iter((first == number).then(Period::default));
+    for (time, switch) in events.into_iter().filter_map(|event| Some((Millis::from(event.time), event.switch?))) {
+        if let Some(period) = periods.last_mut().filter(|period| period.end.is_none()) {
+            period.end = Some(time);
+            period.replaced_at_end.clone_from(&switch.replaced);
+        }
+        if switch.to == number {
+            // The numbers begin again when an application was removed.
+            if switch.is_new {
+                periods.clear();
+            }
+            periods.push(Period { start: time, replaced_at_start: switch.replaced, ..Period::default() });
+        }
     }
+    if periods.is_empty() || number == 0 {
+        return Err(ApiError::not_found(format!(
+            "application {application} has had no release {number}: see 'skep history {application}'"
+        )));
+    }
+    Ok(periods)
 }

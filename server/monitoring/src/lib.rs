@@ -1,19 +1,12 @@
-//! Keeps the measurements of one node outside of Raft, and delivers alerts (ADR 54).
+//! Collects metrics, logs and the history, merges those of all nodes, and sends alerts (ADR 54).
 //!
-//! - `collector` measures the node, its services and its routes. `history` keeps the values on disk.
-//! - `request_tally` counts the requests by which the leader judges a release.
-//! - `audit` keeps the requests that have changed something, and `events` the lines of `skep history`.
-//! - `alerts` sends the messages that the leader has decided on.
+//! The runner in `skep-daemon` starts the loops. `skep-records` has the files of one node.
+
+#![warn(clippy::disallowed_methods)]
 
 pub mod alerts;
-mod audit;
-mod collector;
-mod events;
-mod history;
-mod request_tally;
-
-pub use audit::AuditFile;
-pub use collector::{Collector, ServiceTotals};
-pub use events::EventWriter;
-pub use history::{History, INTERVAL, empty_series};
-pub use request_tally::RequestTally;
+pub mod archive;
+pub mod autoscaling;
+pub mod history;
+pub mod metrics;
+pub mod problems;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use skep_engine::Engine;
 use skep_images::digest::Digest;
 use skep_images::sharing::{DOCUMENTS_TIMEOUT, ImagePeer, PeerPull};
-use skep_manager_core::images::{service_images, sources_of_services};
+use skep_manager_core::nodes::images::{service_images, sources_of_services};
 use skep_model::with_causes;
 use skep_raft_store::Tables;
 use tokio::sync::watch;
@@ -99,7 +99,17 @@ impl BulkEndpoint {
 
     /// Fetches an image from `peers`. Returns whether this succeeded.
     async fn copy_image(&self, image: &str, peers: &[Arc<dyn ImagePeer>]) -> bool {
-        match self.engine.images().pull_from_peers(PeerPull { image, peers, on_progress: &|_, _| () }).await {
+        match self
+            .engine
+            .images()
+            .pull_from_peers(PeerPull {
+                image,
+                recipient: skep_images::Recipient::Application,
+                peers,
+                on_progress: &|_, _| (),
+            })
+            .await
+        {
             Ok(_) => {
                 tracing::info!(image, "copied the image of a service to this manager");
                 true

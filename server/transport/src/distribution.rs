@@ -3,8 +3,9 @@
 use std::time::SystemTime;
 
 use skep_engine::EngineError;
+use skep_images::Recipient;
 use skep_images::sharing::PeerPull;
-use skep_manager_core::images::ImageSource;
+use skep_manager_core::nodes::images::ImageSource;
 use skep_model::{Extensible, NodeId};
 
 use super::BulkEndpoint;
@@ -39,10 +40,14 @@ impl BulkEndpoint {
     pub async fn fetch(
         &self,
         order: FetchOrder,
+        recipient: Recipient,
         on_progress: &(dyn Fn(u64, u64) + Send + Sync),
     ) -> Result<(), EngineError> {
         let peers = self.image_peers(order.sources, &order.ticket);
-        self.engine.images().pull_from_peers(PeerPull { image: &order.image, peers: &peers, on_progress }).await?;
-        if order.tag.is_empty() { Ok(()) } else { self.engine.images().tag(&order.image, &order.tag) }
+        self.engine
+            .images()
+            .pull_from_peers(PeerPull { image: &order.image, peers: &peers, on_progress, recipient })
+            .await?;
+        if order.tag.is_empty() { Ok(()) } else { self.engine.images().tag_for(recipient, &order.image, &order.tag) }
     }
 }

@@ -15,7 +15,7 @@ use skep_images::digest::Digest;
 use skep_images::sharing::{DOCUMENTS_LEN_MAX, ImagePeer, LayerPiece, PIECE_LEN, SharedLayer};
 use skep_images::store::ManifestsAndConfigs;
 use skep_manager::authorization::Permission;
-use skep_manager_core::images::{ImageSource, image_sources};
+use skep_manager_core::nodes::images::{ImageSource, image_sources};
 use skep_model::{Extensible, NodeId, encoding};
 use skep_pki::PeerIdentity;
 use skep_worker::ImagePeerFinder;

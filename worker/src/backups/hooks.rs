@@ -16,13 +16,20 @@ use crate::work::WorkContext;
 const TIMEOUT: Duration = Duration::from_secs(3600);
 /// The time that each `after` command still gets once the work is cancelled.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// The number of bytes from the end of a failed command's output that its error shows.
+/// The number of bytes from the end of a failed command's output that are kept.
 const OUTPUT_LEN_MAX: usize = 1024;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Before,
+    After,
+    Test,
+}
 
 /// Runs the commands until one fails.
 pub(super) async fn run_before(context: &WorkContext, hooks: &[Hook]) -> Result<(), WorkError> {
     for hook in hooks {
-        run(&context.engine, "the backup's 'before' command", hook, context.cancelled.cancelled()).await?;
+        run(&context.engine, Purpose::Before, hook, context.cancelled.cancelled()).await?;
     }
     Ok(())
 }
@@ -35,7 +42,7 @@ pub(super) async fn run_after(context: &WorkContext, hooks: &[Hook]) -> Result<(
             context.cancelled.cancelled().await;
             tokio::time::sleep(GRACE_PERIOD).await;
         };
-        let ended = run(&context.engine, "the backup's 'after' command", hook, cancelled).await;
+        let ended = run(&context.engine, Purpose::After, hook, cancelled).await;
         result = result.and(ended);
     }
     result
@@ -43,11 +50,21 @@ pub(super) async fn run_after(context: &WorkContext, hooks: &[Hook]) -> Result<(
 
 /// Runs the command of a backup test.
 pub(super) async fn run_test(context: &WorkContext, hook: &Hook) -> Result<(), WorkError> {
-    run(&context.engine, "the command", hook, context.cancelled.cancelled()).await
+    run(&context.engine, Purpose::Test, hook, context.cancelled.cancelled()).await
 }
 
-async fn run(engine: &Engine, name: &str, hook: &Hook, cancelled: impl Future<Output = ()>) -> Result<(), WorkError> {
+async fn run(
+    engine: &Engine,
+    purpose: Purpose,
+    hook: &Hook,
+    cancelled: impl Future<Output = ()>,
+) -> Result<(), WorkError> {
     let task = hook.task.to_string();
+    let name = match purpose {
+        Purpose::Before => "the backup's 'before' command",
+        Purpose::After => "the backup's 'after' command",
+        Purpose::Test => "the command",
+    };
     let subject = format!("{name} in task {task}");
     let mut containers = engine.containers().list().into_iter();
     let container = containers.find(|container| container.config.labels.get(TASK_ID_LABEL) == Some(&task));
@@ -79,7 +96,12 @@ async fn run(engine: &Engine, name: &str, hook: &Hook, cancelled: impl Future<Ou
     let output = String::from_utf8_lossy(&output).replace(char::is_control, " ");
     Err(permanent(match output.trim() {
         "" => format!("{subject} {problem}"),
-        output => format!("{subject} {problem}: {output}"),
+        output if purpose == Purpose::Test => format!("{subject} {problem}: {output}"),
+        // Viewers and the receivers of alerts see the error. A dump prints data, and can quote its password.
+        output => {
+            tracing::warn!(task, output, "{name} {problem}");
+            format!("{subject} {problem}: 'journalctl -u skep' on that node shows its output")
+        }
     }))
 }
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 use skep_host_files::root;
 use skep_model::container::Mount;
 use skep_model::project::FILES_SUBPATH;
+use skep_model::with_causes;
 use skep_model::work::{CopyOrder, CopyOrigin};
-use skep_model::{SecretBytes, with_causes};
 use tokio::task::spawn_blocking;
 
 use super::{CopyKeeper, new_volume};
-use crate::images::ImagePuller;
+use crate::images::{ImageAccess, ImagePuller};
 
 /// The delay before a copy is filled again after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -46,7 +46,8 @@ impl CopyKeeper {
     }
 
     async fn fill(&self, images: &ImagePuller, order: &CopyOrder, image: &str) -> Result<(), String> {
-        images.get_for_any_platform(&self.engine, image, &SecretBytes::default()).await?;
+        let access = ImageAccess { recipient: skep_images::Recipient::Application, ..ImageAccess::default() };
+        images.get_for_any_platform(&self.engine, image, &access).await?;
         let engine = self.engine.clone();
         let image = engine.images().get(image).map_err(|error| with_causes(&error))?;
         let order = order.clone();

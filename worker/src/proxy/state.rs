@@ -50,6 +50,7 @@ impl ProxyState {
                 .filter(|task| !is_serving(task) && avoided.contains(&task.node))
                 .filter_map(address)
                 .collect(),
+            is_withdrawn: settings.withdrawn_nodes.contains(&node),
             settings: settings.clone(),
             services: Vec::new(),
             certificates: Vec::new(),

@@ -1,4 +1,4 @@
-//! Runs the command of `skep node reboot --run`, and reboots the host (ADR 72).
+//! Runs the command of `skep node reboot --run`, reboots the host (ADR 72), and installs upgrades (ADR 89).
 
 use std::fs::{self, File};
 use std::io;
@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use skep_model::reboot::BootId;
-use skep_model::with_causes;
+use skep_model::reboot::{BootId, install_command};
 use skep_model::work::WorkError;
+use skep_model::{SecretBytes, with_causes};
 use tokio::process::Command;
 
 use super::WorkContext;
@@ -42,12 +42,27 @@ impl Rebooter {
     /// Runs a command once, also if the daemon restarts in the meantime: the command may upgrade Skep. It keeps running
     /// if the work is cancelled, because a package manager must not be interrupted.
     pub(super) async fn run(&self, context: &WorkContext, command: &str) -> Result<(), WorkError> {
+        self.run_with_key(context, command, "").await
+    }
+
+    /// Installs the binary with this SHA-256. The daemon that the installation starts gets the order again, and reports the result.
+    pub(super) async fn install(
+        &self,
+        context: &WorkContext,
+        digest: &str,
+        unlock_key: &SecretBytes,
+    ) -> Result<(), WorkError> {
+        let script = install_command(digest);
+        self.run_with_key(context, &script, &String::from_utf8_lossy(unlock_key.expose())).await
+    }
+
+    async fn run_with_key(&self, context: &WorkContext, command: &str, unlock_key: &str) -> Result<(), WorkError> {
         let name = context.id.operation.to_string();
         let log = self.dir.join(format!("{name}.log"));
         let result = self.dir.join(format!("{name}.exit"));
         let running = async {
             await_other_commands(&self.dir, Some(&log)).await?;
-            run_once(command, &log, &result).await
+            run_once(command, unlock_key, &log, &result).await
         };
         let ended = context.cancelled.run_until_cancelled(running).await;
         match ended.unwrap_or(Ok(0)) {
@@ -97,7 +112,7 @@ fn shell(script: &str) -> Command {
 }
 
 /// Starts a command unless it runs or has ended, and returns its exit code. Its processes hold a lock on the log.
-async fn run_once(command: &str, log: &Path, result: &Path) -> io::Result<i32> {
+async fn run_once(command: &str, unlock_key: &str, log: &Path, result: &Path) -> io::Result<i32> {
     let mut child = None;
     loop {
         let output = File::options().create(true).append(true).open(log)?;
@@ -111,6 +126,8 @@ async fn run_once(command: &str, log: &Path, result: &Path) -> io::Result<i32> {
         if is_idle {
             let mut wrapper = shell(WRAPPER);
             wrapper.args(["sh", command]).arg(result).env("DEBIAN_FRONTEND", "noninteractive");
+            // Other users can read the arguments of a process, but not its environment.
+            wrapper.env("SKEP_UNLOCK_KEY", unlock_key);
             child = Some(wrapper.stdout(output.try_clone()?).stderr(output).spawn()?);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -150,15 +167,39 @@ mod tests {
         let [log, result, gate] = ["1.log", "1.exit", "gate"].map(|name| dir.path().join(name));
         let command = format!("echo started; until test -e {}; do sleep 0.01; done; exit 3", gate.display());
         for _daemon in 0..2 {
-            let waited = tokio::time::timeout(3 * POLL_INTERVAL, run_once(&command, &log, &result)).await;
+            let waited = tokio::time::timeout(3 * POLL_INTERVAL, run_once(&command, "", &log, &result)).await;
             assert!(waited.is_err(), "the command has not ended");
         }
         assert!(tokio::time::timeout(POLL_INTERVAL, await_other_commands(dir.path(), None)).await.is_err());
         fs::write(gate, "").unwrap();
         for _daemon in 0..2 {
-            assert_eq!(run_once(&command, &log, &result).await.unwrap(), 3);
+            assert_eq!(run_once(&command, "", &log, &result).await.unwrap(), 3);
         }
         await_other_commands(dir.path(), None).await.unwrap();
         assert_eq!(last_output(&log).unwrap(), ": started");
+    }
+
+    #[tokio::test]
+    async fn binary_that_does_not_start_leaves_the_node_on_the_one_that_ran() {
+        const INSTALL: &str = "[ $1 = setup ] || exit 124; cp $0 next; mv installed previous; mv next installed";
+        for (setup, expected) in [
+            (INSTALL, "0 staged installed"),
+            (&format!("{INSTALL}; false"), "1 installed previous"),
+            ("false", "1 installed previous"),
+            (&INSTALL.replace("124", "1"), "1 installed previous"),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let script = r#"for name in installed previous; do printf '#!/bin/sh\n%s\n#%s' "$1" $name >$name; done
+                printf '#!/bin/sh\n%s\n#staged' "$2" >staged; chmod +x *
+                sh -c "$3" sh "$(sha256sum staged | cut -c-64)" ./installed ./staged ./previous >&2
+                echo $? $(tail -n1 installed | cut -c2-) $(tail -n1 previous | cut -c2-)"#;
+            let output = shell(script)
+                .args(["sh", INSTALL, setup, skep_model::reboot::INSTALLER])
+                .current_dir(&dir)
+                .output()
+                .await
+                .unwrap();
+            assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), expected, "{output:?}");
+        }
     }
 }

@@ -69,8 +69,10 @@ impl CopyReceiver {
         // The failure of either part ends the other one.
         let context = WorkContext { cancelled: context.cancelled.child_token(), ..context.clone() };
         let pull_all = async {
-            for NeededImage { image, registry_auth } in images {
-                self.images.get(&context.engine, image, registry_auth).await.map_err(|reason| WorkError {
+            for NeededImage { image, registry_auth, login } in images.iter().cloned() {
+                let access =
+                    crate::images::ImageAccess { registry_auth, login, recipient: skep_images::Recipient::Application };
+                self.images.get(&context.engine, &image, &access).await.map_err(|reason| WorkError {
                     message: format!("cannot get image {image} for the volume's new node: {reason}"),
                     is_temporary: false,
                 })?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use skep_manager_core::control::Command;
-use skep_manager_core::managed_volumes::{CopySelection, RestoreScope, VolumeCommand, reverted_to};
+use skep_manager_core::managed_volumes::{CopySelection, RestoreScope, VolumeCommand, reverted_to, unknown_copies};
 use skep_model::managed_volume::{CopyState, VolumeCopy};
 use skep_model::{CopyId, ManagedVolumeId};
 use skep_raft_store::Tables;
@@ -77,6 +77,17 @@ pub(super) async fn revert_disk(cluster: &Cluster) -> Result<(), String> {
     }
 }
 
+/// Follows the remedy for the copies that were deleted after a snapshot, and have come back with it.
+pub(super) fn delete_unknown_copies(cluster: &Cluster) {
+    let tables = cluster.checks.tables();
+    for node in tables.nodes.iter() {
+        for copy in unknown_copies(&tables, node) {
+            tracing::info!(%copy.id, "deleted an unknown copy");
+            cluster.checks.storage.delete_by_hand(node.id, copy.id);
+        }
+    }
+}
+
 /// Restores an old backup once or twice, or removes the volume. The good data must come back after some faults.
 pub(super) async fn replace_data(cluster: &Cluster) -> Result<(), String> {
     let storage = &cluster.checks.storage;
@@ -133,7 +144,7 @@ async fn recover(cluster: &Cluster, id: CopyId) -> Result<(), String> {
 async fn run(cluster: &Cluster, command: VolumeCommand) -> Result<(), String> {
     tracing::info!(?command, "sent a command");
     execute(cluster, Command::Volumes { command }).await?;
-    let is_idle = |tables: &Tables| tables.operations.iter().all(|it| it.phase.has_ended() || it.is_automatic);
+    let is_idle = |tables: &Tables| tables.volume_operations.iter().all(|it| it.phase.has_ended() || it.is_automatic);
     wait_until(cluster, "the operations end", is_idle).await
 }
 

@@ -120,6 +120,7 @@ async fn join(token: &str) -> Arc<TlsIdentity> {
         csr_pem: pending.request_pem().expect("a request").into_bytes(),
         join_token: token.to_owned(),
         availability: String::new(),
+        ..CertificateRequest::default()
     };
     let issued = loop {
         let (config, _) = pinned_client_config(&[b"h2"]).expect("a configuration");
@@ -154,6 +155,7 @@ impl Worker {
         let issuer = identity.issuer().expect("a certificate");
         let description = NodeDescription {
             tls: TlsInfo {
+                expires: None,
                 trust_root: identity.root_pem,
                 cert_issuer_subject: issuer.subject,
                 cert_issuer_public_key: issuer.public_key,

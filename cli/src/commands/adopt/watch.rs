@@ -1,8 +1,5 @@
 //! Shows the progress of an adoption, and of its way back.
 
-use std::io::IsTerminal as _;
-use std::time::{Duration, Instant};
-
 use anyhow::{Context as _, bail};
 use skep_adoption::Workload;
 use skep_api_types::adoption::Adoption;
@@ -14,13 +11,11 @@ use crate::client::Client;
 use crate::commands::deployment;
 use crate::confirmation::confirm;
 use crate::converge::release::{self, application_path};
-use crate::operations::{format_duration, get_with_retries, print_escaped, until_interrupted};
-use crate::output::{ago, bytes, escape_controls, print_line, print_prose};
+use crate::operations::{format_duration, print_escaped};
+use crate::output::{ago, escape_controls, print_line, print_prose};
+use crate::watcher::{Amount, DETACHED, DetachArg, Watcher};
 
 const PATH: &str = "/skep/v1/adoptions";
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time between two lines about the progress of a copy: on a terminal, and elsewhere.
-const PROGRESS_INTERVALS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
 
 pub(super) async fn all(client: &Client) -> anyhow::Result<Vec<Adoption>> {
     client.get(PATH).await
@@ -56,39 +51,36 @@ const fn activity(phase: AdoptionPhase) -> Option<&'static str> {
 
 /// Prints the steps of an adoption, and returns it once it has ended.
 async fn follow(client: &Client, name: &str) -> anyhow::Result<Adoption> {
-    let interval = if std::io::stdout().is_terminal() { PROGRESS_INTERVALS.0 } else { PROGRESS_INTERVALS.1 };
-    let mut shown = None;
-    let mut obstacle = String::new();
-    let mut printed_at = Instant::now();
-    loop {
-        let all: Vec<Adoption> = get_with_retries(client, PATH).await?.unwrap_or_default();
-        let adoption =
-            all.into_iter().find(|it| it.application == name).context("the cluster has forgotten the move")?;
-        let Some(text) = activity(adoption.phase) else { return Ok(adoption) };
-        if shown.replace(adoption.phase) != Some(adoption.phase) {
-            print_line(text)?;
-            if adoption.phase == AdoptionPhase::Starting
-                && let Ok(Some(Application { current, .. })) = client.find(&application_path(name)).await
-            {
-                // The adoption has the result.
-                drop(release::watch(client, name, current, false).await);
+    let mut view = release::ReleaseView::default();
+    Watcher::new("skep operation ls")
+        .run(async |display| {
+            let adoption = find(client, name).await?.context("the cluster has forgotten the move")?;
+            let Some(text) = activity(adoption.phase) else { return Ok(Some(adoption)) };
+            let progress = adoption.progress.unwrap_or_default();
+            display.show_amount(
+                "phase",
+                text,
+                Amount::Bytes { done: progress.done_bytes, total: progress.total_bytes },
+            );
+            if !adoption.obstacle.is_empty() {
+                display.show("obstacle", &format!("  waiting: {}", adoption.obstacle));
             }
-        }
-        if adoption.obstacle != obstacle && !adoption.obstacle.is_empty() {
-            print_escaped(&format!("  waiting: {}", adoption.obstacle))?;
-            obstacle = adoption.obstacle;
-        }
-        if let Some(progress) = adoption.progress.filter(|it| it.total_bytes > 0 && printed_at.elapsed() > interval) {
-            print_line(&format!("  {} of {}", bytes(progress.done_bytes), bytes(progress.total_bytes)))?;
-            printed_at = Instant::now();
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+            if adoption.phase == AdoptionPhase::Starting
+                && let Some(application) = client.find::<Application>(&application_path(name)).await?
+            {
+                view.show(client, display, &application, application.current).await;
+            }
+            Ok(None)
+        })
+        .await
 }
 
 /// Waits until Skep runs an application. Fails if it has gone back to Docker.
-pub(super) async fn until_adopted(client: &Client, name: &str) -> anyhow::Result<()> {
-    let adoption = until_interrupted(follow(client, name), &format!("skep adopt --undo {name}")).await?;
+pub(super) async fn until_adopted(client: &Client, name: &str, wait: DetachArg) -> anyhow::Result<()> {
+    if wait.detach {
+        return print_prose(DETACHED);
+    }
+    let adoption = follow(client, name).await?;
     if adoption.phase == AdoptionPhase::Returned {
         let cause = escape_controls(adoption.error.as_deref().unwrap_or("the move was cancelled"));
         let left = match (&adoption.copies[..], &adoption.error) {
@@ -103,9 +95,9 @@ pub(super) async fn until_adopted(client: &Client, name: &str) -> anyhow::Result
 }
 
 /// Deals with an application that is moving or has moved. Returns false if a new adoption can begin.
-pub(super) async fn resume(client: &Client, name: &str) -> anyhow::Result<bool> {
+pub(super) async fn resume(client: &Client, name: &str, wait: DetachArg) -> anyhow::Result<bool> {
     match find(client, name).await? {
-        Some(adoption) if !adoption.phase.has_ended() => until_adopted(client, name).await?,
+        Some(adoption) if !adoption.phase.has_ended() => until_adopted(client, name, wait).await?,
         Some(adoption) if adoption.phase == AdoptionPhase::Adopted && adoption.has_services => {
             print_prose(&format!("Skep already runs {name}. 'skep adopt --undo {name}' gives it back to Docker."))?;
         }
@@ -129,7 +121,13 @@ pub(super) async fn require_not_adopted(client: &Client, name: &str, workloads: 
     Ok(())
 }
 
-pub(super) async fn undo(client: &Client, name: &str, is_confirmed: bool, is_dry_run: bool) -> anyhow::Result<()> {
+pub(super) async fn undo(
+    client: &Client,
+    name: &str,
+    is_confirmed: bool,
+    is_dry_run: bool,
+    wait: DetachArg,
+) -> anyhow::Result<()> {
     let adoption =
         find(client, name).await?.with_context(|| format!("{name} was not adopted from Docker: see 'skep adopt'"))?;
     let mut volumes: Vec<&str> = adoption.copies.iter().map(|copy| copy.volume.as_str()).collect();
@@ -170,6 +168,9 @@ pub(super) async fn undo(client: &Client, name: &str, is_confirmed: bool, is_dry
         return Ok(());
     }
     client.delete(&format!("{PATH}/{name}")).await?;
+    if wait.detach {
+        return print_prose(DETACHED);
+    }
     let ended = follow(client, name).await?;
     match (
         ended.phase,

@@ -8,12 +8,11 @@ use skep_api_types::backup::{TestRequest, TestResult, TestStarted, Tests};
 use skep_model::backup_test::{TestPhase, TestSpec};
 use skep_model::units::Nanos;
 
-use super::CANCEL_COMMAND;
 use crate::client::{Client, escape};
 use crate::commands::service::schedule::format_time;
 use crate::commands::values::duration;
-use crate::operations::{DetachArg, POLL_INTERVAL, get_with_retries, print_escaped, until_interrupted};
-use crate::output::{escape_controls, print_line, print_note, print_prose, print_warning};
+use crate::output::{escape_controls, print_line, print_prose, print_warning};
+use crate::watcher::{DetachArg, Watcher};
 
 const TESTS_PATH: &str = "/skep/v1/backups/tests";
 /// How long the client waits until the temporary application is gone. That takes longer while a node is down.
@@ -69,7 +68,7 @@ pub(super) async fn run(client: &Client, args: TestArgs) -> anyhow::Result<()> {
         return print_line(&id);
     }
 
-    let result = until_interrupted(watch(client, name, &id), CANCEL_COMMAND).await?;
+    let result = watch(client, name, &id).await?;
     match result.error {
         Some(error) => anyhow::bail!("the test of the backups of {name} has failed: {}", escape_controls(&error)),
         None => print_prose(&format!(
@@ -80,7 +79,7 @@ pub(super) async fn run(client: &Client, args: TestArgs) -> anyhow::Result<()> {
 }
 
 async fn fetch(client: &Client, application: &str) -> anyhow::Result<Tests> {
-    let all: Vec<Tests> = get_with_retries(client, TESTS_PATH).await?.unwrap_or_default();
+    let all: Vec<Tests> = client.find(TESTS_PATH).await?.unwrap_or_default();
     Ok(all.into_iter().find(|tests| tests.application.eq_ignore_ascii_case(application)).unwrap_or_default())
 }
 
@@ -89,42 +88,36 @@ async fn watch(client: &Client, application: &str, id: &str) -> anyhow::Result<T
     let mut shown = None;
     let mut since = Instant::now();
     let mut result = None;
-    loop {
-        let Tests { runs, last, .. } = fetch(client, application).await?;
-        result = result.or_else(|| last.filter(|last| last.id == id));
-        let Some(run) = runs.into_iter().find(|run| run.id == id) else { break };
-        if shown.is_none() {
-            run.omissions.iter().for_each(|text| print_warning(escape_controls(text)));
-        }
-        if shown.replace(run.phase) != Some(run.phase) {
-            since = Instant::now();
-            if !run.log.is_empty() {
-                print_note("The end of the log of the failed task:");
-                run.log.iter().for_each(|line| print_note(format!("  {}", escape_controls(line))));
+    Watcher::of_operation(id)
+        .run(async |display| {
+            let Tests { runs, last, .. } = fetch(client, application).await?;
+            if let Some(last) = last.filter(|last| last.id == id) {
+                result = Some(last);
             }
-            print_note(match run.phase {
+            let Some(run) = runs.into_iter().find(|run| run.id == id) else { return Ok(Some(())) };
+            if shown.is_none() {
+                run.omissions.iter().for_each(|text| print_warning(escape_controls(text)));
+            }
+            if shown.replace(run.phase) != Some(run.phase) {
+                since = Instant::now();
+                if !run.log.is_empty() {
+                    display.print("The end of the log of the failed task:");
+                    run.log.iter().for_each(|line| display.print(&format!("  {}", escape_controls(line))));
+                }
+            }
+            let text = match run.phase {
                 TestPhase::Restoring => format!("Restoring the backups into the temporary application {}", run.name),
                 TestPhase::Starting => "Waiting until its services are healthy".to_owned(),
                 TestPhase::Checking => "Running the command".to_owned(),
                 TestPhase::Removing => format!("Removing {}", run.name),
-            });
-        }
-        if run.phase == TestPhase::Removing && since.elapsed() > REMOVAL_TIMEOUT {
-            print_note("The removal continues in the cluster.");
-            break;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+            };
+            display.show(id, &text);
+            if run.phase == TestPhase::Removing && since.elapsed() > REMOVAL_TIMEOUT {
+                display.print("The removal continues in the cluster.");
+                return Ok(Some(()));
+            }
+            Ok(None)
+        })
+        .await?;
     result.context("the test was cancelled")
-}
-
-/// Cancels all tests that are in progress. Returns whether there were any.
-pub(super) async fn cancel_all(client: &Client) -> anyhow::Result<bool> {
-    let mut all: Vec<Tests> = client.get(TESTS_PATH).await?;
-    all.retain(|tests| tests.runs.iter().any(|run| run.phase != TestPhase::Removing));
-    for Tests { application, .. } in &all {
-        client.post(&format!("{TESTS_PATH}/{}/cancel", escape(application))).await?;
-        print_escaped(&format!("Cancelled the test of the backups of {application}."))?;
-    }
-    Ok(!all.is_empty())
 }

@@ -37,6 +37,7 @@ pub(in crate::commands) struct LocalInputs {
 }
 
 /// The source of an additional context.
+#[allow(clippy::large_enum_variant, reason = "a build has only a few inputs")]
 enum Source {
     Directory(LocalContext),
     Image(String),

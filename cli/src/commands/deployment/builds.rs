@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::Parser as _;
-use skep_api_types::image::Image;
-use skep_api_types::progress::{Aux, Progress};
+
 use skep_compose::builds::BuildSection;
 use skep_compose::environment::has_sealed_value;
 use skep_compose::project::ComposeProject;
@@ -62,22 +61,17 @@ fn digest(image: &str, section: &BuildSection) -> anyhow::Result<Option<InputDig
 }
 
 /// Builds and tags the image of a service, after the images of other services that it needs. Does
-/// nothing if the service has no `build`. Returns the ID of the image.
-pub(super) async fn build(
-    client: &Client,
-    project: &ComposeProject,
-    service: &ComposeService,
-) -> anyhow::Result<Option<String>> {
-    let Some(section) = &service.build else { return Ok(None) };
+/// nothing if the service has no `build`.
+pub(super) async fn build(client: &Client, project: &ComposeProject, service: &ComposeService) -> anyhow::Result<()> {
+    let Some(section) = &service.build else { return Ok(()) };
     let mut order = Vec::new();
-    let mut id = None;
     add_in_order(&service.image, section, &mut order);
     for (image, section) in order {
         print_line(&format!("Building image {image}"))?;
         let built = build_image(client, &project.name, image, section).await;
-        id = built.with_context(|| format!("cannot build image {image} of application {}", project.name))?;
+        built.with_context(|| format!("cannot build image {image} of application {}", project.name))?;
     }
-    Ok(id)
+    Ok(())
 }
 
 /// Lists in `spec` the platforms that a build would give the image `tag`, because a plan builds nothing.
@@ -113,12 +107,7 @@ fn add_in_order<'a>(image: &'a str, section: &'a BuildSection, order: &mut Vec<(
     }
 }
 
-async fn build_image(
-    client: &Client,
-    application: &str,
-    image: &str,
-    section: &BuildSection,
-) -> anyhow::Result<Option<String>> {
+async fn build_image(client: &Client, application: &str, image: &str, section: &BuildSection) -> anyhow::Result<()> {
     anyhow::ensure!(
         !section.options.iter().any(|option| has_sealed_value(option)),
         "a build argument cannot be sealed, because the image would show it: use a secret of the build"
@@ -127,26 +116,8 @@ async fn build_image(
     let (mut args, inputs) = read(image, section)?;
     application.clone_into(&mut args.application);
     let mut progress = CompactProgress::new()?;
-    let mut id = None;
-    let show = |message: &Progress| {
-        if let Some(Aux::Image { id: built }) = &message.aux {
-            id = Some(built.clone());
-        }
-        progress.show(message)
-    };
-    build_with_inputs(client, &args, inputs, show).await?;
-    progress.finish().map(|()| id)
-}
-
-/// Fails if `pinned` is not the image with this ID. A deployer may have moved its tag right after the build.
-pub(super) async fn check_unchanged(client: &Client, id: &str, pinned: &str) -> anyhow::Result<()> {
-    let built: Image = client.get(&format!("/images/{id}/json")).await?;
-    let digest = pinned.rsplit('@').next().unwrap_or_default();
-    anyhow::ensure!(
-        built.repo_digests.iter().any(|known| known.ends_with(digest)),
-        "somebody has replaced image {pinned} right after its build: try again"
-    );
-    Ok(())
+    build_with_inputs(client, &args, inputs, |message| progress.show(message)).await?;
+    progress.finish()
 }
 
 fn read(image: &str, section: &BuildSection) -> anyhow::Result<(BuildArgs, LocalInputs)> {

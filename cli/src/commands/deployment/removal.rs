@@ -9,8 +9,8 @@ use crate::client::{Client, escape};
 use crate::commands::volume::removal::await_removal;
 use crate::converge::release::application_path;
 use crate::operations::print_escaped;
+use crate::watcher::Watcher;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time to wait for the tasks of a removed application.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -41,18 +41,20 @@ pub(in crate::commands) async fn remove(
     }
 
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
-    let left = loop {
-        let left = client.find::<Application>(&path).await?.unwrap_or_default();
-        if !left.is_removing {
-            break left;
-        }
-        anyhow::ensure!(
-            Instant::now() < deadline,
-            "the tasks of {} have not stopped after {REMOVAL_TIMEOUT:?}: check 'skep node ls'. The cluster goes on",
-            application.name
-        );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    };
+    let left = Watcher::new("skep operation ls")
+        .run(async |_| {
+            let left = client.find::<Application>(&path).await?.unwrap_or_default();
+            if !left.is_removing {
+                return Ok(Some(left));
+            }
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "the tasks of {} have not stopped after {REMOVAL_TIMEOUT:?}: check 'skep node ls'. The cluster goes on",
+                application.name
+            );
+            Ok(None)
+        })
+        .await?;
     for object in &application.objects {
         match left.objects.contains(object) {
             true => print_escaped(&format!("Keeping {object}, which is still in use"))?,

@@ -12,10 +12,10 @@ use crate::client::Client;
 use crate::install::{self, BinaryArgs, reported_id};
 use crate::output::{print_line, print_warning};
 use crate::remote::{RootShell, line_as_input};
+use crate::watcher::Watcher;
 
 const TOKEN_LIFETIME: Duration = Duration::from_secs(10 * 60);
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(clap::Args)]
 pub(crate) struct NodeAddArgs {
@@ -122,19 +122,21 @@ async fn join(client: &Client, shell: &RootShell, local: &Info, advertise_addr: 
 
 async fn wait_until_ready(client: &Client, id: &str) -> anyhow::Result<Node> {
     let start = std::time::Instant::now();
-    loop {
-        let node: Node = client.get(&format!("/nodes/{id}")).await?;
-        if node.is_ready() {
-            return Ok(node);
-        }
-        ensure!(
-            start.elapsed() < READY_TIMEOUT,
-            "node {} has joined the cluster, but its state is {}: check its log with 'journalctl -u skep'",
-            node.description.hostname,
-            node.status.state
-        );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    Watcher::new("skep node ls")
+        .run(async |_| {
+            let node: Node = client.get(&format!("/nodes/{id}")).await?;
+            if node.is_ready() {
+                return Ok(Some(node));
+            }
+            ensure!(
+                start.elapsed() < READY_TIMEOUT,
+                "node {} has joined the cluster, but its state is {}: check its log with 'journalctl -u skep'",
+                node.description.hostname,
+                node.status.state
+            );
+            Ok(None)
+        })
+        .await
 }
 
 #[cfg(test)]

@@ -4,16 +4,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use skep_api_types::node::{DrainRequest, Evacuation, Node};
-use skep_api_types::operation::Started;
 use skep_api_types::task::Task;
+use skep_api_types::volume_operation::Started;
 use skep_model::units::Nanos;
 use skep_model::{Availability, TaskState};
 
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
 use crate::commands::volume::bind_mounts;
-use crate::operations::{self, BatchView, DetachArg, POLL_INTERVAL, get_with_retries, print_escaped};
+use crate::operations::{self, print_escaped};
 use crate::output::{Filters, escape_controls, print_line, print_warning};
+use crate::watcher::{DetachArg, Watcher};
 
 #[derive(clap::Args)]
 pub(crate) struct NodeDrainArgs {
@@ -45,25 +46,23 @@ pub(super) async fn run(client: &Client, args: NodeDrainArgs) -> anyhow::Result<
     wait_for_volumes(client, &node, &started).await?;
     let name = escape_controls(&node.description.hostname);
     let undo = format!("skep node activate {name}");
-    let has_stopped = operations::until_interrupted(wait_for_tasks(client, &node, timeout), &undo).await?;
+    let has_stopped = wait_for_tasks(client, &node, timeout).await?;
     let state = if has_stopped { "" } else { " It is down, so its tasks may still run." };
     print_escaped(&format!("Drained {name}.{state} To use it again, run '{undo}'."))
 }
 
 /// Waits until the node's volumes have moved, and prints the moves.
 pub(super) async fn wait_for_volumes(client: &Client, node: &Node, started: &Started) -> anyhow::Result<()> {
-    let watching = async {
-        let mut view = BatchView::new(&started.batch);
-        loop {
-            let found: Option<Node> = get_with_retries(client, &format!("/nodes/{}", node.id)).await?;
-            let moves = view.refresh(client).await?;
-            match found.and_then(|node| node.evacuation) {
-                Some(Evacuation::InProgress { .. }) => tokio::time::sleep(POLL_INTERVAL).await,
-                evacuation => return Ok((moves, evacuation)),
-            }
-        }
-    };
-    let (moves, evacuation) = operations::until_interrupted(watching, "skep volume move --cancel VOLUME").await?;
+    let (moves, evacuation) = Watcher::of_operation(&started.batch)
+        .run(async |display| {
+            let found: Option<Node> = client.find(&format!("/nodes/{}", node.id)).await?;
+            let moves = operations::show_batch(client, display, &started.batch).await?;
+            Ok(match found.and_then(|node| node.evacuation) {
+                Some(Evacuation::InProgress { .. }) => None,
+                evacuation => Some((moves, evacuation)),
+            })
+        })
+        .await?;
     operations::succeeded(&moves).try_for_each(operations::print_move)?;
     if let Some(Evacuation::Failed { reason }) = evacuation {
         bail!(escape_controls(&format!("node {} was not drained: {reason}", node.description.hostname)));
@@ -76,19 +75,23 @@ async fn wait_for_tasks(client: &Client, node: &Node, timeout: Duration) -> anyh
     let name = escape_controls(&node.description.hostname);
     let start = Instant::now();
     let tasks_path = format!("/tasks?{}", Filters::single("node", &node.id).query());
-    loop {
-        let found: Option<Node> = get_with_retries(client, &format!("/nodes/{}", node.id)).await?;
-        let found = found.with_context(|| format!("node {name} was removed"))?;
-        if found.spec.availability != Availability::Drain {
-            bail!("the drain of {name} was cancelled by a change of the node");
-        }
-        let tasks: Vec<Task> = get_with_retries(client, &tasks_path).await?.unwrap_or_default();
-        let may_run = |task: &&Task| task.status.state >= TaskState::Assigned && !task.status.state.is_terminal();
-        match tasks.iter().filter(may_run).count() {
-            0 => return Ok(true),
-            _ if !found.is_ready() => return Ok(false),
-            count if start.elapsed() > timeout => bail!("{count} tasks still run on {name}: see 'skep node ps {name}'"),
-            _ => tokio::time::sleep(POLL_INTERVAL).await,
-        }
-    }
+    Watcher::new(&format!("skep node ps {name}"))
+        .run(async |_| {
+            let found: Option<Node> = client.find(&format!("/nodes/{}", node.id)).await?;
+            let found = found.with_context(|| format!("node {name} was removed"))?;
+            if found.spec.availability != Availability::Drain {
+                bail!("the drain of {name} was cancelled by a change of the node");
+            }
+            let tasks: Vec<Task> = client.find(&tasks_path).await?.unwrap_or_default();
+            let may_run = |task: &&Task| task.status.state >= TaskState::Assigned && !task.status.state.is_terminal();
+            match tasks.iter().filter(may_run).count() {
+                0 => Ok(Some(true)),
+                _ if !found.is_ready() => Ok(Some(false)),
+                count if start.elapsed() > timeout => {
+                    bail!("{count} tasks still run on {name}: see 'skep node ps {name}'")
+                }
+                _ => Ok(None),
+            }
+        })
+        .await
 }

@@ -1,29 +1,27 @@
 //! `skep node reboot`: asks the cluster to reboot nodes one at a time, and shows the progress.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use skep_api_types::node::{RebootPlan, RebootRequest, RebootStatus};
-use skep_api_types::operation::Started;
+use skep_api_types::volume_operation::Started;
 use skep_model::reboot::{RebootOptions, RebootPhase};
 use skep_model::units::Nanos;
 
 use crate::client::Client;
 use crate::commands::values::duration;
 use crate::confirmation::confirm;
-use crate::operations::{self, DetachArg, POLL_INTERVAL};
 use crate::output::problems::wrapped;
 use crate::output::{Tone, escape_controls, print_line, print_prose, print_warning};
+use crate::watcher::{DetachArg, Watcher};
 
-const REBOOTS_PATH: &str = "/skep/v1/reboots";
+pub(crate) const REBOOTS_PATH: &str = "/skep/v1/reboots";
 /// How long the client waits for its manager, which may be the node that reboots.
 const OUTAGE_MAX: Duration = Duration::from_secs(30 * 60);
-/// The time after which a request counts as lost. A host that reboots closes no connection.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(clap::Args)]
-#[command(after_help = "Without nodes, shows the progress of the current reboots, or the result of the last ones.")]
+#[command(after_help = "Without nodes, shows the progress of the current reboots or upgrade, or the last result.")]
 #[command(group = clap::ArgGroup::new("selection").args(["all", "nodes"]))]
 pub(crate) struct NodeRebootArgs {
     /// Reboot all nodes
@@ -47,9 +45,6 @@ pub(crate) struct NodeRebootArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Reboot no further node, or forget a failure
-    #[arg(long, conflicts_with = "selection")]
-    cancel: bool,
     #[command(flatten)]
     wait: DetachArg,
     /// Names or IDs of the nodes, in their order
@@ -57,10 +52,6 @@ pub(crate) struct NodeRebootArgs {
 }
 
 pub(super) async fn run(client: &Client, args: NodeRebootArgs) -> anyhow::Result<()> {
-    if args.cancel {
-        client.post(&format!("{REBOOTS_PATH}/cancel")).await?;
-        return print_prose("No further node will be rebooted. A command or a reboot that has begun runs to its end.");
-    }
     if !args.all && args.nodes.is_empty() {
         let series: Vec<RebootStatus> = client.get(REBOOTS_PATH).await?;
         let first = series.first().context("no node has been rebooted yet: name the nodes, or use --all")?;
@@ -110,50 +101,38 @@ fn print_plan(client: &Client, plan: &RebootPlan) -> anyhow::Result<()> {
     print_line("")
 }
 
-/// Prints each step of a series until it has ended. Fails unless all nodes were rebooted.
-async fn watch(client: &Client, batch: &str) -> anyhow::Result<()> {
-    let watching = async {
-        let mut printed = BTreeMap::new();
-        loop {
-            let mut series = fetch(client).await?;
+/// Shows a series of reboots or an upgrade until it has ended. Fails unless all nodes are done.
+pub(crate) async fn watch(client: &Client, batch: &str) -> anyhow::Result<()> {
+    let mut printed = BTreeSet::new();
+    let series = Watcher::of_operation(batch)
+        .outage_max(OUTAGE_MAX)
+        .run(async |display| {
+            let mut series: Vec<RebootStatus> = client.get(REBOOTS_PATH).await?;
             series.retain(|status| status.batch == batch);
             for (position, status) in series.iter().enumerate() {
-                let step = match status.phase {
-                    RebootPhase::Done => "rebooted",
-                    RebootPhase::Failed | RebootPhase::Skipped => continue,
-                    _ => &status.message,
-                };
-                if !step.is_empty() && printed.insert(position, step.to_owned()).as_deref() != Some(step) {
-                    print_line(&escape_controls(&format!("{}: {step}", status.node)))?;
+                let node = escape_controls(&status.node);
+                if status.phase == RebootPhase::Done && printed.insert(position) {
+                    let result = if status.is_upgrade { "runs the binary, and is healthy" } else { "rebooted" };
+                    display.suspend(|| print_line(&format!("{node}: {result}")))?;
+                } else if !status.phase.has_ended() && !status.message.is_empty() {
+                    display.show(&node, &format!("{node}: {}", status.message));
                 }
             }
-            if series.iter().all(|status| status.phase.has_ended()) {
-                return Ok(series);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    };
-    let series = operations::until_interrupted(watching, "skep node reboot --cancel").await?;
+            Ok(series.iter().all(|status| status.phase.has_ended()).then_some(series))
+        })
+        .await?;
+
+    let is_upgrade =
+        series.first().context("another series has begun since: see 'skep operation ls --all'")?.is_upgrade;
+    let (noun, verb) = if is_upgrade { ("upgrade", "changed") } else { ("reboot", "rebooted") };
     let skipped = series.iter().filter(|status| status.phase == RebootPhase::Skipped);
     let skipped = skipped.map(|status| status.node.as_str()).collect::<Vec<_>>().join(", ");
-    let rest = if skipped.is_empty() { String::new() } else { format!(". Not rebooted: {skipped}") };
+    let rest = if skipped.is_empty() { String::new() } else { format!(". Not {verb}: {skipped}") };
     match series.iter().find(|status| status.phase == RebootPhase::Failed) {
         Some(failed) => {
-            bail!(escape_controls(&format!("the reboot of {} has failed: {}{rest}", failed.node, failed.message)))
+            bail!(escape_controls(&format!("the {noun} of {} has failed: {}{rest}", failed.node, failed.message)))
         }
-        None if !skipped.is_empty() => bail!(escape_controls(&format!("the reboots were cancelled{rest}"))),
+        None if !skipped.is_empty() => bail!(escape_controls(&format!("the {noun} was cancelled{rest}"))),
         None => Ok(()),
-    }
-}
-
-/// Returns the series, and waits while the manager is away.
-async fn fetch(client: &Client) -> anyhow::Result<Vec<RebootStatus>> {
-    let start = Instant::now();
-    loop {
-        let fetched = tokio::time::timeout(REQUEST_TIMEOUT, client.get(REBOOTS_PATH)).await;
-        match fetched.context("the manager does not answer").flatten() {
-            Err(_) if start.elapsed() < OUTAGE_MAX => tokio::time::sleep(Duration::from_secs(1)).await,
-            result => return result.context("cannot watch the reboots, which continue in the cluster"),
-        }
     }
 }

@@ -14,8 +14,8 @@ use crate::commands::values::duration;
 use crate::commands::volume::bind_mounts;
 use crate::commands::volume::copies::managed_volumes;
 use crate::output::{CollectedErrors, escape_controls, print_line, print_note, print_prose, print_warning};
+use crate::watcher::{DETACHED, DetachArg, Interrupted, Watcher};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the steps that follow the drain.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -30,6 +30,8 @@ pub(crate) struct NodeRemoveArgs {
     /// Move the volumes of services to other nodes first
     #[arg(long)]
     move_volumes: bool,
+    #[command(flatten)]
+    wait: DetachArg,
     /// Names or IDs of the nodes
     #[arg(required = true)]
     nodes: Vec<String>,
@@ -37,23 +39,30 @@ pub(crate) struct NodeRemoveArgs {
 
 /// Removes the nodes one after the other, so that each removal sees the managers that are left.
 pub(super) async fn run(client: &Client, args: &NodeRemoveArgs) -> anyhow::Result<()> {
+    anyhow::ensure!(!args.wait.detach || args.nodes.len() == 1, "--detach takes one node");
     let default_timeout = if args.force { "0s" } else { "5m" };
     let timeout = Nanos(duration(args.timeout.as_deref().unwrap_or(default_timeout))?);
     let request = RemovalRequest { force: args.force, timeout, move_volumes: args.move_volumes };
     let mut failures = CollectedErrors::default();
     for node in &args.nodes {
-        failures.record(remove(client, node, &request).await);
+        match remove(client, node, &request, args.wait).await {
+            Err(error) if error.is::<Interrupted>() => return Err(error),
+            result => failures.record(result),
+        };
     }
     failures.finish()
 }
 
-async fn remove(client: &Client, node: &str, request: &RemovalRequest) -> anyhow::Result<()> {
+async fn remove(client: &Client, node: &str, request: &RemovalRequest, wait: DetachArg) -> anyhow::Result<()> {
     let node: Node = client.get(&format!("/nodes/{}", escape(node))).await?;
     let before: Vec<Node> = client.get("/nodes").await?;
     let volumes = managed_volumes(client).await?;
     let bound = bind_mounts::describe(client, Some(&node.id)).await?;
     let started = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), request).await?;
     bound.iter().for_each(|list| print_warning(format!("the files of these bind mounts leave the cluster: {list}")));
+    if wait.detach {
+        return print_prose(DETACHED);
+    }
     if request.move_volumes {
         drain::wait_for_volumes(client, &node, &started).await?;
     }
@@ -85,20 +94,15 @@ async fn remove(client: &Client, node: &str, request: &RemovalRequest) -> anyhow
 async fn wait_until_removed(client: &Client, node: &Node, timeout: Duration) -> anyhow::Result<()> {
     let name = &node.description.hostname;
     let start = Instant::now();
-    loop {
-        // Tolerate failed requests, because the removal outlasts a change of the leader.
-        let state = match client.find::<Node>(&format!("/nodes/{}", node.id)).await {
-            Ok(None) => return Ok(()),
-            Ok(Some(Node { removal: None, .. })) => {
-                bail!("the removal of {name} was cancelled by a change of the node")
+    Watcher::new("skep operation ls")
+        .run(async |_| {
+            let Some(found) = client.find::<Node>(&format!("/nodes/{}", node.id)).await? else { return Ok(Some(())) };
+            match found.removal {
+                None => bail!("the removal of {name} was cancelled by a change of the node, or by a user"),
+                Some(Removal::Failed { reason }) => bail!(escape_controls(&reason)),
+                Some(_) if start.elapsed() > timeout => bail!("{name} is not removed yet: see 'skep operation ls'"),
+                Some(_) => Ok(None),
             }
-            Ok(Some(Node { removal: Some(Removal::Failed { reason }), .. })) => bail!(escape_controls(&reason)),
-            Ok(Some(_)) => "it has not left the managers yet".to_owned(),
-            Err(error) => format!("{error:#}"),
-        };
-        if start.elapsed() > timeout {
-            bail!("{name} is not removed yet: {state}. The cluster keeps trying; see 'skep node inspect {name}'");
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        })
+        .await
 }

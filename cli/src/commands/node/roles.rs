@@ -8,9 +8,9 @@ use skep_model::{Availability, NodeRole};
 
 use crate::client::Client;
 use crate::output::{print_line, print_note, print_prose};
+use crate::watcher::Watcher;
 
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Allows or forbids that the cluster promotes a node.
 pub(super) async fn set_auto_promotion(client: &Client, id: &str, is_allowed: bool) -> anyhow::Result<()> {
@@ -71,16 +71,18 @@ pub(super) async fn set(client: &Client, node: &Node, role: NodeRole) -> anyhow:
 async fn wait_for(client: &Client, node: &Node, role: NodeRole) -> anyhow::Result<()> {
     let name = &node.description.hostname;
     let start = Instant::now();
-    loop {
-        let node: Node = client.get(&format!("/nodes/{}", node.id)).await?;
-        if node.is_reachable_manager() == (role == NodeRole::Manager) {
-            return print_line(&format!("{name} is now a {}.", role.as_str()));
-        }
-        ensure!(
-            start.elapsed() < ROLE_CHANGE_TIMEOUT,
-            "{name} did not become a {} in time: check its log with 'journalctl -u skep'",
-            role.as_str()
-        );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    Watcher::new("skep node ls")
+        .run(async |_| {
+            let node: Node = client.get(&format!("/nodes/{}", node.id)).await?;
+            if node.is_reachable_manager() == (role == NodeRole::Manager) {
+                return print_line(&format!("{name} is now a {}.", role.as_str())).map(Some);
+            }
+            ensure!(
+                start.elapsed() < ROLE_CHANGE_TIMEOUT,
+                "{name} did not become a {} in time: check its log with 'journalctl -u skep'",
+                role.as_str()
+            );
+            Ok(None)
+        })
+        .await
 }

@@ -9,8 +9,8 @@ use skep_model::SecretBytes;
 use crate::client::Client;
 use crate::commands::values::replace;
 use crate::local_files::read_text;
-use crate::operations::POLL_INTERVAL;
 use crate::output::{escape_controls, print_line};
+use crate::watcher::Watcher;
 
 const SETTINGS_PATH: &str = "/skep/v1/routes/settings";
 /// Without routes, no node gets the floating address.
@@ -127,14 +127,18 @@ pub(super) async fn run(client: &Client, args: &RouteSettingsArgs) -> anyhow::Re
 /// Returns the settings, after a moment for the leader to choose a node for the floating address.
 async fn await_holder(client: &Client) -> anyhow::Result<RouteSettingsBody> {
     let start = Instant::now();
-    loop {
-        let settings: RouteSettingsBody = client.get(SETTINGS_PATH).await?;
-        if settings.floating_ip.is_none() || !settings.floating_ip_holder.is_empty() || start.elapsed() > HOLDER_TIMEOUT
-        {
-            return Ok(settings);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    Watcher::new("skep route settings")
+        .run(async |_| {
+            let settings: RouteSettingsBody = client.get(SETTINGS_PATH).await?;
+            if settings.floating_ip.is_none()
+                || !settings.floating_ip_holder.is_empty()
+                || start.elapsed() > HOLDER_TIMEOUT
+            {
+                return Ok(Some(settings));
+            }
+            Ok(None)
+        })
+        .await
 }
 
 #[cfg(test)]

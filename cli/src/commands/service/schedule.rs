@@ -1,7 +1,6 @@
 //! Scheduled jobs: the options `--schedule…`, `skep service history` and `skep service trigger`.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use hyper::Method;
@@ -18,8 +17,7 @@ use crate::commands::values::{duration, replace};
 use crate::names::Names;
 use crate::output::{ListArgs, print_error, print_line, print_note};
 use crate::streams::exit_code;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::watcher::Watcher;
 
 /// The options of `service create` and `service update` for a schedule.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -144,18 +142,18 @@ pub(super) async fn trigger(client: &Client, args: TriggerArgs) -> anyhow::Resul
         return print_line(&number.to_string()).map(|()| ExitCode::SUCCESS);
     }
     print_note(format!("Started run {number} of {}. It continues if you press Ctrl-C.", service.name));
-    let mut reported = String::new();
-    let run = loop {
-        let run = find_run(client, &service.id, number).await?;
-        if run.state != RunState::Active {
-            break run;
-        }
-        if !run.error.is_empty() && run.error != reported {
-            print_note(&run.error);
-            reported = run.error;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    };
+    let run = Watcher::new(&format!("skep service ps {}", service.name))
+        .run(async |display| {
+            let run = find_run(client, &service.id, number).await?;
+            if run.state != RunState::Active {
+                return Ok(Some(run));
+            }
+            if !run.error.is_empty() {
+                display.show("error", &run.error);
+            }
+            Ok(None)
+        })
+        .await?;
     print_logs(client, &run).await?;
     match run.state {
         RunState::Succeeded => return Ok(ExitCode::SUCCESS),

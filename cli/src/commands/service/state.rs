@@ -1,7 +1,6 @@
 //! `skep stop`, `start` and `restart` for services.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use skep_api_types::commands::ResolvedService;
 use skep_api_types::service::Service;
@@ -10,8 +9,8 @@ use super::{RegistryAuthUpdate, post_update_with_query};
 use crate::client::Client;
 use crate::converge::{self, ServiceChange, WaitArgs};
 use crate::names::{Names, full_name};
+use crate::watcher::Watcher;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after which the client stops waiting for the tasks. The cluster still stops or starts them.
 const START_TIMEOUT: &str = "5m";
 
@@ -19,14 +18,16 @@ const START_TIMEOUT: &str = "5m";
 pub(crate) async fn stop(client: &Client, names: &Names<'_>, service: &ResolvedService) -> anyhow::Result<()> {
     require_whole_service(service, "stop")?;
     client.post(&format!("/skep/v1/services/{}/stop", service.id)).await?;
-    loop {
-        let now = names.service(&service.id).await?;
-        if now.containers.is_empty() {
-            return Ok(());
-        }
-        anyhow::ensure!(now.stopped, "service {} was started again while it was stopping", service.name);
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    Watcher::new("skep ps")
+        .poll(async |_| {
+            let now = names.service(&service.id).await?;
+            if now.containers.is_empty() {
+                return Ok(Some(()));
+            }
+            anyhow::ensure!(now.stopped, "service {} was started again while it was stopping", service.name);
+            Ok(None)
+        })
+        .await
 }
 
 /// Starts a service, and waits until its tasks run.

@@ -1,18 +1,13 @@
 //! `skep swarm ca`
 
-use std::io::IsTerminal as _;
-use std::time::Duration;
-
 use anyhow::Context as _;
-use indicatif::{ProgressBar, ProgressStyle};
 use skep_api_types::node::Node;
 use skep_api_types::swarm::Swarm;
 
 use crate::client::Client;
 use crate::commands::values::nanos;
-use crate::output::{print_line, print_note};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use crate::output::print_line;
+use crate::watcher::{Amount, Watcher};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct CaArgs {
@@ -65,26 +60,24 @@ fn show(swarm: &Swarm) -> anyhow::Result<()> {
 
 /// Waits until all nodes have a certificate of the new root CA and trust it.
 async fn wait(client: &Client, quiet: bool) -> anyhow::Result<()> {
-    let bar = if quiet || !std::io::stderr().is_terminal() { ProgressBar::hidden() } else { ProgressBar::new(1) };
-    bar.set_style(ProgressStyle::with_template("{bar:30} {pos}/{len} nodes {wide_msg}")?);
-    let mut reported = String::new();
-    loop {
-        let swarm: Swarm = client.get("/swarm").await?;
-        let nodes: Vec<Node> = client.get("/nodes").await?;
-        let progress = CaRotationProgress::new(&swarm, &nodes);
-        bar.set_length(nodes.len() as u64);
-        bar.set_position((nodes.len() - progress.pending) as u64);
-        bar.set_message(progress.blocked_by.clone());
-        if !progress.blocked_by.is_empty() && progress.blocked_by != reported && bar.is_hidden() && !quiet {
-            print_note(&progress.blocked_by);
-        }
-        reported = progress.blocked_by;
-        if progress.pending == 0 && !progress.in_progress {
-            bar.finish_and_clear();
-            return Ok(());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    Watcher::new("skep operation ls")
+        .quiet(quiet)
+        .run(async |display| {
+            let swarm: Swarm = client.get("/swarm").await?;
+            let nodes: Vec<Node> = client.get("/nodes").await?;
+            let progress = CaRotationProgress::new(&swarm, &nodes);
+            let total = nodes.len() as u64;
+            display.show_amount(
+                "nodes",
+                "renewing the certificates of the nodes",
+                Amount::Count { done: total - progress.pending as u64, total },
+            );
+            if !progress.blocked_by.is_empty() {
+                display.show("obstacle", &progress.blocked_by);
+            }
+            Ok((progress.pending == 0 && !progress.in_progress).then_some(()))
+        })
+        .await
 }
 
 /// The progress of a root CA rotation.

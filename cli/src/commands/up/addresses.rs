@@ -16,6 +16,7 @@ use crate::commands::deployment::services;
 use crate::commands::route::{self, ROUTES_PATH};
 use crate::converge::release::short_name;
 use crate::output::{print_aligned, print_note, print_warning, socket};
+use crate::watcher::Watcher;
 
 /// Ports of well-known programs that do not speak HTTP.
 const NON_HTTP_PORTS: [u16; 14] = [21, 22, 25, 53, 389, 1433, 1883, 3306, 5432, 5672, 6379, 9092, 11211, 27017];
@@ -24,7 +25,6 @@ const HTTPS_PORTS: [u16; 2] = [443, 8443];
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which the user is told about the wait.
 const NOTE_DELAY: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Prints and returns the addresses of routes and published ports. First waits for the certificates of the
 /// routes, until the user presses Ctrl-C.
@@ -68,31 +68,35 @@ pub(crate) async fn await_certificates(
 ) -> anyhow::Result<()> {
     let start = Instant::now();
     let mut has_noted = false;
-    loop {
-        let mut list: RouteList = client.get(ROUTES_PATH).await?;
-        list.routes.retain(&is_selected);
-        let problems = route::problems(&list);
-        let pending = list.routes.iter().filter(|route| route.certificate == RouteCertificateState::Pending);
-        let pending: BTreeSet<&str> = pending.map(|route| route.host.as_str()).collect();
-        let hosts = match pending.first() {
-            Some(host) if pending.len() == 1 => (*host).to_owned(),
-            Some(_) | None => format!("{} hosts", pending.len()),
-        };
-        // The leader needs a moment to give the first proxies their addresses.
-        let is_decided = if problems.is_empty() { pending.is_empty() } else { start.elapsed() >= NOTE_DELAY };
-        if is_decided || start.elapsed() >= CERTIFICATE_TIMEOUT {
-            problems.iter().for_each(print_warning);
-            if !pending.is_empty() {
-                print_warning(format!("there is no certificate for {hosts} yet: 'skep route ls' shows the progress"));
+    Watcher::new("skep route ls")
+        .poll(async |_| {
+            let mut list: RouteList = client.get(ROUTES_PATH).await?;
+            list.routes.retain(&is_selected);
+            let problems = route::problems(&list);
+            let pending = list.routes.iter().filter(|route| route.certificate == RouteCertificateState::Pending);
+            let pending: BTreeSet<&str> = pending.map(|route| route.host.as_str()).collect();
+            let hosts = match pending.first() {
+                Some(host) if pending.len() == 1 => (*host).to_owned(),
+                Some(_) | None => format!("{} hosts", pending.len()),
+            };
+            // The leader needs a moment to give the first proxies their addresses.
+            let is_decided = if problems.is_empty() { pending.is_empty() } else { start.elapsed() >= NOTE_DELAY };
+            if is_decided || start.elapsed() >= CERTIFICATE_TIMEOUT {
+                problems.iter().for_each(print_warning);
+                if !pending.is_empty() {
+                    print_warning(format!(
+                        "there is no certificate for {hosts} yet: 'skep route ls' shows the progress"
+                    ));
+                }
+                return Ok(Some(()));
             }
-            return Ok(());
-        }
-        if !has_noted && start.elapsed() >= NOTE_DELAY {
-            print_note(format!("Waiting for the certificate of {hosts}"));
-            has_noted = true;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+            if !has_noted && start.elapsed() >= NOTE_DELAY {
+                print_note(format!("Waiting for the certificate of {hosts}"));
+                has_noted = true;
+            }
+            Ok(None)
+        })
+        .await
 }
 
 /// Returns the addresses of the nodes that run a service.

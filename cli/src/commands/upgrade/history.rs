@@ -6,12 +6,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
+use skep_model::reboot::{INSTALLED, PREVIOUS};
 
-use crate::install::INSTALLED;
 use crate::remote::RootShell;
 
-/// The binary that the last installation has replaced.
-pub(super) const PREVIOUS: &str = "/usr/local/lib/skep/previous";
 /// The file with the digests of the old and the new binary of the last upgrade.
 const RECORD: &str = "/usr/local/lib/skep/upgrade";
 /// The word in place of the digest of a missing file.
@@ -21,7 +19,7 @@ const MISSING: &str = "none";
 #[derive(Debug)]
 pub(super) struct History {
     current: Option<String>,
-    previous: Option<String>,
+    pub(super) previous: Option<String>,
     /// The binary that the last upgrade meant to replace.
     old: Option<String>,
     /// The binary that the last upgrade meant to install.
@@ -74,6 +72,9 @@ pub(super) fn needs_rollback<'a>(nodes: &'a [History]) -> anyhow::Result<Vec<boo
         Some(digest) => Version::Other(digest),
     };
     let running: BTreeSet<Version<'_>> = nodes.iter().map(|node| version(&node.current)).collect();
+    let is_untouched =
+        |node: &'a History| version(&node.current) == Version::Old && version(&node.previous) != Version::New;
+    ensure!(!nodes.iter().all(is_untouched), "the last upgrade has changed no node, so there is nothing to roll back");
     let is_ahead = |node: &'a History| match (version(&node.current), version(&node.previous)) {
         // An earlier rollback has already changed this node.
         (Version::Old, Version::New) => false,
@@ -109,5 +110,10 @@ mod tests {
         check(&["a1 a2 a1 a2", "x1 x2 x1 x2"], Some(&[true, true]));
         // One node got a later version by hand.
         check(&["a2 a1 a1 a2", "x3 x2 x1 x2"], Some(&[false, true]));
+    }
+
+    #[test]
+    fn upgrade_that_has_changed_nothing_is_not_rolled_back_to_an_even_older_version() {
+        assert!(needs_rollback(&[History::parse("b - a - b c"), History::parse("b - a - b c")]).is_err());
     }
 }

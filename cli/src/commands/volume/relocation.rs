@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use skep_api_types::managed_volume::{AcceptRequest, ManagedVolume, MoveRequest, PromoteRequest, VolumeCopy};
 use skep_api_types::node::Node;
-use skep_api_types::operation::{Operation, OperationKind};
+use skep_api_types::volume_operation::VolumeOperation;
 use skep_model::Timestamp;
 use skep_model::managed_volume::CopyState;
 
@@ -14,8 +14,9 @@ use crate::client::{Client, escape};
 use crate::commands::service::schedule::format_time;
 use crate::commands::values::size;
 use crate::confirmation::confirm;
-use crate::operations::{self, DetachArg, format_duration, print_escaped};
+use crate::operations::{self, format_duration, print_escaped};
 use crate::output::{escape_controls, print_note, print_warning};
+use crate::watcher::DetachArg;
 
 #[derive(clap::Args)]
 pub(crate) struct MoveArgs {
@@ -25,16 +26,12 @@ pub(crate) struct MoveArgs {
     /// Maximum bytes per second while the service runs, such as 50MB [default: no limit]
     #[arg(long, value_name = "SIZE")]
     rate: Option<String>,
-    /// Cancel the move of the volume
-    #[arg(long, conflicts_with_all = ["node", "from", "rate", "detach"])]
-    cancel: bool,
     #[command(flatten)]
     wait: DetachArg,
     /// Name of the volume
     volume: String,
     /// Name or ID of the new node
-    #[arg(required_unless_present = "cancel")]
-    node: Option<String>,
+    node: String,
 }
 
 #[derive(clap::Args)]
@@ -67,22 +64,12 @@ pub(crate) struct AcceptArgs {
     volumes: Vec<String>,
 }
 
-fn cancel_command(volume: &str) -> String {
-    format!("skep volume move --cancel {volume}")
-}
-
 pub(super) async fn move_volume(client: &Client, args: MoveArgs) -> anyhow::Result<()> {
     let name = &args.volume;
-    let Some(to) = args.node else {
-        let is_move = |it: &Operation| matches!(it.kind, OperationKind::Move | OperationKind::Promote);
-        let found = operations::cancel(client, |it| is_move(it) && it.volumes.contains(name)).await?;
-        anyhow::ensure!(found, "volume {name} is not being moved");
-        return Ok(());
-    };
     let rate = args.rate.as_deref().map(size).transpose()?.unwrap_or_default().unsigned_abs();
-    let request = MoveRequest { to, from: args.from, rate };
+    let request = MoveRequest { to: args.node, from: args.from, rate };
     let started = client.post_json(&format!("{VOLUMES_PATH}/{}/move", escape(name)), &request).await?;
-    let ended = args.wait.watch(client, &started, &cancel_command(name)).await?;
+    let ended = args.wait.watch(client, &started).await?;
     operations::succeeded(&ended).try_for_each(operations::print_move)?;
     operations::check(&ended)
 }
@@ -137,8 +124,8 @@ pub(super) async fn promote(client: &Client, args: PromoteArgs) -> anyhow::Resul
     let watch = TrashWatch::of(&managed_volumes(client).await?);
     let request = PromoteRequest { copy: copy.map(|copy| copy.id.clone()), force: args.force };
     let started = client.post_json(&format!("{path}/promote"), &request).await?;
-    let ended = args.wait.watch(client, &started, &cancel_command(name)).await?;
-    for Operation { volumes, node, .. } in operations::succeeded(&ended) {
+    let ended = args.wait.watch(client, &started).await?;
+    for VolumeOperation { volumes, node, .. } in operations::succeeded(&ended) {
         print_escaped(&format!("Promoted the copy of {} on {node}.", volumes.join(", ")))?;
     }
     ended.iter().try_for_each(operations::print_left_directories)?;

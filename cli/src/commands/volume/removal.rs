@@ -10,8 +10,8 @@ use super::copies::{VOLUMES_PATH, managed_volumes, node_names};
 use super::trash::TrashWatch;
 use crate::client::{Client, escape, is_not_found};
 use crate::confirmation::confirm;
-use crate::operations::POLL_INTERVAL;
 use crate::output::{CollectedErrors, print_line, print_note, print_warning};
+use crate::watcher::Watcher;
 
 /// How long to wait until the nodes that are ready have removed their copies.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -118,24 +118,27 @@ pub(crate) async fn remove_copies(client: &Client, request: &RemoveRequest) -> a
 /// Waits until the nodes that are ready have deleted or hidden the copies of these volumes that they were told to.
 pub(crate) async fn await_removal(client: &Client, names: &[String]) -> anyhow::Result<()> {
     let start = Instant::now();
-    loop {
-        let ManagedVolumeList { mut volumes, .. } = client.get(VOLUMES_PATH).await?;
-        volumes.retain(|volume| names.contains(&volume.name));
-        let copies = || volumes.iter().flat_map(|volume| &volume.copies).filter(|copy| copy.node_state != "removed");
-        let is_left = |copy: &&VolumeCopy| {
-            copy.state == CopyState::Deleted || copy.trash.as_ref().is_some_and(|trash| trash.is_visible)
-        };
-        let busy = node_names(copies().filter(is_left).filter(|copy| copy.is_on_ready_node()));
-        if busy.is_empty() || start.elapsed() > DELETION_TIMEOUT {
-            if !busy.is_empty() {
-                print_warning(format!("the data on {busy} is not removed yet: a container may still use it"));
+    Watcher::new("skep volume ls")
+        .poll(async |_| {
+            let ManagedVolumeList { mut volumes, .. } = client.get(VOLUMES_PATH).await?;
+            volumes.retain(|volume| names.contains(&volume.name));
+            let copies =
+                || volumes.iter().flat_map(|volume| &volume.copies).filter(|copy| copy.node_state != "removed");
+            let is_left = |copy: &&VolumeCopy| {
+                copy.state == CopyState::Deleted || copy.trash.as_ref().is_some_and(|trash| trash.is_visible)
+            };
+            let busy = node_names(copies().filter(is_left).filter(|copy| copy.is_on_ready_node()));
+            if busy.is_empty() || start.elapsed() > DELETION_TIMEOUT {
+                if !busy.is_empty() {
+                    print_warning(format!("the data on {busy} is not removed yet: a container may still use it"));
+                }
+                let down = node_names(copies().filter(is_left).filter(|copy| !copy.is_on_ready_node()));
+                if !down.is_empty() {
+                    print_note(format!("These nodes are down, and remove their copies when they return: {down}"));
+                }
+                return Ok(Some(()));
             }
-            let down = node_names(copies().filter(is_left).filter(|copy| !copy.is_on_ready_node()));
-            if !down.is_empty() {
-                print_note(format!("These nodes are down, and remove their copies when they return: {down}"));
-            }
-            return Ok(());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+            Ok(None)
+        })
+        .await
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use skep_api_types::managed_volume::{
     ManagedVolume, ManagedVolumeList, RecoverRequest, RecoveredCopy, Trash, VolumeCopy,
 };
-use skep_api_types::operation::Operation;
+use skep_api_types::volume_operation::VolumeOperation;
 use skep_model::Timestamp;
 use skep_model::managed_volume::CopyState;
 
@@ -14,8 +14,9 @@ use super::copies::{VOLUMES_PATH, managed_volumes};
 use crate::client::Client;
 use crate::commands::service::schedule::format_time;
 use crate::confirmation::confirm;
-use crate::operations::{self, DetachArg, print_escaped};
+use crate::operations::{self, print_escaped};
 use crate::output::{ListArgs, ago, bytes, escape_controls, print_note};
+use crate::watcher::DetachArg;
 
 const RECOVERIES_PATH: &str = "/skep/v1/volume-recoveries";
 
@@ -99,9 +100,8 @@ pub(super) async fn recover(client: &Client, args: RecoverArgs) -> anyhow::Resul
 
     let watch = TrashWatch::of(&managed_volumes(client).await?);
     let started = client.post_json(RECOVERIES_PATH, &request).await?;
-    let cancel = format!("skep volume move --cancel {}", plan.first().map_or("", |first| &first.volume));
-    let ended = args.wait.watch(client, &started, &cancel).await?;
-    for Operation { volumes, node, .. } in operations::succeeded(&ended) {
+    let ended = args.wait.watch(client, &started).await?;
+    for VolumeOperation { volumes, node, .. } in operations::succeeded(&ended) {
         print_escaped(&format!("Recovered {} on {node}.", volumes.join(", ")))?;
     }
     watch.report(client, plan.iter().map(|recovered| &recovered.volume)).await;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap_complete::Shell;
 use serde::{Deserialize, Serialize};
+use skep_model::reboot::{PREVIOUS, STAGED};
 
 use super::ensure_free_or_linked;
 
@@ -17,8 +18,6 @@ const UNITS: [(&str, &str); 2] = [
 ];
 /// The path of the binary as written in the [`UNITS`].
 const SERVICE_PROGRAM: &str = "/usr/local/bin/skep";
-/// Backup path of the previously installed binary, for `skep upgrade --rollback`.
-const PREVIOUS: &str = "/usr/local/lib/skep/previous";
 /// The file in which `skep upgrade` records the binaries of the last upgrade.
 const UPGRADE_RECORD: &str = "/usr/local/lib/skep/upgrade";
 const CONFIG: &str = "/etc/skep/daemon.json";
@@ -127,7 +126,7 @@ impl InstallLayout {
         let mut files: Vec<PathBuf> = pages.filter(is_ours).collect();
         files.extend(self.completions().map(|(_, path)| path));
         files.extend(UNITS.map(|(name, _)| self.path(self.units_dir).join(name)));
-        files.extend([self.program.clone(), PREVIOUS.into(), UPGRADE_RECORD.into()]);
+        files.extend([self.program.clone(), PREVIOUS.into(), STAGED.into(), UPGRADE_RECORD.into()]);
         if fs::read_link(DOCKER_PROGRAM).is_ok_and(|target| target == self.program) {
             files.push(DOCKER_PROGRAM.into());
         }

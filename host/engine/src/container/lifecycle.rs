@@ -146,6 +146,7 @@ mod tests {
             started_at: at,
             finished_at: at,
             oom_killed: false,
+            host_shortage: None,
             error: String::new(),
             cause: crate::ExitCause::Process,
         }

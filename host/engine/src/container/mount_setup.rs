@@ -31,7 +31,7 @@ pub(crate) fn populate_volumes(
             && let Ok(image_dir) = root::open_in_root(root, Path::new(mount.target.trim_start_matches('/')))
         {
             let image_dir = Path::new("/proc/self/fd").join(image_dir.as_raw_fd().to_string());
-            volume::populate(&volume.1, &image_dir)?;
+            volume::populate_within(&volume.1, &image_dir, config.budget.is_some().then_some(&volume.1))?;
         }
     }
     Ok(())

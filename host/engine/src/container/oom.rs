@@ -32,6 +32,19 @@ impl OomKillDetector {
         Self { counter: counter.to_owned(), log: if is_managed_by_systemd { log().ok() } else { None } }
     }
 
+    /// Returns the peak usage of a container that has never run out of memory at its own limit. It is 0 if the kernel does
+    /// not record it.
+    pub(crate) fn host_shortage(&self) -> Option<u64> {
+        let number =
+            |name: &str| fs::read_to_string(self.counter.with_file_name(name)).ok()?.trim().parse::<u64>().ok();
+        if let Some(peak) = number("memory.max_usage_in_bytes") {
+            // Version 1 only counts how often the limit was reached, which the page cache also does.
+            return (number("memory.failcnt")? + number("memory.memsw.failcnt").unwrap_or(0) == 0).then_some(peak);
+        }
+        let events = fs::read_to_string(&self.counter).ok()?;
+        events.lines().any(|line| line == "oom 0").then(|| number("memory.peak").unwrap_or(0))
+    }
+
     /// Returns whether the OOM killer killed a process in the container `id`, whose first process
     /// was `pid`.
     pub(crate) fn any(&mut self, id: &str, pid: i32) -> bool {

@@ -367,6 +367,11 @@ fn external_dns_servers(host: &str) -> Vec<String> {
     if servers.is_empty() { FALLBACK_SERVERS.map(str::to_owned).into() } else { servers }
 }
 
+/// Returns the DNS servers in a container's `/etc/resolv.conf`.
+pub(crate) fn name_servers(config: &ContainerConfig) -> Vec<IpAddr> {
+    values_of(&resolv_conf(config), "nameserver").into_iter().filter_map(|text| text.parse().ok()).collect()
+}
+
 fn resolv_conf(config: &ContainerConfig) -> String {
     let host = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     resolv_conf_from(config, &host)

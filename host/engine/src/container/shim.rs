@@ -414,7 +414,12 @@ fn relay_until_exit(
     release_memory();
     streams.run(pidfd, None, &|| (), &release_memory)?;
     let oom_killed = oom_kills.any(&config.id, pid.as_raw());
-    let record = ExitRecord { code: exit_code(pid)?, at_nanos: now().as_nanos(), oom_killed };
+    let record = ExitRecord {
+        code: exit_code(pid)?,
+        at_nanos: now().as_nanos(),
+        oom_killed,
+        host_shortage: oom_kills.host_shortage().filter(|_| oom_killed),
+    };
     let bytes = serde_json::to_vec(&record)?;
     // If the disk is full, write the record to `run_dir`, which usually is a tmpfs.
     disk::write_unsynced(&dir.join("exit.json"), &bytes)
@@ -464,7 +469,7 @@ pub fn exec_main(dir: &Path) -> i32 {
         Ok((pid, fds, limit)) => {
             send_response(&ShimResponse::Started { pid: pid.as_raw() });
             let code = watch_exec(pid, fds, limit).unwrap_or(126);
-            let record = ExitRecord { code, at_nanos: now().as_nanos(), oom_killed: false };
+            let record = ExitRecord { code, at_nanos: now().as_nanos(), oom_killed: false, host_shortage: None };
             // Save the exit code in case the daemon has restarted: only the daemon that spawned
             // this shim can get the code from `wait`.
             let _ = disk::write_unsynced(&dir.join(EXIT), &serde_json::to_vec(&record).unwrap_or_default());
@@ -483,7 +488,7 @@ fn exec(dir: &Path) -> Result<(Pid, StdioFds, Option<Duration>), StartFailure> {
     let stdio = ContainerStdio::new(config.stdio, dir, config.owner)?;
     sys::reset_ignored_signals();
     let result = match &config.runtime {
-        None => create_exec_process(&config, &stdio),
+        None => without_leftovers(&config.root.join(&config.id), || create_exec_process(&config, &stdio)),
         Some(runtime) => {
             let runner = RuntimeCli { runtime, root: &config.root };
             become_subreaper()
@@ -493,6 +498,25 @@ fn exec(dir: &Path) -> Result<(Pid, StdioFds, Option<Duration>), StartFailure> {
     };
     sys::ignore_sigpipe();
     Ok((Pid::from_raw(result?), stdio.finish()?, config.limit))
+}
+
+/// Calls `create`, and removes the socket and the link that libcontainer leaves in a container's state directory for each exec.
+///
+/// Their names are random. So each exec shares a lock while it starts, and whichever is the last one removes them all.
+fn without_leftovers<T>(state_dir: &Path, create: impl FnOnce() -> T) -> T {
+    let lock = fs::File::create(state_dir.join("execs.lock")).ok().filter(|file| file.lock_shared().is_ok());
+    let created = create();
+    if let Some(lock) = lock {
+        if lock.try_lock().is_ok() {
+            let files = fs::read_dir(state_dir).into_iter().flatten().flatten();
+            files
+                .filter(|file| file.file_name().as_encoded_bytes().starts_with(b"tenant-"))
+                .for_each(|file| disk::remove_any(&file.path()));
+        }
+        // A process that has failed to start may still have a copy of the descriptor.
+        let _ = lock.unlock();
+    }
+    created
 }
 
 fn create_exec_process(config: &ExecConfig, stdio: &ContainerStdio) -> Result<i32, StartFailure> {

@@ -167,6 +167,10 @@ pub(crate) fn capabilities(config: &ContainerConfig) -> BTreeSet<String> {
     if config.is_confined && matches!(config.network, NetworkMode::Bridge | NetworkMode::Container(_)) {
         set.remove("CAP_NET_RAW");
     }
+    // A packet socket would bypass the rules in its network namespace.
+    if config.budget.is_some() {
+        set.remove("CAP_NET_RAW");
+    }
     set
 }
 

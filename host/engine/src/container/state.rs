@@ -50,6 +50,9 @@ pub struct ContainerExit {
     pub started_at: Timestamp,
     pub finished_at: Timestamp,
     pub oom_killed: bool,
+    /// Present if the host has lacked the memory, and not the container's limit: the container's peak usage in bytes, or 0.
+    #[serde(default)]
+    pub host_shortage: Option<u64>,
     /// The reason why the start failed, the shim killed the process, or the exit code is unknown.
     /// Empty otherwise.
     pub error: String,
@@ -100,4 +103,6 @@ pub(crate) struct ExitRecord {
     pub(crate) code: i32,
     pub(crate) at_nanos: i64,
     pub(crate) oom_killed: bool,
+    #[serde(default)]
+    pub(crate) host_shortage: Option<u64>,
 }

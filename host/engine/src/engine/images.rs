@@ -1,5 +1,7 @@
 //! The images of this host: pulls, pushes and removes them, and shares them with other nodes.
 
+mod digests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -7,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use futures::{TryFutureExt as _, TryStreamExt as _};
+use skep_model::registry_login::RegistryLogin;
+
 use skep_dockerfile::instruction;
 use skep_images::archive::{self, ImageToSave};
 use skep_images::attestation::{Attestation, encode_statement};
@@ -20,7 +23,9 @@ use skep_images::pull::{ImageTransfer, PullProgress, RegistryConfig, ResolvedIma
 use skep_images::push::{self, PushResult};
 use skep_images::sharing::{self, LayerPiece, PeerPull, SharedLayer};
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageRemovalResult, ImageStore, ManifestsAndConfigs};
-use skep_images::{Platform, familiar, normalize, normalize_new_tag, package_url, platform, repository, short_id};
+use skep_images::{
+    Platform, Recipient, familiar, normalize, normalize_new_tag, package_url, platform, repository, short_id,
+};
 use skep_model::{Timestamp, with_causes};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -37,9 +42,6 @@ use crate::container::rootfs::StorageBackend;
 
 /// The maximum time to wait for a registry before falling back to the local copy of an image.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of layers that are compressed at the same time.
-const COMPRESSIONS_MAX: usize = 4;
-
 /// The images of this host, their layers, and the caches of builds.
 pub struct Images {
     store: Arc<ImageStore>,
@@ -63,6 +65,15 @@ impl fmt::Debug for Images {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Images").finish_non_exhaustive()
     }
+}
+
+/// The result of loading an archive.
+#[derive(Debug)]
+pub struct LoadedImages {
+    /// The lines for the user.
+    pub messages: Vec<String>,
+    /// The names of the images, as [`archive::load`] returns them.
+    pub names: BTreeSet<String>,
 }
 
 /// One entry of an image's history.
@@ -298,6 +309,7 @@ impl Images {
     /// receiver is too slow.
     pub async fn pull(
         &self,
+        recipient: Recipient,
         name: &str,
         platform: Option<&Platform>,
         credentials: &Credentials,
@@ -307,7 +319,7 @@ impl Images {
             return self.get_for(name, platform);
         }
         let _guard = self.unreferenced_layers.read().await;
-        let image = self.transfer.pull(name, platform, credentials, progress).await?;
+        let image = self.transfer.pull(recipient, name, platform, credentials, progress).await?;
         self.emit_event("pull", familiar(name), name);
         Ok(image)
     }
@@ -385,10 +397,19 @@ impl Images {
 
     /// Adds a name to an image and all its variants.
     pub fn tag(&self, name: &str, new: &str) -> Result<(), EngineError> {
+        self.tag_for(Recipient::Host, name, new)
+    }
+
+    /// Like [`tag`](Self::tag). If `name` has a digest, the new tag stands for that digest.
+    pub fn tag_for(&self, recipient: Recipient, name: &str, new: &str) -> Result<(), EngineError> {
         let images = self.variants(name)?;
         let full = normalize_new_tag(new).map_err(|error| EngineError::Invalid(error.to_string()))?;
         for image in &images {
-            self.store.tag(&image.id, full.clone()).map_err(disk_error(format!("tagging image {new}")))?;
+            let failed = || disk_error(format!("tagging image {new}"));
+            self.store.tag_for(recipient, &image.id, full.clone()).map_err(failed())?;
+            if let Some(digest) = digests::in_name(name).filter(|_| recipient.uses_host_tags()) {
+                self.store.set_tag_digest(&image.id, &full, &digest).map_err(failed())?;
+            }
         }
         self.emit_event("tag", &images[0].id, new);
         Ok(())
@@ -446,6 +467,13 @@ impl Images {
 
     /// Removes unused images for which `is_selected` returns true. Returns what was removed.
     pub fn prune(&self, is_selected: impl Fn(&Image) -> bool) -> ImageRemovalResult {
+        let mut all = self.remove_unused(is_selected);
+        all.bytes += self.prune_layers().unwrap_or(0);
+        all
+    }
+
+    /// Like [`prune`](Self::prune), but keeps the layers that only the build cache has.
+    pub fn remove_unused(&self, is_selected: impl Fn(&Image) -> bool) -> ImageRemovalResult {
         let mut all = ImageRemovalResult::default();
         for id in self.list().into_iter().map(|image| image.id) {
             // Look at each image just before its removal, because it may have got a name by then.
@@ -455,7 +483,6 @@ impl Images {
             };
             all.add(self.store.unless_leased(&id, prune).unwrap_or_default());
         }
-        all.bytes += self.prune_layers().unwrap_or(0);
         all
     }
 
@@ -494,6 +521,12 @@ impl Images {
     fn prune_storage(&self) -> Result<(), EngineError> {
         let layer_exists = |layer: &str| self.store.has_directory(layer) || self.data_dir.join(layer).is_dir();
         self.storage().prune(&layer_exists).map_err(disk_error("removing storage for deleted layers"))
+    }
+
+    /// Returns whether images are being pulled, loaded or built. A removal then frees no layers.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.unreferenced_layers.try_write().is_err()
     }
 
     /// Prevents the removal of unused layers until the returned guard is dropped. Hold the guard
@@ -613,17 +646,16 @@ impl Images {
     }
 
     /// Loads images from a tar archive: those for the given platforms, or all if `platforms` is
-    /// empty. Returns messages for the user. Performs blocking I/O.
-    /// Fails at an image with a tag for which `may_tag` returns false.
+    /// empty. Performs blocking I/O.
     pub fn load(
         &self,
         archive: impl Read,
         platforms: &[Platform],
-        may_tag: &dyn Fn(&str) -> bool,
-    ) -> Result<Vec<String>, EngineError> {
+        recipient: Recipient,
+    ) -> Result<LoadedImages, EngineError> {
         let _guard = self.unreferenced_layers.blocking_read();
         let before = self.list();
-        let loaded = archive::load(&self.store, archive, platforms, may_tag)
+        let loaded = archive::load(&self.store, archive, platforms, recipient)
             .map_err(|error| EngineError::Invalid(format!("cannot load the archive: {}", with_causes(&error))))?;
         let mut messages = Vec::new();
         for (image, tags) in &loaded {
@@ -647,7 +679,7 @@ impl Images {
                 messages.push(line);
             }
         }
-        Ok(messages)
+        Ok(LoadedImages { messages, names: loaded.into_iter().flat_map(|(_, names)| names).collect() })
     }
 
     /// Creates an image from a tar archive of a file system. `changes` are Dockerfile instructions
@@ -705,9 +737,22 @@ impl Images {
         sharing::shared_piece(&self.store, &self.transfer.partial_layers, image, layer, number)
     }
 
-    /// Returns whether the registry in an image's name offers the image.
-    pub async fn is_in_registry(&self, name: &str, credentials: &Credentials) -> bool {
-        self.transfer.resolve(name, credentials).await.is_ok()
+    /// Asks the registry in an image's name for its digest, whatever this host has.
+    pub async fn resolve_in_registry(
+        &self,
+        name: &str,
+        credentials: &Credentials,
+    ) -> Result<ResolvedImage, EngineError> {
+        Ok(self.transfer.resolve(name, credentials).await?)
+    }
+
+    /// Returns the credentials for an image: the user's `own`, unless only the cluster's login can work.
+    pub async fn choose_credentials(&self, name: &str, own: Credentials, login: Option<&RegistryLogin>) -> Credentials {
+        let Some(login) = login else { return own };
+        if !matches!(own, Credentials::Anonymous) && self.transfer.resolve(name, &own).await.is_ok() {
+            return own;
+        }
+        Credentials::Basic { username: login.username.clone(), password: login.password.clone() }
     }
 
     /// Returns the maximum rate at which this host sends images to other nodes, in bytes per
@@ -727,8 +772,9 @@ impl Images {
         name: &str,
         credentials: &Credentials,
     ) -> Result<(ResolvedImage, Option<String>), EngineError> {
-        let digest = name.split_once('@').and_then(|(_, digest)| digest.parse::<Digest>().ok());
-        if let Some(resolved) = digest.and_then(|digest| self.describe(&digest, &self.store.variants(name))) {
+        if let Some(resolved) = digests::in_name(name)
+            .and_then(|digest| digests::describe(&self.store, &digest, &self.store.variants(name)))
+        {
             return Ok((resolved, None));
         }
         let resolving = self.transfer.resolve(name, credentials);
@@ -754,11 +800,9 @@ impl Images {
     #[must_use]
     pub fn is_unpublished(&self, name: &str) -> bool {
         let Some(tag) = normalize(name).filter(|_| !name.contains('@') && !is_builtin(name)) else { return false };
-        let prefix = format!("{}@", repository(name));
-        self.store.find(name).is_some_and(|image| {
-            let mut published = image.digests.difference(&image.unpublished);
-            image.tags.contains(&tag) && !published.any(|digest| digest.starts_with(&prefix))
-        })
+        self.store
+            .find(name)
+            .is_some_and(|image| image.tags.contains(&tag) && image.published_in(&repository(name)).next().is_none())
     }
 
     /// Returns a local image's reference with its digest, such as `shop:latest@sha256:…`. Other
@@ -771,13 +815,13 @@ impl Images {
     /// Resolves an image's tag to the digest by which other nodes can fetch the image from this
     /// host.
     pub async fn resolve_locally(&self, name: &str) -> Result<ResolvedImage, EngineError> {
-        self.resolve_as(self.variants(name)?, name).await
+        digests::resolve(&self.store, &self.variants(name)?, name).await
     }
 
     /// Loads the one image of an archive that has no tags, and returns its ID. Performs blocking I/O.
     pub fn load_untagged(&self, archive: impl Read) -> Result<String, EngineError> {
         let _guard = self.unreferenced_layers.blocking_read();
-        let loaded = archive::load(&self.store, archive, &[], &|name| name.contains('@'))
+        let loaded = archive::load(&self.store, archive, &[], Recipient::Host)
             .map_err(|error| EngineError::Invalid(format!("cannot load the archive: {}", with_causes(&error))))?;
         let images = loaded.into_iter().map(|(image, _)| image);
         let image = images.min_by_key(|image| Platform::host().rank(&image.platform()).unwrap_or(u32::MAX));
@@ -786,48 +830,10 @@ impl Images {
         Ok(image.id.to_string())
     }
 
-    /// Like [`pinned`](Self::pinned), for the image `id`. The image need not have the tag in `name`.
-    pub async fn pinned_as(&self, id: &str, name: &str) -> Result<String, EngineError> {
+    /// Like [`pinned`](Self::pinned), for the variants with these IDs. They need not have the tag in `name`.
+    pub async fn pinned_as(&self, ids: &[&str], name: &str) -> Result<String, EngineError> {
         let full = normalize(name).ok_or_else(|| EngineError::NoImage(name.to_owned()))?;
-        Ok(format!("{}@{}", familiar(&full), self.resolve_as(self.variants(id)?, name).await?.digest))
-    }
-
-    /// Returns the digest that `images` have in the repository of `name`, and gives them one if necessary.
-    async fn resolve_as(&self, images: Vec<Image>, name: &str) -> Result<ResolvedImage, EngineError> {
-        // Keep the digest from the registry, if there is one: services may already use it.
-        let prefix = format!("{}@", repository(name));
-        // A digest that this host gave to an earlier build does not include the platforms that were added since.
-        let is_current = |known: &&String| {
-            !images[0].unpublished.contains(*known) || images.iter().all(|image| image.digests.contains(*known))
-        };
-        let known =
-            images[0].digests.iter().filter(is_current).filter_map(|known| known.strip_prefix(&prefix)?.parse().ok());
-        if let Some(resolved) = known.into_iter().find_map(|digest| self.describe(&digest, &images)) {
-            return Ok(resolved);
-        }
-        let identify = async || {
-            // Compress the layers before computing the image's digest. Otherwise, the first push
-            // would compress them, which would change the digest.
-            let layers: BTreeSet<&Digest> = images.iter().flat_map(|image| &image.layers).collect();
-            futures::stream::iter(layers.into_iter().map(Ok))
-                .try_for_each_concurrent(COMPRESSIONS_MAX, |layer| push::compressed(&self.store, layer).map_ok(drop))
-                .await?;
-            self.store.assign_digest(&images, &repository(name))
-        };
-        let digest = identify().await.map_err(disk_error(format!("reading image {name}")))?;
-        self.describe(&digest, &images).ok_or_else(|| EngineError::NoImage(name.to_owned()))
-    }
-
-    /// Describes the stored manifest or index with this digest. `images` are the platform variants
-    /// that it refers to. Returns `None` if it is not stored or `images` is empty.
-    fn describe(&self, digest: &Digest, images: &[Image]) -> Option<ResolvedImage> {
-        let first = images.first()?;
-        let root = self.store.root(digest)?;
-        Some(ResolvedImage::new(
-            digest.to_string(),
-            root.len(),
-            &serde_json::from_slice(&root).ok()?,
-            Some(first.platform()),
-        ))
+        let images = ids.iter().map(|id| self.get(id)).collect::<Result<Vec<_>, _>>()?;
+        Ok(format!("{}@{}", familiar(&full), digests::resolve(&self.store, &images, &full).await?.digest))
     }
 }

@@ -79,6 +79,7 @@ impl Launcher {
         self.mounter.ensure_id_map_mounts(container)?;
         let NetworkSetup { address, forward_address, ports, endpoints } =
             self.networks.set_up(container, &config).await?;
+        self.networks.restrict_egress(&container.id, &config).await?;
         let host = self.networks.host_gateway(&config, forward_address);
         let layers = self.images.layer_dirs(&container.layers)?;
         self.mounter.mount_images(container)?;

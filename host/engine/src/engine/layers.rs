@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use skep_images::Recipient;
 use skep_images::digest::Digest;
 use skep_images::layer;
 use skep_images::store::{Image, ImageStore};
@@ -37,9 +38,9 @@ impl MountedLayers {
     }
 
     /// Unmounts the layers and stores the changes as a new layer.
-    pub fn commit(self, store: &ImageStore) -> io::Result<Digest> {
+    pub fn commit(self, store: &ImageStore, recipient: Recipient) -> io::Result<Digest> {
         self.dirs.unmount()?;
-        commit_changes(store, &self.dirs, |_| ())
+        commit_changes(store, recipient, &self.dirs, |_| ())
     }
 }
 
@@ -79,6 +80,7 @@ impl Drop for MountedLayers {
 /// `clean_up` with the directory of changed files.
 pub(super) fn commit_changes(
     store: &ImageStore,
+    recipient: Recipient,
     dirs: &ContainerDirs,
     clean_up: impl FnOnce(&Path),
 ) -> io::Result<Digest> {
@@ -86,5 +88,6 @@ pub(super) fn commit_changes(
     fs::remove_dir(&dir)?;
     fs::rename(dirs.changed()?, &dir)?;
     clean_up(&dir);
-    store.commit_layer(&dir).map(|(diff_id, _)| diff_id)
+    let committed = store.commit_layer_for(recipient, &dir).inspect_err(|_| skep_host_files::disk::remove_any(&dir));
+    committed.map(|(diff_id, _)| diff_id)
 }

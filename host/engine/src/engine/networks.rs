@@ -24,6 +24,7 @@ use super::links::refresh_links;
 use super::network_spec::{LocalNetworkSpec, build_network};
 use super::table::ContainerTable;
 use crate::container::config::{ContainerConfig, NetworkMode, PublishedPort, TaskNetwork};
+use crate::container::egress::{self, OwnDestinations};
 use crate::container::id_map::UserRemap;
 use crate::container::state::{ContainerState, RunningState};
 
@@ -538,6 +539,29 @@ impl Networks {
                 Ok(NetworkSetup { address, forward_address, ports, endpoints: Vec::new() })
             }
         }
+    }
+
+    /// Blocks the addresses that the budget of a container does not allow. Call it after [`set_up`](Self::set_up).
+    pub(super) async fn restrict_egress(&self, id: &str, config: &ContainerConfig) -> io::Result<()> {
+        let Some(budget) = &config.budget else { return Ok(()) };
+        let joined = match &config.network {
+            NetworkMode::Joined(networks) => networks.as_slice(),
+            NetworkMode::Container(other) => {
+                let owner = self.table.owner_of_network(other).map_err(io::Error::other)?;
+                let unrestricted = || io::Error::other(format!("container {} has no budget", owner.name()));
+                return owner.config().budget.as_ref().map(drop).ok_or_else(unrestricted);
+            }
+            NetworkMode::Bridge | NetworkMode::Local(_) | NetworkMode::Host | NetworkMode::None => &[],
+        };
+        let mut own =
+            OwnDestinations { subnets: Vec::new(), name_servers: crate::container::rootfs::name_servers(config) };
+        for network in joined.iter().filter(|network| !network.is_ingress) {
+            let known = self.local.provider().and_then(|provider| provider.network(&network.id));
+            let known = known.ok_or_else(|| io::Error::other(format!("network {} was removed", network.id)))?;
+            own.subnets.push((known.subnet.base().into(), known.subnet.prefix_len()));
+            own.subnets.extend(known.v6.map(|v6| (v6.subnet.base().into(), v6.subnet.prefix_len())));
+        }
+        egress::restrict(&self.netns_path(id), budget, &own).await
     }
 
     /// Fails unless the host can filter the traffic of a confined container in this mode.

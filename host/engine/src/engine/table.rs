@@ -16,6 +16,8 @@ const NETWORK_CHAIN_MAX: usize = 16;
 #[derive(Default)]
 pub(super) struct ContainerTable {
     containers: Mutex<BTreeMap<String, Arc<Container>>>,
+    /// Notified when a container with a budget is added.
+    pub(super) new_budget: tokio::sync::Notify,
 }
 
 impl ContainerTable {

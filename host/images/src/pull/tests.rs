@@ -40,7 +40,15 @@ async fn pull(store: &Arc<ImageStore>, change: impl Fn(&str, &mut Value)) -> Res
     let files = image_files(change);
     let transfer = ImageTransfer::new(RegistryConfig::default(), store.clone());
     let (progress, _) = mpsc::channel(1);
-    transfer.pull(&format!("{}/library/app:latest", serve(files)), None, &Credentials::Anonymous, &progress).await
+    transfer
+        .pull(
+            Recipient::Host,
+            &format!("{}/library/app:latest", serve(files)),
+            None,
+            &Credentials::Anonymous,
+            &progress,
+        )
+        .await
 }
 
 #[tokio::test]
@@ -150,7 +158,7 @@ async fn pull_uses_the_next_source_if_a_mirror_lacks_a_blob() {
         let store = Arc::new(ImageStore::open(dir.path()));
         let transfer = ImageTransfer::new(RegistryConfig { mirrors, ..RegistryConfig::default() }, store);
         let (progress, _) = mpsc::channel(1);
-        transfer.pull("app", None, &Credentials::Anonymous, &progress).await.expect(missing);
+        transfer.pull(Recipient::Host, "app", None, &Credentials::Anonymous, &progress).await.expect(missing);
     }
 }
 
@@ -158,4 +166,35 @@ async fn pull_uses_the_next_source_if_a_mirror_lacks_a_blob() {
 fn other_versions_of_the_built_in_image_are_not_pulled_from_docker_hub() {
     assert!(parse("skep/whoami:2").unwrap_err().to_string().contains("built into Skep"));
     assert!(parse("hive:5000/skep/whoami:2").is_ok());
+}
+
+#[tokio::test]
+async fn registry_cannot_give_an_application_a_stored_layer_by_listing_its_diff_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Arc::new(ImageStore::open(dir.path()));
+    let stored = pull(&store, |_, _| ()).await.unwrap();
+    let mut files = image_files(|_, _| ());
+    files.retain(|path, _| !path.ends_with(stored.layers[0].as_str()));
+    let name = format!("{}/library/app:latest", serve(files));
+    let transfer = ImageTransfer::new(RegistryConfig::default(), store);
+    let (progress, _) = mpsc::channel(1);
+    for recipient in [Recipient::Deployer, Recipient::Application, Recipient::Host] {
+        let pulled = transfer.pull(recipient, &name, None, &Credentials::Anonymous, &progress).await;
+        assert_eq!(pulled.is_ok(), recipient == Recipient::Host, "{recipient:?}");
+    }
+}
+
+#[tokio::test]
+async fn stalled_download_does_not_hold_up_a_pull_from_another_repository() {
+    let dir = tempfile::tempdir().unwrap();
+    let transfer = ImageTransfer::new(RegistryConfig::default(), Arc::new(ImageStore::open(dir.path())));
+    let [slow, fast] = [(); 2].map(|()| format!("{}/library/app:latest", serve(image_files(|_, _| ()))));
+    let (progress, mut reports) = mpsc::channel(8);
+    let mut stalled = Box::pin(transfer.pull(Recipient::Deployer, &slow, None, &Credentials::Anonymous, &progress));
+    tokio::select! {
+        _ = &mut stalled => panic!("the pull has reported no layer"),
+        _ = reports.recv() => {}
+    }
+    let other = transfer.pull(Recipient::Application, &fast, None, &Credentials::Anonymous, &progress);
+    tokio::time::timeout(std::time::Duration::from_secs(20), other).await.unwrap().unwrap();
 }

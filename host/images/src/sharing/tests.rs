@@ -105,7 +105,7 @@ async fn fetch(
     };
     let peers: Vec<_> = faults.iter().enumerate().map(peer).collect();
     let transfer = ImageTransfer::new(RegistryConfig::default(), store.clone());
-    let pull = PeerPull { image, peers: &peers, on_progress: &|_, _| () };
+    let pull = PeerPull { image, recipient: Recipient::Host, peers: &peers, on_progress: &|_, _| () };
     transfer.pull_from_peers(pull).await
 }
 
@@ -191,4 +191,27 @@ async fn permission_for_an_image_does_not_cover_the_layers_of_others() {
         shared_piece(&store, &PartialLayers::default(), &digest, &layer, Some(0)).unwrap().data.is_some()
     });
     assert_eq!(is_sent, [true, false]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_shares_an_image_whose_layers_it_has_in_another_compression() {
+    let top = tempfile::tempdir().unwrap();
+    let from = open(top.path(), "from");
+    let image = build(&from, Platform::host());
+    let name =
+        format!("{NAME}@{}", from.assign_digest(std::slice::from_ref(&image), "docker.io/library/shop").unwrap());
+    push::compressed(&from, &image.layers[1]).await.unwrap();
+    assert!(directory::export(&from, &name, top.path()).unwrap().is_some());
+    assert_eq!(fetch(&open(top.path(), "to"), &name, &from, &[Fault::None]).await.unwrap().id, image.id);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn document_that_a_node_has_stored_as_a_manifest_does_not_count_as_a_configuration() {
+    let top = tempfile::tempdir().unwrap();
+    let from = open(top.path(), "from");
+    let digest = from.assign_digest(&[build(&from, Platform::host())], "shop").unwrap();
+    let mut received = from.documents(&digest);
+    assert!(VerifiedDocuments::find(NAME, &digest, received.clone()).is_ok());
+    received.documents.swap(1, 2);
+    assert!(VerifiedDocuments::find(NAME, &digest, received).is_err());
 }

@@ -16,7 +16,8 @@ use crate::variant::PlatformImage;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ManifestsAndConfigs {
     /// The index or manifest with the image's digest, followed by the manifest and configuration of
-    /// each stored variant. Empty if the image is not stored.
+    /// each stored variant. Empty if the image is not stored. If the node has a layer in another compression,
+    /// a second pair follows, whose manifest lists the archives that the node can send.
     pub documents: Vec<Vec<u8>>,
     /// Whether no registry is known to have the image.
     pub is_unpublished: bool,
@@ -128,9 +129,16 @@ impl ImageStore {
         let Some(root) = self.root(digest) else { return ManifestsAndConfigs::default() };
         let is_named = |name: &String| name.ends_with(digest.as_str());
         let images: Vec<Image> = self.list().into_iter().filter(|image| image.digests.iter().any(is_named)).collect();
-        let manifest_and_config =
-            |image: &Image| Some([fs::read(self.manifest_path(&image.id)).ok()?, self.config_blob(&image.id).ok()?]);
-        let variant_documents: Vec<Vec<u8>> = images.iter().filter_map(manifest_and_config).flatten().collect();
+        let mut variant_documents = Vec::new();
+        for image in &images {
+            let Ok(original) = fs::read(self.manifest_path(&image.id)) else { continue };
+            let Ok(config) = self.config_blob(&image.id) else { continue };
+            let own = self.manifest(image).ok().filter(|own| own.bytes != original);
+            variant_documents.extend([original, config.clone()]);
+            if let Some(own) = own {
+                variant_documents.extend([own.bytes, config]);
+            }
+        }
         if variant_documents.is_empty() {
             return ManifestsAndConfigs::default();
         }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
 
 use super::ImageStore;
 use crate::digest::Digest;
@@ -24,11 +25,28 @@ impl ImageStore {
     /// Protects an image from pruning. The image need not be stored yet, and may have just been
     /// deleted: take the lease first, then store the image or look it up.
     pub fn lease(&self, id: &Digest) -> ImageLease {
+        let lease = self.lease_for_container(id);
+        self.last_uses().insert(id.clone(), Instant::now());
+        lease
+    }
+
+    /// Like [`lease`](Self::lease), but the image stays [idle](Self::idle_time). The last task of a release must not
+    /// look like a new deployment.
+    pub fn lease_for_container(&self, id: &Digest) -> ImageLease {
         let mut leases = self.leases();
         leases.retain(|_, lease| lease.strong_count() > 0);
         let count = leases.get(id).and_then(Weak::upgrade).unwrap_or_default();
         leases.insert(id.clone(), Arc::downgrade(&count));
         ImageLease { _count: count }
+    }
+
+    pub(super) fn last_uses(&self) -> MutexGuard<'_, BTreeMap<Digest, Instant>> {
+        self.last_uses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the time since an image's last lease began.
+    pub fn idle_time(&self, id: &Digest) -> Duration {
+        self.last_uses().get(id).unwrap_or(&self.opened_at).elapsed()
     }
 
     /// Runs `prune` unless the image has a lease. New leases wait until it returns.

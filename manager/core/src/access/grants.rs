@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use skep_image_spec::name::familiar;
+use skep_image_spec::name::{familiar, repository};
 use skep_model::owner::{Author, Grants, PortGrant, Trust};
 use skep_model::{Application, Extensible, Owner, Service, ServiceSpec};
 use skep_tables::Key;
 
-use super::deployers::{may_use_image, repository_of};
-use crate::draft::Draft;
+use crate::access::{confinement, ownership};
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::{confinement, ownership};
+use crate::plan::draft::Draft;
 
 /// An admin's change of what an application may do.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
@@ -34,27 +33,20 @@ fn edit(draft: &mut Draft<'_>, owner: Owner, change: impl FnOnce(&mut Grants)) -
 pub(crate) fn grant_names(draft: &mut Draft<'_>, owner: Owner, spec: &ServiceSpec) -> Result<(), ControlError> {
     let task = &spec.task_template;
     let names = task.networks.iter().flat_map(|network| &network.aliases).chain([&task.container.hostname]);
-    edit(draft, owner, |grants| grants.names.extend(names.filter(|it| !it.is_empty()).map(|it| it.to_lowercase())))
-}
-
-fn grant_image(draft: &mut Draft<'_>, owner: Owner, image: &str) -> Result<(), ControlError> {
     edit(draft, owner, |grants| {
-        grants.images.entry(repository_of(image)).or_default();
+        grants.names.extend(names.filter(|name| !name.is_empty()).map(|name| name.to_lowercase()))
     })
 }
 
-/// Makes the repository of an image that an admin has built part of an application. Takes it from another one
-/// whose deployer has used the name before it was reserved: `shop-admin-web` of `shop`, for `shop-admin`.
-pub(crate) fn grant_built_image(draft: &mut Draft<'_>, owner: Owner, image: &str) -> Result<(), ControlError> {
-    let (tables, full) = (draft.tables().clone(), repository_of(image));
-    let is_reserved =
-        ownership::reserving_application(&tables, familiar(&full), &['-', '_']).is_some_and(|it| it.owner() == owner);
-    for other in tables.applications.iter().filter(|other| is_reserved && other.owner() != owner) {
-        edit(draft, other.owner(), |grants| {
-            grants.images.retain(|name, author| *name != full || *author == Author::Admin)
-        })?;
+/// Hides the host's tags in the repository of an image from other applications.
+pub(crate) fn grant_image(draft: &mut Draft<'_>, owner: Owner, image: &str) -> Result<(), ControlError> {
+    // A branch chooses the names of its images, which are no tags of the host.
+    if draft.tables().is_temporary(owner) {
+        return Ok(());
     }
-    grant_image(draft, owner, image)
+    edit(draft, owner, |grants| {
+        grants.images.entry(repository(image)).or_default();
+    })
 }
 
 /// Completes an admin's changes: grants what the changed services use, and makes the applications trusted that
@@ -70,7 +62,10 @@ pub(super) fn grant_and_trust(draft: &mut Draft<'_>) -> Result<(), ControlError>
 
     for owner in confinement::affected_owners(before, &transaction) {
         let tables = draft.tables();
-        let Some(application) = tables.application(owner).filter(|it| it.trust == Trust::Confined) else { continue };
+        let Some(application) = tables.application(owner).filter(|application| application.trust == Trust::Confined)
+        else {
+            continue;
+        };
         let Some(reason) = confinement::reason_for_trust(tables, application) else { continue };
         let name = &application.name;
         if application.preview.is_some() {
@@ -101,10 +96,10 @@ fn grant(draft: &mut Draft<'_>, service: &Service) -> Result<(), ControlError> {
         grant_names(draft, service.owner, spec)?;
     }
     for image in spec.task_template.images() {
-        let (tables, full) = (draft.tables(), repository_of(image));
-        let reserved = ownership::reserving_application(tables, familiar(&full), &['-', '_']).map(|it| it.owner());
-        let is_foreign = image.contains('@') && !may_use_image(tables, &[service.owner], image);
-        if is_foreign || reserved == Some(service.owner) {
+        let (tables, full) = (draft.tables(), repository(image));
+        let reserved = ownership::reserving_application(tables, familiar(&full), &['-', '_'])
+            .map(|application| application.owner());
+        if reserved == Some(service.owner) {
             grant_image(draft, service.owner, image)?;
         }
     }
@@ -131,7 +126,8 @@ fn add(
 
     let tables = draft.tables().clone();
     for other in tables.applications.iter().map(|other| other.owner()).filter(|other| *other != owner) {
-        let specs = || tables.services.find(Key::Owner(other)).filter(|it| !it.removed).map(|it| &it.spec);
+        let specs =
+            || tables.services.find(Key::Owner(other)).filter(|service| !service.removed).map(|service| &service.spec);
         let uses_domain = |granted: &str| {
             let mut routes = specs().flat_map(|spec| &spec.routes);
             routes.any(|route| skep_model::owner::domain_covers(granted, &route.host))

@@ -8,9 +8,9 @@ use skep_model::user::{Role, TokenDigest, UserSpec};
 use skep_model::{Cluster, Extensible, Meta, Object, ObjectKey, Timestamp, User, UserId};
 use skep_tables::{Tables, Transaction};
 
-use crate::draft::Draft;
+use crate::access::ownership::ensure_application;
 use crate::outcome::{ControlError, Outcome};
-use crate::ownership::ensure_application;
+use crate::plan::draft::Draft;
 
 /// Maximum number of users, and of join tokens that have not expired.
 const CREDENTIALS_MAX: usize = 1000;

@@ -8,20 +8,20 @@ use skep_model::application::{
     TIMEOUT_DEFAULT,
 };
 use skep_model::owner::{Author, Trust};
-use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task, Timestamp};
+use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions};
 use super::services::{self, Direction};
 use super::{directories, predecessors, probation, risks, sharing, versions};
-use crate::access::{self, Rights};
-use crate::draft::Draft;
-use crate::host_names;
+use crate::access::ownership::{deployers, ensure_application};
+use crate::access::{self, Rights, owned_images};
 use crate::managed_volumes::rename;
-use crate::orchestrator::readiness::{self, Readiness};
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::ownership::{deployers, ensure_application};
-use crate::releases::{release, releases, services_of};
+use crate::plan::draft::Draft;
+use crate::queries::releases::{release, releases, services_of};
+use crate::services::host_names;
+use crate::services::orchestrator::readiness::{self, Readiness};
 
 /// Creates the release `id`, unless the application already runs this spec, or is on its way to it.
 pub(crate) fn deploy(
@@ -34,26 +34,26 @@ pub(crate) fn deploy(
     let tables = draft.base();
     let name = &deployment.application;
     let application = match deployment.is_preview {
-        true => super::previews::find(tables, name)?,
+        true => crate::applications::preview_deployment::find(tables, name)?,
         false => ensure_application(draft, name)?,
     };
     let owner = application.owner();
     rights.require(tables, owner, &format!("application {name}"))?;
-    let adapted = super::previews::adapt(tables, &application, deployment, notes)?;
+    let adapted = crate::applications::preview_deployment::adapt(tables, &application, deployment, notes)?;
     let deployment = adapted.as_ref().unwrap_or(deployment);
     if deployment.trust && application.trust != Trust::Trusted {
         draft.put(Application { trust: Trust::Trusted, ..Application::clone(&application) })?;
     }
 
     // Change the services.
-    let mut spec = request::complete(tables, &application, deployment, rights.author(), notes)?;
+    let mut spec = request::complete(tables, &application, deployment, rights, notes)?;
     sharing::separate(tables, deployment, &mut spec);
-    super::previews::check_images(tables, &application, &spec)?;
+    owned_images::record(draft, application.id, &deployment.images)?;
     if rights.author() == Author::Admin {
         for service in &spec.services {
             access::grant_names(draft, owner, &service.spec)?;
             if service.build_digest.is_some() {
-                access::grant_built_image(draft, owner, &service.spec.task_template.container.image)?;
+                access::grant_image(draft, owner, &service.spec.task_template.container.image)?;
             }
         }
     }
@@ -120,8 +120,11 @@ fn release_changes(
     let current = release(tables, application, application.current);
     let known: Vec<&ApplicationSpec> = std::iter::once(spec).chain(current.map(|found| &*found.spec)).collect();
     let snapshot = services::snapshot(draft.tables(), application, &known);
+    let repeats_jobs = take_undone_jobs(draft, application, spec)?;
     let version = match current {
-        Some(current) if watched.is_empty() && current.spec.services == snapshot.services => Version::Same,
+        Some(current) if !repeats_jobs && watched.is_empty() && current.spec.services == snapshot.services => {
+            Version::Same
+        }
         Some(_) | None => Version::New,
     };
     let names = spec.services.iter().map(|service| &service.spec.name);
@@ -146,9 +149,27 @@ fn release_changes(
     if !deployment.force {
         check_no_rollout(tables, application, "wait until it has ended, or add --force to replace it")?;
         check_no_newer_release(tables, application, deployment.based_on)?;
+        if deployment.follows_compose {
+            check_no_interrupted_job(draft, application)?;
+        }
     }
     let new = NewRelease { id, spec: snapshot, reason: ReleaseReason::Deployment, services: watched };
     start_release(draft, application, new, &deployment.options)
+}
+
+/// Returns whether a deployment has a job whose work a restore has undone, and forgets those jobs.
+fn take_undone_jobs(
+    draft: &mut Draft<'_>,
+    application: &Application,
+    spec: &ApplicationSpec,
+) -> Result<bool, ControlError> {
+    let tables = draft.tables();
+    let mut changed = tables.applications.get(application.id).map_or(application, AsRef::as_ref).clone();
+    changed.undone_jobs.retain(|&id| tables.services.get(id).is_some_and(|job| spec.service(&job.spec.name).is_none()));
+    if changed.undone_jobs == application.undone_jobs {
+        return Ok(false);
+    }
+    draft.put(changed).map(|()| true)
 }
 
 /// How a deployment compares with the current release and with the services.
@@ -197,6 +218,28 @@ fn replace_confined_tasks(
             Arc::make_mut(&mut spec.task_template).force_update = spec.task_template.force_update.wrapping_add(1);
             services::update(draft, &service, spec)?;
             changed.insert(name.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the changes would end a job that a cancelled release has left running. Half a migration cannot be repeated.
+fn check_no_interrupted_job(draft: &Draft<'_>, application: &Application) -> Result<(), ControlError> {
+    let before = draft.base();
+    for job in services_of(before, application).filter(|service| services::runs_once(&service.spec)) {
+        let is_running =
+            before.tasks_of_service(job.id).any(|task| task.is_runnable() && task.status.state == TaskState::Running);
+        let goes_on = draft
+            .tables()
+            .services
+            .get(job.id)
+            .is_some_and(|after| !after.removed && after.job_status == job.job_status);
+        if is_running && !job.stopped && !goes_on {
+            let name = &job.spec.name;
+            let message = format!(
+                "job {name} of an earlier release still runs: wait until it has ended, or interrupt it with 'skep stop {name}'"
+            );
+            return Err(ControlError::new(ControlErrorKind::Conflict, message));
         }
     }
     Ok(())
@@ -319,7 +362,13 @@ fn previous_good<'a>(all: &[&'a Arc<Release>], current: u64) -> Option<&'a Arc<R
             |release| matches!(release.reason, ReleaseReason::Rollback(to) if to < number && number < release.number),
         )
     };
-    let mut earlier = all.iter().copied().filter(|release| release.number < original);
+    // A release that has only repeated the migrations after a restore has a twin, to which a return would change nothing.
+    let is_twin = |release: &Release| {
+        find(original).is_some_and(|running| {
+            running.state == ReleaseState::Succeeded && running.spec.services == release.spec.services
+        })
+    };
+    let mut earlier = all.iter().copied().filter(|release| release.number < original && !is_twin(release));
     earlier.rfind(|release| release.state == ReleaseState::Succeeded && !was_left(release.number))
 }
 
@@ -336,8 +385,9 @@ pub(super) fn return_to(
     services::stop_unfinished_jobs(draft, application)?;
     // A service may be returning by itself, because its failure action is `rollback`.
     let is_updating =
-        |service: &&Arc<Service>| service.update_status.as_ref().is_some_and(|it| it.state.is_in_progress());
-    changed.extend(services_of(draft.tables(), application).filter(is_updating).map(|it| it.spec.name.clone()));
+        |service: &&Arc<Service>| service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress());
+    changed
+        .extend(services_of(draft.tables(), application).filter(is_updating).map(|service| service.spec.name.clone()));
     changed.retain(|name| spec.service(name).is_some_and(|service| !service.spec.mode.is_job()));
     Ok(changed)
 }
@@ -406,6 +456,7 @@ pub(super) fn start_release(
     for release in old.iter().filter(|release| ![last_good, needed].contains(&Some(release.number))) {
         draft.delete(ObjectKey::Release(release.id))?;
         versions::delete_unused(draft, application.owner(), &release.spec);
+        owned_images::forget(draft, application.id, &release.spec)?;
     }
     Ok(())
 }

@@ -14,12 +14,11 @@ use skep_model::{Application, ManagedVolume, ManagedVolumeId, ServiceMode, Servi
 use skep_tables::{Key, Tables};
 
 use super::request::{Deployment, Notes};
-use crate::bind_mounts;
-use crate::draft::Draft;
 use crate::managed_volumes::directories::{add_first_copy, adopted_place, describe_place, directory_in_use};
 use crate::managed_volumes::neighbours::Neighbours;
-use crate::managed_volumes::{Catalog, reverted};
+use crate::managed_volumes::{Catalog, bind_mounts, reverted};
 use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
 
 /// Makes a new volume the directory that an earlier version of its service has mounted.
 pub(super) fn adopt(draft: &mut Draft<'_>, name: &str, place: &NodePath) -> Result<(), ControlError> {
@@ -44,9 +43,11 @@ pub(super) fn settle(
         let tables = draft.tables();
         let name = directory_volume(&application.name, &directory.path);
         let is_mounted = tables.services.has(Key::Mounts(name.clone()));
-        let before = record(tables, &name).filter(|it| is_mounted && it.owner == Some(application.owner()));
+        let before = record(tables, &name).filter(|volume| is_mounted && volume.owner == Some(application.owner()));
         // The answer decides whether the volume is new.
-        let Some(before) = before.filter(|_| notes.questions.iter().all(|it| it.volume != name)) else { continue };
+        let Some(before) = before.filter(|_| notes.questions.iter().all(|question| question.volume != name)) else {
+            continue;
+        };
 
         if let Some(place) = replacement(&before, directory) {
             check_replacement(&before, &directory.path, place, deployment)?;
@@ -88,7 +89,9 @@ fn check_replacement(
     new: &NodePath,
     deployment: &Deployment,
 ) -> Result<(), ControlError> {
-    let Some((old, copy)) = volume.adopted.as_ref().and_then(|it| Some((&it.place, volume.copy(it.copy)?))) else {
+    let Some((old, copy)) =
+        volume.adopted.as_ref().and_then(|adopted| Some((&adopted.place, volume.copy(adopted.copy)?)))
+    else {
         return Ok(());
     };
     let (evidence, mut commands) = reverted::other_data(volume, copy);
@@ -183,7 +186,7 @@ impl DirectoryPlan<'_> {
         match &self.directory.seed {
             _ if !self.directory.has_files => self.volume.seed = None,
             None => drop(self.notes.missing_seeds.insert(self.directory.path.clone())),
-            // Any other image could be that of another application.
+
             Some(image) if image.split_once('@').is_some_and(|(name, _)| name == FILES_REPOSITORY) => {
                 self.volume.seed = Some(image.clone());
             }
@@ -218,8 +221,10 @@ fn other_user(tables: &Tables, name: &str, place: &NodePath) -> Option<String> {
         return Some(format!("volume {}", volume.name));
     }
     let owner = tables.managed_volumes.get(ManagedVolumeId::of(name))?.owner;
-    let is_foreign = |service: &str| tables.services.by_name(service).is_some_and(|it| Some(it.owner) != owner);
-    let mut binds = bind_mounts::in_use(tables).into_iter().filter(|it| it.is_writable && it.node == place.node);
+    let is_foreign =
+        |service: &str| tables.services.by_name(service).is_some_and(|service| Some(service.owner) != owner);
+    let mut binds =
+        bind_mounts::in_use(tables).into_iter().filter(|mount| mount.is_writable && mount.node == place.node);
     let bind = binds.find(|bind| Path::new(&bind.source).starts_with(&place.path) && is_foreign(&bind.service))?;
     Some(format!("service {}", bind.service))
 }

@@ -12,11 +12,11 @@ use super::deployment::deploy;
 use super::request::{Deployment, Notes};
 use super::services;
 use crate::access::Rights;
-use crate::draft::Draft;
-use crate::orchestrator::forecast::{ServiceForecast, forecast};
 use crate::outcome::ControlError;
-use crate::releases::services_of;
+use crate::plan::draft::Draft;
+use crate::queries::releases::services_of;
 use crate::routes;
+use crate::services::orchestrator::forecast::{ServiceForecast, forecast};
 
 /// The cluster as it would be right after a deployment.
 #[derive(Debug)]

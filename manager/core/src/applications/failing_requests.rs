@@ -16,10 +16,10 @@ use skep_model::{
 };
 use skep_tables::{Key, Tables, Transaction};
 
-use crate::listening::{self, Novelty};
 use crate::outcome::Outcome;
-use crate::releases::{release, releases, services_of};
-use crate::route_errors::RouteTraffic;
+use crate::queries::releases::{release, releases, services_of};
+use crate::routes::route_errors::RouteTraffic;
+use crate::services::listening::{self, Novelty};
 
 /// The length of a [`RequestSample`].
 pub const SAMPLE_PERIOD: Duration = Duration::from_secs(5);

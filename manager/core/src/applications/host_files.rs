@@ -6,7 +6,7 @@ use skep_model::container::Mount;
 use skep_model::{Node, NodeId, Service, ServiceSpec, TaskSpec};
 use skep_tables::Tables;
 
-use crate::bind_mounts;
+use crate::managed_volumes::bind_mounts;
 
 /// Sets the [`TaskSpec::files_node`] of a service. `found_on` is the node on which the client has found files that
 /// the service needs. `earlier` are the service's running version, and the services that it may replace.
@@ -31,7 +31,7 @@ pub(super) fn place<'a>(
     let former = former.filter(|node| bind_mounts::allows(tables, task, node));
     let has_new_constraints = earlier.iter().any(|old| {
         let before = &old.spec.task_template.placement.constraints;
-        old.spec.name == spec.name && task.placement.constraints.iter().any(|it| !before.contains(it))
+        old.spec.name == spec.name && task.placement.constraints.iter().any(|constraint| !before.contains(constraint))
     });
     let former = former.filter(|_| found_on.is_some() || !has_new_constraints);
     task.files_node = former.map(|node| node.id).or(found_on);

@@ -17,12 +17,11 @@ use skep_tables::{Key, Tables};
 
 use super::directories::volume_at;
 use super::request::{Deployment, Notes};
-use crate::bind_mounts;
-use crate::draft::Draft;
 use crate::managed_volumes::directories::describe_place;
-use crate::managed_volumes::{Catalog, rename};
+use crate::managed_volumes::{Catalog, bind_mounts, rename};
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::releases::services_of;
+use crate::plan::draft::Draft;
+use crate::queries::releases::services_of;
 
 /// The data that new volumes continue with.
 #[derive(Default)]
@@ -100,22 +99,29 @@ pub(super) fn resolve(
             let mut rivals = all.iter().filter(|other| other.volume == name || other.shown.source == one.shown.source);
             rivals.any(|other| other.evidence > one.evidence)
         };
-        let found: Vec<&Candidate> = all.iter().filter(|it| it.volume == name && !is_beaten(it)).collect();
+        let found: Vec<&Candidate> =
+            all.iter().filter(|candidate| candidate.volume == name && !is_beaten(candidate)).collect();
         let Some(first) = found.first() else { continue };
         let chosen = match deployment.answers.get(&name) {
             _ if first.evidence == Evidence::SameDirectory => first,
             Some(None) => continue,
-            Some(Some(source)) => found.iter().find(|it| it.shown.source == *source).ok_or_else(|| {
-                ControlError::new(ControlErrorKind::Conflict, format!("volume {name} cannot continue with {source}"))
-            })?,
+            Some(Some(source)) => {
+                found.iter().find(|candidate| candidate.shown.source == *source).ok_or_else(|| {
+                    ControlError::new(
+                        ControlErrorKind::Conflict,
+                        format!("volume {name} cannot continue with {source}"),
+                    )
+                })?
+            }
             None if deployment.answers_questions && first.evidence > Evidence::SimilarApplication => {
                 let predecessors = found.iter().map(|candidate| candidate.shown.clone()).collect();
                 notes.questions.push(VolumeQuestion { volume: name, predecessors });
                 continue;
             }
             None => {
-                let warn =
-                    |it: &&Candidate| format!("volume {name} is new, and lacks the data of {}", it.shown.description);
+                let warn = |candidate: &&Candidate| {
+                    format!("volume {name} is new, and lacks the data of {}", candidate.shown.description)
+                };
                 notes.warnings.extend(found.iter().map(warn));
                 continue;
             }
@@ -171,11 +177,15 @@ impl<'a> Search<'a> {
                 let target = &mount.target;
                 let is_old = |name: &String| {
                     let mut own = self.tables.managed_volumes.find(Key::Owner(self.application.owner()));
-                    own.any(|it| it.name == *name && it.has_data() && it.targets.get(&service.name) == Some(target))
+                    own.any(|volume| {
+                        volume.name == *name && volume.has_data() && volume.targets.get(&service.name) == Some(target)
+                    })
                 };
                 let mut wanted = service.named_volumes().into_iter();
                 let Some((old, _)) = wanted.find(|(name, it)| it.target == *target && is_old(name)) else { continue };
-                if unmounted.iter().any(|it| it.name == present) && !self.deployment.answers.contains_key(&old) {
+                if unmounted.iter().any(|candidate| candidate.name == present)
+                    && !self.deployment.answers.contains_key(&old)
+                {
                     messages.push(format!(
                         "{} would go back to its earlier volume {old}, without the data in {present}",
                         service.name
@@ -188,7 +198,8 @@ impl<'a> Search<'a> {
 
     /// Returns the volumes of an application that have data, and that the new spec does not mount.
     fn unmounted(&self, application: &Application) -> Vec<&'a ManagedVolume> {
-        let is_mounted = |name: &String| self.spec.services.iter().any(|it| it.spec.named_volumes().contains_key(name));
+        let is_mounted =
+            |name: &String| self.spec.services.iter().any(|service| service.spec.named_volumes().contains_key(name));
         let mut volumes: Vec<_> =
             self.tables.managed_volumes.find(Key::Owner(application.owner())).map(AsRef::as_ref).collect();
         volumes.retain(|volume: &&ManagedVolume| {
@@ -301,7 +312,8 @@ impl<'a> Search<'a> {
                 };
                 let place =
                     on_node.unwrap_or_else(|| NodePath { node: node.id, path: mount.source.clone(), inode: None });
-                if volume_at(self.tables, &place).is_none() && found.iter().all(|it| it.place.as_ref() != Some(&place))
+                if volume_at(self.tables, &place).is_none()
+                    && found.iter().all(|candidate| candidate.place.as_ref() != Some(&place))
                 {
                     let source = mount.source.clone();
                     let description =
@@ -317,8 +329,10 @@ impl<'a> Search<'a> {
     /// Returns the directory for which a volume stands, with its path on the client's host.
     fn directory_of(&self, volume: &str) -> Option<(String, &'a ProjectDirectory)> {
         let project = &self.deployment.project;
-        let found =
-            project.directories.iter().find(|it| directory_volume(&self.application.name, &it.path) == volume)?;
+        let found = project
+            .directories
+            .iter()
+            .find(|directory| directory_volume(&self.application.name, &directory.path) == volume)?;
         Some((Path::new(&project.path).join(&found.path).display().to_string(), found))
     }
 
@@ -329,7 +343,8 @@ impl<'a> Search<'a> {
             )));
         }
         let mut users = self.tables.services.find(Key::Mounts(old.to_owned()));
-        let orphan = users.find(|it| it.owner == self.application.owner() && !self.deployment.contains(&it.spec.name));
+        let orphan = users
+            .find(|service| service.owner == self.application.owner() && !self.deployment.contains(&service.spec.name));
         match orphan.filter(|_| !self.deployment.remove_orphans) {
             Some(orphan) => Err(ControlError::new(
                 ControlErrorKind::Conflict,

@@ -1,205 +1,366 @@
-//! Turns the deployment of an application into that of a preview (ADR 76).
+//! Creates previews, and removes them when they expire (ADR 76).
+//!
+//! A preview is a temporary application. It exists before its first deployment, so that its builds have an owner and
+//! a budget. `preview_deployment` adapts its deployments, and `backup_tests` prepares its data.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod enforcement;
+mod first_deployment;
+
 use std::sync::Arc;
+use std::time::Duration;
 
-use skep_model::application::ApplicationSpec;
-use skep_model::name::fit_object_name;
-use skep_model::preview::{Preview, PreviewData, VISITOR};
-use skep_model::route::{Route, RouteSecret};
-use skep_model::{Application, Owner, SecretBytes, SecretSpec, ServiceMode, ServiceSpec};
-use skep_tables::Tables;
+use skep_model::backup_test::TestSpec;
+use skep_model::name::check_object_name;
+use skep_model::owner::Grants;
+use skep_model::preview::{self, DataGrant, Preview, PreviewData, PreviewLimits, PreviewSettings};
+use skep_model::route::check_host;
+use skep_model::units::{Nanos, describe_duration};
+use skep_model::{Application, ApplicationId, Extensible, SecretBytes, Timestamp, with_causes};
+use skep_tables::{Key, Tables, Transaction};
 
-use super::directories::volume_at;
-use super::request::{Deployment, Notes};
-use crate::access::may_use_image;
-use crate::outcome::{ControlError, ControlErrorKind};
+use crate::access::ownership::previews_of;
+use crate::applications::{backup_tests, temporary};
+use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::plan::draft::Draft;
+use crate::plan::wakeup::NextWakeup;
 
-/// If a node runs out of memory, the kernel kills the tasks of previews before those of other applications.
-const OOM_SCORE_ADJ: i64 = 500;
+pub use self::enforcement::has_failed;
+pub(crate) use self::enforcement::is_stopping;
+pub(crate) use self::first_deployment::{deploy_after_data, wants_data};
 
-/// Returns the preview with this application name, if it can take a deployment.
-pub(super) fn find(tables: &Tables, name: &str) -> Result<Arc<Application>, ControlError> {
-    let found = tables.applications.by_name(name);
-    let obstacle = match found.and_then(|found| Some((found, found.preview.as_ref()?))) {
-        None => "it has expired, or was removed",
-        Some((_, preview)) if preview.is_removing() => "it is being removed",
-        Some((found, _)) if found.test_run.is_some() => "its data is still being prepared",
-        Some((_, Preview { data: PreviewData::Failed(_), .. })) => "it has not got its data",
-        Some((found, _)) => return Ok(found.clone()),
+/// The highest value of [`PreviewSettings::limit`].
+const LIMIT_MAX: u32 = 100;
+/// The time after which a preview without a deployment gives up its place. Its client has probably been killed.
+const BUILD_TIME_MAX: Duration = Duration::from_secs(3 * 3600);
+
+/// A command for the previews of an application.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub enum PreviewCommand {
+    /// Creates a preview, or extends its life.
+    Up(PreviewRequest),
+    /// Removes the preview with this name, and its data.
+    Down(String),
+    Configure(SettingsChange),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct PreviewRequest {
+    /// A result of [`preview::name_for`].
+    pub name: String,
+    pub lifetime: Option<Nanos>,
+    pub password: Option<SecretBytes>,
+    /// The name of the application on whose backups a new preview starts.
+    pub data_from: Option<String>,
+    /// Random bytes for a new preview.
+    pub seed: SecretBytes,
+}
+
+/// A change of [`PreviewSettings`]. `None` keeps a value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
+pub struct SettingsChange {
+    pub domain: Option<String>,
+    pub limit: Option<u32>,
+    pub lifetime: Option<Nanos>,
+    pub password: Option<SecretBytes>,
+    /// The name of the application whose backups previews may get, and the command that cleans them. An empty name
+    /// takes the permission back.
+    pub data: Option<(String, TestSpec)>,
+    #[added]
+    pub limits: Option<PreviewLimits>,
+}
+
+/// Makes the changes of a command for the application `name`. `id` becomes the ID of a new preview.
+pub(crate) fn execute(
+    draft: &mut Draft<'_>,
+    id: u128,
+    name: &str,
+    command: PreviewCommand,
+) -> Result<Outcome, ControlError> {
+    let tables = draft.base();
+    let original = find_original(tables, name)?;
+    match command {
+        PreviewCommand::Up(request) => up(draft, original, ApplicationId::from_u128(id), request)?,
+        PreviewCommand::Down(name) => {
+            let found = find(tables, original.id, &name).ok_or_else(|| ControlError::not_found("preview", &name))?;
+            start_removal(draft, found)?;
+        }
+        PreviewCommand::Configure(change) => {
+            let preview_settings = Some(changed_settings(tables, original, change)?);
+            draft.put(Application { preview_settings, ..Application::clone(original) })?;
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+fn find_original<'a>(tables: &'a Tables, name: &str) -> Result<&'a Arc<Application>, ControlError> {
+    let found = tables.applications.by_name(name).filter(|found| found.copy_of.is_none());
+    found.ok_or_else(|| ControlError::not_found("application", name))
+}
+
+/// Returns the application that is the preview `name` of `original`.
+#[must_use]
+pub fn find<'a>(tables: &'a Tables, original: ApplicationId, name: &str) -> Option<&'a Arc<Application>> {
+    previews_of(tables, original).find(|(_, preview)| preview.name == name).map(|(application, _)| application)
+}
+
+/// Returns whether a preview has got nothing but images, and has no failure to show.
+#[must_use]
+pub fn is_empty(tables: &Tables, application: &Application) -> bool {
+    let Some(preview) = &application.preview else { return false };
+    let key = || Key::Owner(application.owner());
+    let has_objects = tables.releases.has(key()) || tables.services.has(key()) || tables.managed_volumes.has(key());
+    matches!(preview.data, PreviewData::Own | PreviewData::Wanted(_)) && preview.stop_reason.is_none() && !has_objects
+}
+
+/// Returns the reason why an application cannot get a further preview, if there is one.
+#[must_use]
+pub fn obstacle(tables: &Tables, original: &Application) -> Option<String> {
+    let name = &original.name;
+    let Some(settings) = &original.preview_settings else {
+        return Some(format!(
+            "{name} has no domain for previews: an admin can run 'skep preview settings -p {name} --domain DOMAIN'"
+        ));
     };
-    Err(ControlError::new(ControlErrorKind::Conflict, format!("cannot deploy the preview {name}: {obstacle}")))
+    let count = previews_of(tables, original.id)
+        .filter(|(copy, preview)| !preview.is_removing() && !has_failed(tables, copy))
+        .count();
+    (count >= settings.limit as usize).then(|| {
+        format!(
+            "{name} has reached its limit for previews ({}): remove one with 'skep preview down', or ask an admin \
+             to run 'skep preview settings -p {name} --limit NUMBER'",
+            settings.limit
+        )
+    })
 }
 
-/// Returns the deployment with the changes for a preview, or `None` for any other application.
-pub(super) fn adapt(
-    tables: &Tables,
-    application: &Application,
-    deployment: &Deployment,
-    notes: &mut Notes,
-) -> Result<Option<Deployment>, ControlError> {
-    let Some(preview) = &application.preview else { return Ok(None) };
-    if deployment.trust {
-        return Err(ControlError::invalid("a preview cannot be trusted"));
-    }
-    let mut adapted =
-        Deployment { remove_orphans: true, host_node: None, answers_questions: false, ..deployment.clone() };
-
-    // Its volumes are deleted with it, so none may be a directory of the user, or a copy of live data.
-    for directory in &mut adapted.project.directories {
-        let place = directory.on_node.take();
-        directory.has_files &= place.is_none_or(|place| volume_at(tables, &place).is_none());
-    }
-
-    adapted.services.retain(|service| service.spec.schedule.is_none());
-    let names: BTreeSet<String> = adapted.services.iter().map(|service| service.spec.name.clone()).collect();
-    for service in &mut adapted.services {
-        service.needs_host_files = false;
-        service.spec.depends_on.retain(|dependency| names.contains(&dependency.service));
-        shrink(&mut service.spec);
-    }
-
-    move_routes(&mut adapted, application, preview, notes);
-    fill_secrets(&mut adapted, preview);
-    Ok(Some(adapted))
-}
-
-/// Fails if a preview would run an image of another application. Its deployers could then read that image, also if an
-/// admin has deployed their branch.
-pub(super) fn check_images(
-    tables: &Tables,
-    application: &Application,
-    spec: &ApplicationSpec,
+fn up(
+    draft: &mut Draft<'_>,
+    original: &Application,
+    id: ApplicationId,
+    request: PreviewRequest,
 ) -> Result<(), ControlError> {
-    let mut images = spec.services.iter().flat_map(|service| service.spec.task_template.images());
-    match images.find(|image| application.preview.is_some() && !may_use_image(tables, &[application.owner()], image)) {
-        Some(image) => Err(ControlError::forbidden(format!(
-            "a preview cannot use image {image}: it is given by ID, or is another application's"
+    let tables = draft.base();
+    let name = &request.name;
+    let conflict = |reason: &str| ControlError::new(ControlErrorKind::Conflict, format!("preview {name} {reason}"));
+    let existing = find(tables, original.id, name);
+    let refusal = obstacle(tables, original);
+    let Some(settings) = original.preview_settings.as_ref().filter(|_| existing.is_some() || refusal.is_none()) else {
+        return Err(ControlError::invalid(refusal.unwrap_or_default()));
+    };
+
+    let lifetime = request.lifetime.unwrap_or(settings.lifetime);
+    if !(1..=settings.lifetime.0).contains(&lifetime.0) {
+        let longest = describe_duration(settings.lifetime.duration());
+        return Err(ControlError::invalid(format!("a preview of {} can stay for at most {longest}", original.name)));
+    }
+    request.password.as_ref().map_or(Ok(()), check_password)?;
+
+    let mut application = match existing {
+        Some(existing) => Application::clone(existing),
+        None => new_preview(tables, original, settings, id, &request)?,
+    };
+    if existing.is_none() {
+        free_place(draft, original, settings)?;
+    } else if is_stopping(tables, &application) {
+        return Err(conflict("is still being stopped: try again in a moment"));
+    }
+    let is_preparing = application.test_run.is_some();
+    let preview = application.preview.as_mut().expect("both are previews");
+    if preview.is_removing() {
+        return Err(conflict("is still being removed: try again in a moment"));
+    }
+    preview.stop_reason = None;
+    preview.expires = draft.now().plus(lifetime.duration());
+    if let Some(password) = request.password.filter(|password| !password.is_empty()) {
+        preview.password = password;
+    }
+
+    // Only a preview that has never run can get other data.
+    let lacks_data = matches!(preview.data, PreviewData::Failed(_) | PreviewData::Wanted(_)) && !is_preparing;
+    let is_empty = existing.is_none() || lacks_data;
+    let grant = match &request.data_from {
+        Some(source) if is_empty => {
+            tables
+                .require_version(skep_model::ClusterVersion::OPERATIONS, "a preview with data")
+                .map_err(ControlError::invalid)?;
+            Some(find_grant(tables, original, settings, source)?)
+        }
+        Some(_) if preview.data == PreviewData::Own => {
+            return Err(conflict("already has its own data: remove it first with 'skep preview down'"));
+        }
+        Some(_) | None => None,
+    };
+    if is_empty {
+        preview.data = grant.map_or(PreviewData::Own, |source| PreviewData::Wanted(source.id));
+        preview.pending = None;
+    }
+    draft.put(application)?;
+    // Writing the original makes one of two commands fail that would exceed the limit together.
+    draft.put(original.clone())
+}
+
+/// Removes failed previews until there is a place for a new one. Those that would expire first go first.
+fn free_place(draft: &mut Draft<'_>, original: &Application, settings: &PreviewSettings) -> Result<(), ControlError> {
+    let tables = draft.base();
+    let mut all: Vec<_> = previews_of(tables, original.id).filter(|(_, preview)| !preview.is_removing()).collect();
+    all.sort_by_key(|(_, preview)| preview.expires);
+    let surplus = (all.len() + 1).saturating_sub(settings.limit as usize);
+    let failed = all.into_iter().map(|(copy, _)| copy).filter(|copy| has_failed(tables, copy));
+    failed.take(surplus).try_for_each(|copy| start_removal(draft, copy))
+}
+
+fn new_preview(
+    tables: &Tables,
+    original: &Application,
+    settings: &PreviewSettings,
+    id: ApplicationId,
+    PreviewRequest { name, seed, .. }: &PreviewRequest,
+) -> Result<Application, ControlError> {
+    let application = preview::application_name(&original.name, name);
+    let host = format!("{name}.{}", settings.domain);
+    if preview::name_for(&original.name, name) != *name || check_host(&host).is_err() {
+        return Err(ControlError::invalid(format!("invalid name {name:?} for a preview")));
+    }
+    check_object_name("application", &application).map_err(ControlError::invalid)?;
+    if tables.applications.by_name(&application).is_some() {
+        let message = format!("there is already an application {application}: give the preview another name");
+        return Err(ControlError::new(ControlErrorKind::Conflict, message));
+    }
+
+    let grants = Grants { domains: [format!("*.{host}"), host.clone()].into(), ..Grants::default() };
+    let preview = Preview {
+        name: name.clone(),
+        host,
+        expires: Timestamp::NEVER.plus(settings.lifetime.duration()),
+        password: settings.password.clone(),
+        seed: seed.clone(),
+        data: PreviewData::Own,
+        stop_reason: None,
+        pending: None,
+    };
+    Ok(Application { id, grants, copy_of: Some(original.id), preview: Some(preview), ..Application::new(&application) })
+}
+
+/// Returns the application `source`, if an admin has allowed the previews to get its data.
+fn find_grant<'a>(
+    tables: &'a Tables,
+    original: &Application,
+    settings: &'a PreviewSettings,
+    source: &str,
+) -> Result<&'a Application, ControlError> {
+    let found = find_original(tables, source)?;
+    match settings.data.as_ref().filter(|grant| grant.source == found.id) {
+        Some(_) => Ok(found),
+        None => Err(ControlError::forbidden(format!(
+            "previews of {0} may not get the data of {source}: an admin can run 'skep preview settings -p {0} \
+             --allow-data-from {source} -- COMMAND', with a command that removes personal data",
+            original.name
         ))),
-        None => Ok(()),
     }
 }
 
-/// Fails if a command for a single service would give a preview what its deployments leave out.
-pub(crate) fn check_service(tables: &Tables, owner: Owner, spec: &ServiceSpec) -> Result<(), ControlError> {
-    let Some(application) = tables.application(owner).filter(|it| it.preview.is_some()) else { return Ok(()) };
-    let mut allowed = spec.clone();
-    shrink(&mut allowed);
-    if allowed == *spec && spec.schedule.is_none() {
-        return Ok(());
-    }
-    Err(ControlError::forbidden(format!(
-        "{} is a preview, which has no further replicas, ports, labels or reservations: use 'skep preview up'",
-        application.name
-    )))
-}
-
-/// Leaves a service one replica, and removes whatever it would take from other applications.
-fn shrink(spec: &mut ServiceSpec) {
-    spec.mode = match spec.mode {
-        ServiceMode::Replicated { replicas } => ServiceMode::Replicated { replicas: replicas.min(1) },
-        ServiceMode::Global => ServiceMode::Replicated { replicas: 1 },
-        job @ (ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob) => job,
-    };
-    spec.autoscale = None;
-    spec.volume_policies.clear();
-    spec.endpoint_spec.iter_mut().for_each(|endpoint| endpoint.ports.clear());
-
-    let task = Arc::make_mut(&mut spec.task_template);
-    task.resources.reservations = None;
-    task.container.oom_score_adj = task.container.oom_score_adj.max(OOM_SCORE_ADJ);
-    // With the labels of the original, a proxy such as Traefik would send it real visitors.
-    for labels in [&mut spec.labels, &mut task.container.labels] {
-        labels.retain(|key, _| key.starts_with("com.docker."));
+fn check_password(password: &SecretBytes) -> Result<(), ControlError> {
+    match std::str::from_utf8(password.expose()) {
+        Ok(text) if text.len() <= 200 && !text.contains(char::is_control) => Ok(()),
+        Ok(_) | Err(_) => Err(ControlError::invalid("the password must be one line of at most 200 bytes")),
     }
 }
 
-/// Gives the routes the hosts of the preview and its password, and hides them from search engines.
-fn move_routes(deployment: &mut Deployment, application: &Application, preview: &Preview, notes: &mut Notes) {
-    let password = (!preview.password.is_empty()).then(|| SecretSpec {
-        name: fit_object_name(format!("{}_preview-password", application.name)),
-        data: login(&preview.password),
-        ..SecretSpec::default()
+fn changed_settings(
+    tables: &Tables,
+    original: &Application,
+    change: SettingsChange,
+) -> Result<PreviewSettings, ControlError> {
+    let before = original.preview_settings.clone().unwrap_or_else(|| PreviewSettings {
+        domain: String::new(),
+        limit: preview::LIMIT_DEFAULT,
+        lifetime: preview::LIFETIME_DEFAULT,
+        password: SecretBytes::default(),
+        data: None,
+        limits: PreviewLimits::default(),
     });
-
-    for service in &mut deployment.services {
-        for wildcard in service.spec.routes.extract_if(.., |route| route.host.starts_with("*.")) {
-            notes.warnings.push(format!("the preview has no counterpart of {}", wildcard.host));
-        }
-        service.spec.routes.retain(|route| route.redirect.is_empty());
-    }
-
-    let routes = deployment.services.iter().flat_map(|service| &service.spec.routes);
-    let hosts = preview_hosts(&routes.map(|route| route.host.as_str()).collect(), &preview.host);
-    for route in deployment.services.iter_mut().flat_map(|service| &mut service.spec.routes) {
-        route.host.clone_from(&hosts[&route.host]);
-        route.certificate = None;
-        route.response_headers.retain(|name, _| !name.eq_ignore_ascii_case("x-robots-tag"));
-        route.response_headers.insert("X-Robots-Tag".to_owned(), "noindex, nofollow".to_owned());
-        if let Some(secret) = &password {
-            route.basic_auth = Some(RouteSecret { name: secret.name.clone(), id: None });
-        }
-    }
-
-    if let Some(secret) = password {
-        deployment.secrets.retain(|other| other.name != secret.name);
-        deployment.generated_secrets.remove(&secret.name);
-        deployment.secrets.push(secret);
-    }
-}
-
-/// Returns the counterpart of each host. The shortest one becomes `main`, and `api.example.com` becomes `api.MAIN`.
-/// The hosts that are already those of the preview stay.
-fn preview_hosts(hosts: &BTreeSet<&str>, main: &str) -> BTreeMap<String, String> {
-    let first_label = |host: &str| host.split('.').next().unwrap_or_default().to_owned();
-    let is_own = |host: &str| skep_model::owner::domain_covers(&format!("*.{main}"), host);
-    // Among hosts of the same depth, people open any other before one of these.
-    let is_secondary = |host: &str| ["admin", "api", "auth", "cdn", "static"].contains(&first_label(host).as_str());
-    let rank = |host: &&&str| (**host != main, host.matches('.').count(), is_secondary(host));
-    let shortest = hosts.iter().filter(|host| !is_own(host)).min_by_key(rank);
-
-    let counterpart = |host: &&str| {
-        let label = first_label(host);
-        if Some(host) == shortest {
-            main.to_owned()
-        } else if is_own(host) {
-            (*host).to_owned()
-        } else if hosts.iter().any(|other| other != host && first_label(other) == label) {
-            format!("{}.{main}", host.replace('.', "-"))
-        } else {
-            format!("{label}.{main}")
+    let data = match change.data {
+        None => before.data,
+        Some((source, _)) if source.is_empty() => None,
+        Some((source, cleaning)) => {
+            let source = find_original(tables, &source)?;
+            let refuse = |error| ControlError::invalid(format!("cannot use the data of {}: {error}", source.name));
+            backup_tests::check_spec(tables, source, &cleaning).map_err(refuse)?;
+            Some(DataGrant { source: source.id, cleaning })
         }
     };
-    hosts.iter().map(|host| ((*host).to_owned(), counterpart(host))).collect()
-}
+    let settings = PreviewSettings {
+        domain: change.domain.unwrap_or(before.domain),
+        limit: change.limit.unwrap_or(before.limit),
+        lifetime: change.lifetime.unwrap_or(before.lifetime),
+        password: change.password.unwrap_or(before.password),
+        data,
+        limits: change.limits.unwrap_or(before.limits),
+    };
 
-/// Gives the generated secrets their values.
-fn fill_secrets(deployment: &mut Deployment, preview: &Preview) {
-    let routes: Vec<&Route> = deployment.services.iter().flat_map(|service| &service.spec.routes).collect();
-    for secret in deployment.secrets.iter_mut().filter(|secret| deployment.generated_secrets.contains(&secret.name)) {
-        let value = preview.generated_secret(&secret.name);
-        let has_users = routes.iter().filter_map(|route| route.basic_auth.as_ref()).any(|it| it.name == secret.name);
-        secret.data = if has_users { login(&value) } else { value };
+    let domain = &settings.domain;
+    if domain.is_empty() {
+        return Err(ControlError::invalid("previews need a domain: add --domain, such as preview.example.com"));
     }
+    check_host(domain).map_err(|reason| ControlError::invalid(format!("invalid domain {domain:?}: {reason}")))?;
+    let uses_domain = |other: &&Arc<Application>| {
+        other.id != original.id && other.preview_settings.as_ref().is_some_and(|other| other.domain == *domain)
+    };
+    if let Some(other) = tables.applications.iter().find(uses_domain) {
+        return Err(ControlError::invalid(format!("the previews of {} use {domain}: choose another", other.name)));
+    }
+    if settings.limit > LIMIT_MAX || settings.lifetime.0 <= 0 {
+        return Err(ControlError::invalid(format!("the limit must be at most {LIMIT_MAX}, and the lifetime positive")));
+    }
+    check_limits(&settings.limits)?;
+    check_password(&settings.password).map(|()| settings)
 }
 
-/// Returns a list of users for basic authentication that has only [`VISITOR`].
-fn login(password: &SecretBytes) -> SecretBytes {
-    SecretBytes::new([VISITOR.as_bytes(), b":", password.expose()].concat())
+fn check_limits(limits: &PreviewLimits) -> Result<(), ControlError> {
+    if limits.memory.0 < 16 << 20 || limits.disk.0 < 1 << 20 || limits.processes < 16 || limits.tasks == 0 {
+        return Err(ControlError::invalid(
+            "a preview needs at least 16m of memory, 1m of disk space, 16 processes and one task",
+        ));
+    }
+    for text in &limits.constraints {
+        text.parse::<skep_model::constraint::Constraint>().map_err(ControlError::invalid)?;
+    }
+    Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Cancels a preview's rollout, and marks the preview so that [`plan`] removes it.
+pub(crate) fn start_removal(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
+    let mut marked = Application { rollout: None, probations: Vec::new(), ..application.clone() };
+    marked.preview.iter_mut().for_each(|preview| preview.expires = Timestamp::NEVER);
+    draft.put(marked)
+}
 
-    #[test]
-    fn each_host_gets_its_own_counterpart() {
-        let check = |hosts: &str, expected: &str| {
-            let found = preview_hosts(&hosts.split(' ').collect(), "x.p.test");
-            assert_eq!(hosts.split(' ').map(|host| &*found[host]).collect::<Vec<_>>().join(" "), expected);
+/// Returns the next step in removing one preview that has expired, or in stopping one that has exceeded a limit.
+pub fn plan(tables: &Tables, now: Timestamp) -> (Transaction, NextWakeup) {
+    let mut wakeup = NextWakeup::default();
+    for application in tables.applications.find(Key::Preview) {
+        let Some(preview) = &application.preview else { continue };
+        let mut draft = Draft::new(tables, now);
+        let step = if preview.is_removing() {
+            backup_tests::cancel_operations(&mut draft, application)
+                .and_then(|()| temporary::remove(&mut draft, application))
+        } else if preview.expires <= now
+            || is_empty(tables, application) && wakeup.has_passed(application.meta.updated_at, BUILD_TIME_MAX, now)
+        {
+            start_removal(&mut draft, application)
+        } else if preview.pending.is_some() && application.test_run.is_none() {
+            first_deployment::resume(&mut draft, application, preview)
+        } else {
+            wakeup.request(preview.expires);
+            enforcement::step(&mut draft, application, preview)
         };
-        check("api.a.test shop.a.test", "api.x.p.test x.p.test");
-        check("www.a.test a.test www.b.test", "www-a-test.x.p.test x.p.test www-b-test.x.p.test");
-        check("a.test x.p.test mail.x.p.test", "a.x.p.test x.p.test mail.x.p.test");
+        match step.map(|()| draft.transaction()) {
+            Ok(transaction) if transaction.is_empty() => {}
+            Ok(transaction) => return (transaction, wakeup),
+            Err(error) => {
+                tracing::error!(application.name, error = with_causes(&error), "cannot stop or remove a preview")
+            }
+        }
     }
+    (Transaction::new(now), wakeup)
 }

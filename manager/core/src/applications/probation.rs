@@ -11,9 +11,9 @@ use skep_tables::Tables;
 
 use super::failing_requests::reachable_services;
 use super::services;
-use crate::orchestrator::verdict::Fault;
-use crate::orchestrator::{CRASHES_MAX, readiness};
-use crate::releases::release;
+use crate::queries::releases::release;
+use crate::services::orchestrator::verdict::Fault;
+use crate::services::orchestrator::{CRASHES_MAX, readiness};
 
 /// Two crashes suffice if both tasks ran for this long, because a third may not fit into the period.
 const LONG_RUN: Duration = Duration::from_secs(60);

@@ -10,12 +10,12 @@ use skep_model::owner::Trust;
 use skep_model::{Application, ManagedVolumeId, ObjectKey};
 use skep_tables::{Key, Tables, Transaction};
 
-use crate::draft::Draft;
+use crate::access::{confinement, ownership};
 use crate::managed_volumes::commands::remove_volume;
-use crate::objects::{csi_volume, network, payload, service};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
-use crate::releases::{releases, services_of};
-use crate::{confinement, ownership};
+use crate::plan::draft::Draft;
+use crate::queries::releases::{releases, services_of};
+use crate::services::{csi_volume, network, payload, service};
 
 /// Removes the services and releases of an application, and marks it for [`finish`]. `volumes` are the names of
 /// the volumes to delete, too.
@@ -49,6 +49,7 @@ pub(crate) fn start(
         rollout: None,
         probations: Vec::new(),
         removal: Some(Removal { volumes }),
+        images: Vec::new(),
         ..Application::clone(application)
     });
     Ok(Outcome::Done)
@@ -85,7 +86,10 @@ pub(super) fn finish(draft: &mut Draft<'_>, application: &Application, removal: 
         if let Some(found) = tables.csi_volumes.by_name(name).filter(|found| found.owner == application.owner()) {
             drop(draft.change(|tables, tx| csi_volume::remove(tables, tx, found.id, false)));
         }
-        if tables.managed_volumes.get(ManagedVolumeId::of(name)).is_some_and(|it| it.owner == Some(application.owner()))
+        if tables
+            .managed_volumes
+            .get(ManagedVolumeId::of(name))
+            .is_some_and(|volume| volume.owner == Some(application.owner()))
         {
             drop(remove_volume(draft, name));
         }

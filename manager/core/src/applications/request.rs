@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_model::application::{ApplicationService, ApplicationSpec, Origin};
 use skep_model::container::{Mount, MountKind};
-use skep_model::owner::{Author, Trust};
+use skep_model::owner::Author;
 use skep_model::project::{Project, UsedValues, VolumeQuestion};
 use skep_model::service::{UpdateConfig, UpdateOrder};
 use skep_model::units::Nanos;
@@ -17,10 +17,10 @@ use skep_tables::Tables;
 
 use super::directory_mounts::DirectoryVolumes;
 use super::host_files;
-use crate::access;
-use crate::objects::network::PREDEFINED;
+use crate::access::{Rights, owned_images};
 use crate::outcome::ControlError;
-use crate::releases::{release, releases, services_of};
+use crate::queries::releases::{release, releases, services_of};
+use crate::services::network::PREDEFINED;
 
 /// A request to deploy an application.
 #[derive(Clone, Debug, Default, PartialEq, Extensible)]
@@ -73,6 +73,9 @@ pub struct Deployment {
     pub accepts_risks: bool,
     #[added]
     pub values: Option<UsedValues>,
+    /// The images that the manager has just got for a deployer or a preview.
+    #[added]
+    pub images: Vec<skep_model::owned_image::OwnedImage>,
 }
 
 /// A service of a [`Deployment`].
@@ -151,29 +154,44 @@ pub struct WantedImage<'a> {
 /// Returns the service of a release whose image stays in use for a tag.
 ///
 /// An image that was built stays while its inputs are the same. Any other stays until the node gets a later one
-/// with its tag, so an older image on one manager never replaces a newer one. If `is_trusted` is set, nothing
-/// from a deployer stays. If the tag stands for several images, as after an adoption, `service` keeps its own.
+/// with its tag, so an older image on one manager never replaces a newer one. If the tag stands for several images, as
+/// after an adoption, `service` keeps its own.
+///
+/// A deployer can give any image any tag and any build digest. So an admin keeps nothing on a deployer's word, and
+/// nobody keeps the build of a removed user.
 #[must_use]
 pub fn kept_image<'a>(
     tables: &'a Tables,
     application: &Application,
-    is_trusted: bool,
+    rights: &Rights,
     WantedImage { service, tag, build_digest }: WantedImage<'_>,
     local: LocalTag,
 ) -> Option<&'a ApplicationService> {
     let image = |service: &'a ApplicationService| service.spec.task_template.container.image.as_str();
-    let is_candidate = |service: &&'a ApplicationService| {
-        let has_tag = image(service).split_once('@').is_some_and(|(name, _)| name == tag);
-        has_tag && (service.spec.author == Author::Admin || !is_trusted && application.trust == Trust::Confined)
-    };
+    let has_tag =
+        |service: &&'a ApplicationService| image(service).split_once('@').is_some_and(|(name, _)| name == tag);
+    let is_admin = rights.author() == Author::Admin;
     let all = releases(tables, application);
     let current = release(tables, application, application.current);
     if build_digest.is_some() {
         let services = current.into_iter().chain(all.into_iter().rev()).flat_map(|release| &release.spec.services);
-        return services.filter(is_candidate).find(|service| service.build_digest.as_deref() == build_digest);
+        let is_credible = |service: &&ApplicationService| match service.built_by {
+            None => !is_admin || service.spec.author == Author::Admin,
+            Some(user) => !is_admin && tables.users.contains(user),
+        };
+        return services
+            .filter(has_tag)
+            .filter(is_credible)
+            .find(|service| service.build_digest.as_deref() == build_digest);
     }
-    let used = current?.spec.services.iter().filter(is_candidate).min_by_key(|it| it.spec.name != service)?;
-    let first = all.into_iter().find(|release| release.spec.services.iter().any(|it| image(it) == image(used)))?;
+    let used = current?.spec.services.iter().filter(has_tag).min_by_key(|other| other.spec.name != service)?;
+    let mut released = all.iter().flat_map(|release| &release.spec.services);
+    let is_from_admin = released.any(|other| image(other) == image(used) && other.spec.author == Author::Admin);
+    if is_admin && !is_from_admin && !owned_images::is_genuine(tables, application, image(used)) {
+        return None;
+    }
+    let first =
+        all.into_iter().find(|release| release.spec.services.iter().any(|service| image(service) == image(used)))?;
     (local.tagged_at <= first.meta.created_at).then_some(used)
 }
 
@@ -182,7 +200,7 @@ pub(super) fn complete(
     tables: &Tables,
     application: &Application,
     deployment: &Deployment,
-    author: Author,
+    rights: &Rights,
     notes: &mut Notes,
 ) -> Result<ApplicationSpec, ControlError> {
     for name in &deployment.external_volumes {
@@ -195,12 +213,10 @@ pub(super) fn complete(
 
     let running: Vec<_> = services_of(tables, application).collect();
     let directories = DirectoryVolumes::new(&application.name, &deployment.project)?;
-    let built = deployment.services.iter().filter(|service| service.build_digest.is_some());
-    let built: Vec<&str> = built.map(|service| service.spec.task_template.container.image.as_str()).collect();
     let mut names = BTreeSet::new();
     let mut services = Vec::new();
     for request in &deployment.services {
-        let mut spec = ServiceSpec { author, ..request.spec.clone() };
+        let mut spec = ServiceSpec { author: rights.author(), ..request.spec.clone() };
         if spec.name.is_empty() || !names.insert(spec.name.to_lowercase()) {
             return Err(ControlError::invalid(format!("invalid service name {:?}: must be set and unique", spec.name)));
         }
@@ -213,14 +229,11 @@ pub(super) fn complete(
 
         let tag = &request.spec.task_template.container.image;
         let wanted = WantedImage { service: &spec.name, tag, build_digest: request.build_digest.as_deref() };
-        let find = |local| kept_image(tables, application, deployment.trust, wanted, local);
+        let find = |local| kept_image(tables, application, rights, wanted, local);
+        let mut built_by = rights.deployer();
         if let Some(kept) = request.keeps_image.and_then(find) {
             Arc::make_mut(&mut spec.task_template).container.image.clone_from(&kept.spec.task_template.container.image);
-            if kept.spec.author == Author::Deployer {
-                spec.author = Author::Deployer;
-            }
-        } else if access::has_image_from_deployer(tables, &spec, &built) {
-            spec.author = Author::Deployer;
+            built_by = kept.built_by;
         }
         let mut earlier = running.clone();
         earlier.retain(|old| old.spec.name == spec.name || !deployment.contains(&old.spec.name));
@@ -242,7 +255,11 @@ pub(super) fn complete(
                 }
             }
         }
-        services.push(ApplicationService { spec, build_digest: request.build_digest.clone() });
+        services.push(ApplicationService {
+            spec,
+            build_digest: request.build_digest.clone(),
+            built_by: built_by.filter(|_| request.build_digest.is_some()),
+        });
     }
     Ok(ApplicationSpec {
         services,
@@ -264,7 +281,9 @@ fn loses_registry_auth(before: &ServiceSpec, after: &ServiceSpec) -> bool {
 }
 
 fn check_external_networks(tables: &Tables, deployment: &Deployment, spec: &ServiceSpec) -> Result<(), ControlError> {
-    for name in spec.task_template.networks.iter().filter(|it| it.provider().is_none()).map(|it| &it.target) {
+    for name in
+        spec.task_template.networks.iter().filter(|network| network.provider().is_none()).map(|network| &network.target)
+    {
         let is_declared = deployment.networks.iter().any(|network| network.name == *name);
         let exists =
             tables.networks.by_name(name).is_some() || name.parse().is_ok_and(|id| tables.networks.contains(id));
@@ -284,12 +303,14 @@ fn check_platform(tables: &Tables, spec: &ServiceSpec) -> Result<(), ControlErro
     // These services are ready even if no task runs.
     let needs_task = !matches!(spec.mode, ServiceMode::Global | ServiceMode::Replicated { replicas: 0 });
     let Some(first) = platforms.first().filter(|_| needs_task) else { return Ok(()) };
-    if tables.nodes.iter().any(|node| crate::platforms::can_run(&spec.task_template, node)) {
+    if tables.nodes.iter().any(|node| crate::queries::platforms::can_run(&spec.task_template, node)) {
         return Ok(());
     }
     let available = tables.nodes.iter().map(|node| &node.description.platform);
     let available: BTreeSet<String> = available
-        .map(|it| format!("{}/{}", it.os, it.architecture).replace("x86_64", "amd64").replace("aarch64", "arm64"))
+        .map(|platform| {
+            format!("{}/{}", platform.os, platform.architecture).replace("x86_64", "amd64").replace("aarch64", "arm64")
+        })
         .collect();
     Err(ControlError::invalid(format!(
         "cannot deploy service {}: no node has the platform {}/{} (available: {}): add such a node, or change or \

@@ -9,9 +9,9 @@ use skep_model::{Application, Release, ServiceMode, ServiceSpec};
 use skep_tables::{Key, Tables};
 
 use super::request::{Deployment, Notes};
-use crate::draft::Draft;
 use crate::managed_volumes::{edit, rename, stored};
 use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
 
 /// Returns a few sentences for each risk of a deployment. `after` has its changes.
 pub(super) fn find(

@@ -15,14 +15,16 @@ use skep_tables::{Key, Tables, Transaction};
 
 use super::deployment::return_to;
 use super::{probation, removal};
-use crate::draft::Draft;
-use crate::listening::{ClosedPort, Novelty, PortNeed, START_TIME};
-use crate::orchestrator::readiness::{self, ServiceProgress};
-use crate::orchestrator::verdict::{Fault, Verdict, verdict};
+use crate::access::confinement;
 use crate::outcome::ControlError;
-use crate::releases::{release, services_of};
-use crate::wakeup::NextWakeup;
-use crate::{alert_events, confinement, problems, routes};
+use crate::plan::alert_events;
+use crate::plan::draft::Draft;
+use crate::plan::wakeup::NextWakeup;
+use crate::queries::releases::{release, services_of};
+use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME};
+use crate::services::orchestrator::readiness::{self, ServiceProgress};
+use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
+use crate::{problems, routes};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
 const ROUTING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,6 +74,24 @@ pub fn plan(tables: &Tables, routed: u64, now: Timestamp) -> (Transaction, NextW
     (draft.transaction(), wakeup)
 }
 
+/// Fails the release that is being deployed, which returns the application to its last good one. Does nothing if the
+/// application is already returning.
+pub(crate) fn cancel(draft: &mut Draft<'_>, owner: skep_model::Owner, cause: &str) -> Result<(), ControlError> {
+    let Some(application) = draft.base().application(owner) else { return Ok(()) };
+    let Some(rollout) = application.rollout.as_ref().filter(|rollout| rollout.undoes.is_none()) else { return Ok(()) };
+    if rollout.fallback.is_none() {
+        return Err(ControlError::invalid(
+            "this deployment is the first or has --no-rollback, so its services would start anyway: use 'skep down', which keeps the volumes",
+        ));
+    }
+    end(
+        draft,
+        application,
+        rollout,
+        RolloutResult::Failed(ReleaseFailure { cause: cause.to_owned(), ..ReleaseFailure::default() }),
+    )
+}
+
 /// The result of a rollout.
 enum RolloutResult {
     Succeeded,
@@ -91,6 +111,10 @@ fn result(
 ) -> Option<RolloutResult> {
     if let Some(name) = rollout.services.iter().find(|name| tables.service_of(application.owner(), name).is_none()) {
         return Some(RolloutResult::Cancelled(name.clone()));
+    }
+    if let Some(job) = undone_job(tables, application, rollout) {
+        let cause = format!("earlier data has replaced that which job {} has worked on", job.spec.name);
+        return Some(RolloutResult::Failed(ReleaseFailure { cause, ..ReleaseFailure::default() }));
     }
     let mut all = progress(tables, application, now);
     all.retain(|(service, _)| rollout.services.contains(&service.spec.name));
@@ -139,6 +163,16 @@ fn result(
         failure.problem = Some(Box::new(problem));
     }
     Some(RolloutResult::Failed(failure))
+}
+
+/// Returns a job of a rollout that a failover or a recovery has interrupted or undone. The new code must not run then.
+fn undone_job<'a>(tables: &'a Tables, application: &Application, rollout: &Rollout) -> Option<&'a Arc<Service>> {
+    let jobs = application.undone_jobs.iter().filter_map(|&id| tables.services.get(id));
+    jobs.filter(|job| rollout.services.contains(&job.spec.name)).find(|job| {
+        // A job that has only begun afterwards has migrated the present data.
+        let was_done = |task: &Arc<Task>| task.is_done() && task.meta.version < application.meta.version;
+        job.stopped || tables.tasks_of_service(job.id).any(was_done)
+    })
 }
 
 /// Returns the start and the length of the time in which the next task of a rollout must become ready.

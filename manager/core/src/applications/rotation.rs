@@ -11,9 +11,9 @@ use skep_model::{Owner, ReleaseId, Secret, SecretBytes, SecretId, SecretSpec, Se
 use super::deployment::{NewRelease, check_no_rollout, start_release};
 use super::request::RolloutOptions;
 use super::{services, versions};
-use crate::draft::Draft;
 use crate::outcome::ControlError;
-use crate::releases::release;
+use crate::plan::draft::Draft;
+use crate::queries::releases::release;
 
 /// Creates the version `new` of the secret `id`, and updates all services that use any version of
 /// it. Each application among them gets a new release. Jobs do not run again.
@@ -34,8 +34,9 @@ pub(crate) fn rotate(
     spec.validate()?;
     versions::add(draft, Secret { is_external: old.is_external, ..Secret::new(new, old.owner, author, spec) })?;
 
-    let is_version =
-        |id: SecretId| tables.secrets.get(id).is_some_and(|it| it.owner == old.owner && it.series == old.series);
+    let is_version = |id: SecretId| {
+        tables.secrets.get(id).is_some_and(|secret| secret.owner == old.owner && secret.series == old.series)
+    };
     let mut users: BTreeMap<Owner, BTreeSet<String>> = BTreeMap::new();
     for before in tables.services.iter().filter(|service| !service.removed && service.one_off.is_none()) {
         let mut spec = before.spec.clone();

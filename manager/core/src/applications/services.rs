@@ -11,12 +11,12 @@ use skep_model::{
 };
 use skep_tables::Tables;
 
-use crate::draft::Draft;
-use crate::objects::service::ServiceChange;
-use crate::objects::{csi_volume, network, service};
+use crate::access::ownership::check_no_collision;
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::ownership::check_no_collision;
-use crate::releases::services_of;
+use crate::plan::draft::Draft;
+use crate::queries::releases::services_of;
+use crate::services::service::{self, ServiceChange};
+use crate::services::{csi_volume, network};
 
 /// Whether services move to a new version or to an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub(super) fn apply(
     let mut changed = BTreeSet::new();
     // Create services with fixed addresses first. Otherwise, another service could get such an address.
     let is_fixed =
-        |spec: &ServiceSpec| spec.task_template.networks.iter().any(|it| matches!(it.address(), Ok(Some(_))));
+        |spec: &ServiceSpec| spec.task_template.networks.iter().any(|network| matches!(network.address(), Ok(Some(_))));
     let (fixed, others): (Vec<_>, Vec<_>) = spec.services.iter().partition(|service| is_fixed(&service.spec));
     for ApplicationService { spec, .. } in fixed.into_iter().chain(others) {
         let name = &spec.name;
@@ -92,13 +92,18 @@ pub(super) fn check_orphans(
     let written = |spec: &ServiceSpec| -> BTreeSet<String> {
         let mounts = spec.task_template.container.mounts.iter().filter(|mount| !mount.read_only);
         let shared = mounts.filter(|mount| matches!(mount.kind, MountKind::Volume | MountKind::Bind));
-        let files =
-            shared.filter(|it| !it.source.is_empty() && !it.source.contains("{{") && !it.source.ends_with(".sock"));
+        let files = shared.filter(|other| {
+            !other.source.is_empty() && !other.source.contains("{{") && !other.source.ends_with(".sock")
+        });
         files.map(|mount| mount.source.clone()).collect()
     };
-    let orphans = services_of(after, application).filter(|it| spec.service(&it.spec.name).is_none());
+    let orphans = services_of(after, application).filter(|service| spec.service(&service.spec.name).is_none());
     for orphan in orphans.filter(|orphan| !orphan.stopped && !runs_once(&orphan.spec)) {
-        let added = spec.services.iter().map(|it| &it.spec).filter(|it| before.services.by_name(&it.name).is_none());
+        let added = spec
+            .services
+            .iter()
+            .map(|service| &service.spec)
+            .filter(|spec| before.services.by_name(&spec.name).is_none());
         for new in added {
             if let Some(source) = written(new).intersection(&written(&orphan.spec)).next() {
                 return Err(ControlError::new(
@@ -226,7 +231,11 @@ pub(super) fn snapshot(tables: &Tables, application: &Application, known: &[&App
         let built =
             earlier.find(|built| built.spec.task_template.container.image == spec.task_template.container.image);
         let build_digest = built.and_then(|built| built.build_digest.clone());
-        snapshot.services.push(ApplicationService { spec, build_digest });
+        snapshot.services.push(ApplicationService {
+            spec,
+            build_digest,
+            built_by: built.and_then(|built| built.built_by),
+        });
     }
     snapshot.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
     let tasks = || snapshot.services.iter().map(|service| &service.spec.task_template);

@@ -12,13 +12,12 @@ use skep_model::{Application, ManagedVolume, Service, ServiceMode, ServiceSpec};
 use skep_tables::{Key, Tables};
 
 use super::request::{Deployment, Notes};
-use crate::bind_mounts;
-use crate::draft::Draft;
 use crate::managed_volumes::directories::describe_place;
 use crate::managed_volumes::mounts::names_in_spec;
 use crate::managed_volumes::neighbours::Neighbours;
-use crate::managed_volumes::{Catalog, edit, split, stored};
+use crate::managed_volumes::{Catalog, bind_mounts, edit, split, stored};
 use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
 
 /// Gives each replica its own volume, where the deployment asks for that.
 ///

@@ -7,11 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::anonymous_volumes::REPLICA_SUFFIX;
-use skep_model::container::SecretReference;
-use skep_model::container::{ContainerSpec, Driver, Mount, MountKind, VolumeOptions};
+use skep_model::container::{ContainerSpec, Driver, Mount, MountKind, SecretReference, VolumeOptions};
 use skep_model::name::scoped_service_name;
-use skep_model::owner::Author;
-use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::owner::{Author, NAMESPACE_LABEL};
 use skep_model::preview::{SECRETS_DIR, counterpart};
 use skep_model::service::{Dependency, EndpointSpec};
 use skep_model::task::{NetworkAttachmentConfig, ResourceRequirements, Slot};
@@ -22,12 +20,12 @@ use skep_model::{
 };
 use skep_tables::{Key, Tables};
 
-use crate::draft::Draft;
+use crate::access::{confinement, ownership};
 use crate::managed_volumes::{mounts, temporary};
-use crate::objects::{network, payload, service, service_state};
 use crate::outcome::ControlError;
-use crate::releases::services_of;
-use crate::{confinement, listening, ownership};
+use crate::plan::draft::Draft;
+use crate::queries::releases::services_of;
+use crate::services::{listening, network, payload, service, service_state};
 
 /// The number of characters that the name of a copy takes from the original's name, and from its own ID.
 const NAME_PART_LENS: (usize, usize) = (24, 6);
@@ -46,7 +44,8 @@ pub(crate) struct TemporaryCopy {
 /// Returns the services that a copy of an application has: all but jobs and stopped services.
 pub(crate) fn copied_services<'a>(tables: &'a Tables, original: &Application) -> Vec<&'a Service> {
     let services = services_of(tables, original).map(AsRef::as_ref);
-    let mut services: Vec<&Service> = services.filter(|it| !it.spec.mode.is_job() && !it.stopped).collect();
+    let mut services: Vec<&Service> =
+        services.filter(|service| !service.spec.mode.is_job() && !service.stopped).collect();
     services.sort_by_key(|service| &service.spec.name);
     services
 }
@@ -77,8 +76,7 @@ pub(crate) fn fill(
     let application = Application { host_names: original.host_names.clone(), ..application };
 
     let originals = copied_services(tables, original);
-    let prefix = format!("{}_", original.name);
-    let rename = |old: &String| (old.clone(), scoped_service_name(&name, old.strip_prefix(&prefix).unwrap_or(old)));
+    let rename = |old: &String| (old.clone(), service_name(original, &name, old));
     let services = originals.iter().map(|service| rename(&service.spec.name)).collect();
     let copy = TemporaryCopy { application, services, volumes: BTreeMap::new(), omissions: Vec::new() };
     let mut copier =
@@ -94,6 +92,11 @@ pub(crate) fn fill(
         Some(reason) => Err(ControlError::invalid(format!("its copy would not be isolated: {reason}"))),
         None => Ok(copy),
     }
+}
+
+/// Returns the name that a service of `original` has in the application `copy`.
+pub(crate) fn service_name(original: &Application, copy: &str, service: &str) -> String {
+    scoped_service_name(copy, service.strip_prefix(&format!("{}_", original.name)).unwrap_or(service))
 }
 
 /// The state of [`create`].
@@ -128,9 +131,15 @@ impl Copier<'_, '_> {
             placement: task.placement.clone(),
             runtime: task.runtime.clone(),
             ready: task.ready.clone(),
-            log_driver: Some(Driver::named("json-file")),
+            // The deployers of a preview can read its logs, and these would be about the data before it is cleaned.
+            log_driver: Some(Driver::named(if self.copy.application.preview.is_some() { "none" } else { "json-file" })),
             networks: self.attachments(spec)?,
-            colocated_with: task.colocated_with.iter().filter_map(|it| self.copy.services.get(it)).cloned().collect(),
+            colocated_with: task
+                .colocated_with
+                .iter()
+                .filter_map(|name| self.copy.services.get(name))
+                .cloned()
+                .collect(),
             ..TaskSpec::default()
         });
         let new = ServiceSpec {
@@ -164,7 +173,7 @@ impl Copier<'_, '_> {
                 }
             } else if seen.insert(&dependency.service) {
                 let left_out = self.tables.service_of(service.owner, &dependency.service);
-                unread.extend(left_out.into_iter().flat_map(|it| &it.spec.depends_on));
+                unread.extend(left_out.into_iter().flat_map(|service| &service.spec.depends_on));
             }
         }
         dependencies

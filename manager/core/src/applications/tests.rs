@@ -1,6 +1,7 @@
 //! Deploys applications in a cluster with simulated workers. The tests control the time.
 
 mod host_names;
+mod tunnels;
 mod values;
 mod verdicts;
 
@@ -23,12 +24,12 @@ use skep_model::{
 use skep_tables::{Action, Key};
 
 use super::*;
-use crate::alerts::AlertCommand;
 use crate::control::{Command, RequestId, change};
-use crate::objects::network;
-use crate::orchestrator::tests::{World, replicated};
+use crate::nodes::quorum::Quorum;
 use crate::outcome::{ControlError, Outcome};
-use crate::quorum::Quorum;
+use crate::problems::alerts::AlertCommand;
+use crate::services::network;
+use crate::services::orchestrator::tests::{World, replicated};
 
 /// Returns a cluster of two nodes. Tasks with the image `bad` fail, and those of jobs complete.
 fn cluster() -> World {
@@ -204,7 +205,7 @@ fn failed_migration_keeps_the_old_version_and_runs_again_with_the_next_deploymen
     let api = world.tables.services.by_name("api").unwrap().clone();
     let mut spec = api.spec.clone();
     Arc::make_mut(&mut spec.task_template).container.image = "fix".into();
-    let change = crate::objects::service::ServiceChange::Spec(Box::new(spec));
+    let change = crate::services::service::ServiceChange::Spec(Box::new(spec));
     execute(&mut world, Command::UpdateService { id: api.id, version: api.meta.version, change }).unwrap();
     world.pass(Duration::from_secs(60));
     assert!(state(&world).ends_with("api:fix"), "{}", state(&world));
@@ -334,7 +335,10 @@ fn last_ten_releases_keep_their_secrets_and_images() {
         finish(&mut world);
     }
     let tables = &world.tables;
-    assert_eq!([tables.releases.len(), tables.secrets.len(), crate::images::service_images(tables).len()], [10; 3]);
+    assert_eq!(
+        [tables.releases.len(), tables.secrets.len(), crate::nodes::images::service_images(tables).len()],
+        [10; 3]
+    );
     let id = tables.secrets.by_name("key.3").unwrap().id;
     let refused = execute(&mut world, Command::RemoveSecret { id, force: false }).unwrap_err();
     assert!(refused.message.contains("rollback to release 3"), "{refused}");
@@ -476,8 +480,12 @@ fn deployment_keeps_the_number_of_an_autoscaled_service() {
     world.pass(Duration::from_secs(30));
     let stored = |world: &World| world.tables.services.by_name("api").unwrap().clone();
     assert_eq!(stored(&world).spec.mode, ServiceMode::Replicated { replicas: 2 });
-    let load =
-        crate::autoscaling::ServiceLoad { service: stored(&world).id, cpus: 2.4, requests: 0.0, is_complete: true };
+    let load = crate::services::autoscaling::ServiceLoad {
+        service: stored(&world).id,
+        cpus: 2.4,
+        requests: 0.0,
+        is_complete: true,
+    };
     execute(&mut world, Command::Autoscale { loads: vec![load] }).unwrap();
     world.pass(Duration::from_secs(30));
     assert_eq!(up(&mut world, vec![api.clone()]), Outcome::Done, "the application has not changed");
@@ -630,8 +638,12 @@ fn release_says_that_it_waits_for_an_old_task() {
     let mut world = deployed();
     let second = deployment(&world, vec![service("api", "2")]);
     submit(&mut world, second).unwrap();
-    let plan = crate::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
-    world.write(plan.transaction.actions);
+    // The old task is told to stop once the new one has its image.
+    for _ in 0..2 {
+        world.work();
+        let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+        world.write(plan.transaction.actions);
+    }
     let all = progress(&world.tables, world.tables.applications.by_name("shop").unwrap(), world.now);
     let details = all.into_iter().map(|(_, progress)| progress.detail).collect::<String>();
     for text in [details, problems(&world).concat()] {
@@ -647,7 +659,7 @@ fn each_automatic_rollback_is_one_event_for_the_receivers() {
     up(&mut world, vec![service("api", "bad")]);
     up(&mut world, vec![rolls_back.clone()]);
     let api = world.tables.services.by_name("api").unwrap().clone();
-    let change = crate::objects::service::ServiceChange::Spec(Box::new(rolls_back));
+    let change = crate::services::service::ServiceChange::Spec(Box::new(rolls_back));
     execute(&mut world, Command::UpdateService { id: api.id, version: api.meta.version, change }).unwrap();
     world.pass(Duration::from_secs(60));
     let starts: Vec<_> = events(&world).into_iter().map(|cause| cause.split(':').next().unwrap()).collect();
@@ -703,7 +715,7 @@ fn outdated_task_keeps_its_port_and_gets_the_current_time_for_draining() {
     second.routes[0].drain_timeout = Some(Nanos::from_secs(7));
     let second = deployment(&world, vec![second]);
     submit(&mut world, second).unwrap();
-    let plan = crate::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
+    let plan = crate::services::orchestrator::plan(&world.tables, world.now, &mut skep_model::TaskId::random);
     world.write(plan.transaction.actions);
     assert_eq!(ports(&world), [("1".into(), 80), ("2".into(), 90)]);
     finish(&mut world);

@@ -7,7 +7,7 @@ use skep_model::project::UsedValues;
 use skep_model::{Application, ServiceSpec};
 use skep_tables::Tables;
 
-use crate::releases::release;
+use crate::queries::releases::release;
 
 /// Returns a few sentences for each change of values that the user has to confirm. They contain no value.
 pub(super) fn risks(tables: &Tables, application: &Application, spec: &ApplicationSpec) -> Vec<String> {
@@ -15,6 +15,12 @@ pub(super) fn risks(tables: &Tables, application: &Application, spec: &Applicati
     let old = release(tables, application, application.current).and_then(|current| current.spec.values.as_ref());
     let name = &application.name;
     let mut risks = Vec::new();
+
+    if let Some((was, is)) = old.and_then(|old| old.environment.as_ref()).zip(new.environment.as_ref())
+        && was != is
+    {
+        risks.push(format!("{name} runs with the values of the {was} environment, and would get those of the {is} environment. Check -p and --env."));
+    }
 
     let mut lost: BTreeSet<String> = BTreeSet::new();
     if let Some(old) = old {
@@ -58,7 +64,7 @@ fn lost_in_service(
         // missing, any changed value may contain a default.
         None => {
             let may_be_missing =
-                new.missing.contains(*name) || !new.missing.is_empty() && !new.missing_files.is_empty();
+                new.missing.contains(*name) || !new.missing.is_empty() && new.missing_files.contains(".env");
             may_be_missing && value(next, name) != value(running, name)
         }
     };

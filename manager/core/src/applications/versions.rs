@@ -11,10 +11,10 @@ use skep_model::route::Route;
 use skep_model::{Config, ConfigId, ConfigSpec, Object, Owner, Secret, SecretId, SecretSpec};
 use skep_tables::{Table, Tables};
 
-use crate::draft::Draft;
-use crate::objects::payload;
+use crate::access::ownership::{check_no_collision, set_label};
 use crate::outcome::ControlError;
-use crate::ownership::{check_no_collision, set_label};
+use crate::plan::draft::Draft;
+use crate::services::payload;
 
 /// A secret or config.
 pub(super) trait Versioned: skep_tables::Indexed + Into<Object> {
@@ -138,9 +138,9 @@ pub(super) fn resolve_all(
         // The content of a declared object is the user's own, whoever has stored it first.
         let tables = draft.tables();
         let external_secrets =
-            container.secrets.iter().filter(|used| secrets.iter().all(|it| it.name != used.secret_name));
+            container.secrets.iter().filter(|used| secrets.iter().all(|secret| secret.name != used.secret_name));
         let external_configs =
-            container.configs.iter().filter(|used| configs.iter().all(|it| it.name != used.config_name));
+            container.configs.iter().filter(|used| configs.iter().all(|config| config.name != used.config_name));
         let of_secrets = external_secrets.filter_map(|used| Some(tables.secrets.get(used.secret_id)?.author));
         let of_configs = external_configs.filter_map(|used| Some(tables.configs.get(used.config_id)?.author));
         service.spec.author = of_secrets.chain(of_configs).fold(service.spec.author, Ord::max);
@@ -157,7 +157,7 @@ pub(super) fn delete_unused(draft: &mut Draft<'_>, owner: Owner, deleted: &Appli
     // Ignore errors: they mean that a service, a volume or another release needs the object.
     for spec in deleted.services.iter().map(|service| &service.spec) {
         let container = &spec.task_template.container;
-        let of_routes = spec.route_secrets().filter_map(|it| it.id);
+        let of_routes = spec.route_secrets().filter_map(|secret| secret.id);
         for id in container.secrets.iter().map(|reference| reference.secret_id).chain(of_routes) {
             if draft.tables().secrets.get(id).is_some_and(|secret| secret.owner == owner && !secret.is_external) {
                 drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, id, false)));

@@ -8,7 +8,7 @@ use skep_tables::{Tables, Transaction, TransactionError};
 
 use super::request::existing_outcome;
 use super::*;
-use crate::orchestrator;
+use crate::services::orchestrator;
 
 const NOW: Timestamp = Timestamp::from_nanos(1_000_000_000_000);
 /// Maximum number of replicas for which the fuzzer runs the orchestrator. Larger services would

@@ -5,9 +5,9 @@ use skep_tables::Tables;
 
 use super::{Command, ServiceChange};
 use crate::access::AccessCommand;
-use crate::alerts::AlertCommand;
-use crate::objects::{network, service};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::problems::alerts::AlertCommand;
+use crate::services::{network, service};
 
 /// The id of a client's request. It stays the same when the request's command is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ pub(super) fn existing_outcome(tables: &Tables, request: RequestId, command: &Co
             done(tables.csi_volumes.get(*id).is_none_or(|volume| volume.pending_delete))
         }
         Command::RemoveApplication { name, .. } => {
-            done(tables.applications.by_name(name).is_none_or(|it| it.current == 0))
+            done(tables.applications.by_name(name).is_none_or(|application| application.current == 0))
         }
         Command::Access { command: AccessCommand::RemoveUser { id } } => done(tables.users.get(*id).is_none()),
         Command::Alerts { command: AlertCommand::Remove { id } } => done(tables.alert_receivers.get(*id).is_none()),
@@ -114,7 +114,7 @@ mod tests {
     use skep_tables::Transaction;
 
     use super::*;
-    use crate::objects::payload::create_config;
+    use crate::services::payload::create_config;
 
     /// Creates a config and returns the outcome, or `None` if the store rejects it.
     fn create(tables: &mut Tables, request: RequestId, spec: &ConfigSpec) -> Option<Outcome> {

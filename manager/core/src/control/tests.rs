@@ -1,6 +1,7 @@
 //! Tests what admins, and the deployers of the applications `shop` and `shop_eu`, can do to each other.
 
 mod git;
+mod images;
 mod previews;
 mod random_commands;
 
@@ -10,6 +11,7 @@ use std::time::Duration;
 use skep_model::cluster::TemporaryToken;
 use skep_model::container::Driver;
 use skep_model::node::NodeVolume;
+use skep_model::owned_image::{ImageOrigin, OwnedImage};
 use skep_model::owner::{NAMESPACE_LABEL, Trust};
 use skep_model::user::{Role, UserSpec};
 use skep_model::{ServiceMode, TaskState};
@@ -17,15 +19,16 @@ use skep_tables::Action;
 
 use super::*;
 use crate::applications::{LocalTag, ServiceRequest, rollout};
-use crate::orchestrator::tests::{World, replicated};
 use crate::outcome::ControlErrorKind;
+use crate::services::orchestrator::tests::{World, replicated};
 
 const ROOT: &str = "root";
 /// The deployers, each with its application.
 const DEPLOYERS: [(&str, &str); 2] = [("ci", "shop"), ("eu", "shop_eu")];
 const BIND: &str = r#","Mounts":[{"Type":"bind","Source":"/","Target":"/host"}]"#;
 
-/// A cluster of two nodes. Tasks fail if the name of their image contains `bad`.
+/// A cluster of two nodes. Tasks fail if the name of their image contains `bad`. Anybody can pull an image,
+/// unless its name contains `private`.
 struct Lab(World);
 
 impl Lab {
@@ -44,7 +47,24 @@ impl Lab {
         lab
     }
 
-    fn run(&mut self, user: &str, command: Command) -> Result<Outcome, ControlError> {
+    /// Executes a command. First pulls the images of a deployer or a preview, as a manager does.
+    fn run(&mut self, user: &str, mut command: Command) -> Result<Outcome, ControlError> {
+        let pulled = |spec: &ServiceSpec| {
+            Vec::from_iter(
+                spec.task_template
+                    .images()
+                    .filter(|image| !image.contains("private"))
+                    .map(|image| entry(None, image, ImageOrigin::Registry)),
+            )
+        };
+        match &mut command {
+            Command::Deploy { deployment } if user != ROOT || deployment.is_preview => {
+                deployment.images = deployment.services.iter().flat_map(|service| pulled(&service.spec)).collect();
+            }
+            Command::CreateService { spec, .. } => record(self, user, pulled(spec)),
+            Command::UpdateService { change: ServiceChange::Spec(spec), .. } => record(self, user, pulled(spec)),
+            _ => {}
+        }
         let World { tables, now, .. } = &self.0;
         let principal = tables.users.by_name(user).map_or(Principal::Root, |user| Principal::User(user.id));
         let (transaction, outcome) = change(tables, &Quorum::default(), RequestId::random(), principal, command, *now)?;
@@ -69,7 +89,7 @@ impl Lab {
             self.0.pass(Duration::from_secs(1));
             let (transaction, _) = rollout::plan(&self.0.tables, u64::MAX, self.0.now);
             self.0.write(transaction.actions);
-            self.0.write(crate::previews::plan(&self.0.tables, self.0.now).0.actions);
+            self.0.write(crate::applications::previews::plan(&self.0.tables, self.0.now).0.actions);
         }
     }
 
@@ -92,6 +112,18 @@ impl Lab {
     fn image_of(&self, service: &str) -> &str {
         &self.0.tables.services.by_name(service).unwrap().spec.task_template.container.image
     }
+}
+
+/// Gives images to the application of a deployer, unless that is trusted.
+fn record(lab: &mut Lab, user: &str, images: Vec<OwnedImage>) {
+    if let Some(&application) = lab.0.tables.users.by_name(user).and_then(|user| user.applications.first()) {
+        drop(lab.run(user, Command::RecordImages { application, images }));
+    }
+}
+
+fn entry(tag: Option<&str>, image: &str, origin: ImageOrigin) -> OwnedImage {
+    let tag = tag.and_then(skep_image_spec::name::normalize);
+    OwnedImage { tag, reference: access::owned_images::reference(image), origin, recorded_at: Timestamp::NEVER }
 }
 
 /// Returns a service with further JSON fields of its container, its task and itself.
@@ -188,11 +220,10 @@ fn deployer_is_refused_whatever_leads_to_a_host_or_to_another_owner() {
         (web(&volume("shop_eu_data"), "", ""), "is reserved for shop_eu"),
         (mount(r#""Source":"shop_{{.Service.Name}}""#), "template"),
         (mount(r#""Type":"cluster","Source":"group:x""#), "any cluster volume"),
-        (mount(r#""Type":"image","Source":"blog-web@sha256:1""#), "image blog-web"),
-        (spec("shop_web", "blog-web:latest", "", "", ""), "image blog-web"),
-        (spec("shop_web", "future-web:latest", "", "", ""), "was not found"),
-        (web(r#","StopGracePeriod":3600000000000000"#, "", ""), "grace period"),
-        (spec("shop_web", "0123abcd", "", "", ""), "given by ID"),
+        (mount(r#""Type":"image","Source":"private@sha256:1""#), "is not part of shop"),
+        (spec("shop_web", "private:latest", "", "", ""), "is not part of shop"),
+        (spec("shop_web", "skep/whoami@sha256:private", "", "", ""), "is not part of shop"),
+        (web(r#","StopGracePeriod":3600000000000"#, "", ""), "grace period"),
         (web(r#","Privileged":true"#, "", ""), "privileged"),
         (web(r#","CapabilityAdd":["CAP_SYS_ADMIN"]"#, "", ""), "capabilities"),
         (web(r#","Devices":[{"PathOnHost":"/dev/sda"}]"#, "", ""), "devices"),
@@ -213,7 +244,7 @@ fn deployer_is_refused_whatever_leads_to_a_host_or_to_another_owner() {
         node.description.volumes.push(NodeVolume { name: "shop_old".into(), ..NodeVolume::default() });
         lab.0.write(vec![Action::Update(node.into())]);
         let own =
-            self::spec("blog_web", "blog-web:latest@sha256:1", &volume("blog_data"), "", &route("blog.corp.test", ""));
+            self::spec("blog_web", "private:latest@sha256:1", &volume("blog_data"), "", &route("blog.corp.test", ""));
         let mut blog = deployment("blog", vec![own]);
         blog.services[0].build_digest = Some("1".into());
         lab.deploy(ROOT, blog).unwrap();
@@ -245,40 +276,6 @@ fn deployer_chooses_no_subnet_grants_nothing_and_deletes_no_volume() {
     lab.pass(3);
     let copies = lab.0.tables.managed_volumes.iter().flat_map(|volume| &volume.copies);
     assert!(copies.into_iter().all(|copy| copy.state == skep_model::managed_volume::CopyState::Deleted));
-}
-
-#[test]
-fn deployer_only_tags_the_images_of_its_own_application() {
-    let mut lab = Lab::new();
-    for (tag, expected) in [
-        ("shop-web", true),
-        ("docker.io/library/shop_web:2", true),
-        ("shop_eu-web", false),
-        ("postgres:17", false),
-        ("shopping-web", false),
-        ("shop-registry.example.com/postgres", false),
-    ] {
-        assert_eq!(lab.run("ci", Command::ClaimImage { tag: tag.into() }).is_ok(), expected, "{tag}");
-    }
-    assert!(lab.up("eu", "shop_eu", vec![spec("shop_eu_web", "shop-web", "", "", "")]).contains("image shop-web"));
-}
-
-#[test]
-fn image_that_a_deployer_has_tagged_does_not_get_the_rights_of_an_admin() {
-    let mut lab = Lab::new();
-    let claim = |tag: &str| Command::ClaimImage { tag: tag.into() };
-    assert_eq!(lab.up(ROOT, "tools", vec![spec("tools_agent", "shop-agent:1@1", BIND, "", "")]), "");
-    assert!(lab.run("ci", claim("shop-agent:1")).is_err(), "the admin's next deployment would take it");
-
-    assert_eq!(lab.up(ROOT, "shop", vec![spec("shop_web", "shop-web:1@1", "", "", "")]), "");
-    lab.run("ci", claim("shop-web:1")).unwrap();
-    let mut trusted =
-        Deployment { trust: true, ..deployment("shop", vec![spec("shop_web", "shop-web:1@2", BIND, "", "")]) };
-    assert!(lab.deploy(ROOT, trusted.clone()).unwrap_err().message.contains("what a deployer has chosen"));
-    let error = lab.up(ROOT, "tools", vec![spec("tools_agent", "shop-web:1@2", BIND, "", "")]);
-    assert!(error.contains("what a deployer has chosen"), "{error}");
-    trusted.services[0].build_digest = Some("built by the admin".into());
-    lab.deploy(ROOT, trusted).unwrap();
 }
 
 #[test]
@@ -374,8 +371,6 @@ fn admin_must_confirm_that_an_application_is_taken_from_its_deployers() {
     assert_eq!(lab.trust_of("tools"), Trust::Trusted, "it has no deployers");
 
     assert_eq!(lab.up("ci", "shop", vec![spec("shop_web", "web:1@evil", "", "", "")]), "");
-    assert_eq!(lab.up(ROOT, "shop", vec![web(r#","Env":["A=1"]"#, "", "")]), "");
-    assert_eq!(lab.image_of("shop_web"), "web:1@evil", "a confined application keeps the deployer's image");
     let with_bind = || deployment("shop", vec![web(BIND, "", "")]);
     assert_eq!(lab.deploy(ROOT, with_bind()).unwrap_err().reason, ControlErrorKind::NeedsTrust);
     let beside = Deployment {
@@ -401,7 +396,7 @@ fn admin_must_confirm_that_an_application_is_taken_from_its_deployers() {
     lab.0.outcome = |_| TaskState::Failed;
     lab.pass(60);
     let application = lab.0.tables.applications.by_name("shop").unwrap();
-    let newest = crate::releases::releases(&lab.0.tables, application).pop().unwrap();
+    let newest = crate::queries::releases::releases(&lab.0.tables, application).pop().unwrap();
     assert!(format!("{:?}", newest.state).contains("is confined, but service shop_web mounts"), "{:?}", newest.state);
 }
 
@@ -452,7 +447,7 @@ fn label_gives_an_owner_once_and_the_last_object_takes_the_application_with_it()
 
     lab.run(ROOT, Command::RemoveService { id: service.id }).unwrap();
     lab.pass(1);
-    lab.0.write(crate::ownership::delete_unused_applications(&lab.0.tables, lab.0.now).actions);
+    lab.0.write(access::ownership::delete_unused_applications(&lab.0.tables, lab.0.now).actions);
     assert_eq!(lab.0.tables.applications.len(), DEPLOYERS.len());
 }
 

@@ -10,10 +10,10 @@ use skep_tables::{Tables, Transaction};
 
 use super::catalog::{edit, is_temporary, stored};
 use super::group::policies;
-use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::releases::releases;
-use crate::wakeup::NextWakeup;
+use crate::plan::draft::Draft;
+use crate::plan::wakeup::NextWakeup;
+use crate::queries::releases::releases;
 
 /// Returns the plan that applies to a volume.
 #[must_use]
@@ -65,7 +65,7 @@ fn is_rolled_back(tables: &Tables, service: &Service) -> bool {
 pub(super) fn plan(tables: &Tables, now: Timestamp, _: &mut NextWakeup) -> Result<Transaction, ControlError> {
     let mut draft = Draft::new(tables, now);
     for volume in tables.managed_volumes.iter() {
-        let requested = requested_plan(tables, volume).filter(|it| Some(it) != volume.backup_plan.as_ref());
+        let requested = requested_plan(tables, volume).filter(|plan| Some(plan) != volume.backup_plan.as_ref());
         let Some(requested) = requested else { continue };
         if volume.backup_plan.is_none() || !services(tables, volume).any(|service| is_rolled_back(tables, service)) {
             edit(&mut draft, &volume.name, |volume| volume.backup_plan = Some(granted(volume, &requested)))?;
@@ -94,7 +94,7 @@ pub fn plan_warnings(tables: &Tables, specs: &[&ServiceSpec]) -> Vec<String> {
         let mut foreign = policies(tables, volume);
         foreign.retain(|(service, _)| specs.iter().all(|spec| spec.name != service.spec.name));
         let own = specs.iter().flat_map(|spec| &spec.volume_policies).filter(|policy| policy.volume == name);
-        let policy = own.chain(foreign.into_iter().map(|(_, policy)| policy)).find_map(|it| it.backup.as_ref());
+        let policy = own.chain(foreign.into_iter().map(|(_, policy)| policy)).find_map(|policy| policy.backup.as_ref());
         let requested = BackupPlan::requested(policy, &backup_plan(volume));
         let granted = granted(volume, &requested);
         if granted != requested {

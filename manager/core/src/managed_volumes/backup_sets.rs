@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::backup::Backup;
 use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
-use skep_model::operation::Request;
+use skep_model::volume_operation::Request;
 use skep_model::volume_policy::Retention;
 use skep_model::{ManagedVolume, OperationId, Timestamp};
 use skep_tables::{Key, Tables};
@@ -70,7 +70,8 @@ pub(super) fn requests(tables: &Tables, volumes: &[&ManagedVolume]) -> Vec<Reque
     }
     sets.sort();
     let request = |(replica, names): (String, BTreeSet<String>)| {
-        let companions = names.iter().filter(|name| volumes.iter().all(|it| it.name != **name)).cloned().collect();
+        let companions =
+            names.iter().filter(|name| volumes.iter().all(|volume| volume.name != **name)).cloned().collect();
         Request::BackUp { volumes: names.into_iter().collect(), replica, companions }
     };
     sets.into_iter().map(request).collect()
@@ -86,19 +87,25 @@ pub(super) fn expired(tables: &Tables, now: Timestamp) -> Vec<String> {
         let mut own = backup_plan(volume).keep.expired(&volume.backups, now);
         own.retain(|backup| volume.backup_plan.is_some() || backup.time > volume.meta.created_at);
         let ids: BTreeSet<&str> = own.iter().map(|backup| backup.snapshot.as_str()).collect();
-        kept_sets
-            .extend(volume.backups.iter().filter(|it| !ids.contains(it.snapshot.as_str())).filter_map(|it| it.set));
+        kept_sets.extend(
+            volume
+                .backups
+                .iter()
+                .filter(|backup| !ids.contains(backup.snapshot.as_str()))
+                .filter_map(|backup| backup.set),
+        );
         expired.append(&mut own);
     }
     expired.retain(|backup| backup.set.is_none_or(|set| !kept_sets.contains(&set)));
-    let of_cluster = target(tables).into_iter().flat_map(|it| Retention::DEFAULT.expired(&it.cluster_backups, now));
+    let of_cluster =
+        target(tables).into_iter().flat_map(|target| Retention::DEFAULT.expired(&target.cluster_backups, now));
     of_cluster.chain(expired).map(|backup| backup.snapshot.clone()).collect()
 }
 
 /// Returns a backup and the others of its set.
 pub(super) fn set_of<'a>(tables: &'a Tables, backup: &'a Backup) -> Vec<&'a Backup> {
     let all = tables.managed_volumes.iter().flat_map(|volume| &volume.backups);
-    let others = all.filter(|it| backup.set.is_some() && it.set == backup.set && it.volume != backup.volume);
+    let others = all.filter(|other| backup.set.is_some() && other.set == backup.set && other.volume != backup.volume);
     let others: BTreeMap<&str, &Backup> = others.map(|other| (other.volume.as_str(), other)).collect();
     std::iter::once(backup).chain(others.into_values()).collect()
 }
@@ -108,7 +115,7 @@ pub(super) fn set_of<'a>(tables: &'a Tables, backup: &'a Backup) -> Vec<&'a Back
 pub(super) fn check_consistent(tables: &Tables, chosen: &[&Backup]) -> Result<(), ControlError> {
     for backup in chosen {
         let Some(volume) = stored(tables, &backup.volume).filter(|volume| !is_live(tables, volume)) else { continue };
-        let Some(copy) = volume.copies_in(CopyState::Current).find(|it| it.replica() == backup.replica) else {
+        let Some(copy) = volume.copies_in(CopyState::Current).find(|copy| copy.replica() == backup.replica) else {
             continue;
         };
         for name in members(tables, volume, copy) {

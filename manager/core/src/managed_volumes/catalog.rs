@@ -15,9 +15,9 @@ use skep_model::{
 use skep_tables::{Key, Tables, Transaction};
 
 use super::mounts::{named_mounts, names_in_spec};
-use crate::draft::Draft;
+use crate::access::ownership::foreign_volume_owner;
 use crate::outcome::ControlError;
-use crate::ownership::foreign_volume_owner;
+use crate::plan::draft::Draft;
 
 /// Returns the stored record of a volume.
 pub(crate) fn stored<'a>(tables: &'a Tables, name: &str) -> Option<&'a Arc<ManagedVolume>> {
@@ -30,7 +30,8 @@ pub(crate) fn edit(
     name: &str,
     change: impl FnOnce(&mut ManagedVolume),
 ) -> Result<(), ControlError> {
-    let before = stored(draft.tables(), name).map_or_else(|| ManagedVolume::new(name), |it| ManagedVolume::clone(it));
+    let before =
+        stored(draft.tables(), name).map_or_else(|| ManagedVolume::new(name), |volume| ManagedVolume::clone(volume));
     let mut volume = before.clone();
     change(&mut volume);
     if volume.sharing == VolumeSharing::Shared && volume.is_split() {
@@ -279,7 +280,7 @@ impl<'a> Catalog<'a> {
         let reports = tables
             .nodes
             .find(Key::Volumes)
-            .flat_map(|node| node.description.copies.iter().map(|it| ((node.id, it.id), it)));
+            .flat_map(|node| node.description.copies.iter().map(|report| ((node.id, report.id), report)));
         let reports: BTreeMap<(NodeId, CopyId), &CopyReport> = reports.collect();
         for volume in self.volumes.values_mut() {
             let mut copies = volume.copies.clone();
@@ -350,7 +351,8 @@ fn needs_seed(tables: &Tables, volume: &ManagedVolume) -> bool {
     let has_files = volume.copies_in(CopyState::Current).any(|copy| !copy.is_unconfirmed);
     let mut services = tables.services.find(Key::Mounts(volume.name.clone()));
     volume.copies_in(CopyState::Current).any(|copy| copy.is_unconfirmed)
-        || services.any(|it| !has_files || matches!(it.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob))
+        || services
+            .any(|service| !has_files || matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob))
 }
 
 /// Returns whether a record without data is still needed for its owner: a service has yet to create the volume,

@@ -74,12 +74,15 @@ pub(crate) fn choose(catalog: &Catalog<'_>, name: &str, spec: &ServiceSpec, user
         |copy: &VolumeCopy| tables.nodes.get(copy.node).is_none_or(|node| violated_constraint(spec, node).is_none());
     let has_slot = |copy: &VolumeCopy| copy.users.iter().any(|other| other.slot == user.slot);
     // A global service creates a copy on every node, so its copies say the least about the data.
-    let first_replica = |copy: &VolumeCopy| copy.users.iter().map(|it| it.slot).min().filter(is_replica).map(Reverse);
+    let first_replica =
+        |copy: &VolumeCopy| copy.users.iter().map(|user| user.slot).min().filter(is_replica).map(Reverse);
     let best = free.iter().rev().max_by_key(|copy| (is_allowed(copy), has_slot(copy), first_replica(copy)));
     let unrecorded = catalog.unrecorded(name);
-    let allowed: Vec<&Node> = unrecorded.iter().copied().filter(|it| violated_constraint(spec, it).is_none()).collect();
+    let allowed: Vec<&Node> =
+        unrecorded.iter().copied().filter(|node| violated_constraint(spec, node).is_none()).collect();
     // A replica that starts empty next to its data in the trash is in no other replica's way when that returns.
-    let trashed = volume.copies.iter().filter(|copy| copy.trash.as_ref().is_some_and(|it| it.users.contains(user)));
+    let trashed =
+        volume.copies.iter().filter(|copy| copy.trash.as_ref().is_some_and(|trash| trash.users.contains(user)));
     let trashed = || trashed.clone().map(|copy| copy.node).filter(|&node| volume.current_on(node).is_none());
     let unused = || free.iter().filter(|copy| exists(copy)).map(|copy| copy.node);
     let any = || CopyChoice::Any {
@@ -119,7 +122,8 @@ fn without_current_copy(tables: &Tables, volume: &ManagedVolume) -> Option<CopyC
         );
         return Some(CopyChoice::Unclear { nodes: Vec::new(), reason });
     }
-    let mounting = tables.nodes.iter().filter(|node| node.description.volume(name).is_some_and(|it| it.has_device));
+    let mounting =
+        tables.nodes.iter().filter(|node| node.description.volume(name).is_some_and(|volume| volume.has_device));
     Some(mounting.map(|node| node.id).collect::<Vec<_>>()).filter(|nodes| !nodes.is_empty()).map(CopyChoice::OneOf)
 }
 
@@ -160,7 +164,9 @@ pub(super) fn ways_out(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCop
 
     // A copy cannot be removed while its node has tasks for it.
     let mut users = lost.services();
-    users.retain(|name| is_on_ready_node(tables, lost) && tables.services.by_name(name).is_some_and(|it| !it.stopped));
+    users.retain(|name| {
+        is_on_ready_node(tables, lost) && tables.services.by_name(name).is_some_and(|service| !service.stopped)
+    });
     let users = Vec::from_iter(users).join(" ");
     let start_empty = match users.as_str() {
         "" => format!("start empty after {remove}"),

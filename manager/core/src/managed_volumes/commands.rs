@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::backup::{Attempt, Backup, Location};
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeCopy};
-use skep_model::operation::{Phase, Request, RestoredVolume};
 use skep_model::units::ByteSize;
+use skep_model::volume_operation::{Phase, Request, RestoredVolume};
 use skep_model::{
-    CopyId, Extensible, ManagedVolume, Node, NodeId, NodeState, Operation, OperationId, SecretBytes, TaskState,
-    Timestamp,
+    CopyId, Extensible, ManagedVolume, Node, NodeId, NodeState, OperationId, SecretBytes, TaskState, Timestamp,
+    VolumeOperation,
 };
 use skep_tables::{Tables, Transaction};
 
@@ -21,8 +21,8 @@ use super::outcome::{all_backups, edit, end, is_volume_name};
 use super::start::{self, find, replaced_copy};
 use super::steps::unfinished;
 use super::{backup_plans, backup_sets, reverted, schedule, trash};
-use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::plan::draft::Draft;
 
 /// Maximum number of operations that have not ended. Commands fail at this limit.
 const UNFINISHED_MAX: usize = 1000;
@@ -57,7 +57,7 @@ pub enum VolumeCommand {
         node: NodeId,
         mode: DrainMode,
     },
-    /// Ends the operations of a batch that have not replaced a copy yet.
+    /// Only sent by a manager of cluster version 1.
     Cancel {
         batch: OperationId,
     },
@@ -173,7 +173,9 @@ pub(crate) fn execute(
             super::rename::execute(&mut draft, &volume, &new_name)?;
             return Ok((draft.transaction(), Outcome::Done));
         }
-        VolumeCommand::Cancel { batch } => return cancel(draft, batch).map(|transaction| (transaction, Outcome::Done)),
+        VolumeCommand::Cancel { .. } => {
+            return Err(ControlError::invalid("upgrade this manager, and use 'skep operation cancel'"));
+        }
         VolumeCommand::Drain { node, mode } => {
             let node = evacuation::drain(tables, node, mode, id)?;
             let outcome = evacuation::outcome(&node, id);
@@ -194,6 +196,9 @@ pub(crate) fn execute(
         VolumeCommand::Prune => vec![Request::Prune { snapshots: backup_sets::expired(tables, now) }],
         VolumeCommand::Verify => vec![Request::Verify],
     };
+    if let Some(batch) = repeated_batch(tables, &requests) {
+        return Ok((draft.transaction(), Outcome::Created(batch.to_string())));
+    }
     if unfinished(tables).count() >= UNFINISHED_MAX {
         return Err(ControlError::new(ControlErrorKind::Conflict, "too many operations are waiting: try again later"));
     }
@@ -241,7 +246,7 @@ fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Re
         }
     };
     let is_ready = |copy: &&VolumeCopy| {
-        tables.nodes.get(copy.node).is_some_and(|it| it.status.state == NodeState::Ready)
+        tables.nodes.get(copy.node).is_some_and(|node| node.status.state == NodeState::Ready)
             && reverted::reverted_to(tables, copy).is_none()
     };
     match only_copy(volume).filter(is_ready) {
@@ -277,16 +282,29 @@ pub fn recovered_copies<'a>(
     entries.map(describe).collect()
 }
 
-fn cancel(mut draft: Draft<'_>, batch: OperationId) -> Result<Transaction, ControlError> {
-    let operations = unfinished(draft.tables()).filter(|it| it.batch == batch && it.phase != Phase::Starting);
-    let operations: Vec<Operation> = operations.cloned().collect();
-    if operations.is_empty() {
-        return Err(ControlError::new(ControlErrorKind::Conflict, "it is too late to cancel the operation"));
+/// Ends the operation `id` and its parts, as far as they have not replaced a copy yet.
+pub(crate) fn cancel(draft: &mut Draft<'_>, id: OperationId, cause: &str) -> Result<(), ControlError> {
+    for operation in unfinished(draft.base()).filter(|operation| operation.phase != Phase::Starting) {
+        if operation.id == id || operation.batch == id && !operation.is_automatic {
+            end(draft, operation.clone(), Err(cause.to_owned()))?;
+        }
     }
-    operations
-        .into_iter()
-        .try_for_each(|operation| end(&mut draft, operation, Err("a user has cancelled it".into())))?;
-    Ok(draft.transaction())
+    Ok(())
+}
+
+/// Returns the unfinished batch that a command with these requests only repeats.
+fn repeated_batch(tables: &Tables, requests: &[Request]) -> Option<OperationId> {
+    // A backup that has begun lacks the writes since then.
+    let is_as_good = |operation: &VolumeOperation| match operation.request {
+        Request::BackUp { .. } | Request::BackUpCluster => operation.phase == Phase::Waiting,
+        _ => operation.phase != Phase::Failed,
+    };
+    let mut batches = unfinished(tables).filter(|operation| !operation.is_automatic).map(|operation| operation.batch);
+    batches.find(|&batch| {
+        let members = Vec::from_iter(tables.volume_operations.iter().filter(|operation| operation.batch == batch));
+        members.len() == requests.len()
+            && members.iter().all(|operation| is_as_good(operation) && requests.contains(&operation.request))
+    })
 }
 
 /// Puts all copies of a volume of a removed application into the trash. Unlike [`VolumeCommand::Remove`], this also
@@ -339,7 +357,8 @@ fn remove(
         let tasks = tables
             .tasks_of_node(copy.node)
             .filter(|task| task.is_runnable() && task.status.state >= TaskState::Assigned);
-        let mut tasks = tasks.filter(|task| tables.services.get(task.service_id).is_some_and(|it| !it.removed));
+        let mut tasks =
+            tasks.filter(|task| tables.services.get(task.service_id).is_some_and(|service| !service.removed));
         if let Some(task) = tasks.find(|task| copy.state == CopyState::Current && names(task).contains(name)) {
             let message = format!("volume {name} is in use by service {}: remove or stop it first", task.service_name);
             return Err(ControlError::new(ControlErrorKind::Conflict, message));
@@ -366,7 +385,9 @@ fn backups(tables: &Tables, names: &[String]) -> Result<Vec<Request>, ControlErr
     }
     if names.is_empty() {
         let all = tables.managed_volumes.iter().map(AsRef::as_ref);
-        volumes.extend(all.filter(|volume| backup_plans::backup_plan(volume).schedule.is_some()));
+        volumes.extend(all.filter(|volume| {
+            backup_plans::backup_plan(volume).schedule.is_some() && !super::catalog::is_temporary(tables, volume)
+        }));
     }
     let mut requests = backup_sets::requests(tables, &volumes);
     requests.push(Request::BackUpCluster);
@@ -400,7 +421,7 @@ pub fn restored_backups<'a>(
     let services = || tables.services.iter().filter(|service| !service.removed);
     let is_needed = |volume: &ManagedVolume| {
         volume.copies_in(CopyState::Current).next().is_some()
-            || services().any(|it| names_in_spec(&it.spec).contains(&volume.name))
+            || services().any(|service| names_in_spec(&service.spec).contains(&volume.name))
     };
     let of = |is_wanted: &dyn Fn(&ManagedVolume) -> bool| -> Vec<&'a Backup> {
         tables
@@ -424,7 +445,7 @@ pub fn restored_backups<'a>(
         }
         RestoreScope::Application(name) => {
             let owner = tables.applications.by_name(name).map(|application| application.owner());
-            (of(&|it| owner.is_some() && it.owner == owner), format!("application {name}"))
+            (of(&|volume| owner.is_some() && volume.owner == owner), format!("application {name}"))
         }
         RestoreScope::All => (of(&is_needed), "the cluster".to_owned()),
         RestoreScope::Backups(ids) => {
@@ -433,7 +454,9 @@ pub fn restored_backups<'a>(
                 of_volumes.find(|backup| backup.snapshot == *id).ok_or_else(|| ControlError::not_found("backup", id))
             };
             let backups: Vec<&Backup> = ids.iter().map(find).collect::<Result<_, _>>()?;
-            if backups.iter().map(|it| (&it.volume, &it.replica)).collect::<BTreeSet<_>>().len() < backups.len() {
+            if backups.iter().map(|backup| (&backup.volume, &backup.replica)).collect::<BTreeSet<_>>().len()
+                < backups.len()
+            {
                 return Err(ControlError::invalid("two of the backups are of the same copy"));
             }
             return require_any(backups, "the request");
@@ -441,7 +464,9 @@ pub fn restored_backups<'a>(
     };
     if !matches!(scope, RestoreScope::Volume { .. }) {
         // The user has to choose a node for the copy that a global service had on a removed node.
-        backups.retain(|it| it.replica.parse::<u64>().is_ok() || replaced_copy(tables, &restored(it)).is_some());
+        backups.retain(|backup| {
+            backup.replica.parse::<u64>().is_ok() || replaced_copy(tables, &restored(backup)).is_some()
+        });
     }
     backup_sets::check_consistent(tables, &backups)?;
     require_any(backups, &subject)
@@ -496,8 +521,9 @@ fn one_volume<'a>(tables: &'a Tables, name: &str, id: &str, new_name: &str) -> R
     if !is_volume_name(new_name) {
         return Err(ControlError::invalid(format!("invalid volume name {new_name:?}: use a-z, A-Z, 0-9, _, . and -")));
     }
-    let is_recorded = stored(tables, new_name)
-        .is_some_and(|it| it.copies.iter().any(|copy| !matches!(copy.state, CopyState::Deleted | CopyState::Trashed)));
+    let is_recorded = stored(tables, new_name).is_some_and(|volume| {
+        volume.copies.iter().any(|copy| !matches!(copy.state, CopyState::Deleted | CopyState::Trashed))
+    });
     if is_recorded || tables.nodes.iter().any(|node| node.description.volume(new_name).is_some()) {
         return Err(ControlError::new(ControlErrorKind::Conflict, format!("volume {new_name} already exists")));
     }

@@ -2,9 +2,9 @@
 
 use skep_model::managed_volume::{AdoptedDirectory, CopyState, VolumeCopy};
 use skep_model::node_path::NodePath;
-use skep_model::operation::Phase;
+use skep_model::volume_operation::Phase;
 use skep_model::work::CopyOrigin;
-use skep_model::{ManagedVolume, NodeId, Operation};
+use skep_model::{ManagedVolume, NodeId, VolumeOperation};
 use skep_tables::Tables;
 
 use super::catalog::{new_copy, stored};
@@ -45,7 +45,7 @@ pub(crate) fn describe_place(volume: &ManagedVolume) -> String {
 
 /// Returns a sentence for each user's directory that an operation has replaced with another copy.
 #[must_use]
-pub fn left_directories(tables: &Tables, operation: &Operation) -> Vec<String> {
+pub fn left_directories(tables: &Tables, operation: &VolumeOperation) -> Vec<String> {
     let mut sentences = Vec::new();
     for part in operation.parts.iter().filter(|_| operation.phase == Phase::Succeeded) {
         let Some(volume) = stored(tables, &part.volume) else { continue };

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use skep_model::managed_volume::VolumeCopy;
 use skep_model::node::{Evacuation, NodeRemoval, RemovalRequest};
-use skep_model::operation::{Phase, Request};
 use skep_model::units::ByteSize;
-use skep_model::{Availability, Extensible, Node, NodeId, NodeState, Operation, OperationId, Timestamp};
+use skep_model::volume_operation::{Phase, Request};
+use skep_model::{Availability, Extensible, Node, NodeId, NodeState, OperationId, Timestamp, VolumeOperation};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::catalog::{Catalog, derive_id, stored};
@@ -16,7 +16,7 @@ use super::choice::is_replica;
 use super::group::Group;
 use super::start;
 use crate::outcome::{ControlError, Outcome};
-use crate::wakeup::NextWakeup;
+use crate::plan::wakeup::NextWakeup;
 
 /// The treatment of the volumes on a node that is drained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
@@ -33,7 +33,8 @@ pub enum DrainMode {
 /// Returns the copies that services could not do without if a node were drained.
 fn in_the_way<'a>(tables: &'a Tables, node: &Node) -> Vec<(String, &'a VolumeCopy)> {
     let is_needed = |copy: &&VolumeCopy| {
-        let can_start_empty = |name: &str| tables.services.by_name(name).is_some_and(|it| it.spec.fresh_volumes);
+        let can_start_empty =
+            |name: &str| tables.services.by_name(name).is_some_and(|service| service.spec.fresh_volumes);
         copy.users.is_empty() || copy.users.iter().any(|user| is_replica(&user.slot) && !can_start_empty(&user.service))
     };
     let copy = |name: &str| stored(tables, name)?.current_on(node.id).filter(is_needed);
@@ -69,9 +70,9 @@ pub(crate) fn begin(
     removal: Option<RemovalRequest>,
 ) -> Result<Node, ControlError> {
     in_the_way(tables, node).into_iter().try_for_each(|(name, copy)| move_away(tables, &name, copy).map(drop))?;
-    let batch = match &node.evacuation {
-        Some(Evacuation::InProgress { batch, .. }) => *batch,
-        Some(Evacuation::Failed(_)) | None => OperationId::from_u128(batch),
+    let (batch, removal) = match &node.evacuation {
+        Some(Evacuation::InProgress { batch, removal: earlier }) => (*batch, removal.or_else(|| earlier.clone())),
+        Some(Evacuation::Failed(_)) | None => (OperationId::from_u128(batch), removal),
     };
     Ok(Node { evacuation: Some(Evacuation::InProgress { batch, removal }), removal: None, ..node.clone() })
 }
@@ -89,7 +90,19 @@ pub(super) fn drain(tables: &Tables, id: NodeId, mode: DrainMode, batch: u128) -
     let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
     let volumes = in_the_way(tables, node);
     if mode == DrainMode::Move || mode == DrainMode::Refuse && volumes.is_empty() {
-        crate::bind_mounts::check_node_is_free(tables, node, "stop these services until the node is active again")?;
+        crate::managed_volumes::bind_mounts::check_node_is_free(
+            tables,
+            node,
+            "stop these services until the node is active again",
+        )?;
+    }
+    // A repeated command only has to wait for the tasks.
+    if node.spec.availability == Availability::Drain
+        && node.evacuation.is_none()
+        && node.removal.is_none()
+        && volumes.is_empty()
+    {
+        return Ok(drained(node));
     }
     match mode {
         DrainMode::Move | DrainMode::MoveOrLeave => begin(tables, node, batch, None),
@@ -107,7 +120,9 @@ pub(super) fn drain(tables: &Tables, id: NodeId, mode: DrainMode, batch: u128) -
                 volumes.iter().map(describe).collect::<Vec<_>>().join(", ")
             )))
         }
-        DrainMode::Refuse | DrainMode::Leave => Ok(drained(node)),
+        // No volume has to move, but the drain must claim the node: one may be on its way there.
+        DrainMode::Refuse => begin(tables, node, batch, None),
+        DrainMode::Leave => Ok(drained(node)),
     }
 }
 
@@ -122,23 +137,22 @@ pub(super) fn plan(tables: &Tables, now: Timestamp, _: &mut NextWakeup) -> Resul
     let mut transaction = Transaction::new(now);
     for node in tables.nodes.find(Key::Leaving) {
         let Some(Evacuation::InProgress { batch, removal }) = &node.evacuation else { continue };
-        let moves = || tables.operations.iter().filter(|operation| operation.batch == *batch);
-        if moves().any(|operation| !operation.phase.has_ended()) {
+        let mut moves = tables.volume_operations.iter().filter(|operation| operation.batch == *batch);
+        if moves.any(|operation| !operation.phase.has_ended()) {
             continue;
         }
-        let next = match moves().find(|operation| operation.phase == Phase::Failed) {
-            Some(failed) => Err(ControlError::invalid(&failed.message)),
-            None => in_the_way(tables, node).first().map(|(name, copy)| move_away(tables, name, copy)).transpose(),
-        };
-        match next {
+        match next_move(tables, node, *batch) {
             Ok(Some(request)) => {
                 let id = OperationId::from_u128(derive_id(tables, format_args!("evacuation {batch}")));
-                transaction.create(Operation { batch: *batch, ..Operation::new(id, request, now) });
+                transaction.create(VolumeOperation { batch: *batch, ..VolumeOperation::new(id, request, now) });
             }
+            // No service has data here any more, so each task can start elsewhere.
             Ok(None) => {
-                let removal = removal.clone().map(|it| NodeRemoval::InProgress(RemovalRequest { started: now, ..it }));
+                let removal =
+                    removal.clone().map(|request| NodeRemoval::InProgress(RemovalRequest { started: now, ..request }));
                 transaction.update(Node { removal, ..drained(node) });
             }
+            // The node stays active for the services whose data is still here.
             Err(error) => {
                 let removal = removal.as_ref().map(|_| NodeRemoval::Failed(error.message.clone()));
                 transaction.update(Node {
@@ -151,4 +165,14 @@ pub(super) fn plan(tables: &Tables, now: Timestamp, _: &mut NextWakeup) -> Resul
         break;
     }
     Ok(transaction)
+}
+
+/// Returns the next move of an evacuation, or `None` if the node is empty. Fails if an earlier move has.
+fn next_move(tables: &Tables, node: &Node, batch: OperationId) -> Result<Option<Request>, ControlError> {
+    if let Some(failed) =
+        tables.volume_operations.iter().find(|operation| operation.batch == batch && operation.phase == Phase::Failed)
+    {
+        return Err(ControlError::invalid(&failed.message));
+    }
+    in_the_way(tables, node).first().map(|(name, copy)| move_away(tables, name, copy)).transpose()
 }

@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 
 use skep_model::backup::{Attempt, Backup};
 use skep_model::list::shortened;
-use skep_model::operation::Request;
+use skep_model::volume_operation::Request;
 use skep_model::work::WorkOutput;
-use skep_model::{BackupTarget, Operation};
+use skep_model::{BackupTarget, VolumeOperation};
 use skep_tables::Tables;
 
 use super::catalog::{history, stored, target};
 use super::outcome::{all_backups, edit, edit_attempts, edit_target, end, forget_missing};
-use crate::draft::Draft;
 use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
 
 /// Notes what a backup has seen. A check follows if it has seen damage, or may have repaired older backups.
 pub(super) fn after_backup(
     draft: &mut Draft<'_>,
-    operation: &Operation,
+    operation: &VolumeOperation,
     output: &WorkOutput,
 ) -> Result<(), ControlError> {
     let tables = draft.base();
@@ -44,7 +44,11 @@ fn is_last_damaged(backups: &[Backup]) -> bool {
 }
 
 /// Ends a check or a pruning, and marks the backups that cannot be restored.
-pub(super) fn end_check(draft: &mut Draft<'_>, operation: &Operation, output: &WorkOutput) -> Result<(), ControlError> {
+pub(super) fn end_check(
+    draft: &mut Draft<'_>,
+    operation: &VolumeOperation,
+    output: &WorkOutput,
+) -> Result<(), ControlError> {
     let missing = forget_missing(draft, operation, &output.backups)?;
     let damaged: BTreeSet<String> = output.damage.snapshots.iter().cloned().collect();
     for volume in draft.base().managed_volumes.iter() {
@@ -88,7 +92,7 @@ fn mark(backups: &mut [Backup], attempt: &mut Attempt, damaged: &BTreeSet<String
 }
 
 /// Returns the message for a check that has found damage, or a pruning that could free no space.
-fn describe(tables: &Tables, operation: &Operation, files: &[String]) -> Option<String> {
+fn describe(tables: &Tables, operation: &VolumeOperation, files: &[String]) -> Option<String> {
     let files = shortened(files.iter().cloned()).join(", ");
     let cause = if files.is_empty() { String::new() } else { format!(" (see {files})") };
     match damaged_backups(tables) {

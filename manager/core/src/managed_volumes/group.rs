@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
 use skep_model::node::Evacuation;
-use skep_model::operation::Part;
+use skep_model::volume_operation::Part;
 use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
 use skep_model::{Availability, CopyId, ManagedVolume, Node, NodeId, NodeRole, NodeState, Service, Task, TaskState};
 use skep_scheduler::{ClusterView, TaskRequirements, check_node};
@@ -14,14 +14,14 @@ use skep_tables::Tables;
 use super::catalog::stored;
 use super::choice::{is_replica, violated_constraint};
 use super::mounts::{expand_for, names_in_spec};
-use crate::bind_mounts;
+use crate::managed_volumes::bind_mounts;
 
 /// Returns the policies that services have for a volume.
 #[must_use]
 pub fn policies<'a>(tables: &'a Tables, volume: &ManagedVolume) -> Vec<(&'a Service, &'a VolumePolicy)> {
     let names: BTreeSet<String> = volume.copies.iter().flat_map(VolumeCopy::services).collect();
     let services = names.iter().filter_map(|name| tables.services.by_name(name));
-    let all = services.flat_map(|service| service.spec.volume_policies.iter().map(move |it| (&**service, it)));
+    let all = services.flat_map(|service| service.spec.volume_policies.iter().map(move |policy| (&**service, policy)));
     let applies = |(service, policy): &(&Service, &VolumePolicy)| {
         let mut names = tables.tasks_of_service(service.id).filter_map(|task| expand_for(&policy.volume, task));
         policy.volume == volume.name || policy.volume.contains("{{") && names.any(|name| name == volume.name)
@@ -79,7 +79,8 @@ impl Group {
 
     /// Adds the replicas on `node` whose services must run next to a service of the group.
     fn add_colocated(&mut self, tables: &Tables, node: NodeId) {
-        let owners: BTreeSet<&str> = self.services(tables).flat_map(|it| it.spec.task_template.providers()).collect();
+        let owners: BTreeSet<&str> =
+            self.services(tables).flat_map(|service| service.spec.task_template.providers()).collect();
         let is_member = |name: &str| self.users.iter().any(|user| user.service == name && is_replica(&user.slot));
         let tasks = tables.tasks_of_node(node).filter(|task| task.is_runnable() && is_replica(&task.slot));
         let tied =
@@ -97,8 +98,8 @@ impl Group {
 
     /// Adds the first replicas of the services that mount a volume without a current copy.
     pub(super) fn add_future_users(&mut self, tables: &Tables, volume: &str) {
-        let services = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none());
-        let services = services.filter(|it| super::choice::replicas(&it.spec) != usize::MAX);
+        let services = tables.services.iter().filter(|service| !service.removed && service.one_off.is_none());
+        let services = services.filter(|service| super::choice::replicas(&service.spec) != usize::MAX);
         let mounting = services.filter(|service| names_in_spec(&service.spec).contains(volume));
         let slot = skep_model::task::Slot::Replica(1);
         self.users.extend(mounting.map(|service| VolumeUser { service: service.spec.name.clone(), slot }));
@@ -122,7 +123,9 @@ impl Group {
                 return Err(format!("it has another current copy of volume {name}"));
             }
             let is_recorded = |id| record.is_some_and(|volume| volume.copy(id).is_some());
-            if current.is_none() && node.description.volume(name).is_some_and(|it| !it.copy.is_some_and(is_recorded)) {
+            if current.is_none()
+                && node.description.volume(name).is_some_and(|volume| !volume.copy.is_some_and(is_recorded))
+            {
                 let command = format!("skep volume rm --on {} {name}", node.display_name());
                 return Err(format!("it has another volume named {name}: remove that first, with '{command}'"));
             }

@@ -1,9 +1,9 @@
 //! Keeps tasks from running while an operation replaces their copies, or while the user has to choose a copy.
 
 use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
-use skep_model::operation::{Part, Request, RestoredVolume};
 use skep_model::task::Slot;
-use skep_model::{NodeId, Operation, Task, TaskState};
+use skep_model::volume_operation::{Part, Request, RestoredVolume};
+use skep_model::{NodeId, Task, TaskState, VolumeOperation};
 use skep_tables::Tables;
 
 use super::catalog::stored;
@@ -14,19 +14,26 @@ use super::reverted;
 /// The operations that hold tasks back.
 pub(crate) struct Holds<'a> {
     tables: &'a Tables,
-    operations: Vec<&'a Operation>,
+    operations: Vec<&'a VolumeOperation>,
 }
 
 impl<'a> Holds<'a> {
     pub(crate) fn new(tables: &'a Tables) -> Self {
-        let is_restore = |it: &Operation| matches!(it.request, Request::Restore { .. }) && !it.phase.has_ended();
-        let operations = tables.operations.iter().map(AsRef::as_ref);
-        Self { tables, operations: operations.filter(|it| it.phase.stops_users() || is_restore(it)).collect() }
+        let is_restore = |operation: &VolumeOperation| {
+            matches!(operation.request, Request::Restore { .. }) && !operation.phase.has_ended()
+        };
+        let operations = tables.volume_operations.iter().map(AsRef::as_ref);
+        Self {
+            tables,
+            operations: operations.filter(|operation| operation.phase.stops_users() || is_restore(operation)).collect(),
+        }
     }
 
     /// Returns whether a task must stop.
     pub(crate) fn stops(&self, task: &Task) -> bool {
-        self.operations.iter().any(|it| it.phase.stops_users() && is_in_the_way(self.tables, it, task))
+        self.operations
+            .iter()
+            .any(|operation| operation.phase.stops_users() && is_in_the_way(self.tables, operation, task))
             || task.status.state >= TaskState::Assigned && self.reverted_copy(task).is_some()
     }
 
@@ -63,19 +70,21 @@ impl<'a> Holds<'a> {
 
     /// Returns whether a task has a copy that it can use during a restore. The copies of several replicas are restored one
     /// after the other, so that of another replica does not count if the restore brings the task's own.
-    fn has_current_copy(&self, name: &str, task: &Task, restore: &Operation) -> bool {
+    fn has_current_copy(&self, name: &str, task: &Task, restore: &VolumeOperation) -> bool {
         let slot = VolumeUser::of(task).slot;
-        let is_for_task = |it: &RestoredVolume| it.volume == name && it.replica.parse().map(Slot::Replica) == Ok(slot);
+        let is_for_task = |restored: &RestoredVolume| {
+            restored.volume == name && restored.replica.parse().map(Slot::Replica) == Ok(slot)
+        };
         let brings_own_copy =
             matches!(&restore.request, Request::Restore { volumes, .. } if volumes.iter().any(is_for_task));
         let is_own = |copy: &VolumeCopy| copy.users.is_empty() || copy.users.iter().any(|user| user.slot == slot);
-        let mut copies = stored(self.tables, name).into_iter().flat_map(|it| it.copies_in(CopyState::Current));
+        let mut copies = stored(self.tables, name).into_iter().flat_map(|volume| volume.copies_in(CopyState::Current));
         copies.any(|copy| self.tables.nodes.get(copy.node).is_some() && (!brings_own_copy || is_own(copy)))
     }
 }
 
 /// Returns whether a task may use a copy that an operation replaces, or must follow one that does.
-pub(super) fn is_in_the_way(tables: &Tables, operation: &Operation, task: &Task) -> bool {
+pub(super) fn is_in_the_way(tables: &Tables, operation: &VolumeOperation, task: &Task) -> bool {
     let mounts_old_copy = || {
         let names = names(task);
         operation.parts.iter().any(|part| names.contains(&part.volume) && old_node(tables, part) == task.node_id)

@@ -7,8 +7,8 @@ use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::{NodeId, ServiceSpec, Task, TaskState};
 use skep_tables::Key;
 
-use crate::draft::Draft;
 use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
 
 pub(crate) fn uses_local_volumes(task: &Task) -> bool {
     task.spec.container.mounts.iter().any(|mount| mount.local_volume().is_some())

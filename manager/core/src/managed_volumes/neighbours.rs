@@ -12,7 +12,7 @@ use super::catalog::Catalog;
 use super::choice::replicas;
 use super::group::Group;
 use super::mounts::names_in_spec;
-use crate::bind_mounts;
+use crate::managed_volumes::bind_mounts;
 
 /// The services that must run on the node of a volume, because they share it or other volumes.
 pub(crate) struct Neighbours<'a> {
@@ -31,7 +31,7 @@ impl<'a> Neighbours<'a> {
         let mut volumes = BTreeSet::from([volume.to_owned()]);
         let mut services: Vec<&Arc<Service>> = Vec::new();
         let follows =
-            |guest: &Service, host: &Service| guest.spec.task_template.providers().any(|it| it == host.spec.name);
+            |guest: &Service, host: &Service| guest.spec.task_template.providers().any(|name| name == host.spec.name);
         loop {
             let is_tied = |other: &&Arc<Service>| {
                 !names_in_spec(&other.spec).is_disjoint(&volumes)
@@ -64,7 +64,7 @@ impl<'a> Neighbours<'a> {
     pub(crate) fn can_run_on(&self, node: &Node) -> bool {
         let is_allowed = |service: &&Arc<Service>| {
             bind_mounts::allows(self.tables, &service.spec.task_template, node)
-                && !crate::platforms::avoids(self.tables, &service.spec.task_template, node)
+                && !crate::queries::platforms::avoids(self.tables, &service.spec.task_template, node)
                 && bind_mounts::home(self.tables, service, Slot::Replica(1)).is_none_or(|(home, _)| home == node.id)
         };
         self.services.iter().all(is_allowed) && self.data_nodes.iter().all(|nodes| nodes.contains(&node.id))

@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use skep_model::backup::Location;
-use skep_model::operation::{Phase, Request};
 use skep_model::units::ByteSize;
+use skep_model::volume_operation::{Phase, Request};
 use skep_model::volume_policy::{BackupPolicy, PAUSE_MAX_DEFAULT};
 use skep_model::work::{
     Access, Action, Consistency, CopyOrder, Damage, ExpectedBackups, Hook, NeededImage, Peer, Place, Repository,
     VolumeOrders, Work, WorkId, WorkOutput, WorkResult,
 };
-use skep_model::{NodeId, NodeRole, NodeState, Operation, Service, TaskState, Timestamp};
+use skep_model::{NodeId, NodeRole, NodeState, Service, TaskState, Timestamp, VolumeOperation};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::catalog::{stored, target};
@@ -52,17 +52,22 @@ pub fn of_node(tables: &Tables, node: NodeId) -> VolumeOrders {
     VolumeOrders { copies: copies.collect(), work: work.collect() }
 }
 
-fn awaits_result(operation: &Operation) -> bool {
+fn awaits_result(operation: &VolumeOperation) -> bool {
     matches!(operation.phase, Phase::Copying | Phase::Finishing) && operation.result.is_none()
 }
 
 /// Returns the services whose images a node needs, because it receives their volumes.
 pub(crate) fn expected_services(tables: &Tables, node: NodeId) -> impl Iterator<Item = &Service> {
-    let is_transfer = |it: &&Operation| matches!(it.request, Request::Move { .. } | Request::UpdateStandby { .. });
-    unfinished(tables).filter(move |it| it.node == Some(node)).filter(is_transfer).flat_map(|it| services(tables, it))
+    let is_transfer = |operation: &&VolumeOperation| {
+        matches!(operation.request, Request::Move { .. } | Request::UpdateStandby { .. })
+    };
+    unfinished(tables)
+        .filter(move |operation| operation.node == Some(node))
+        .filter(is_transfer)
+        .flat_map(|operation| services(tables, operation))
 }
 
-fn services<'a>(tables: &'a Tables, operation: &Operation) -> impl Iterator<Item = &'a Service> + use<'a> {
+fn services<'a>(tables: &'a Tables, operation: &VolumeOperation) -> impl Iterator<Item = &'a Service> + use<'a> {
     let group = Group { users: operation.users.clone(), ..Group::default() };
     group.services(tables).map(AsRef::as_ref).filter(|service| !service.stopped)
 }
@@ -77,7 +82,7 @@ fn peer(tables: &Tables, id: NodeId) -> Option<Peer> {
 }
 
 /// Returns the part of a node in the current step of an operation.
-fn action(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action> {
+fn action(tables: &Tables, operation: &VolumeOperation, node: NodeId) -> Option<Action> {
     let worker = operation.node?;
     if let Request::TestCommand(hook) = &operation.request {
         return Some(Action::TestCommand(hook.clone()));
@@ -109,7 +114,7 @@ fn action(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action
             let snapshots = volumes.iter().map(|volume| volume.snapshot.clone());
             Some(Action::Restore {
                 repository,
-                copies: operation.parts.iter().filter_map(|it| it.new).zip(snapshots).collect(),
+                copies: operation.parts.iter().filter_map(|part| part.new).zip(snapshots).collect(),
             })
         }
         Request::BackUpCluster => {
@@ -130,7 +135,7 @@ fn action(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action
 }
 
 /// Returns the order to serve the target to the node of an operation, with no more rights than that needs.
-fn serve(tables: &Tables, operation: &Operation, server: NodeId, place: Place) -> Option<Action> {
+fn serve(tables: &Tables, operation: &VolumeOperation, server: NodeId, place: Place) -> Option<Action> {
     let access = match operation.request {
         Request::BackUp { .. } | Request::BackUpCluster => Access::Append,
         Request::SetTarget { .. } | Request::Prune { .. } => Access::Full,
@@ -146,15 +151,16 @@ fn serve(tables: &Tables, operation: &Operation, server: NodeId, place: Place) -
     Some(Action::ServeRepository { place, client, access, expected })
 }
 
-fn transfer(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Action> {
+fn transfer(tables: &Tables, operation: &VolumeOperation, node: NodeId) -> Option<Action> {
     let parts = &operation.parts;
     let to = operation.node?;
     if node == to {
-        let specs = services(tables, operation).map(|service| &service.spec.task_template);
-        let images = specs.flat_map(|spec| {
+        let images = services(tables, operation).flat_map(|service| {
+            let spec = &service.spec.task_template;
             spec.images().map(|image| NeededImage {
                 image: image.to_owned(),
                 registry_auth: spec.container.registry_auth.clone(),
+                login: crate::access::registry_logins::for_image(tables, service.owner, image),
             })
         });
         let images = if operation.phase == Phase::Copying { images.collect() } else { Vec::new() };
@@ -172,7 +178,7 @@ fn transfer(tables: &Tables, operation: &Operation, node: NodeId) -> Option<Acti
     Some(Action::Send { to, copies: parts.iter().filter_map(|part| part.old).collect(), consistency, rate })
 }
 
-fn backup(tables: &Tables, operation: &Operation, repository: Repository) -> Action {
+fn backup(tables: &Tables, operation: &VolumeOperation, repository: Repository) -> Action {
     let volumes = operation.parts.iter().filter_map(|part| stored(tables, &part.volume));
     let found = volumes.flat_map(|volume| policies(tables, volume));
     let found: Vec<(&Service, &BackupPolicy)> =
@@ -203,9 +209,10 @@ fn backup(tables: &Tables, operation: &Operation, repository: Repository) -> Act
 /// from this node.
 pub fn record_result(tables: &Tables, node: NodeId, mut result: WorkResult, now: Timestamp) -> Transaction {
     let mut transaction = Transaction::new(now);
-    let operation = tables.operations.get(result.id.operation);
-    let is_awaited =
-        |it: &&std::sync::Arc<Operation>| awaits_result(it) && it.step == result.id.step && it.node == Some(node);
+    let operation = tables.volume_operations.get(result.id.operation);
+    let is_awaited = |operation: &&std::sync::Arc<VolumeOperation>| {
+        awaits_result(operation) && operation.step == result.id.step && operation.node == Some(node)
+    };
     let Some(operation) = operation.filter(is_awaited) else { return transaction };
     match &mut result.outcome {
         Ok(output) if matches!(operation.request, Request::TestCommand(_)) => *output = WorkOutput::default(),
@@ -237,6 +244,6 @@ pub fn record_result(tables: &Tables, node: NodeId, mut result: WorkResult, now:
                 format!("node {name}: {}", &error.message[..error.message.floor_char_boundary(MESSAGE_LEN_MAX)]);
         }
     }
-    transaction.update(Operation { result: Some(result), ..Operation::clone(operation) });
+    transaction.update(VolumeOperation { result: Some(result), ..VolumeOperation::clone(operation) });
     transaction
 }

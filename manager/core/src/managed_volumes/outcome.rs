@@ -5,17 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::backup::{Attempt, Backup};
 use skep_model::id::is_container_id;
 use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeUser, follow_renames};
-use skep_model::operation::{Part, Phase, Request};
 use skep_model::task::Slot;
+use skep_model::volume_operation::{Part, Phase, Request};
 use skep_model::work::{WorkOutput, WorkResult};
-use skep_model::{BackupTarget, NodeState, Operation};
+use skep_model::{BackupTarget, NodeState, VolumeOperation};
 
-pub(super) use super::catalog::edit;
 use super::catalog::{history, target};
 use super::choice::is_replica;
 use super::failed_restore;
-use crate::draft::Draft;
 use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
+
+pub(super) use super::catalog::edit;
 
 /// Maximum number of backups in one record. Scheduled backups of volumes stop at this limit, which is only reached
 /// while pruning fails. Any other makes the oldest one disappear from the list, but not from the repository.
@@ -51,10 +52,20 @@ pub(super) fn edit_attempts(
 }
 
 /// Ends an operation. The error is the message for the user.
-pub(super) fn end(draft: &mut Draft<'_>, operation: Operation, result: Result<(), String>) -> Result<(), ControlError> {
+pub(super) fn end(
+    draft: &mut Draft<'_>,
+    operation: VolumeOperation,
+    result: Result<(), String>,
+) -> Result<(), ControlError> {
     // The backup of one replica must not hide the failure of another one.
-    let is_same = |other: &Operation| other.batch == operation.batch && other.volumes() == operation.volumes();
-    if result.is_err() || !draft.tables().operations.iter().any(|it| it.phase == Phase::Failed && is_same(it)) {
+    let is_same = |other: &VolumeOperation| other.batch == operation.batch && other.volumes() == operation.volumes();
+    if result.is_err()
+        || !draft
+            .tables()
+            .volume_operations
+            .iter()
+            .any(|operation| operation.phase == Phase::Failed && is_same(operation))
+    {
         edit_attempts(draft, &operation.request, |attempt| attempt.error = result.clone().err())?;
     }
     let (phase, message) = match result {
@@ -62,11 +73,24 @@ pub(super) fn end(draft: &mut Draft<'_>, operation: Operation, result: Result<()
         Ok(()) => (Phase::Succeeded, String::new()),
         Err(error) => (Phase::Failed, error),
     };
-    draft.put(Operation { phase, since: draft.now(), result: None, message, ..operation })
+    draft.put(VolumeOperation { phase, since: draft.now(), result: None, message, ..operation })
+}
+
+/// Ends an operation because `successor`, such as "restore of data", needs its volumes. Its schedule records no error.
+pub(super) fn give_way(
+    draft: &mut Draft<'_>,
+    operation: &VolumeOperation,
+    successor: &str,
+) -> Result<(), ControlError> {
+    let message = match operation.phase {
+        Phase::Starting => format!("the data was in place, but the {successor} began before the services were healthy"),
+        _ => format!("the {successor} has replaced it"),
+    };
+    draft.put(VolumeOperation { phase: Phase::Failed, since: draft.now(), result: None, message, ..operation.clone() })
 }
 
 /// Makes the new copies current. The old ones become outdated, or go into the trash if the user has given them up.
-pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(), ControlError> {
+pub(super) fn switch(draft: &mut Draft<'_>, operation: &VolumeOperation) -> Result<(), ControlError> {
     let tables = draft.tables().clone();
     let now = draft.now();
     let trash_id = TrashId::from_u128(u128::from_be_bytes(operation.batch.to_bytes()));
@@ -125,10 +149,11 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &Operation) -> Result<(),
 }
 
 /// Deletes the copies that a move has left behind.
-pub(super) fn delete_old_copies(draft: &mut Draft<'_>, operation: &Operation) -> Result<(), ControlError> {
+pub(super) fn delete_old_copies(draft: &mut Draft<'_>, operation: &VolumeOperation) -> Result<(), ControlError> {
     operation.parts.iter().try_for_each(|part| {
         edit(draft, &part.volume, |volume| {
-            if let Some(old) = part.old.and_then(|id| volume.copy_mut(id)).filter(|it| it.state == CopyState::Outdated)
+            if let Some(old) =
+                part.old.and_then(|id| volume.copy_mut(id)).filter(|copy| copy.state == CopyState::Outdated)
             {
                 old.state = CopyState::Deleted;
             }
@@ -137,7 +162,7 @@ pub(super) fn delete_old_copies(draft: &mut Draft<'_>, operation: &Operation) ->
 }
 
 /// Makes the filled copies the standby copies. The next update overwrites the former ones.
-pub(super) fn replace_standby(draft: &mut Draft<'_>, operation: &Operation) -> Result<(), ControlError> {
+pub(super) fn replace_standby(draft: &mut Draft<'_>, operation: &VolumeOperation) -> Result<(), ControlError> {
     operation.parts.iter().try_for_each(|part| {
         edit(draft, &part.volume, |volume| {
             for copy in &mut volume.copies {
@@ -154,7 +179,7 @@ pub(super) fn replace_standby(draft: &mut Draft<'_>, operation: &Operation) -> R
 }
 
 /// Returns the backup that a node should make. `volume` is empty for the cluster's state.
-pub(super) fn planned_backup(tables: &skep_tables::Tables, operation: &Operation, volume: &str) -> Backup {
+pub(super) fn planned_backup(tables: &skep_tables::Tables, operation: &VolumeOperation, volume: &str) -> Backup {
     let mut backup = Backup {
         volume: volume.to_owned(),
         time: operation.since,
@@ -173,7 +198,7 @@ pub(super) fn planned_backup(tables: &skep_tables::Tables, operation: &Operation
 /// Records the backups of an operation. Only their IDs, sizes and times come from the node.
 pub(super) fn add_backups(
     draft: &mut Draft<'_>,
-    operation: &Operation,
+    operation: &VolumeOperation,
     output: &WorkOutput,
 ) -> Result<(), ControlError> {
     let mut volumes: Vec<&str> = operation.parts.iter().map(|part| part.volume.as_str()).collect();
@@ -181,7 +206,8 @@ pub(super) fn add_backups(
         volumes.push("");
     }
     let is_new = |made: &Backup| all_backups(draft.tables()).all(|known| known.snapshot != made.snapshot);
-    if output.backups.len() != volumes.len() || !output.backups.iter().all(|it| is_valid(it) && is_new(it)) {
+    if output.backups.len() != volumes.len() || !output.backups.iter().all(|backup| is_valid(backup) && is_new(backup))
+    {
         return Err(ControlError::invalid("the node has reported invalid backups"));
     }
     for (volume, made) in volumes.into_iter().zip(&output.backups) {
@@ -200,7 +226,11 @@ pub(super) fn add_backups(
 
 /// Makes a repository the cluster's target, and replaces all records of backups by those of the cluster's
 /// history in it.
-pub(super) fn set_target(draft: &mut Draft<'_>, operation: &Operation, output: WorkOutput) -> Result<(), ControlError> {
+pub(super) fn set_target(
+    draft: &mut Draft<'_>,
+    operation: &VolumeOperation,
+    output: WorkOutput,
+) -> Result<(), ControlError> {
     let Request::SetTarget { location, key } = &operation.request else { return Ok(()) };
     let mut found: BTreeMap<String, Vec<Backup>> = BTreeMap::new();
     found.extend(draft.tables().managed_volumes.iter().map(|volume| (volume.name.clone(), Vec::new())));
@@ -231,7 +261,7 @@ pub(super) fn set_target(draft: &mut Draft<'_>, operation: &Operation, output: W
 /// Forgets the backups that were pruned, or that the target no longer lists. Returns the number of the latter.
 pub(super) fn forget_missing(
     draft: &mut Draft<'_>,
-    operation: &Operation,
+    operation: &VolumeOperation,
     listed: &[Backup],
 ) -> Result<usize, ControlError> {
     let pruned = if let Request::Prune { snapshots } = &operation.request { &snapshots[..] } else { &[] };

@@ -7,10 +7,10 @@ use skep_model::cluster::{LostVolume, describe_volume};
 use skep_model::list::shortened;
 use skep_model::managed_volume::{CopyState, VolumeCopy};
 use skep_model::node::Evacuation;
-use skep_model::operation::{Phase, Request};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::units::describe_duration;
-use skep_model::{CopyId, ManagedVolume, ManagedVolumeId, NodeState, Operation, ServiceSpec, Timestamp};
+use skep_model::volume_operation::{Phase, Request};
+use skep_model::{CopyId, ManagedVolume, ManagedVolumeId, NodeState, ServiceSpec, Timestamp, VolumeOperation};
 use skep_tables::Tables;
 
 use super::backup_plans::{backup_plan, backup_policy};
@@ -54,7 +54,8 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
         let services = copy.services().into_iter().collect();
         problems.insert(0, Problem { evidence, services, node: copy.node_name.clone(), ..problem });
     }
-    problems.extend(tables.managed_volumes.iter().filter_map(|it| super::readings::difference_problem(it, now)));
+    problems
+        .extend(tables.managed_volumes.iter().filter_map(|volume| super::readings::difference_problem(volume, now)));
     if let Some(target) = target(tables) {
         let attempts = [
             (ProblemKind::Backup, "the last backup of the cluster's state", &target.cluster_attempt),
@@ -98,8 +99,11 @@ fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume)
 pub fn empty_start_warnings(tables: &Tables, spec: &ServiceSpec) -> Vec<String> {
     let warn = |name: String| {
         let volume = stored(tables, &name)?;
-        let has_data = volume.copies.iter().any(|it| !matches!(it.state, CopyState::Deleted | CopyState::Trashed))
-            || tables.nodes.iter().any(|node| node.description.volume(&name).is_some_and(|it| it.copy.is_none()));
+        let has_data = volume.copies.iter().any(|copy| !matches!(copy.state, CopyState::Deleted | CopyState::Trashed))
+            || tables
+                .nodes
+                .iter()
+                .any(|node| node.description.volume(&name).is_some_and(|volume| volume.copy.is_none()));
         if has_data {
             return None;
         }
@@ -126,7 +130,8 @@ pub fn backup_note(tables: &Tables) -> Option<String> {
     volumes.retain(|volume| !is_temporary(tables, volume));
     volumes.sort_by_key(|volume| &volume.name);
     let is_off = |volume: &ManagedVolume| backup_plan(volume).schedule.is_none();
-    let name = |it: &&ManagedVolume| format!("{}{}", it.name, if is_off(it) { " (x-backup: false)" } else { "" });
+    let name =
+        |volume: &&ManagedVolume| format!("{}{}", volume.name, if is_off(volume) { " (x-backup: false)" } else { "" });
     let names = shortened(volumes.iter().map(name)).join(", ");
     let remedy = match target(tables) {
         _ if volumes.iter().all(|volume| is_off(volume)) => "",
@@ -142,7 +147,7 @@ pub fn backup_note(tables: &Tables) -> Option<String> {
 
 fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<(CopyId, String)> {
     let name = &volume.name;
-    let is_busy = unfinished(tables).any(|it| it.volumes().contains(volume.name.as_str()));
+    let is_busy = unfinished(tables).any(|operation| operation.volumes().contains(volume.name.as_str()));
     let problem = |copy: &VolumeCopy| {
         if reverted::reverted_to(tables, copy).is_some() {
             return None;
@@ -170,8 +175,10 @@ fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<(CopyId, String
 
 fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<String> {
     let (name, Attempt { at, error }) = (&volume.name, &volume.backup_attempt);
-    let is_retrying = |it: &&Operation| {
-        matches!(it.request, Request::BackUp { .. }) && it.retries > 0 && it.volumes().contains(name.as_str())
+    let is_retrying = |operation: &&VolumeOperation| {
+        matches!(operation.request, Request::BackUp { .. })
+            && operation.retries > 0
+            && operation.volumes().contains(name.as_str())
     };
     if let Some(backup) = unfinished(tables).find(is_retrying) {
         return Some(format!("the backup of volume {name:?} has failed, and is being retried: {}", backup.message));
@@ -198,10 +205,10 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
         return failure;
     }
     let last = volume.backups.last().map_or(Timestamp::NEVER, |backup| backup.time);
-    let is_running = |it: &Operation| {
-        matches!(it.request, Request::BackUp { .. })
-            && it.phase == Phase::Copying
-            && it.volumes().contains(name.as_str())
+    let is_running = |operation: &VolumeOperation| {
+        matches!(operation.request, Request::BackUp { .. })
+            && operation.phase == Phase::Copying
+            && operation.volumes().contains(name.as_str())
     };
     let grace = if unfinished(tables).any(is_running) { BACKUP_DURATION_MAX } else { BACKUP_RETRY_DELAY };
     let delay = now.since(scheduled_after(tables, volume, last)?);
@@ -235,8 +242,11 @@ fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> O
 
 /// Reports the failovers of the last day, until the user has removed the outdated copy.
 fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = (CopyId, String)> {
-    let done = tables.operations.iter().filter(|it| it.is_automatic && it.phase == Phase::Succeeded);
-    done.filter(|it| matches!(it.request, Request::Promote { .. })).filter_map(|operation| {
+    let done = tables
+        .volume_operations
+        .iter()
+        .filter(|operation| operation.is_automatic && operation.phase == Phase::Succeeded);
+    done.filter(|operation| matches!(operation.request, Request::Promote { .. })).filter_map(|operation| {
         let name = &volume.name;
         let part = operation.parts.first().filter(|part| part.volume == volume.name)?;
         let old = volume.copy(part.old?).filter(|old| old.state == CopyState::Outdated)?;

@@ -1,12 +1,12 @@
 //! Records what moves, backups and updates of standby copies have found out about volumes, and explains it (ADR 66).
 
 use skep_model::managed_volume::{COMPARISON_INTERVAL, Difference};
-use skep_model::operation::Request;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::units::{Nanos, describe_duration};
+use skep_model::volume_operation::Request;
 use skep_model::volume_policy::PAUSE_MAX_DEFAULT;
 use skep_model::work::WorkOutput;
-use skep_model::{ManagedVolume, Operation, Service, Timestamp};
+use skep_model::{ManagedVolume, Service, Timestamp, VolumeOperation};
 use skep_tables::Tables;
 
 use super::catalog::stored;
@@ -14,14 +14,18 @@ use super::choice::minute;
 use super::group::policies;
 use super::mounts::names_in_spec;
 use super::outcome::edit;
-use crate::draft::Draft;
 use crate::outcome::ControlError;
+use crate::plan::draft::Draft;
 
 /// Maximum length of the path in a [`Difference`], in bytes. A longer one is truncated.
 const PATH_LEN_MAX: usize = 255;
 
 /// Stores the findings in the result of an operation that has read volumes.
-pub(super) fn record(draft: &mut Draft<'_>, operation: &Operation, output: &WorkOutput) -> Result<(), ControlError> {
+pub(super) fn record(
+    draft: &mut Draft<'_>,
+    operation: &VolumeOperation,
+    output: &WorkOutput,
+) -> Result<(), ControlError> {
     if !matches!(operation.request, Request::Move { .. } | Request::UpdateStandby { .. } | Request::BackUp { .. }) {
         return Ok(());
     }
@@ -76,7 +80,7 @@ pub fn pause_note(tables: &Tables, service: &Service) -> Option<String> {
         let standby = policies.iter().find_map(|(_, policy)| policy.standby.as_ref());
         let backup_limit = policies.iter().filter_map(|(_, policy)| policy.backup.as_ref()?.max_pause).min();
         let pauses = [
-            standby.map(|it| ("update of the standby copy", volume.findings.standby_pause, it.max_pause)),
+            standby.map(|policy| ("update of the standby copy", volume.findings.standby_pause, policy.max_pause)),
             Some(("backup", volume.findings.backup_pause, backup_limit)),
         ];
         pauses.into_iter().flatten().find_map(|(what, pause, limit)| {

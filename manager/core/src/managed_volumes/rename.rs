@@ -8,19 +8,19 @@ use std::sync::Arc;
 use skep_model::anonymous_volumes::{SERVICE_LABEL, without_replica};
 use skep_model::application::ApplicationSpec;
 use skep_model::managed_volume::CopyState;
-use skep_model::operation::Request;
 use skep_model::owner::NAMESPACE_LABEL;
+use skep_model::volume_operation::Request;
 use skep_model::{Application, ManagedVolume, ManagedVolumeId, ObjectKey, Owner, Release, Service, ServiceSpec};
 use skep_tables::{Key, Tables};
 
 use super::catalog::{Catalog, stored};
 use super::mounts::stop_tasks;
-use super::outcome::{end, is_volume_name};
+use super::outcome::{give_way, is_volume_name};
 use super::start::find;
 use super::steps::unfinished;
-use crate::draft::Draft;
+use crate::access::ownership::reserving_application;
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::ownership::reserving_application;
+use crate::plan::draft::Draft;
 
 fn conflict(message: String) -> ControlError {
     ControlError::new(ControlErrorKind::Conflict, message)
@@ -91,9 +91,10 @@ fn check_users(tables: &Tables, name: &str, owner: Option<Owner>) -> Result<(), 
 fn move_record(draft: &mut Draft<'_>, old: &str, new: &str, owner: Option<Owner>) -> Result<(), ControlError> {
     let tables = draft.tables().clone();
     let earlier = stored(&tables, new);
-    let is_on_node = tables.nodes.iter().any(|node| node.description.volume(new).is_some_and(|it| it.has_device));
+    let is_on_node =
+        tables.nodes.iter().any(|node| node.description.volume(new).is_some_and(|volume| volume.has_device));
     if old == new
-        || earlier.is_some_and(|it| it.has_data())
+        || earlier.is_some_and(|volume| volume.has_data())
         || is_on_node
         || !Catalog::new(&tables).unrecorded(new).is_empty()
     {
@@ -101,12 +102,13 @@ fn move_record(draft: &mut Draft<'_>, old: &str, new: &str, owner: Option<Owner>
             "volume {new} already exists: choose another name, or rename or remove it first"
         )));
     }
-    for operation in unfinished(&tables).filter(|it| it.volumes().contains(old) || it.volumes().contains(new)) {
+    for operation in
+        unfinished(&tables).filter(|operation| operation.volumes().contains(old) || operation.volumes().contains(new))
+    {
         if !matches!(operation.request, Request::UpdateStandby { .. }) {
             return Err(conflict(format!("volume {old} is being moved, backed up or restored: try again afterwards")));
         }
-        // The next update starts by itself, so this is no error.
-        end(draft, operation.clone(), Err(String::new()))?;
+        give_way(draft, operation, "renaming of the volume")?;
     }
     stop_tasks(draft, old)?;
 
@@ -149,7 +151,7 @@ pub(crate) fn update_specs(draft: &mut Draft<'_>, old: &str, new: &str) -> Resul
     let Some(owner) = stored(&tables, new).and_then(|volume| volume.owner) else { return Ok(()) };
     for before in tables.services.iter().filter(|service| service.owner == owner && !service.removed) {
         let mut service = Service::clone(before);
-        std::iter::once(&mut service.spec).chain(&mut service.previous_spec).for_each(|it| rename_in(it, old, new));
+        std::iter::once(&mut service.spec).chain(&mut service.previous_spec).for_each(|spec| rename_in(spec, old, new));
         if service != **before {
             draft.put(service)?;
         }

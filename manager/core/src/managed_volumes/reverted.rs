@@ -3,18 +3,20 @@
 //! Nothing runs on such a current copy, and nothing is copied from it, until the user has chosen between it, another
 //! copy and a backup. The same holds for a user's directory that was deleted or replaced.
 
+use std::collections::BTreeSet;
+
 use skep_model::managed_volume::{CopyReport, CopyState, Generation, TrashId, TrashReason, VolumeCopy};
 use skep_model::node_path::NodePath;
-use skep_model::{ManagedVolume, NodeState, Timestamp};
-use skep_tables::{Tables, Transaction};
+use skep_model::{ManagedVolume, Node, NodeState, Timestamp};
+use skep_tables::{Key, Tables, Transaction};
 
 use super::catalog::{derive_id, edit, older_copies, stored};
 use super::choice::minute;
 use super::group::Group;
 use super::mounts::stop_tasks;
-use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::wakeup::NextWakeup;
+use crate::plan::draft::Draft;
+use crate::plan::wakeup::NextWakeup;
 
 /// Returns the last report about a copy that exists.
 pub(super) fn report<'a>(tables: &'a Tables, copy: &VolumeCopy) -> Option<&'a CopyReport> {
@@ -35,9 +37,27 @@ pub(super) fn is_up(tables: &Tables, copy: &VolumeCopy) -> bool {
 
 /// Returns the current copies that wait for the user's choice, each with its volume.
 pub(super) fn held_copies(tables: &Tables) -> impl Iterator<Item = (&ManagedVolume, &VolumeCopy)> {
-    let copies =
-        tables.managed_volumes.iter().flat_map(|it| it.copies_in(CopyState::Current).map(|copy| (&**it, copy)));
+    let copies = tables
+        .managed_volumes
+        .iter()
+        .flat_map(|volume| volume.copies_in(CopyState::Current).map(|copy| (&**volume, copy)));
     copies.filter(|(_, copy)| reverted_to(tables, copy).is_some())
+}
+
+/// Returns the copies that a node has set aside, but that are missing from the store.
+///
+/// A snapshot of the disk can bring back a copy that was deleted. But if the cluster's own state was restored, the copy can have
+/// the latest data, so only a user may delete it.
+pub fn unknown_copies<'a>(tables: &'a Tables, node: &'a Node) -> impl Iterator<Item = &'a CopyReport> {
+    let recorded = BTreeSet::from_iter(
+        tables.managed_volumes.find(Key::Node(node.id)).flat_map(|volume| &volume.copies).map(|copy| copy.id),
+    );
+    node.description.copies.iter().filter(move |report| {
+        !report.is_deleted && !recorded.contains(&report.id)
+&& node.description.volumes.iter().all(|volume| volume.copy != Some(report.id))
+// A host that has joined again has the copies of its former node.
+&& tables.managed_volumes.iter().all(|volume| volume.copy(report.id).is_none())
+    })
 }
 
 /// Corrects the records of the reverted copies that need no choice.
@@ -88,7 +108,8 @@ fn lost_directory<'a>(tables: &Tables, volume: &'a ManagedVolume, copy: &VolumeC
 #[must_use]
 pub fn lacks_directory(tables: &Tables, name: &str) -> bool {
     held_copies(tables).filter(|(volume, _)| volume.name == name).any(|(volume, copy)| {
-        lost_directory(tables, volume, copy).is_some() && report(tables, copy).is_some_and(|it| it.inode.is_none())
+        lost_directory(tables, volume, copy).is_some()
+            && report(tables, copy).is_some_and(|report| report.inode.is_none())
     })
 }
 
@@ -110,7 +131,9 @@ pub(super) fn accept(draft: &mut Draft<'_>, id: TrashId, name: &str) -> Result<(
     }
 
     for (name, copy) in held.into_iter().flat_map(|(_, copy)| Group::of(tables, name, copy).copies) {
-        let Some((volume, copy)) = stored(tables, &name).and_then(|it| Some((it, it.copy(copy)?))) else { continue };
+        let Some((volume, copy)) = stored(tables, &name).and_then(|volume| Some((volume, volume.copy(copy)?))) else {
+            continue;
+        };
         let inode = report(tables, copy).and_then(|report| report.inode);
         let lost = lost_directory(tables, volume, copy);
         if let (Some(path), None) = (lost, inode) {

@@ -8,22 +8,22 @@ use skep_model::adoption::AdoptionPhase;
 use skep_model::backup::Attempt;
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeCopy};
-use skep_model::operation::{Phase, Request};
+use skep_model::volume_operation::{Phase, Request};
 use skep_model::volume_policy::LEASE_PERIOD;
-use skep_model::{BackupTarget, ManagedVolume, ObjectKey, Operation, OperationId, Timestamp};
+use skep_model::{BackupTarget, ManagedVolume, ObjectKey, OperationId, Timestamp, VolumeOperation};
 use skep_tables::{Tables, Transaction};
 
 use super::backup_plans::backup_plan;
-use super::catalog::{derive_id, stored, target};
+use super::catalog::{derive_id, is_temporary, stored, target};
 use super::group::{Group, is_lost, only_copy, standby_policy, tasks_of};
 use super::mounts::named_mounts;
 use super::outcome::{BACKUPS_MAX, edit, edit_attempts};
 use super::reverted::is_up;
 use super::steps::unfinished;
 use super::{backup_sets, failed_restore, start};
-use crate::draft::Draft;
 use crate::outcome::ControlError;
-use crate::wakeup::NextWakeup;
+use crate::plan::draft::Draft;
+use crate::plan::wakeup::NextWakeup;
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Delay before a failed backup is repeated, unless its schedule says so earlier.
@@ -34,6 +34,8 @@ const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(10 * 60);
 const EXPIRED_MAX: usize = 100;
 /// Maximum number of operations that are kept after their end, for up to a day.
 const ENDED_MAX: usize = 200;
+/// The IDs in a batch are so far apart that their short forms differ.
+const ID_STEP_BITS: u32 = 96;
 
 pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> Result<Transaction, ControlError> {
     let mut draft = Draft::new(tables, now);
@@ -58,8 +60,12 @@ pub(super) fn create(
 ) -> Result<(), ControlError> {
     let now = draft.now();
     for (index, request) in (0..).zip(requests) {
-        let operation = Operation::new(OperationId::from_u128(batch.wrapping_add(index)), request.clone(), now);
-        draft.put(Operation { batch: OperationId::from_u128(batch), is_automatic, ..operation })?;
+        let operation = VolumeOperation::new(
+            OperationId::from_u128(batch.wrapping_add(index << ID_STEP_BITS)),
+            request.clone(),
+            now,
+        );
+        draft.put(VolumeOperation { batch: OperationId::from_u128(batch), is_automatic, ..operation })?;
         edit_attempts(draft, &request, |attempt| attempt.at = now)?;
     }
     Ok(())
@@ -69,7 +75,7 @@ pub(super) fn create(
 fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result<Vec<Request>, ControlError> {
     let tables = &draft.tables().clone();
     let now = draft.now();
-    let mut busy: BTreeSet<&str> = unfinished(tables).flat_map(Operation::volumes).collect();
+    let mut busy: BTreeSet<&str> = unfinished(tables).flat_map(VolumeOperation::volumes).collect();
     let adopting = tables.adoptions.iter().filter(|adoption| adoption.phase <= AdoptionPhase::Finishing);
     busy.extend(adopting.flat_map(|adoption| &adoption.copies).map(|copy| copy.volume.as_str()));
     let mut requests = Vec::new();
@@ -81,12 +87,16 @@ fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result
             continue;
         }
         let group = Group::of(tables, &volume.name, copy);
-        let others = || unfinished(tables).filter(|it| group.copies.keys().any(|name| it.volumes().contains(&**name)));
+        let others = || {
+            unfinished(tables).filter(|operation| group.copies.keys().any(|name| operation.volumes().contains(&**name)))
+        };
         if is_lost(tables, copy.node, now) {
             let failover = failover(tables, volume, now).ok().flatten();
-            requests.extend(failover.filter(|_| !others().any(|it| matches!(it.request, Request::Promote { .. }))));
+            requests.extend(
+                failover.filter(|_| !others().any(|operation| matches!(operation.request, Request::Promote { .. }))),
+            );
         } else if is_up(tables, copy)
-            && others().all(|it| matches!(it.request, Request::BackUp { .. }))
+            && others().all(|operation| matches!(operation.request, Request::BackUp { .. }))
             && wakeup.has_passed(volume.standby_attempt.at, policy.every.duration(), now)
         {
             requests.push(Request::UpdateStandby { volume: volume.name.clone() });
@@ -96,8 +106,9 @@ fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result
     for volume in tables.managed_volumes.iter().filter(|volume| !busy.contains(volume.name.as_str())) {
         // While the current copy is out of reach, the standby copy may be all that is left.
         let current = volume.copies_in(CopyState::Current).find(|copy| is_up(tables, copy));
-        let is_needless =
-            |copy: &VolumeCopy| !protected.contains(&volume.name) || current.is_some_and(|it| it.node == copy.node);
+        let is_needless = |copy: &VolumeCopy| {
+            !protected.contains(&volume.name) || current.is_some_and(|other| other.node == copy.node)
+        };
         let is_surplus = |copy: &VolumeCopy| match copy.state {
             CopyState::Incomplete => is_needless(copy),
             CopyState::Standby => current.is_some() && is_needless(copy),
@@ -110,7 +121,7 @@ fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result
                 && !is_needless(copy)
         };
         let returning = volume.copies.iter().filter(|copy| is_wanted_again(copy)).max_by_key(|copy| copy.data_time);
-        let returning = returning.filter(|_| volume.copies_in(CopyState::Standby).next().is_none()).map(|it| it.id);
+        let returning = returning.filter(|_| volume.copies_in(CopyState::Standby).next().is_none()).map(|copy| copy.id);
         if returning.is_none() && !volume.copies.iter().any(is_surplus) {
             continue;
         }
@@ -166,8 +177,11 @@ pub(super) fn failover(tables: &Tables, volume: &ManagedVolume, now: Timestamp) 
     }
     let request = Request::Promote { volume: volume.name.clone(), copy: standby.id };
     start::prepare(tables, &request).map_err(|error| error.message)?;
-    let has_failed = tables.operations.iter().find(|it| it.request == request && it.phase == Phase::Failed);
-    match has_failed.filter(|it| now.end_of_wait(it.since, LEASE_PERIOD).is_some()) {
+    let has_failed = tables
+        .volume_operations
+        .iter()
+        .find(|operation| operation.request == request && operation.phase == Phase::Failed);
+    match has_failed.filter(|operation| now.end_of_wait(operation.since, LEASE_PERIOD).is_some()) {
         Some(failed) => Err(failed.message.clone()),
         None => Ok(group.services(tables).any(|service| !service.stopped).then_some(request)),
     }
@@ -195,7 +209,7 @@ pub(crate) fn failover_after_loss<'a>(tables: &'a Tables, name: &str, now: Times
 /// Returns the first scheduled time of a volume's backup after `time`.
 pub(super) fn scheduled_after(tables: &Tables, volume: &ManagedVolume, time: Timestamp) -> Option<Timestamp> {
     let start = target(tables)?.meta.created_at.max(volume.meta.created_at);
-    volume.copies_in(CopyState::Current).next()?;
+    volume.copies_in(CopyState::Current).next().filter(|_| !is_temporary(tables, volume))?;
     let plan = backup_plan(volume);
     let next = plan.schedule.as_ref()?.next_after(time.max(start)).ok()?;
     let first = start.plus(FIRST_BACKUP_DELAY);
@@ -205,7 +219,7 @@ pub(super) fn scheduled_after(tables: &Tables, volume: &ManagedVolume, time: Tim
 
 fn due_backups(tables: &Tables, target: &BackupTarget, now: Timestamp, wakeup: &mut NextWakeup) -> Vec<Request> {
     let running = || unfinished(tables).filter(|operation| matches!(operation.request, Request::BackUp { .. }));
-    let busy: BTreeSet<&str> = running().flat_map(Operation::volumes).collect();
+    let busy: BTreeSet<&str> = running().flat_map(VolumeOperation::volumes).collect();
     let mut due = Vec::new();
     for volume in tables.managed_volumes.iter().filter(|volume| !busy.contains(volume.name.as_str())) {
         // The time of the last attempt is in the future if the clock was set back.
@@ -257,7 +271,8 @@ fn delete_ended_operations(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Re
     let tables = &draft.tables().clone();
     let now = draft.now();
     let open: BTreeSet<OperationId> = unfinished(tables).map(|operation| operation.batch).collect();
-    let mut ended: Vec<_> = tables.operations.iter().filter(|operation| !open.contains(&operation.batch)).collect();
+    let mut ended: Vec<_> =
+        tables.volume_operations.iter().filter(|operation| !open.contains(&operation.batch)).collect();
     ended.sort_by_key(|operation| std::cmp::Reverse(operation.meta.version));
     for (index, operation) in ended.into_iter().enumerate() {
         let is_periodic = operation.is_automatic && !matches!(operation.request, Request::Promote { .. });
@@ -266,7 +281,7 @@ fn delete_ended_operations(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Re
             false => is_periodic || index >= ENDED_MAX || wakeup.has_passed(operation.since, DAY, now),
         };
         if is_over {
-            draft.delete(ObjectKey::Operation(operation.id))?;
+            draft.delete(ObjectKey::VolumeOperation(operation.id))?;
         } else if operation.is_automatic && operation.phase == Phase::Failed {
             // A failed failover is tried again.
             wakeup.has_passed(operation.since, LEASE_PERIOD, now);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use skep_model::backup::Location;
 use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
-use skep_model::operation::{Part, Request, RestoredVolume};
-use skep_model::{CopyId, ManagedVolume, Node, NodeId, NodeRole, NodeState, Operation, TaskState};
+use skep_model::volume_operation::{Part, Request, RestoredVolume};
+use skep_model::{CopyId, ManagedVolume, Node, NodeId, NodeRole, NodeState, TaskState, VolumeOperation};
 use skep_tables::Tables;
 
 use super::catalog::{older_copies, stored, target};
@@ -114,7 +114,7 @@ fn check_readable(tables: &Tables, parts: &[Part]) -> Result<(), ControlError> {
 /// Returns the parts of a group. They reuse the incomplete copies on `node`, which saves traffic.
 fn parts_towards(tables: &Tables, group: &Group, node: NodeId) -> Vec<Part> {
     let spare =
-        |name: &str| Some(stored(tables, name)?.copies_in(CopyState::Incomplete).find(|it| it.node == node)?.id);
+        |name: &str| Some(stored(tables, name)?.copies_in(CopyState::Incomplete).find(|copy| copy.node == node)?.id);
     group.parts().into_iter().map(|part| Part { new: spare(&part.volume), ..part }).collect()
 }
 
@@ -239,7 +239,8 @@ fn prepare_backup(tables: &Tables, names: &[String], replica: &str) -> Result<St
         parts.push(Part { volume: name.clone(), old: Some(copy.id), new: None });
         check_readable(tables, &parts)?;
         for (service, policy) in policies(tables, volume) {
-            let has_hooks = policy.backup.as_ref().is_some_and(|it| !it.before.is_empty() || !it.after.is_empty());
+            let has_hooks =
+                policy.backup.as_ref().is_some_and(|policy| !policy.before.is_empty() || !policy.after.is_empty());
             let tasks = || tasks_of(tables, &copy.users).filter(|task| task.service_id == service.id);
             let should_run = !service.stopped && tasks().any(|task| task.desired_state < TaskState::Remove);
             if has_hooks && should_run && !tasks().any(|task| task.status.state == TaskState::Running) {
@@ -285,10 +286,15 @@ fn prepare_restore(tables: &Tables, volumes: &[RestoredVolume], wanted: Option<N
     let has_user = |copy: &&VolumeCopy| !copy.users.is_disjoint(&group.users);
     homes.extend(current.filter(has_user).map(|copy| copy.node));
     let check = |node: &Node| {
-        let is_filling = |it: &Arc<Operation>| it.node == Some(node.id) && !it.phase.has_ended() && it.parts != parts;
-        let mut filling = tables.operations.iter().filter(|it| matches!(it.request, Request::Restore { .. }));
-        if filling.any(|it| is_filling(it) && volumes.iter().any(|own| it.volumes().contains(own.volume.as_str()))) {
-            return Err("it is restoring another copy".to_owned());
+        let is_filling = |operation: &Arc<VolumeOperation>| {
+            operation.node == Some(node.id) && !operation.phase.has_ended() && operation.parts != parts
+        };
+        let mut filling =
+            tables.volume_operations.iter().filter(|operation| matches!(operation.request, Request::Restore { .. }));
+        if filling.any(|operation| {
+            is_filling(operation) && volumes.iter().any(|own| operation.volumes().contains(own.volume.as_str()))
+        }) {
+            return Err("it is restoring another copy: see 'skep operation ls'".to_owned());
         }
         group.check_names(tables, volumes.iter().map(|restored| restored.volume.as_str()), node)
     };

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use skep_model::backup::Location;
 use skep_model::managed_volume::{CopyState, TrashReason, VolumeCopy};
-use skep_model::operation::{Phase, Request};
 use skep_model::units::Nanos;
+use skep_model::volume_operation::{Phase, Request};
 use skep_model::work::{WorkError, WorkOutput};
-use skep_model::{NodeId, NodeState, Operation, OperationId, Task, Timestamp};
+use skep_model::{NodeId, NodeState, OperationId, Task, Timestamp, VolumeOperation};
 use skep_tables::{Tables, Transaction};
 
 use super::catalog::{derive_id, new_copy, stored};
@@ -26,15 +26,19 @@ use super::group::{is_lost, tasks_of};
 use super::holds::{is_in_the_way, old_node};
 use super::outcome::{self, edit, end};
 use super::start::{self, Start};
-use super::{findings, relay, reverted, trash};
-use crate::draft::Draft;
+use super::{findings, migrations, relay, reverted, trash};
+use crate::operations::{self, Admission};
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::wakeup::NextWakeup;
+use crate::plan::draft::Draft;
+use crate::plan::wakeup::NextWakeup;
 
 /// How long an operation waits for a node or a task before it starts, or fails.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an operation that a user has requested waits for a node that is down.
 const NODE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long an operation that replaces data waits for others. The user has agreed to lose the writes up to the command,
+/// but not those of the following hours.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(600);
 /// Number of temporary failures after which an operation fails.
 const RETRIES_MAX: u32 = 4;
 /// Delay before the first retry. It doubles with each further one.
@@ -43,7 +47,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const BACKUPS_PER_NODE_MAX: usize = 2;
 
 /// The orchestrator's function that says whether the users of an operation work on its new copies, once that is known.
-pub(crate) type Judge = fn(&Tables, &Operation, Timestamp, &mut NextWakeup) -> Option<Result<(), String>>;
+pub(crate) type Judge = fn(&Tables, &VolumeOperation, Timestamp, &mut NextWakeup) -> Option<Result<(), String>>;
 
 /// Returns the next step of the oldest operation that can take one.
 pub(super) fn plan(
@@ -54,9 +58,17 @@ pub(super) fn plan(
 ) -> Result<Transaction, ControlError> {
     let mut operations: Vec<_> = unfinished(tables).collect();
     operations.sort_by_key(|operation| (operation.is_automatic, operation.meta.spec_version));
+    let running = if operations.is_empty() { Vec::new() } else { operations::running(tables) };
     for operation in operations {
-        let mut step =
-            Step { tables, draft: Draft::new(tables, now), operation: operation.clone(), now, wakeup, judge };
+        let mut step = Step {
+            tables,
+            running: &running,
+            draft: Draft::new(tables, now),
+            operation: operation.clone(),
+            now,
+            wakeup,
+            judge,
+        };
         let draft = match step.advance() {
             Ok(()) => step.draft,
             Err(error) => {
@@ -73,12 +85,16 @@ pub(super) fn plan(
     Ok(Transaction::new(now))
 }
 
-pub fn unfinished(tables: &Tables) -> impl Iterator<Item = &Operation> {
-    tables.operations.iter().map(AsRef::as_ref).filter(|operation| !operation.phase.has_ended())
+pub fn unfinished(tables: &Tables) -> impl Iterator<Item = &VolumeOperation> {
+    tables.volume_operations.iter().map(AsRef::as_ref).filter(|operation| !operation.phase.has_ended())
+}
+
+fn unfinished_backups(tables: &Tables) -> impl Iterator<Item = &VolumeOperation> {
+    unfinished(tables).filter(|operation| matches!(operation.request, Request::BackUp { .. }))
 }
 
 /// Returns the nodes that the current phase of an operation needs.
-pub fn needed_nodes(tables: &Tables, operation: &Operation) -> BTreeSet<NodeId> {
+pub fn needed_nodes(tables: &Tables, operation: &VolumeOperation) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<NodeId> = operation.node.into_iter().collect();
     if matches!(operation.request, Request::Move { .. } | Request::UpdateStandby { .. }) {
         nodes.extend(operation.parts.iter().filter_map(|part| old_node(tables, part)));
@@ -92,48 +108,12 @@ pub fn needed_nodes(tables: &Tables, operation: &Operation) -> BTreeSet<NodeId> 
     nodes
 }
 
-/// Returns whether `waiting` must not start while `running` runs.
-fn conflicts(waiting: &Operation, running: &Operation) -> bool {
-    use Request::{
-        BackUp, BackUpCluster, Move, Promote, Prune, Restore, SetTarget, TestCommand, UpdateStandby, Verify,
-    };
-    match (&waiting.request, &running.request) {
-        (TestCommand(_), _) | (_, TestCommand(_)) => false,
-        // Both only read the current copy, and a long upload must not delay the standby copy.
-        (BackUp { .. }, UpdateStandby { .. }) | (UpdateStandby { .. }, BackUp { .. }) => false,
-        (Move { .. } | Promote { .. } | UpdateStandby { .. }, _)
-        | (_, Move { .. } | Promote { .. } | UpdateStandby { .. }) => {
-            !waiting.volumes().is_disjoint(&running.volumes())
-        }
-        (_, Restore { .. }) if running.phase == Phase::Starting => !waiting.volumes().is_disjoint(&running.volumes()),
-        (SetTarget { .. } | Prune { .. }, _) | (_, SetTarget { .. } | Prune { .. }) => true,
-        // A backup that is recorded during a check would seem to be missing from its listing.
-        (Verify, BackUp { .. } | BackUpCluster | Verify) | (BackUp { .. } | BackUpCluster, Verify) => true,
-        (BackUpCluster, BackUpCluster) => true,
-        (BackUp { .. } | Restore { .. } | BackUpCluster | Verify, _) => {
-            !waiting.volumes().is_disjoint(&running.volumes())
-        }
-    }
-}
-
-/// Returns whether `waiting` ends a conflicting operation instead of waiting for it.
-fn preempts(waiting: &Operation, running: &Operation) -> bool {
-    match (&waiting.request, &running.request) {
-        // One command can promote a copy for each replica.
-        (Request::Promote { .. }, _) => running.batch != waiting.batch,
-        (Request::Move { .. } | Request::Restore { .. }, Request::UpdateStandby { .. }) => true,
-        (Request::Move { .. } | Request::Restore { .. }, _) => {
-            running.phase == Phase::Starting && running.batch != waiting.batch
-        }
-        _ => false,
-    }
-}
-
 /// The planning of one step. An error of its methods ends the operation.
 struct Step<'a, 'w> {
+    running: &'a [skep_model::Operation],
     tables: &'a Tables,
     draft: Draft<'a>,
-    operation: Operation,
+    operation: VolumeOperation,
     now: Timestamp,
     wakeup: &'w mut NextWakeup,
     judge: Judge,
@@ -184,57 +164,68 @@ impl Step<'_, '_> {
 
     /// Stores the reason for a wait.
     fn wait(&mut self, reason: String) -> Result<(), ControlError> {
-        if self.operation.message == reason {
+        if self.operation.message == reason && self.operation.blocker.is_none() {
             return Ok(());
         }
-        self.draft.put(Operation { message: reason, ..self.operation.clone() })
+        self.draft.put(VolumeOperation { message: reason, blocker: None, ..self.operation.clone() })
     }
 
     /// Fails if a copy has changed its role, for example because a user has removed the volume.
     fn check_copies(&self) -> Result<(), ControlError> {
         for part in &self.operation.parts {
             let volume = stored(self.tables, &part.volume);
-            let state = |id| Some(volume?.copy(id)?.state);
-            let is_ready = |state| match self.operation.request {
-                Request::Promote { copy, .. } => {
-                    // A standby copy goes into the trash if its disk has returned to an earlier state.
-                    let was_chosen = |it: &VolumeCopy| {
-                        it.trash.as_ref().is_none_or(|it| {
-                            it.reason != TrashReason::DiskReverted || it.since < self.operation.meta.created_at
-                        })
-                    };
-                    matches!(state, Some(CopyState::Standby | CopyState::Outdated | CopyState::Trashed))
-                        && volume.and_then(|volume| volume.copy(copy)).is_none_or(was_chosen)
-                }
-                _ => state == Some(CopyState::Incomplete),
-            };
-            if part.old.is_some_and(|id| state(id) != Some(CopyState::Current))
-                || part.new.is_some_and(|id| !is_ready(state(id)))
-            {
+            let old = part.old.and_then(|id| volume?.copy(id));
+            let new = part.new.and_then(|id| volume?.copy(id));
+            let has_lost_old = part.old.is_some() && old.is_none_or(|copy| copy.state != CopyState::Current);
+            let has_lost_new = part.new.is_some() && new.is_none_or(|copy| !self.may_become_current(copy));
+            if has_lost_old || has_lost_new {
                 return Err(ControlError::invalid(format!("a copy of volume {} or its node was removed", part.volume)));
             }
+
+            // A disk that has returned to an earlier state would pass its old data on as the latest.
             let reads_old = !matches!(self.operation.request, Request::Promote { .. } | Request::Restore { .. });
-            let old = part.old.and_then(|id| volume?.copy(id)).filter(|_| reads_old && self.operation.result.is_none());
-            if let Some(old) = old.filter(|old| reverted::reverted_to(self.tables, old).is_some()) {
+            if let Some(old) = old
+                && reads_old
+                && self.operation.result.is_none()
+                && reverted::reverted_to(self.tables, old).is_some()
+            {
                 return Err(ControlError::invalid(reverted::describe(self.tables, &part.volume, old)));
             }
         }
         Ok(())
     }
 
+    /// Returns whether a new copy is still what the operation has chosen.
+    fn may_become_current(&self, copy: &VolumeCopy) -> bool {
+        if !matches!(self.operation.request, Request::Promote { .. }) {
+            return copy.state == CopyState::Incomplete;
+        }
+        // A standby copy goes into the trash if its disk has returned to an earlier state. The user has not chosen that data.
+        if let Some(trash) = &copy.trash
+            && trash.reason == TrashReason::DiskReverted
+            && trash.since >= self.operation.meta.created_at
+        {
+            return false;
+        }
+        matches!(copy.state, CopyState::Standby | CopyState::Outdated | CopyState::Trashed)
+    }
+
+    /// Chooses the node and the copies, and takes the claims. Until then, the operation has changed nothing.
     fn start(&mut self) -> Result<(), ControlError> {
         let tables = self.tables;
         let waiting = self.operation.clone();
-        let is_backup = |it: &&Operation| matches!(it.request, Request::BackUp { .. });
-        // The state of the cluster must list the backups of its volumes.
+
+        // The state of the cluster must list the backups of its volumes, so it comes last.
         if waiting.request == Request::BackUpCluster
-            && unfinished(tables).filter(is_backup).any(|it| it.batch == waiting.batch)
+            && unfinished_backups(tables).any(|backup| backup.batch == waiting.batch)
         {
             return Ok(());
         }
+        // The operation that holds a claim may still change the copies, so nothing is chosen before it has ended.
         if !self.clear_the_way(&waiting)? {
             return Ok(());
         }
+
         let Start { node, parts, users } = match start::prepare(tables, &waiting.request) {
             Err(error) if error.reason == ControlErrorKind::Unavailable => {
                 let since = if waiting.message.is_empty() { self.now } else { waiting.meta.updated_at };
@@ -246,29 +237,69 @@ impl Step<'_, '_> {
             }
             prepared => prepared?,
         };
-        let started = Operation { node: Some(node), parts, users, message: String::new(), ..waiting };
-        let on_node = unfinished(tables).filter(is_backup).filter(|it| it.node == Some(node)).count();
-        if is_backup(&&started) && on_node >= BACKUPS_PER_NODE_MAX || !self.clear_the_way(&started)? {
+        let started =
+            VolumeOperation { node: Some(node), parts, users, message: String::new(), blocker: None, ..waiting };
+
+        let is_backup = matches!(started.request, Request::BackUp { .. });
+        if is_backup
+            && unfinished_backups(tables).filter(|backup| backup.node == Some(node)).count() >= BACKUPS_PER_NODE_MAX
+        {
             return Ok(());
         }
+        // The choice has added claims, such as the node and the other volumes of the same tasks.
+        if !self.clear_the_way(&started)? {
+            return Ok(());
+        }
+
+        let header = operations::of_volume_operation(tables, &started);
+        self.draft.change(|tables, tx| {
+            operations::take_claims(tables, tx, &header);
+            Ok(())
+        })?;
         self.operation = started;
+
+        // The copy that a promotion uses is already there.
         if matches!(self.operation.request, Request::Promote { .. }) {
             return self.enter(Phase::Stopping);
         }
-        if !is_backup(&&self.operation) {
+        if !is_backup {
             self.add_new_copies(node)?;
         }
         self.enter(Phase::Copying)
     }
 
     /// Returns whether no running operation conflicts with this one. Ends one that it preempts.
-    fn clear_the_way(&mut self, waiting: &Operation) -> Result<bool, ControlError> {
-        let mut running = unfinished(self.tables).filter(|other| other.phase != Phase::Waiting);
-        let Some(other) = running.find(|other| conflicts(waiting, other)) else { return Ok(true) };
-        if preempts(waiting, other) {
-            let is_standby = matches!(other.request, Request::UpdateStandby { .. });
-            let error = if is_standby { "" } else { "another operation on the volume has replaced this one" };
-            end(&mut self.draft, other.clone(), Err(error.to_owned()))?;
+    fn clear_the_way(&mut self, waiting: &VolumeOperation) -> Result<bool, ControlError> {
+        let header = operations::of_volume_operation(self.tables, waiting);
+        match operations::admit(&header, self.running) {
+            Admission::Start => return Ok(true),
+            // An operation that was queued behind the holder waits until the holder has ended.
+            Admission::Preempt(holder) if self.operation.blocker == Some(holder.id) => {}
+            Admission::Preempt(holder) => {
+                let other = self.tables.volume_operations.get(holder.id).expect("only operations on volumes yield");
+                outcome::give_way(&mut self.draft, other, &header.title)?;
+            }
+            Admission::WaitFor(holder) => {
+                let has_data = |name| stored(self.tables, name).is_some_and(|volume| volume.has_data());
+                let replaces_data =
+                    matches!(waiting.request, Request::Restore { .. }) && waiting.volumes().into_iter().any(has_data);
+                if replaces_data
+                    && holder.family() != header.family()
+                    && self.wakeup.has_passed(waiting.since, CONFIRMATION_LIFETIME, self.now)
+                {
+                    return Err(ControlError::invalid(format!(
+                        "it has waited too long for the {}, and has changed nothing: run it again",
+                        holder.title
+                    )));
+                }
+                if self.operation.blocker != Some(holder.id) {
+                    self.draft.put(VolumeOperation {
+                        blocker: Some(holder.id),
+                        message: String::new(),
+                        ..self.operation.clone()
+                    })?;
+                }
+            }
         }
         Ok(false)
     }
@@ -294,9 +325,24 @@ impl Step<'_, '_> {
         Ok(None)
     }
 
+    /// Waits for the node's result. The services still run, so waiting and retrying cost no downtime.
     fn copy(&mut self) -> Result<(), ControlError> {
         match self.operation.result.clone().map(|result| result.outcome) {
-            Some(Ok(output)) => return self.use_output(output),
+            Some(Ok(output)) => {
+                return match self.migration_to_await() {
+                    Some(job) => {
+                        self.wakeup.request(self.now.plus(RETRY_DELAY));
+                        self.wait(format!("waiting until job {job} has ended"))
+                    }
+                    None => self.use_output(output),
+                };
+            }
+            // The error quotes the command's output, and the deployers of the preview would see it.
+            Some(Err(_)) if self.cleans_preview() => {
+                return Err(ControlError::invalid(
+                    "its output may have personal data. An admin sees it with 'skep backup test APPLICATION -- COMMAND'",
+                ));
+            }
             Some(Err(error)) => {
                 let delay = RETRY_DELAY * 2u32.pow(self.operation.retries.min(RETRIES_MAX));
                 let is_due =
@@ -316,6 +362,22 @@ impl Step<'_, '_> {
         }
     }
 
+    /// Returns the name of a job that would break off if a move stopped the services now.
+    fn migration_to_await(&self) -> Option<String> {
+        // If the services do not run, the job may be waiting for this move.
+        let mut users = tasks_of(self.tables, &self.operation.users);
+        if !self.is_move() || !users.any(|task| task.status.state == skep_model::TaskState::Running) {
+            return None;
+        }
+        migrations::running(self.tables, &self.operation).first().map(|task| task.service_name.clone())
+    }
+
+    fn cleans_preview(&self) -> bool {
+        let Request::TestCommand(hook) = &self.operation.request else { return false };
+        let application = self.tables.tasks.get(hook.task).and_then(|task| self.tables.application(task.owner));
+        application.is_none_or(|application| application.preview.is_some())
+    }
+
     /// Goes back to copying, which lets the services run again. Fails if that cannot help.
     fn retry(&mut self, error: WorkError) -> Result<(), ControlError> {
         if !error.is_temporary || self.operation.retries >= RETRIES_MAX {
@@ -326,6 +388,7 @@ impl Step<'_, '_> {
         self.enter(Phase::Copying)
     }
 
+    /// Records what the node has done. Only a move and a restore have further phases.
     fn use_output(&mut self, output: WorkOutput) -> Result<(), ControlError> {
         let operation = &mut self.operation;
         operation.bytes.0 = operation.bytes.0.saturating_add(output.bytes.0);
@@ -358,11 +421,23 @@ impl Step<'_, '_> {
                 return Err(ControlError::invalid("the volumes of the services have changed during the move"));
             }
             self.operation.users = users;
+        } else if let Some(node) = self.operation.node.and_then(|id| self.tables.nodes.get(id))
+            && node.spec.availability == skep_model::Availability::Drain
+            && tasks_of(self.tables, &self.operation.users)
+                .any(|task| task.is_runnable() && task.status.state == skep_model::TaskState::Running)
+        {
+            // Docker's clients drain a node without asking for a claim.
+            return Err(ControlError::invalid(format!(
+                "node {} is drained, so the services could not start there",
+                node.display_name()
+            )));
         }
         self.enter(Phase::Stopping)
     }
 
+    /// Waits until nothing can write to the old copies any more.
     fn await_stop(&mut self) -> Result<(), ControlError> {
+        // The services must not stay stopped for a node that is away. A promotion has no earlier phase to return to.
         match self.down_node()? {
             Some((name, _)) if matches!(self.operation.request, Request::Promote { .. }) => {
                 return Err(ControlError::invalid(format!("node {name} is down")));
@@ -374,7 +449,9 @@ impl Step<'_, '_> {
         }
         let tables = self.tables;
         let now = self.now;
-        let mut may_run = tables.tasks.iter().filter(|task| is_in_the_way(tables, &self.operation, task));
+        let migrations = if self.is_move() { Vec::new() } else { migrations::stop(&mut self.draft, &self.operation)? };
+        let mut may_run =
+            tables.tasks.iter().filter(|task| is_in_the_way(tables, &self.operation, task)).chain(migrations);
         // Nobody can stop a task on a lost node. Only an exclusive one is known to end by itself.
         let is_given_up = |task: &Task| {
             !task.is_runnable() && !task.spec.exclusive && task.node_id.is_none_or(|node| is_lost(tables, node, now))
@@ -385,6 +462,7 @@ impl Step<'_, '_> {
         if self.is_move() { self.enter(Phase::Finishing) } else { self.switch() }
     }
 
+    /// Waits for the last transfer. The tasks have stopped, so the new copies then have every write.
     fn finish_move(&mut self) -> Result<(), ControlError> {
         if let Some((name, _)) = self.down_node()? {
             return self.retry(WorkError { message: format!("node {name} is down"), is_temporary: true });
@@ -399,6 +477,7 @@ impl Step<'_, '_> {
         }
     }
 
+    /// Makes the new copies current. From here on, a failure cannot just let the tasks start on the old ones again.
     fn switch(&mut self) -> Result<(), ControlError> {
         for part in &self.operation.parts {
             let current = self.operation.node.and_then(|node| stored(self.tables, &part.volume)?.current_on(node));
@@ -410,11 +489,15 @@ impl Step<'_, '_> {
             }
         }
         outcome::switch(&mut self.draft, &self.operation)?;
+        if !self.is_move() {
+            migrations::mark_undone(&mut self.draft, &self.operation)?;
+        }
         self.operation.message.clear();
         self.enter(Phase::Starting)?;
         if matches!(self.operation.request, Request::Promote { .. }) { self.succeed() } else { Ok(()) }
     }
 
+    /// Ends a move or a restore when its services work on the new copies, or have failed there.
     fn await_health(&mut self) -> Result<(), ControlError> {
         let tables = self.tables;
         let operation = self.operation.clone();
@@ -427,11 +510,14 @@ impl Step<'_, '_> {
             Some(Ok(())) => {
                 let running = tasks_of(tables, &operation.users).filter(|task| task.is_runnable());
                 self.add_pause(running.filter_map(|task| task.running_since).max().unwrap_or(operation.since));
+                // After a move, the new copy has all writes, and the tasks have shown that they can use it. After a restore,
+                // only the old copy has the later writes, so it stays in the trash.
                 if self.is_move() {
                     outcome::delete_old_copies(&mut self.draft, &operation)?;
                 }
                 self.succeed()
             }
+            // The tasks may have written before they failed, so the old copy cannot simply become current again.
             Some(Err(cause)) => self.give_up(&cause),
         }
     }
@@ -449,7 +535,10 @@ impl Step<'_, '_> {
         let remedy = match back.filter(|request| start::prepare(self.tables, request).is_ok()) {
             Some(request) => {
                 let id = OperationId::from_u128(derive_id(self.tables, format_args!("return {}", self.operation.id)));
-                self.draft.put(Operation { batch: self.operation.batch, ..Operation::new(id, request, self.now) })?;
+                self.draft.put(VolumeOperation {
+                    batch: self.operation.batch,
+                    ..VolumeOperation::new(id, request, self.now)
+                })?;
                 "The volume moves back".to_owned()
             }
             None => {

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use skep_model::backup::Attempt;
-use skep_model::operation::Request;
+use skep_model::volume_operation::Request;
 use skep_model::{BackupTarget, Extensible, OperationId, Service};
 
 use super::catalog::target;
 use super::{schedule, start};
-use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
+use crate::plan::draft::Draft;
 
 /// A command for the backup target. If it creates an operation, its outcome is the ID of the batch.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::backup::Backup;
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::CopyState;
-use skep_model::operation::{Request, RestoredVolume};
+use skep_model::volume_operation::{Request, RestoredVolume};
 use skep_model::{ManagedVolume, Node, NodeId, ObjectKey, OperationId, Owner, Timestamp};
 use skep_tables::{Key, Tables};
 
@@ -16,8 +16,8 @@ use super::catalog::{edit, stored};
 use super::choice::violated_constraint;
 use super::group::check_available;
 use super::{schedule, start};
-use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind};
+use crate::plan::draft::Draft;
 
 /// The space that must stay free after a restore, for the real services on the node: a twentieth of the disk, up to
 /// this number of bytes.
@@ -111,7 +111,7 @@ fn choose_node(
             if let Some(constraint) = violated_constraint(&service.spec, node) {
                 return Err(format!("a service has the constraint {constraint}"));
             }
-            if crate::platforms::avoids(tables, &service.spec.task_template, node) {
+            if crate::queries::platforms::avoids(tables, &service.spec.task_template, node) {
                 return Err("the image of a service is for another processor".to_owned());
             }
         }

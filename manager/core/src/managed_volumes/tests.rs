@@ -2,6 +2,8 @@
 
 mod backup_plans;
 mod backups;
+mod collisions;
+mod conditions;
 mod copies;
 mod directories;
 mod moves;
@@ -26,8 +28,8 @@ use skep_tables::Action;
 
 use super::{VolumeCommand, orders};
 use crate::control::{Command, RequestId, change};
-use crate::objects::service::ServiceChange;
-use crate::orchestrator::tests::{World, replicated};
+use crate::services::orchestrator::tests::{World, replicated};
+use crate::services::service::ServiceChange;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -70,11 +72,12 @@ impl Lab {
             world.node(number, |node| node.takes_standby_copies = true);
         }
         world.node(1, |node| node.raft = Some(skep_model::node::RaftMember { raft_id: 1, addr: String::new() }));
+        world.node(1, |node| node.spec.role = skep_model::NodeRole::Manager);
         Self { world, error: |_, _| None, is_slow: false, repository: Vec::new() }
     }
 
     fn execute(&mut self, command: Command) -> Result<(), String> {
-        let (tables, quorum) = (&self.world.tables, crate::quorum::Quorum::default());
+        let (tables, quorum) = (&self.world.tables, crate::nodes::quorum::Quorum::default());
         let changed =
             change(tables, &quorum, RequestId::random(), skep_model::user::Principal::Root, command, self.world.now);
         self.world.write(changed.map_err(|error| error.message)?.0.actions);
@@ -90,11 +93,12 @@ impl Lab {
         for _ in 0..100 {
             self.world.settle();
             let before = self.world.tables.index;
-            let (mut removal, _) = crate::node_removal::plan(&self.world.tables, &Default::default(), self.world.now);
-            if let Some(node) = crate::node_removal::awaiting_log_handover(&self.world.tables, self.world.now)
+            let (mut removal, _) =
+                crate::nodes::node_removal::plan(&self.world.tables, &Default::default(), self.world.now);
+            if let Some(node) = crate::nodes::node_removal::awaiting_log_handover(&self.world.tables, self.world.now)
                 && removal.is_empty()
             {
-                crate::objects::node::end_log_handover(&self.world.tables, &mut removal, node.id, None);
+                crate::nodes::node::end_log_handover(&self.world.tables, &mut removal, node.id, None);
             }
             if !removal.is_empty() {
                 self.world.write(removal.actions);
@@ -188,7 +192,7 @@ impl Lab {
     fn messages(&self) -> String {
         let tables = &self.world.tables;
         let waiting = tables.tasks.iter().filter(|task| task.is_runnable()).map(|task| task.status.error.clone());
-        let failed = tables.operations.iter().map(|operation| operation.message.clone());
+        let failed = tables.volume_operations.iter().map(|operation| operation.message.clone());
         let all = waiting.chain(failed).chain(super::problems(tables, self.world.now).into_iter().map(|it| it.cause));
         all.filter(|message| !message.is_empty()).collect::<Vec<_>>().join("\n")
     }

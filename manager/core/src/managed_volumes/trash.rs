@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::managed_volume::{CopyState, TRASH_PERIOD, Trash, TrashId, TrashReason, VolumeCopy};
 use skep_model::units::ByteSize;
-use skep_model::{ManagedVolume, NodeId, Operation, Timestamp};
+use skep_model::{ManagedVolume, NodeId, Timestamp, VolumeOperation};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::catalog::{derive_id, edit};
 use super::{failed_restore, reverted};
-use crate::draft::Draft;
 use crate::outcome::{ControlError, ControlErrorKind};
-use crate::wakeup::NextWakeup;
+use crate::plan::draft::Draft;
+use crate::plan::wakeup::NextWakeup;
 
 /// The number of characters of a [`TrashId`] that people see.
 pub const TRASH_ID_LEN: usize = 12;
@@ -80,12 +80,13 @@ fn put_removed_in_trash(volume: &mut ManagedVolume, removed: &VolumeCopy, id: Tr
 fn may_be_needed(tables: &Tables, volume: &ManagedVolume) -> bool {
     let is_in_doubt =
         |copy: &VolumeCopy| !reverted::is_up(tables, copy) || failed_restore::of_copy(tables, copy.id).is_some();
-    let uses_it = |operation: &Operation| {
-        matches!(operation.request, skep_model::operation::Request::Promote { .. })
+    let uses_it = |operation: &VolumeOperation| {
+        matches!(operation.request, skep_model::volume_operation::Request::Promote { .. })
             && !operation.phase.has_ended()
             && operation.volumes().contains(volume.name.as_str())
     };
-    volume.copies_in(CopyState::Current).any(is_in_doubt) || tables.operations.iter().any(|it| uses_it(it))
+    volume.copies_in(CopyState::Current).any(is_in_doubt)
+        || tables.volume_operations.iter().any(|operation| uses_it(operation))
 }
 
 /// Returns a copy of the trash, and those that must return with it because one task has used them.
@@ -114,7 +115,7 @@ pub(super) fn with_twins<'a>(tables: &'a Tables, first: Entry<'a>) -> Vec<Entry<
 /// Returns the copies that a recovery makes current, in groups that belong together. `id` is the start of a
 /// [`TrashId`], or empty. Without `names`, all volumes with that ID are recovered.
 pub(super) fn select<'a>(tables: &'a Tables, names: &[String], id: &str) -> Result<Vec<Vec<Entry<'a>>>, ControlError> {
-    let matching: Vec<Entry<'_>> = entries(tables).filter(|it| it.trash.id.to_string().starts_with(id)).collect();
+    let matching: Vec<Entry<'_>> = entries(tables).filter(|entry| entry.trash.id.to_string().starts_with(id)).collect();
     let with_id = if id.is_empty() { String::new() } else { format!(" with the ID {id}") };
     let missing = |what: String| {
         ControlError::new(ControlErrorKind::NotFound, format!("the trash has {what}{with_id}: see 'skep volume trash'"))

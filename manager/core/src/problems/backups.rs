@@ -10,7 +10,7 @@ use skep_tables::Tables;
 use crate::managed_volumes::choice::minute;
 use crate::managed_volumes::findings::{DAMAGE_REMEDY, damaged_backups};
 use crate::managed_volumes::target;
-use crate::releases::services_of;
+use crate::queries::releases::services_of;
 
 /// How long another cluster counts as a writer after its last backup. One that runs makes a backup every day.
 const WRITER_TIME: Duration = Duration::from_secs(2 * 24 * 3600);
@@ -96,6 +96,7 @@ fn describe_cluster(cluster: ClusterId, last_backup: Timestamp) -> String {
 }
 
 fn deployed(tables: &Tables) -> impl Iterator<Item = &Application> {
-    let tested = tables.applications.iter().map(AsRef::as_ref).filter(|it| it.backup_tests.last.is_some());
+    let tested =
+        tables.applications.iter().map(AsRef::as_ref).filter(|application| application.backup_tests.last.is_some());
     tested.filter(|application| services_of(tables, application).next().is_some())
 }

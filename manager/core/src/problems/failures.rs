@@ -72,7 +72,10 @@ pub(super) fn explain(tables: &Tables, service: &Service, task: &Task, tasks: &[
     }
     let full_disk =
         node.filter(|node| nodes::is_full(node.description.disk)).and_then(|node| nodes::full_disk(tables, node));
-    let mut reason = match full_disk.filter(|_| task.status.failure != FailureKind::OutOfMemory) {
+    let of_disk = full_disk.or_else(|| super::conditions::of_unusable_disk(node?));
+    let mut reason = match of_disk
+        .filter(|_| !matches!(task.status.failure, FailureKind::OutOfMemory | FailureKind::DiskShortage))
+    {
         Some(full) => Problem { node: node_name.clone(), ..full },
         None => by_kind(tables, service, task, &node_name),
     };
@@ -134,13 +137,13 @@ fn image_remedy(image: &str) -> String {
     } else {
         "Check the name and the tag."
     };
-    format!("{check} For a private image, run 'skep login', and deploy again with --with-registry-auth.")
+    format!("{check} For a private image, run 'skep registry login'.")
 }
 
 fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Problem {
     let status = &task.status;
     let name = &service.spec.name;
-    let limit = task.spec.resources.limits.as_ref().map(|limits| limits.memory_bytes).filter(|it| !it.is_zero());
+    let limit = task.spec.resources.limits.as_ref().map(|limits| limits.memory_bytes).filter(|limit| !limit.is_zero());
     let code = status.container_status.as_ref().map_or(0, |container| container.exit_code);
     // A rollback removes a new service, with its log.
     let read_log = match fallback(tables, service).filter(|good| good.spec.service(name).is_none()) {
@@ -148,6 +151,14 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
         None => format!("Read the whole log with 'skep logs {name}'."),
     };
     let (cause, remedy) = match (status.failure, limit, missing_secret(tables, &task.spec)) {
+        (FailureKind::OutOfMemory, ..) if let Some(largest) = &status.host_shortage => (
+            format!("node {node} ran out of memory, and its largest user was {largest}"),
+            "Set deploy.resources.limits.memory for the largest user, or add memory.".to_owned(),
+        ),
+        (FailureKind::DiskShortage, ..) => (
+            format!("node {node} has removed its container: {}", status.error),
+            format!("See what uses the space with 'skep --node {node} system df'."),
+        ),
         (FailureKind::OutOfMemory, Some(limit), _) => (
             format!("it ran out of memory at its limit of {limit}"),
             "Raise deploy.resources.limits.memory, or make the program use less.".to_owned(),
@@ -191,11 +202,14 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
 /// an argument names although nothing provides it.
 fn missing_secret(tables: &Tables, spec: &TaskSpec) -> Option<String> {
     let container = &spec.container;
-    if let Some(gone) = container.secrets.iter().find(|it| tables.secrets.get(it.secret_id).is_none()) {
+    if let Some(gone) = container.secrets.iter().find(|secret| tables.secrets.get(secret.secret_id).is_none()) {
         return Some(gone.secret_name.clone());
     }
-    let files =
-        container.secrets.iter().map(|it| &it.file.name).chain(container.configs.iter().map(|it| &it.file.name));
+    let files = container
+        .secrets
+        .iter()
+        .map(|secret| &secret.file.name)
+        .chain(container.configs.iter().map(|config| &config.file.name));
     let files: Vec<&str> = files.map(|name| name.trim_start_matches(SECRETS_DIR)).collect();
     let is_provided = |name: &str| {
         let path = format!("{SECRETS_DIR}{name}");

@@ -3,19 +3,21 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_model::condition::ConditionKind;
 use skep_model::dns::DnsControl;
 use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::reboot::RebootPhase;
 use skep_model::units::ByteSize;
-use skep_model::{Network, Node, NodeState};
+use skep_model::{Network, Node, NodeState, Timestamp};
 use skep_pki::IssuerInfo;
 use skep_tables::{Key, Tables};
 
+use super::conditions::of_condition;
 use super::shortened;
-use crate::managed_volumes::{Catalog, choice, trash};
-use crate::objects::node::command_argument;
-use crate::{dns, routes};
+use crate::managed_volumes::{Catalog, choice, trash, unknown_copies};
+use crate::nodes::node::command_argument;
+use crate::routes::{self, dns};
 
 /// A disk is a problem from this usage in percent, unless it has [`FREE_ENOUGH`].
 const DISK_WARNING: u8 = 90;
@@ -23,7 +25,7 @@ const FREE_ENOUGH: ByteSize = ByteSize(20 << 30);
 /// The least number of managers that keep their quorum when one fails.
 const MANAGERS_FOR_FAILOVER: usize = 3;
 
-pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
+pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut nodes: Vec<_> = tables.nodes.iter().collect();
     nodes.sort_by_key(|node| &node.description.hostname);
     let proxies = routes::proxy_problems(tables);
@@ -33,16 +35,37 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
     for node in nodes {
         let name = node.display_name();
         let mut found = match node.status.state {
-            NodeState::Ready => of_ready_node(tables, node, reachable),
+            NodeState::Ready => [of_conditions(tables, node, now), of_ready_node(tables, node, reachable)].concat(),
+            NodeState::Down if node.restrictions.is_out_of_service => of_conditions(tables, node, now),
+            NodeState::Down if node.description.tls.expires.is_some_and(|end| end < now) && node.raft.is_none() => {
+                vec![expired(tables, node)]
+            }
             NodeState::Down | NodeState::Unknown => vec![outage(tables, &catalog, node, is_alone)],
         };
         if let Some(NodeRemoval::Failed(reason)) = &node.removal {
             found.push(of_node(node, ProblemKind::Removal, format!("the removal of node {name} has failed: {reason}")));
         }
         if let Some(reboot) = node.reboot.as_ref().filter(|reboot| reboot.phase == RebootPhase::Failed) {
-            let cause = format!("the reboot of node {name} has failed: {}", reboot.message);
-            found.push(of_node(node, ProblemKind::Reboot, cause).with_remedy(
-                "No further node was rebooted. Run 'skep node reboot' for the remaining nodes, or with --cancel to forget this.",
+            let cause = format!("the {} of node {name} has failed: {}", reboot.noun(), reboot.message);
+            let next = if reboot.is_upgrade() {
+                "No further node was changed. Run 'skep upgrade' again, or with --rollback"
+            } else {
+                "No further node was rebooted. Run 'skep node reboot' for the rest"
+            };
+            let id = skep_model::operation::short_id(reboot.batch);
+            found.push(
+                of_node(node, ProblemKind::Reboot, cause)
+                    .with_remedy(format!("{next}, or 'skep operation cancel {id}' to forget this.")),
+            );
+        }
+        for (work, reason) in node.description.failing_loops.iter().filter(|_| node.status.state == NodeState::Ready) {
+            let problem = of_node(
+                node,
+                ProblemKind::Loop(work.clone()),
+                format!("the work of node {name} on {work} is stuck: {reason}"),
+            );
+            found.push(problem.with_remedy(
+                "Read the log of its daemon with 'journalctl -u skep'. Its containers outlast a restart.",
             ));
         }
         let proxy = proxies.get(&node.id).filter(|_| node.status.state == NodeState::Ready);
@@ -58,6 +81,33 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>) -> Vec<Problem> {
 
 fn of_node(node: &Node, kind: ProblemKind, cause: String) -> Problem {
     Problem { node: node.display_name(), ..Problem::new(cause).about(ProblemSubject::Node(node.id), kind) }
+}
+
+fn of_conditions(tables: &Tables, node: &Node, now: Timestamp) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut lack_of_space = full_disk(tables, node);
+    for (&kind, condition) in &node.description.conditions {
+        match (kind, &mut lack_of_space) {
+            // The other nodes may be silent because they are down.
+            (ConditionKind::Tunnels, _) if crate::nodes::restrictions::fault(tables, node, now).is_none() => {}
+            (ConditionKind::DiskFull | ConditionKind::DiskFilling, Some(problem)) => {
+                problem.evidence.push(condition.cause.clone());
+                problem.evidence.extend(condition.evidence.iter().cloned());
+            }
+            _ => problems.push(of_condition(node, kind, condition)),
+        }
+    }
+    problems.extend(lack_of_space);
+    problems
+}
+
+/// Returns the problem for a worker that was away until its certificate expired. A manager renews its own.
+fn expired(tables: &Tables, node: &Node) -> Problem {
+    let name = node.display_name();
+    let mut managers = tables.nodes.find(Key::Manager).filter(|manager| manager.status.state == NodeState::Ready);
+    let addr = managers.find_map(|manager| manager.raft.as_ref()).map_or("MANAGER", |member| &member.addr);
+    of_node(node, ProblemKind::Down, format!("node {name} is down, and its certificate has expired")).with_remedy(format!(
+"Run 'skep swarm join --token TOKEN {addr}' there, with the token of 'skep swarm join-token worker'. It keeps its data."))
 }
 
 /// Returns the problem for a node that is down. `is_alone` is true if only one node of the cluster is ready.
@@ -102,8 +152,10 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
 fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec<Problem> {
     let name = node.display_name();
     let description = &node.description;
-    let mut problems = Vec::from_iter(full_disk(tables, node));
-    if node.raft.as_ref().is_some_and(|member| !reachable.contains(&member.raft_id)) {
+    let mut problems = Vec::new();
+    if node.raft.as_ref().is_some_and(|member| !reachable.contains(&member.raft_id))
+        && super::conditions::of_unusable_disk(node).is_none()
+    {
         let problem = of_node(node, ProblemKind::Manager, format!("the managers cannot reach {name}"));
         problems.push(problem.with_remedy("Run 'skep status' on that node for the reason."));
     }
@@ -111,6 +163,15 @@ fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec
     let messages = if network.is_empty() { node.status.message.clone() } else { network.join("; ") };
     if !messages.is_empty() {
         problems.push(of_node(node, ProblemKind::Network, format!("node {name} is ready: {messages}")));
+    }
+    for copy in unknown_copies(tables, node) {
+        let size = copy.size.map(|size| format!(" ({size})")).unwrap_or_default();
+        let cause = format!("node {name} has a hidden copy of a volume{size} that the cluster does not know");
+        let remedy = format!(
+            "Look at volumes/.copies/{} in the node's data directory: after a restore of the cluster, it may have your latest data. Then move it elsewhere, and restart the daemon.",
+            copy.id
+        );
+        problems.push(of_node(node, ProblemKind::Copy(copy.id), cause).with_remedy(remedy));
     }
     problems.extend(description.port_conflicts.iter().filter_map(|conflict| port_conflict(tables, node, conflict)));
     problems
@@ -120,7 +181,7 @@ fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec
 #[must_use]
 pub fn network_problems(tables: &Tables, node: &Node) -> Vec<String> {
     let is_up = |node: &Node| node.status.state == NodeState::Ready;
-    let silent = node.description.unreachable.iter().filter_map(|id| tables.nodes.get(*id)).filter(|it| is_up(it));
+    let silent = node.description.unreachable.iter().filter_map(|id| tables.nodes.get(*id)).filter(|node| is_up(node));
     let mut by_port: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
     for other in silent.filter(|_| is_up(node)) {
         let own_port = other.description.data_path.as_ref().map(|path| path.port);
@@ -171,7 +232,7 @@ fn port_conflict(
     PortConflict { protocol, port, program }: &PortConflict,
 ) -> Option<Problem> {
     let publishes = |ports: &[skep_model::port::PortConfig]| {
-        ports.iter().any(|it| (it.protocol, it.published_port) == (*protocol, *port))
+        ports.iter().any(|other| (other.protocol, other.published_port) == (*protocol, *port))
     };
     let service = tables.services.find(Key::Ports).find(|service| publishes(&service.endpoint.ports))?;
     let name = &service.spec.name;

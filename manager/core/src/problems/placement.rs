@@ -41,7 +41,8 @@ fn refusal(tables: &Tables, task: &Task) -> Option<Problem> {
     }
     let allowed = nodes.clone();
     let wanted = &placement.platforms;
-    nodes.retain(|node| wanted.is_empty() || wanted.iter().any(|it| it.runs_on(&node.description.platform)));
+    nodes
+        .retain(|node| wanted.is_empty() || wanted.iter().any(|platform| platform.runs_on(&node.description.platform)));
     if nodes.is_empty() {
         return Some(other_platform(&allowed, wanted));
     }
@@ -78,7 +79,7 @@ fn unsatisfied(nodes: &[&Node], rules: &[(&str, Constraint)]) -> Problem {
 fn other_platform(nodes: &[&Node], wanted: &[Platform]) -> Problem {
     let list = |names: BTreeSet<String>| Vec::from_iter(names).join(", ");
     let of_node = |node: &&Node| format!("{}/{}", node.description.platform.os, node.description.architecture_alias());
-    let image = list(wanted.iter().map(|it| format!("{}/{}", it.os, it.architecture)).collect());
+    let image = list(wanted.iter().map(|platform| format!("{}/{}", platform.os, platform.architecture)).collect());
     let actual = list(nodes.iter().map(of_node).collect());
     Problem::new(format!("its image is for {image}, but the nodes are {actual}"))
         .with_remedy(format!("Use an image for {actual}, or add a node with the processor of the image."))
@@ -105,8 +106,8 @@ fn unavailable(nodes: &[&Node]) -> Problem {
 type Resource = (fn(&Resources) -> i64, fn(i64) -> String);
 
 const RESOURCES: [Resource; 2] = [
-    (|it| it.memory_bytes.0, |bytes| format!("{} of memory", ByteSize(bytes))),
-    (|it| it.nano_cpus.0, |nanos| format!("{} CPUs", (nanos / 10_000_000) as f64 / 100.0)),
+    (|resources| resources.memory_bytes.0, |bytes| format!("{} of memory", ByteSize(bytes))),
+    (|resources| resources.nano_cpus.0, |nanos| format!("{} CPUs", (nanos / 10_000_000) as f64 / 100.0)),
 ];
 
 fn no_room(tables: &Tables, nodes: &[&Node], wanted: &Resources) -> Option<Problem> {

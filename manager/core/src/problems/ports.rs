@@ -6,7 +6,7 @@ use skep_model::port::Protocol;
 use skep_model::problem::Problem;
 use skep_model::{Service, Task, TaskState, Timestamp};
 
-use crate::listening::START_TIME;
+use crate::services::listening::START_TIME;
 
 /// Explains why connections to a running task are refused.
 pub(super) fn wrong_port(service: &Service, tasks: &[&Task], now: Timestamp) -> Option<Problem> {

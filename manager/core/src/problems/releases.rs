@@ -46,7 +46,7 @@ pub(super) fn late_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
                 // The rollback may have removed the service that has crashed.
                 problem.services.retain(|name| tables.services.by_name(name).is_some());
                 if problem.services.is_empty() {
-                    let all = crate::releases::services_of(tables, application);
+                    let all = crate::queries::releases::services_of(tables, application);
                     problem.services = all.map(|service| service.spec.name.clone()).collect();
                 }
                 problems.push(problem);

@@ -15,7 +15,7 @@ use skep_tables::Tables;
 
 use super::placement::Refusals;
 use super::{failures, ports, runs};
-use crate::orchestrator::{dependencies, readiness};
+use crate::services::orchestrator::{dependencies, readiness};
 
 /// Maximum length of a chain of dependencies that is followed to its cause.
 const DEPENDENCY_DEPTH_MAX: usize = 8;
@@ -56,11 +56,11 @@ pub fn task_counts(tables: &Tables, service: &Service) -> TaskCounts {
 fn expected_nodes(tables: &Tables, service: &Service) -> BTreeSet<NodeId> {
     let constraints = service.spec.task_template.placement.constraints.iter();
     let constraints: Vec<Constraint> = constraints.filter_map(|text| text.parse().ok()).collect();
-    let files_node = crate::bind_mounts::files_node(tables, &service.spec.task_template);
+    let files_node = crate::managed_volumes::bind_mounts::files_node(tables, &service.spec.task_template);
     let is_suitable = |node: &&Arc<Node>| {
         node.accepts_tasks()
             && files_node.is_none_or(|id| id == node.id)
-            && constraints.iter().all(|it| it.is_satisfied_by(node))
+            && constraints.iter().all(|constraint| constraint.is_satisfied_by(node))
     };
     let mut nodes: BTreeSet<_> = tables.nodes.iter().filter(is_suitable).map(|node| node.id).collect();
     let tasks = || tables.tasks_of_service(service.id);

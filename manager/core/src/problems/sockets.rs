@@ -54,7 +54,10 @@ fn registers_with_proxy(spec: &ServiceSpec) -> bool {
 
 /// Returns the nodes that satisfy the constraints of a service.
 fn allowed_nodes(tables: &Tables, spec: &ServiceSpec) -> BTreeSet<NodeId> {
-    let allowed = tables.nodes.iter().filter(|node| crate::bind_mounts::allows(tables, &spec.task_template, node));
+    let allowed = tables
+        .nodes
+        .iter()
+        .filter(|node| crate::managed_volumes::bind_mounts::allows(tables, &spec.task_template, node));
     allowed.map(|node| node.id).collect()
 }
 
@@ -65,6 +68,9 @@ fn neighbours<'a>(tables: &'a Tables, owner: Owner, spec: &ServiceSpec) -> Vec<&
         let shares_network = other.spec.task_template.networks.iter().any(|network| networks.contains(&network.target));
         shares_network || (owner != Owner::Cluster && other.owner == owner)
     };
-    let services = tables.services.iter().filter(|it| !it.removed && it.one_off.is_none() && it.spec.name != spec.name);
+    let services = tables
+        .services
+        .iter()
+        .filter(|service| !service.removed && service.one_off.is_none() && service.spec.name != spec.name);
     services.filter(is_neighbour).map(|service| &service.spec).collect()
 }

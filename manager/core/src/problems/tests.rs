@@ -19,7 +19,7 @@ use skep_model::{
 use skep_tables::Action;
 
 use super::*;
-use crate::orchestrator::tests::{World, replicated};
+use crate::services::orchestrator::tests::{World, replicated};
 
 fn spec(change: impl FnOnce(&mut TaskSpec)) -> ServiceSpec {
     let mut spec = ServiceSpec { name: "web".into(), ..replicated(1) };
@@ -204,7 +204,7 @@ fn problems_of_services_name_the_node_that_has_caused_them() {
 fn overlay_network_that_overlaps_with_a_route_of_a_node_is_a_problem() {
     let mut lab = world(spec(|_| {}));
     let (cluster, ingress) = (skep_model::fixtures::cluster(), skep_model::NetworkSpec::ingress());
-    let network = crate::objects::network::build_network(&[], &[].into(), &cluster, ingress).unwrap();
+    let network = crate::services::network::build_network(&[], &[].into(), &cluster, ingress).unwrap();
     let subnet = network.subnet;
     lab.write(vec![Action::Create(network.into())]);
     check(&lab, &[]);

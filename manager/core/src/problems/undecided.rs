@@ -7,16 +7,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_model::managed_volume::CopyState;
-use skep_model::operation::Request;
 use skep_model::problem::{ProblemKey, ProblemKind, ProblemSubject};
 use skep_model::task::Slot;
+use skep_model::volume_operation::Request;
 use skep_model::{ManagedVolumeId, Node, NodeId, NodeState, Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
 
 use super::failures::{failed_with, has_failed};
 use super::services::{current_run, task_counts};
-use crate::listening::START_TIME;
 use crate::managed_volumes::unfinished;
+use crate::services::listening::START_TIME;
 
 /// The time that a node needs after its return to report its tasks, ports and peers.
 const SETTLE_TIME: Duration = Duration::from_secs(20);
@@ -51,7 +51,8 @@ impl Undecided {
         }
 
         // Updates of standby copies may follow each other without a pause.
-        let operations = unfinished(tables).filter(|it| !matches!(it.request, Request::UpdateStandby { .. }));
+        let operations =
+            unfinished(tables).filter(|operation| !matches!(operation.request, Request::UpdateStandby { .. }));
         keys.extend(
             operations
                 .flat_map(|operation| operation.volumes())

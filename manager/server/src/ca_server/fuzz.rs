@@ -73,6 +73,7 @@ fn node_with_an_invalid_csr_is_not_admitted() {
             csr_pem: csr.into(),
             join_token: WORKER_TOKEN.into(),
             availability: "active".into(),
+            ..CertificateRequest::default()
         };
         decide(&request, None, &SWARM, SystemTime::now())
     };

@@ -1,7 +1,7 @@
 //! The interface to a certificate authority.
 
 use futures::future::BoxFuture;
-use skep_manager_core::certificates::{AcmeError, Reply, Request};
+use skep_manager_core::routes::certificates::{AcmeError, Reply, Request};
 
 /// The future result of a [`Request`].
 pub type AcmeFuture<'a> = BoxFuture<'a, Result<Reply, AcmeError>>;

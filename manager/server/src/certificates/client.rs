@@ -14,7 +14,7 @@ use instant_acme::{
 };
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
-use skep_manager_core::certificates::{AcmeError, Login, Reply, Request};
+use skep_manager_core::routes::certificates::{AcmeError, Login, Reply, Request};
 use skep_model::certificate::{AcmeAccount, AcmeSettings, Challenge, Order};
 use skep_model::dns::DnsConnection;
 use skep_model::{SecretBytes, Timestamp, with_causes};

@@ -5,7 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_manager_core::{adoptions, managed_volumes, reboots};
+use skep_manager_core::access::registry_logins;
+use skep_manager_core::applications::adoptions;
+use skep_manager_core::managed_volumes;
+use skep_manager_core::nodes::reboots;
 use skep_model::csi_volume::{PublishState, PublishStatus, VolumeAssignment, VolumeInfo};
 use skep_model::work::VolumeOrders;
 use skep_model::{ConfigId, CsiVolume, CsiVolumeId, NodeId, SecretId, Task, TaskId, TaskState, Timestamp, encoding};
@@ -80,7 +83,7 @@ impl SentAssignments {
                 continue;
             }
             if self.tasks.get(&task.id) != Some(&task.desired_state) {
-                parts.push(|part| &mut part.tasks, encoding::encode(&**task));
+                parts.push(|part| &mut part.tasks, encode_task(tables, task));
             }
             tasks.insert(task.id, task.desired_state);
         }
@@ -127,6 +130,18 @@ impl SentAssignments {
             parts.push(|part| &mut part.removed_volumes, removed.to_bytes().to_vec());
         }
         self.volumes = now;
+    }
+}
+
+/// Encodes a task with the current logins for its images, if it has yet to start.
+fn encode_task(tables: &Tables, task: &Task) -> Vec<u8> {
+    let images = task.spec.images().filter(|_| task.is_runnable() && task.status.state < TaskState::Running);
+    let registry_logins: Vec<_> =
+        images.filter_map(|image| registry_logins::for_image(tables, task.owner, image)).collect();
+    if registry_logins.is_empty() {
+        encoding::encode(task)
+    } else {
+        encoding::encode(&Task { registry_logins, ..task.clone() })
     }
 }
 

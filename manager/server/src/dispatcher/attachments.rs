@@ -5,9 +5,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use skep_manager_core::allocator;
-use skep_manager_core::allocator::AddressAllocator;
 use skep_manager_core::routes::is_proxy;
+use skep_manager_core::services::allocator::{self, AddressAllocator};
 use skep_model::attachment::PER_NODE_MAX;
 use skep_model::{
     AttachmentGrant, AttachmentId, AttachmentRequest, Meta, Network, NetworkAttachment, NodeId, ObjectKey, Timestamp,

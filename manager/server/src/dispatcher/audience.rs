@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_manager_core::{allocator, managed_volumes, routes};
+use skep_manager_core::services::allocator;
+use skep_manager_core::{managed_volumes, routes};
+use skep_model::condition::Restrictions;
 use skep_model::overlay::NetworkObjectKey;
 use skep_model::resources::Platform;
 use skep_model::scaling::ZONE_LABEL;
@@ -112,8 +114,10 @@ impl Audience {
                 }
                 Object::Node(node) => {
                     self.add_node(earlier, next, node.id);
-                    // The route of the dashboard lists the managers.
-                    if node.raft.is_some() && routes::dashboard(tables).is_some() {
+                    // The settings list the withdrawn nodes, and the managers for the route of the dashboard.
+                    if (node.raft.is_some() && routes::dashboard(tables).is_some())
+                        || node.restrictions.gets_no_visitors
+                    {
                         self.for_proxies.insert(NetworkObjectKey::ProxySettings);
                     }
                 }
@@ -135,7 +139,7 @@ impl Audience {
                         tables.tasks_of_service(service.id).for_each(|task| self.add_task(task));
                     }
                 }
-                Object::Operation(_)
+                Object::VolumeOperation(_)
                 | Object::BackupTarget(_)
                 | Object::Secret(_)
                 | Object::Config(_)
@@ -144,6 +148,7 @@ impl Audience {
                 | Object::User(_)
                 | Object::DnsName(_)
                 | Object::GitSource(_)
+                | Object::Operation(_)
                 | Object::AlertReceiver(_) => {}
             }
         }
@@ -224,7 +229,7 @@ impl Audience {
 }
 
 /// Returns the facts about a node that are part of the network objects of its tasks.
-fn for_tasks(node: &Node) -> ([bool; 2], Option<&String>, &String, &Platform, &BTreeSet<TaskId>) {
+fn for_tasks(node: &Node) -> ([bool; 2], Option<&String>, &String, &Platform, &BTreeSet<TaskId>, &Restrictions) {
     let description = &node.description;
     (
         [node.status.state == NodeState::Down, description.is_shutting_down],
@@ -232,6 +237,7 @@ fn for_tasks(node: &Node) -> ([bool; 2], Option<&String>, &String, &Platform, &B
         &description.hostname,
         &description.platform,
         &description.exited_tasks,
+        &node.restrictions,
     )
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use prost::Message as _;
-use skep_manager_core::objects::network;
+use skep_manager_core::services::network;
 use skep_model::attachment::PER_NODE_MAX;
 use skep_model::network::Ipam;
 use skep_model::overlay::Digests;

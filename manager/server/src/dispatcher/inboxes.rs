@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use skep_loops::Loop;
 use skep_model::{NodeId, Task, TaskState, Timestamp};
 use skep_raft_store::Store;
 use tokio::sync::{Notify, watch};
@@ -96,11 +97,11 @@ impl Inboxes {
     }
 
     /// Announces the changes of the store until it is closed.
-    pub(super) async fn follow(&self, store: &Store) {
+    pub(super) async fn follow(&self, store: &Store, rounds: Loop) {
         let mut applied = store.applied();
         loop {
             applied.mark_unchanged();
-            let (next, audience) = self.latest().next(store.view());
+            let (next, audience) = rounds.step(async { self.latest().next(store.view()) }).await;
             let pause = PAUSE_PER_SESSION * self.announce(next, &audience);
             if pause >= Duration::from_millis(1) {
                 tokio::time::sleep(pause).await;

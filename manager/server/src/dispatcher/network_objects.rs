@@ -11,7 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use skep_manager_core::{allocator, routes};
+use skep_manager_core::routes;
+use skep_manager_core::services::allocator;
 use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::overlay::{
     Digests, Fingerprint, NetworkObject, NetworkObjectKey, OverlayAttachment, OverlayNetwork, OverlayService,
@@ -423,7 +424,7 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
 
 /// Returns [`OverlayTask::serving`] and [`OverlayTask::readiness`] for a task and its node.
 fn service_state(task: &Task, node: Option<&Node>) -> (bool, Option<TaskReadiness>) {
-    let is_down = node.is_none_or(|node| node.status.state == NodeState::Down);
+    let is_down = node.is_none_or(|node| node.is_down_for(task.id));
     let readiness = task.spec.ready.as_ref().map(|_| match task.is_ready() {
         true if is_down => TaskReadiness::Unconfirmed,
         true => TaskReadiness::Ready,
@@ -439,7 +440,7 @@ fn service_state(task: &Task, node: Option<&Node>) -> (bool, Option<TaskReadines
 
 /// Returns whether the containers of a node can be expected to answer.
 fn keeps_containers(node: &Node) -> bool {
-    node.status.state != NodeState::Down && !node.description.is_shutting_down
+    (node.status.state != NodeState::Down || node.restrictions.is_out_of_service) && !node.description.is_shutting_down
 }
 
 /// Returns the targets in which a task differs from its service.

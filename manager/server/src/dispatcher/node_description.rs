@@ -15,10 +15,13 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, SystemTime};
 
+use skep_model::condition::{Condition, ConditionKind};
 use skep_model::generic_resource::validate_node_resources;
 use skep_model::node::DataPath;
-use skep_model::{Node, NodeDescription, encoding};
+use skep_model::units::describe_duration;
+use skep_model::{Node, NodeDescription, Timestamp, encoding};
 use skep_raft_store::{Key, Tables};
 
 /// Maximum number of tunnel keys that a node may have at the same time.
@@ -39,6 +42,8 @@ const ADDRESSES_MAX: usize = 64;
 const PROBLEMS_MAX: usize = 16;
 /// Maximum length of a firewall problem in bytes. Longer ones are truncated.
 const PROBLEM_LEN_MAX: usize = 1024;
+/// The difference between two clocks that is a condition. A message never waits this long in a session.
+const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(120);
 
 /// The reason why a node's description is rejected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,6 +76,7 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
     let mut description: NodeDescription =
         encoding::decode(bytes).map_err(|error| DescriptionError::Unreadable(error.to_string()))?;
     truncate_lists(&mut description);
+    compare_clock(&mut description, Timestamp::from_system(SystemTime::now()));
     if description.hostname.len() > HOSTNAME_LEN_MAX {
         return Err(DescriptionError::Hostname(description.hostname.len()));
     }
@@ -96,6 +102,19 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
     Ok(description)
 }
 
+/// Adds the `Clock` condition if the node's time differs from the leader's time `now`.
+fn compare_clock(description: &mut NodeDescription, now: Timestamp) {
+    let Some(sent_at) = description.sent_at.take() else { return };
+    let (offset, direction) =
+        if sent_at > now { (sent_at.since(now), "ahead of") } else { (now.since(sent_at), "behind") };
+    if offset > CLOCK_OFFSET_MAX {
+        // Round to minutes: each change of the text is a write to the store.
+        let rounded = Duration::from_secs((offset.as_secs() + 30) / 60 * 60);
+        let cause = format!("its clock is {} {direction} the leader's", describe_duration(rounded));
+        description.conditions.insert(ConditionKind::Clock, Condition::new(cause));
+    }
+}
+
 /// Truncates the lists in a description. [`DESCRIPTION_LEN_MAX`] alone is not enough, because an
 /// empty list item needs up to 24 times as much memory as its encoding.
 fn truncate_lists(description: &mut NodeDescription) {
@@ -107,6 +126,15 @@ fn truncate_lists(description: &mut NodeDescription) {
     description.port_conflicts.truncate(PROBLEMS_MAX);
     description.routed_subnets.truncate(ADDRESSES_MAX);
     description.subnet_conflicts.truncate(PROBLEMS_MAX);
+    let loops = std::mem::take(&mut description.failing_loops).into_iter().take(PROBLEMS_MAX);
+    description.failing_loops =
+        loops.map(|(name, reason)| (format!("{name:.100}"), format!("{reason:.300}"))).collect();
+    for condition in description.conditions.values_mut() {
+        condition.evidence.truncate(PROBLEMS_MAX);
+        for text in condition.evidence.iter_mut().chain([&mut condition.cause]) {
+            text.truncate(text.floor_char_boundary(PROBLEM_LEN_MAX));
+        }
+    }
     let programs = description.port_conflicts.iter_mut().map(|conflict| &mut conflict.program);
     for problem in description
         .firewall_problems

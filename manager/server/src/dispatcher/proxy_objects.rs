@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use skep_manager_core::{floating_ip, routes};
+use skep_manager_core::routes::{self, floating_ip};
 use skep_model::certificate::{Certificate, RouteSettingsSpec};
 use skep_model::overlay::{NetworkObject, NetworkObjectKey};
 use skep_model::proxy::{ProxySettings, ServedCertificate, ServedDashboard, ServedRoute, ServiceRoutes};
@@ -33,6 +33,12 @@ pub(super) fn get(tables: &Tables, key: NetworkObjectKey) -> Option<NetworkObjec
                 dashboard: dashboard(tables).map(Box::new),
                 error_page,
                 logs_queries,
+                withdrawn_nodes: tables
+                    .nodes
+                    .find(Key::Impaired)
+                    .filter(|node| node.restrictions.gets_no_visitors)
+                    .map(|node| node.id)
+                    .collect(),
                 floating_ip: floating_ip::holder(tables).map(|holder| (holder.address, holder.node)),
             }))
         }
@@ -53,6 +59,7 @@ fn service_routes(tables: &Tables, service: &Service) -> Option<ServiceRoutes> {
     }
     let served = |route: &Route| ServedRoute {
         pause: service.pause_of(route).map(|(_, pause)| pause.clone()),
+        preview_host: tables.application(service.owner).and_then(|owner| Some(owner.preview.as_ref()?.host.clone())),
         ..with_secrets(tables, route)
     };
     let routes = service.spec.routes.iter().map(served).collect();
@@ -80,6 +87,7 @@ fn with_secrets(tables: &Tables, route: &Route) -> ServedRoute {
         users: content(&route.basic_auth),
         certificate_pem: content(&route.certificate),
         pause: None,
+        preview_host: None,
     }
 }
 

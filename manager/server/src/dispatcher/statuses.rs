@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use skep_manager_core::entry_limits::ENTRY_LEN_MAX;
+use skep_manager_core::plan::entry_limits::ENTRY_LEN_MAX;
 use skep_model::id::is_container_id;
 use skep_model::port::PortConfig;
 use skep_model::task::PortStatus;
@@ -99,6 +99,7 @@ pub(super) fn read(batch: StatusBatch) -> Result<Vec<(TaskId, TaskStatus)>, Stat
 fn truncate_texts(mut status: TaskStatus) -> TaskStatus {
     status.error.truncate(status.error.floor_char_boundary(ERROR_LEN_MAX));
     status.message.truncate(status.message.floor_char_boundary(TEXT_LEN_MAX));
+    status.host_shortage = status.host_shortage.map(|user| format!("{user:.TEXT_LEN_MAX$}"));
     status.listening_ports.truncate(LISTENING_PORTS_MAX);
     status.loopback_ports.truncate(LISTENING_PORTS_MAX);
     // Clients put this id into URLs, and managers forward requests for it to the node.

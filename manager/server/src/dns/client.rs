@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use skep_dns_provider::{Config, Error, Provider, RecordType, Zone};
-use skep_manager_core::dns::{DnsAction, DnsReply, DnsRequest};
+use skep_manager_core::routes::dns::{DnsAction, DnsReply, DnsRequest};
 use skep_model::dns::{DnsConnection, DnsControl, DnsProvider};
 use skep_model::route::CHECK_TOKEN;
 use skep_model::with_causes;

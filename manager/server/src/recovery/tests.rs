@@ -70,10 +70,10 @@ fn each_copy_is_restored_from_its_newest_backup_in_the_repository() {
     let (objects, report) =
         plan(objects, listed.map(|(volume, replica, time)| backup(volume, replica, time)).collect());
     let kinds: Vec<_> = objects.iter().map(|object| object.key().kind()).collect();
-    assert_eq!(kinds[5..], ["volume", "service", "operation", "operation"]);
+    assert_eq!(kinds[5..], ["volume", "service", "volumeoperation", "volumeoperation"]);
     let mut restored = Vec::new();
     for object in &objects {
-        if let Object::Operation(operation) = object
+        if let Object::VolumeOperation(operation) = object
             && let Request::Restore { volumes, .. } = &operation.request
         {
             assert_eq!(Some(operation.batch), report.batch);

@@ -1,18 +1,16 @@
 //! Adds the files of an environment, such as `compose.staging.yaml` and `.env.staging`, and reads `x-environments`.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{ComposeSources, FILE_NAMES};
 use crate::document::{YamlField, YamlNode, YamlValue, clean, interpolate};
 use crate::environment::{ComposeEnvironment, EnvFile, is_setting};
 use crate::host::ComposeHost;
-use crate::value_files::{PREVIEW, ValueFiles};
+use crate::value_files::{DEFAULT, PREVIEW, ValueFiles};
 use crate::variant::{Variant, VariantKind};
 
 const SECTION: &str = "x-environments";
-/// The entry of that section for commands without an environment.
-const DEFAULT: &str = "default";
 
 /// An entry of `x-environments`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -114,7 +112,8 @@ impl ComposeSources {
         given: &[PathBuf],
     ) -> anyhow::Result<Self> {
         let reader = &*host.files;
-        let value_files = ValueFiles::new(reader, name, &self.dir, self.files_of_others(name));
+        let mut value_files = ValueFiles::new(reader, name, &self.dir, self.files_of_others(name));
+        value_files.boundary.clone_from(&self.variant.files.boundary);
         let mut env_files = value_files.env_files(reader, &self.dir.join(".env"), None, false)?;
         env_files.retain(|file| given.is_empty() || !file.is_shared);
         env_files.extend(given.iter().map(|path| EnvFile::own(clean(&host.current_dir.join(path)))));
@@ -135,6 +134,13 @@ impl ComposeSources {
         };
         let files = self.files.iter().cloned().chain(self.overlay(name)).collect();
         Ok(Self { files, dir: self.dir.clone(), environment, host, variant, is_file_list_given: true })
+    }
+
+    /// Keeps a preview from reading files outside of the project, or of the repository that `find_top` returns for it.
+    #[must_use]
+    pub fn within_repository(mut self, find_top: fn(&Path) -> Option<&Path>) -> Self {
+        self.variant.files.boundary = Some(self.host.files.resolve_links(find_top(&self.dir).unwrap_or(&self.dir)));
+        self
     }
 
     /// Treats further files as having values of the main application. The paths are relative to the project.

@@ -108,6 +108,9 @@ impl ComposeContext<'_> {
             SecretCommands::Refuse => {
                 return Err(field.error_here("the cluster runs no commands of a repository: use 'skep secret seal'"));
             }
+            SecretCommands::Run if self.variant.is_preview() => {
+                return Err(field.error_here("a preview does not run the commands of a branch on your computer: use 'skep secret seal --previews'"));
+            }
             SecretCommands::Run => {
                 let ran = self.reader.run(field.node.dir(), &words);
                 field.with_location(ran.with_context(|| format!("cannot get the value from {program}")))?

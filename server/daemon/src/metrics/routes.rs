@@ -11,7 +11,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use skep_manager::Manager;
-use skep_manager_core::{certificates, routes};
+use skep_manager_core::routes::{self, certificates};
 use skep_model::{Timestamp, with_causes};
 use skep_proxy::{LATENCY_BOUNDS_MILLIS, RouteMetrics};
 

@@ -4,14 +4,11 @@ use askama::Template;
 use skep_api_types::application::{ServiceState, ServiceStatus};
 use skep_api_types::git::{Branch, BranchState, Repository};
 use skep_api_types::preview::Preview;
-use skep_manager_core::applications::services_of;
-use skep_manager_core::git;
-use skep_model::application::Application;
-use skep_model::application::{ReleaseReason, ReleaseState};
+use skep_manager_core::applications::{git, services_of};
+use skep_model::application::{Application, ReleaseReason, ReleaseState};
 use skep_raft_store::Tables;
 
-use super::parts::Charts;
-use super::parts::{BAD, BUSY, Badge, GOOD, IDLE, Problems, ServiceTable, Time, WARN};
+use super::parts::{BAD, BUSY, Badge, Charts, GOOD, IDLE, Problems, ServiceTable, Time, WARN};
 use crate::snapshot::Snapshot;
 
 #[derive(Template)]
@@ -65,8 +62,8 @@ impl<'a> ApplicationPage<'a> {
         let tables = &snapshot.tables;
         let application = tables.applications.by_name(name)?;
         let services = ServiceTable::new(snapshot, services_of(tables, application));
-        let mut stored = skep_http::describe_application(tables, application);
-        let repository = git::source_of(tables, application.id).map(|it| skep_http::describe_repository(tables, it));
+        let mut stored = skep_api::applications::describe_application(tables, application);
+        let repository = git::source_of(tables, application.id).map(|it| skep_git::describe_repository(tables, it));
         if services.rows.is_empty() && stored.releases.is_empty() && repository.is_none() {
             return None;
         }
@@ -85,7 +82,7 @@ impl<'a> ApplicationPage<'a> {
                 commit: release.origin.commit,
                 subject: release.origin.subject,
                 changes: specs
-                    .map(|(before, after)| skep_http::summarize_release(name, before, after))
+                    .map(|(before, after)| skep_api::applications::summarize_release(name, before, after))
                     .unwrap_or_default(),
                 previous,
                 may_return: may_change && !is_current && release.state == ReleaseState::Succeeded,
@@ -104,9 +101,10 @@ impl<'a> ApplicationPage<'a> {
         stored.services.retain(|service| matches!(service.state, ServiceState::Starting | ServiceState::Failed));
         let rollout =
             stored.is_rolling_out.then_some(Rollout { release: stored.current, waiting: stored.services, total });
-        let problems =
-            skep_http::of_services(&snapshot.problems, |name| services.rows.iter().any(|row| row.name == name));
-        let mut previews = skep_http::describe_previews(tables);
+        let problems = skep_monitoring::problems::of_services(&snapshot.problems, |name| {
+            services.rows.iter().any(|row| row.name == name)
+        });
+        let mut previews = skep_api::previews::describe_previews(tables);
         previews.retain(|preview| preview.original == application.name && !preview.is_removing);
         Some(Self { name, problems: Problems::new(problems), services, rollout, repository, previews, releases })
     }

@@ -22,7 +22,7 @@ pub(super) struct VolumeList {
 
 impl VolumeList {
     pub(super) fn new(snapshot: &Snapshot) -> Self {
-        let mut volumes = skep_http::describe_volumes(&snapshot.tables).volumes;
+        let mut volumes = skep_api::managed_volumes::describe_volumes(&snapshot.tables).volumes;
         volumes.sort_by_key(|volume| volume.services.is_empty());
         Self {
             problems: Problems::with_keys(snapshot, |key| {
@@ -62,7 +62,7 @@ impl RouteList {
     pub(super) fn new(snapshot: &Snapshot) -> Self {
         let problems =
             Problems::with_keys(snapshot, |key| matches!(key.kind, ProblemKind::Certificate | ProblemKind::Proxy));
-        Self { problems, routes: skep_http::describe_routes(&snapshot.tables).routes }
+        Self { problems, routes: skep_api::routes::describe_routes(&snapshot.tables).routes }
     }
 
     const fn certificate(route: &RouteStatus) -> Badge {
@@ -94,8 +94,9 @@ impl<'a> JobList<'a> {
         let mut jobs: Vec<_> =
             services.filter_map(|service| Some((&**service, service.spec.schedule.as_ref()?))).collect();
         jobs.sort_by_key(|(service, _)| &service.spec.name);
-        let problems =
-            skep_http::of_services(&snapshot.problems, |name| jobs.iter().any(|job| job.0.spec.name == name));
+        let problems = skep_monitoring::problems::of_services(&snapshot.problems, |name| {
+            jobs.iter().any(|job| job.0.spec.name == name)
+        });
         Self { problems: Problems::new(problems), jobs }
     }
 

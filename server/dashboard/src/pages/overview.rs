@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use askama::Template;
 use skep_manager_core::problems::{Effect, effect};
-use skep_manager_core::route_errors::Responses;
+use skep_manager_core::routes::route_errors::Responses;
 use skep_model::application::{Release, ReleaseReason};
 use skep_model::history::EventKind;
 use skep_model::problem::Problem;
@@ -26,6 +26,8 @@ pub(super) struct Overview<'a> {
     summary: String,
     /// Names the volumes without a backup.
     backup_note: Option<String>,
+    /// A line about each running operation.
+    operations: Vec<String>,
     rows: Vec<Row<'a>>,
     nodes: NodeTable,
     is_single_node: bool,
@@ -140,6 +142,10 @@ impl<'a> Overview<'a> {
         Self {
             problems,
             summary: format!("{services} service{} on {ready} of {nodes} node{}", plural(services), plural(nodes)),
+            operations: skep_manager_core::operations::notes(
+                tables,
+                skep_model::Timestamp::from_system(std::time::SystemTime::now()),
+            ),
             backup_note: skep_manager_core::managed_volumes::backup_note(tables).map(|note| note + "."),
             rows,
             nodes: NodeTable::new(snapshot),

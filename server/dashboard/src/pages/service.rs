@@ -4,8 +4,7 @@ use askama::Template;
 use skep_model::{Service, ServiceMode};
 use skep_raft_store::Tables;
 
-use super::parts::Charted;
-use super::parts::{Charts, Problems, ServiceRow, TaskTable};
+use super::parts::{Charted, Charts, Problems, ServiceRow, TaskTable};
 use crate::snapshot::Snapshot;
 
 #[derive(Template)]
@@ -23,7 +22,7 @@ impl<'a> ServicePage<'a> {
         Some(Self {
             application: snapshot.tables.application_name(service.owner),
             service: ServiceRow::new(snapshot, service),
-            problems: Problems::new(skep_http::of_services(&snapshot.problems, |other| other == name)),
+            problems: Problems::new(skep_monitoring::problems::of_services(&snapshot.problems, |other| other == name)),
             tasks: TaskTable::new(&snapshot.tables, snapshot.tables.tasks_of_service(service.id), may_change),
         })
     }

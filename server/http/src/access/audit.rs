@@ -74,7 +74,7 @@ pub(super) async fn describe(state: &DaemonState, call: &Call) -> Option<String>
     let mut words: Vec<String> = fixed.map(str::to_owned).collect();
     words.first_mut().into_iter().for_each(|noun| {
         if noun != "dns" {
-            *noun = noun.trim_end_matches('s').to_owned()
+            *noun = noun.trim_start_matches("all-").trim_end_matches('s').to_owned()
         }
     });
     words.extend(match *method {
@@ -157,7 +157,7 @@ async fn name_of(state: &DaemonState, text: &str) -> String {
     name.unwrap_or_else(|| text.to_owned())
 }
 
-pub(crate) fn record(state: &DaemonState, entry: AuditEntry, status: StatusCode) {
+pub fn record(state: &DaemonState, entry: AuditEntry, status: StatusCode) {
     let entry = AuditEntry { status: status.as_u16(), ..entry };
     if let Err(error) = state.audit.add(&entry) {
         tracing::warn!(entry.user, entry.action, error = with_causes(&error), "cannot write to the audit log");
@@ -168,7 +168,8 @@ pub(crate) fn record(state: &DaemonState, entry: AuditEntry, status: StatusCode)
 #[derive(Default, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
-pub(crate) struct AuditQuery {
+#[derive(Debug)]
+pub struct AuditQuery {
     /// The number of entries, at most 10,000. Default: 100.
     count: Option<usize>,
     /// A time in RFC 3339 or in seconds since 1970.
@@ -197,12 +198,12 @@ impl AuditQuery {
 }
 
 /// Returns the entries of this node, with one JSON value per line.
-pub(crate) async fn local(state: State, Query(query): Query<AuditQuery>) -> Result<Response, ApiError> {
+pub async fn local(state: State, Query(query): Query<AuditQuery>) -> Result<Response, ApiError> {
     let lines = query.read_local(&state).await?.into_iter().map(|entry| json_line(&entry));
     Ok(Body::from_stream(futures::stream::iter(lines)).into_response())
 }
 
-pub(crate) async fn merged(state: State, Query(query): Query<AuditQuery>) -> Result<Json<AuditLog>, ApiError> {
+pub async fn merged(state: State, Query(query): Query<AuditQuery>) -> Result<Json<AuditLog>, ApiError> {
     let count = query.count();
     let mut log = AuditLog::default();
     let path =

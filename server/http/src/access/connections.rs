@@ -24,13 +24,15 @@ const BUFFER_LEN: usize = 64 << 10;
 #[derive(Default, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
-pub(crate) struct ConnectionQuery {
+#[derive(Debug)]
+pub struct ConnectionQuery {
     /// If set, the connection serves the dashboard for this value of `Host`, instead of the API.
     dashboard: Option<String>,
 }
 
 /// Turns the request's connection into one on which all requests come from its caller.
-pub(crate) async fn open(
+#[expect(clippy::unused_async, reason = "axum only takes asynchronous handlers")]
+pub async fn open(
     state: State,
     Query(query): Query<ConnectionQuery>,
     caller: Caller,

@@ -13,7 +13,7 @@ use crate::caller::{Caller, Identity, Source, now};
 use crate::{ApiError, DaemonState};
 
 /// The start of each user's token. Other values of `Authorization` are meant for somebody else.
-pub(super) const TOKEN_PREFIX: &str = "skep_";
+pub const TOKEN_PREFIX: &str = "skep_";
 /// The longest time for which a connection stays open after its user was removed or has expired.
 const REVOCATION_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -11,7 +11,8 @@ use axum::response::Response;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use skep_api_types::Created;
-use skep_api_types::application::{Changes, FieldChange};
+use skep_api_types::application::{Application, Changes, FieldChange};
+use skep_api_types::commands::Resolution;
 use skep_api_types::container::{
     Container, ContainerConfig, ContainerSummary, EndpointSettings, Health, HostConfig, HostConfigSummary,
     NetworkSettings, NetworkSettingsSummary, State as ContainerState,
@@ -21,6 +22,8 @@ use skep_api_types::managed_volume::ManagedVolumeList;
 use skep_api_types::network::{Ipam, Network};
 use skep_api_types::node::{Node, NodeDescription, NodeStatus};
 use skep_api_types::payload::Payload;
+use skep_api_types::preview::Preview;
+use skep_api_types::route::RouteList;
 use skep_api_types::service::Service;
 use skep_api_types::system::{Info, SwarmInfo};
 use skep_api_types::task::{AttachedNetwork, NetworkAttachment, Task};
@@ -30,7 +33,7 @@ use skep_model::container::ContainerSpec;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::route::Route;
 use skep_model::task::NetworkAttachmentConfig;
-use skep_model::{ServiceSpec, TaskSpec, TaskStatus, User};
+use skep_model::{Owner, ServiceSpec, TaskSpec, TaskStatus, User};
 use skep_raft_store::Tables;
 
 use crate::{ApiError, State};
@@ -54,8 +57,8 @@ pub(super) enum LimitedClient<'a> {
 }
 
 /// A function that returns the part of an event that the client of a request may see, if any.
-#[derive(Clone, Copy)]
-pub(crate) struct EventFilter(pub(crate) fn(Event) -> Option<Event>);
+#[derive(Clone, Copy, Debug)]
+pub struct EventFilter(pub fn(Event) -> Option<Event>);
 
 impl EventFilter {
     pub(super) const ALL: Self = Self(Some);
@@ -82,6 +85,11 @@ pub(super) enum Redaction {
     Payload,
     Payloads,
     Differences,
+    Previews,
+    Routes,
+    Resolution,
+    /// Of an application, only the names of the files that its previews must not get.
+    ValueFiles,
     /// The response is not changed, but the exec is recorded as the user's.
     NewExec,
 }
@@ -105,17 +113,45 @@ impl Redaction {
             Self::Nodes => map_list(response, |it| Some(view.node(it))).await,
             Self::Container => map(response, |it| Some(container(it))).await,
             Self::Containers => map_list(response, |it| Some(container_summary(it))).await,
-            Self::Service => map(response, |it| Some(view.service(it))).await,
-            Self::Services => map_list(response, |it| Some(view.service(it))).await,
-            Self::Task => map(response, |it| Some(view.task(it))).await,
-            Self::Tasks => map_list(response, |it| Some(view.task(it))).await,
-            Self::Network => map(response, |it| Some(view.network(it))).await,
-            Self::Networks => map_list(response, |it| Some(view.network(it))).await,
+            Self::Service => map(response, |it: Service| view.sees_service(&it.id).then(|| view.service(it))).await,
+            Self::Services => {
+                map_list(response, |it: Service| view.sees_service(&it.id).then(|| view.service(it))).await
+            }
+            Self::Task => map(response, |it: Task| view.sees_service(&it.service_id).then(|| view.task(it))).await,
+            Self::Tasks => {
+                map_list(response, |it: Task| view.sees_service(&it.service_id).then(|| view.task(it))).await
+            }
+            Self::Network => map(response, |it: Network| view.sees_network(&it.id).then(|| view.network(it))).await,
+            Self::Networks => {
+                map_list(response, |it: Network| view.sees_network(&it.id).then(|| view.network(it))).await
+            }
             Self::Volumes => map(response, |it| Some(volumes(it))).await,
             Self::ManagedVolumes => map(response, |it| Some(managed_volumes(it))).await,
             Self::Payload => map(response, |it| view.payload(it)).await,
             Self::Payloads => map_list(response, |it| view.payload(it)).await,
             Self::Differences => map(response, |it| Some(differences(it))).await,
+            Self::Previews => {
+                map_list(response, |it: Preview| {
+                    view.sees(|tables| Some(tables.applications.by_name(&it.application)?.owner())).then_some(it)
+                })
+                .await
+            }
+            Self::Routes => map(response, |it| Some(view.routes(it))).await,
+            Self::Resolution => {
+                map(response, |it: Resolution| {
+                    Some(Resolution {
+                        service: it.service.filter(|found| view.sees_service(&found.id)),
+                        similar: Vec::new(),
+                    })
+                })
+                .await
+            }
+            Self::ValueFiles => {
+                map(response, |Application { name, value_files, .. }| {
+                    Some(Application { name, value_files, ..Application::default() })
+                })
+                .await
+            }
             Self::NewExec => {
                 let LimitedClient::User(user) = client else {
                     return Err(ApiError::forbidden("only users may create an exec"));
@@ -151,7 +187,30 @@ enum View<'a> {
     User { tables: Arc<Tables>, user: &'a User },
 }
 
+/// Returns whether a user may know of the objects of an owner.
+pub(super) fn is_visible(tables: &Tables, user: &User, owner: Owner) -> bool {
+    !user.spec.previews_only || tables.application(owner).is_some_and(|application| user.is_deployer_of(application))
+}
+
 impl View<'_> {
+    fn sees(&self, find_owner: impl FnOnce(&Tables) -> Option<Owner>) -> bool {
+        let Self::User { tables, user } = self else { return true };
+        is_visible(tables, user, find_owner(tables).unwrap_or_default())
+    }
+
+    fn sees_service(&self, id: &str) -> bool {
+        self.sees(|tables| Some(tables.services.get(id.parse().ok()?)?.owner))
+    }
+
+    fn sees_network(&self, id: &str) -> bool {
+        self.sees(|tables| Some(tables.networks.get(id.parse().ok()?)?.owner))
+    }
+
+    fn routes(&self, mut list: RouteList) -> RouteList {
+        list.routes.retain(|route| self.sees(|tables| Some(tables.services.by_name(route.service.as_ref()?)?.owner)));
+        list
+    }
+
     fn owns_service(&self, id: &str) -> bool {
         let Self::User { tables, user } = self else { return false };
         let service = id.parse().ok().and_then(|id| tables.services.get(id));

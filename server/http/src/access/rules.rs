@@ -3,24 +3,16 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-
 use axum::http::Method;
 use serde::Deserialize;
 use skep_api_types::exec::ExecConfig;
-use skep_builder::{BuildRights, ConfinedClient, RootRights};
-use skep_image_spec::name::repository;
 use skep_manager_core::access;
-use skep_manager_core::control::Command;
-use skep_model::Application;
-use skep_model::user::{Principal, Role};
+use skep_model::user::Role;
 use skep_model::{Owner, User};
 use skep_raft_store::Tables;
 
 use super::Call;
 use super::redaction::{LimitedClient, Redaction};
-use crate::caller::{Caller, Identity};
 use crate::filters::Filters;
 use crate::json::parse;
 use crate::query::{Query, is_on};
@@ -64,7 +56,7 @@ enum Condition {
     ImageDetails,
     /// The request pulls an image, and does not import one.
     Pull,
-    /// The handler limits the build or the tags with [`ImageRights`].
+    /// The handler gives the images to one of the user's applications.
     OwnImages,
 }
 
@@ -101,6 +93,7 @@ const RULES: &[Rule] = &[
     ("GET", "/skep/v1/logs", USERS, Condition::PlainLogs, Redaction::None),
     ("GET", "/skep/v1/logs/histogram", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/metrics", USERS, Condition::None, Redaction::None),
+    ("GET", "/skep/v1/all-operations", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/operations", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/previews", USERS, Condition::None, Redaction::None),
     ("GET", "/skep/v1/previews/{name}/settings", USERS, Condition::None, Redaction::None),
@@ -176,6 +169,11 @@ fn find(method: &Method, route: &str, role: LimitedRole) -> Option<&'static Rule
         .find(|rule| rule.0.split(' ').any(|it| it == method.as_str()) && rule.1 == route && rule.2.contains(&role))
 }
 
+/// Returns whether a call is one that any user may make, whatever its applications are.
+pub(super) fn is_for_viewers(call: &Call) -> bool {
+    find(&call.head.method, &call.route, LimitedRole::Viewer).is_some()
+}
+
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct RestrictedQuery {
@@ -222,10 +220,7 @@ pub(super) async fn check(state: &State, client: LimitedClient<'_>, call: &Call)
             require(!is_on(&query.size))
                 .map_err(|_| "the read-only socket does not report the sizes of containers".to_owned())
         }
-        (Condition::ImageDetails, LimitedClient::User(user)) => {
-            let tables = state.swarm.manager().await?.stale_view();
-            require(subject.strip_suffix("/json").is_some_and(|image| may_use_image(&tables, user, image)))
-        }
+        (Condition::ImageDetails, _) => require(subject.ends_with("/json")),
         (Condition::Pull, _) => require(query.from_src.is_none()),
         (Condition::OwnApplication, LimitedClient::User(user)) => {
             let tables = state.swarm.manager().await?.stale_view();
@@ -235,10 +230,9 @@ pub(super) async fn check(state: &State, client: LimitedClient<'_>, call: &Call)
             check_task(&state.swarm.manager().await?.stale_view(), user, call)
         }
         (Condition::OwnExec, LimitedClient::User(user)) => require(state.exec_owners.has(subject, user.id)),
-        (
-            Condition::ImageDetails | Condition::OwnApplication | Condition::OwnTask | Condition::OwnExec,
-            LimitedClient::ReadOnlySocket,
-        ) => Err(denied()),
+        (Condition::OwnApplication | Condition::OwnTask | Condition::OwnExec, LimitedClient::ReadOnlySocket) => {
+            Err(denied())
+        }
     };
     checked.map_err(ApiError::forbidden)?;
 
@@ -256,13 +250,6 @@ fn owner_named(tables: &Tables, application: &str) -> Owner {
     tables.applications.by_name(application).map_or(Owner::Cluster, |found| found.owner())
 }
 
-/// Returns whether a deployer may run, inspect or build on an image.
-pub(crate) fn may_use_image(tables: &Tables, user: &User, reference: &str) -> bool {
-    let owners = tables.applications.iter().map(|application| application.owner());
-    let own: Vec<Owner> = owners.filter(|&owner| access::may_see_details(tables, user, owner)).collect();
-    access::may_use_image(tables, &own, reference)
-}
-
 fn check_task(tables: &Tables, user: &User, call: &Call) -> Result<(), String> {
     // Only the leader's name of a container counts. Its ID comes from a node, which could lie.
     let name = call.param();
@@ -274,69 +261,5 @@ fn check_task(tables: &Tables, user: &User, call: &Call) -> Result<(), String> {
         Some(Ok(ExecConfig { privileged: true, .. })) => Err("only admins may use --privileged".to_owned()),
         Some(Err(error)) => Err(error.to_string()),
         Some(Ok(_)) | None => Ok(()),
-    }
-}
-
-/// The images that a caller may create and read.
-pub(crate) enum ImageRights {
-    All,
-    OfUser {
-        tables: Arc<Tables>,
-        user: Arc<User>,
-        /// The repositories of this host's images.
-        local: BTreeSet<String>,
-    },
-}
-
-impl ImageRights {
-    pub(crate) async fn of(state: &State, caller: &Caller) -> Result<Self, ApiError> {
-        Ok(match &caller.identity {
-            Identity::Root => Self::All,
-            Identity::User(user) if user.spec.role == Role::Admin => Self::All,
-            Identity::User(user) => {
-                let tags = state.engine.images().list().into_iter().flat_map(|image| image.tags);
-                let local = tags.map(|tag| repository(&tag)).collect();
-                Self::OfUser { tables: state.swarm.manager().await?.read().await?, user: user.clone(), local }
-            }
-        })
-    }
-
-    pub(crate) fn may_tag(&self, tag: &str) -> bool {
-        match self {
-            Self::All => true,
-            Self::OfUser { tables, user, local } => {
-                // An image that the application does not have yet is one that an admin has built by hand.
-                let wanted = repository(tag);
-                let application = access::application_for_tag(tables, user, tag);
-                // An earlier preview with the same name leaves its images, too.
-                let is_own = |it: &Application| it.preview.is_some() || it.grants.images.contains_key(&wanted);
-                application.is_some_and(|it| is_own(it) || !local.contains(&wanted))
-            }
-        }
-    }
-
-    /// Makes an image part of the application for which a deployer creates it.
-    pub(crate) async fn claim(&self, state: &State, tag: &str) -> Result<(), ApiError> {
-        if !self.may_tag(tag) {
-            return Err(ApiError::forbidden(format!(
-                "a deployer's image must be named APPLICATION-NAME, and must not replace one of an admin. {tag} is \
-                 refused: remove 'image' from the service"
-            )));
-        }
-        if let Self::OfUser { user, .. } = self {
-            let command = Command::ClaimImage { tag: tag.to_owned() };
-            state.swarm.manager().await?.execute(Principal::User(user.id), command).await?;
-        }
-        Ok(())
-    }
-
-    pub(crate) fn for_build(self) -> BuildRights {
-        match self {
-            Self::All => BuildRights::Root(RootRights),
-            Self::OfUser { tables, user, .. } => BuildRights::Confined(ConfinedClient {
-                id: user.id.to_string(),
-                may_read: Arc::new(move |reference| may_use_image(&tables, &user, reference)),
-            }),
-        }
     }
 }

@@ -73,7 +73,8 @@ impl Session {
     pub fn caller(&self, tables: &Tables, host: &str, origin: &str) -> Option<Caller> {
         let identity = match self.principal {
             Principal::Root => Identity::Root,
-            Principal::User(id) => Identity::User(active_user(tables, id)?),
+            // The dashboard shows all applications.
+            Principal::User(id) => Identity::User(active_user(tables, id).filter(|user| !user.spec.previews_only)?),
         };
         let source = Source::named(self.account.clone(), format!("{origin}, dashboard"));
         (self.host == host && now() < self.expires).then_some(Caller { identity, source })
@@ -97,7 +98,7 @@ fn key(tables: &Tables) -> Option<hmac::Key> {
     Some(hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&root, b"skep dashboard session").as_ref()))
 }
 
-pub(crate) async fn create_link(state: State, caller: Caller, body: JsonBody) -> Result<Json<Credential>, ApiError> {
+pub async fn create_link(state: State, caller: Caller, body: JsonBody) -> Result<Json<Credential>, ApiError> {
     let (LinkRequest { host }, node) = (parse(&body)?, state.swarm.manager().await?.node());
     if !(1..=HOST_LEN_MAX).contains(&host.len()) {
         return Err(ApiError::bad_request("invalid Host"));
@@ -112,7 +113,8 @@ pub(crate) async fn create_link(state: State, caller: Caller, body: JsonBody) ->
     Ok(Json(Credential { token: format!("{node}-{secret}") }))
 }
 
-pub(crate) async fn redeem_local(state: State, Path(secret): Path<String>) -> Result<Json<Session>, ApiError> {
+#[expect(clippy::unused_async, reason = "axum only takes asynchronous handlers")]
+pub async fn redeem_local(state: State, Path(secret): Path<String>) -> Result<Json<Session>, ApiError> {
     state.links.take(&secret).map(Json).ok_or_else(|| ApiError::not_found("the link was used, or has expired"))
 }
 

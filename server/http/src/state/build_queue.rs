@@ -3,9 +3,10 @@
 use tokio::sync::watch;
 
 /// The builds that run or wait, oldest first.
-#[derive(Default)]
-pub(crate) struct BuildQueue(watch::Sender<Vec<Build>>);
+#[derive(Default, Debug)]
+pub struct BuildQueue(watch::Sender<Vec<Build>>);
 
+#[derive(Debug)]
 struct Build {
     /// A random number.
     number: u64,
@@ -14,7 +15,8 @@ struct Build {
 }
 
 /// The place of a build in the queue. It is given up on drop.
-pub(crate) struct Turn<'a> {
+#[derive(Debug)]
+pub struct Turn<'a> {
     queue: &'a BuildQueue,
     number: u64,
 }
@@ -22,7 +24,7 @@ pub(crate) struct Turn<'a> {
 impl BuildQueue {
     /// Waits until fewer than `parallel` older builds are left. Those of previews only count for other previews, so
     /// that no branch can delay a fix. If it has to wait, first calls `on_wait` with the application of the oldest one.
-    pub(crate) async fn wait(
+    pub async fn wait(
         &self,
         application: &str,
         is_preview: bool,

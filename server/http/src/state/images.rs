@@ -6,11 +6,11 @@ use std::sync::Mutex;
 const IMAGES_MAX: usize = 1024;
 
 /// The platforms of the images that clients have resolved in a registry, by their digests.
-#[derive(Default)]
-pub(crate) struct ResolvedPlatforms(Mutex<BTreeMap<String, Vec<skep_images::Platform>>>);
+#[derive(Default, Debug)]
+pub struct ResolvedPlatforms(Mutex<BTreeMap<String, Vec<skep_images::Platform>>>);
 
 impl ResolvedPlatforms {
-    pub(crate) fn add(&self, digest: &str, platforms: &[skep_images::Platform]) {
+    pub fn add(&self, digest: &str, platforms: &[skep_images::Platform]) {
         let mut known = self.0.lock().expect("no thread panics while holding the lock");
         if known.len() >= IMAGES_MAX {
             known.pop_first();
@@ -18,7 +18,7 @@ impl ResolvedPlatforms {
         known.insert(digest.to_owned(), platforms.to_vec());
     }
 
-    pub(crate) fn get(&self, digest: &str) -> Option<Vec<skep_images::Platform>> {
+    pub fn get(&self, digest: &str) -> Option<Vec<skep_images::Platform>> {
         self.0.lock().expect("no thread panics while holding the lock").get(digest).cloned()
     }
 }
@@ -30,12 +30,12 @@ const PENDING_MAX: usize = 256;
 ///
 /// Docker's clients resolve a tag in one request, whose response has no place for warnings. The
 /// warning is therefore kept for their next request, which creates or updates the service.
-#[derive(Default)]
-pub(crate) struct PendingImageWarnings(Mutex<BTreeMap<String, String>>);
+#[derive(Default, Debug)]
+pub struct PendingImageWarnings(Mutex<BTreeMap<String, String>>);
 
 impl PendingImageWarnings {
     /// Replaces the warning for a digest, and returns the previous one.
-    pub(crate) fn replace(&self, digest: &str, warning: Option<String>) -> Option<String> {
+    pub fn replace(&self, digest: &str, warning: Option<String>) -> Option<String> {
         let mut pending = self.0.lock().expect("no thread panics while holding the lock");
         let Some(warning) = warning else { return pending.remove(digest) };
         if pending.len() >= PENDING_MAX {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use skep_manager_core::alerts::Message;
+use skep_manager_core::problems::alerts::Message;
 use skep_model::problem::Problem;
 
 /// Maximum number of problems that a text describes. The others are counted.

@@ -24,7 +24,7 @@ impl Containers {
     pub fn create(&self, mut config: ContainerConfig) -> Result<String, EngineError> {
         let name = if config.image_id.is_empty() { &config.image } else { &config.image_id };
         let image = self.images.store().find(name).ok_or_else(|| EngineError::NoImage(config.image.clone()))?;
-        let _lease = self.images.store().lease(&image.id);
+        let _lease = self.images.store().lease_for_container(&image.id);
         // Report damaged layers as `NoImage`: clients then pull the image, which repairs the
         // layers.
         self.images.check_layers(&image).map_err(|error| EngineError::NoImage(format!("{}: {error}", config.image)))?;
@@ -112,6 +112,9 @@ impl Containers {
             return Err(disk_error(format!("saving container {id}"))(error));
         }
         self.events.emit_for_container(&container, "create", &[]);
+        if container.config().budget.is_some() {
+            self.table.new_budget.notify_one();
+        }
         Ok(id)
     }
 

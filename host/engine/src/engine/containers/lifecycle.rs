@@ -126,6 +126,7 @@ impl Containers {
                     started_at: Timestamp::NEVER,
                     finished_at: now(),
                     oom_killed: false,
+                    host_shortage: None,
                     error: reason.clone(),
                     cause: ExitCause::Process,
                 }));
@@ -652,6 +653,7 @@ fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> ContainerExi
             started_at,
             finished_at: Timestamp::from_nanos(record.at_nanos),
             oom_killed: record.oom_killed,
+            host_shortage: record.host_shortage,
             error: error.into(),
             cause,
         },
@@ -660,6 +662,7 @@ fn read_exit_record(dirs: &ContainerDirs, started_at: Timestamp) -> ContainerExi
             started_at,
             finished_at: now(),
             oom_killed: false,
+            host_shortage: None,
             error: "the exit code is unknown: the host or the shim was killed".into(),
             cause: ExitCause::Unrecorded,
         },

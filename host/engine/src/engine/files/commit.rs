@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use skep_dockerfile::instruction;
+use skep_images::Recipient;
 use skep_images::digest::Digest;
 use skep_images::oci::EmptyObject;
 use skep_images::store::{ConfigBlob, HistoryEntry, Image, ImageConfig};
@@ -151,9 +152,9 @@ impl Files {
 
     /// Stores the files that a container has changed as a new layer. Before that, calls `clean_up`
     /// with the directory of changed files, so that the caller can remove unwanted ones.
-    pub fn commit_layer(&self, id: &str, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
+    pub fn commit_layer(&self, id: &str, recipient: Recipient, clean_up: impl FnOnce(&Path)) -> io::Result<Digest> {
         let dirs = self.table.find(id).map_err(io::Error::other)?.dirs.clone();
-        commit_changes(self.images.store(), &dirs, clean_up)
+        commit_changes(self.images.store(), recipient, &dirs, clean_up)
     }
 }
 

@@ -37,6 +37,6 @@ fn upgrade_keeps_the_ids_of_the_running_containers_as_names() {
 
     let application = Application::clone(world.tables.applications.by_name("shop").unwrap());
     world.write(vec![Action::Update(Application { host_names: HostNames::Unrecorded, ..application }.into())]);
-    world.planner = crate::orchestrator::Planner::default();
+    world.planner = crate::services::orchestrator::Planner::default();
     assert_eq!(names_after(&mut world, "2", false), short_ids);
 }

@@ -45,3 +45,18 @@ fn release_waits_for_a_confirmation_if_it_loses_or_newly_shares_a_value() {
         assert!(!risks.contains("real"), "{risks}");
     }
 }
+
+#[test]
+fn release_asks_before_it_gets_the_values_of_another_environment() {
+    let of = |world: &World, name: &str| {
+        let mut deployment = with_key(world, ("given", name));
+        deployment.values.as_mut().unwrap().environment = Some(name.into());
+        deployment
+    };
+    let mut world = cluster();
+    let first = of(&world, "default");
+    submit(&mut world, first).unwrap();
+    finish(&mut world);
+    let risks = dry_run(&world.tables, Principal::Root, &of(&world, "staging"), world.now).unwrap().notes.risks;
+    assert!(risks.concat().contains("those of the staging environment"), "{risks:?}");
+}

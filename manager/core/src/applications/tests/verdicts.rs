@@ -246,7 +246,7 @@ fn burst_of_errors_does_not_discard_a_release() {
 
 #[test]
 fn wrong_port_is_found_before_the_task_has_its_new_route() {
-    use crate::listening::{Novelty, closed_port};
+    use crate::services::listening::{Novelty, closed_port};
 
     let mut world = listening_cluster();
     up(&mut world, site("80", 80));

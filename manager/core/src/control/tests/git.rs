@@ -5,7 +5,7 @@ use skep_model::git::{CommitFacts, GitRunId, GitRunState, GitSpec};
 
 use super::previews::{allow_previews, preview, up};
 use super::*;
-use crate::git::{CheckResult, Lane, next_branch};
+use crate::applications::git::{CheckResult, Lane, next_branch};
 
 /// A cluster on which application `shop` follows a repository.
 struct Repository(Lab);
@@ -196,6 +196,8 @@ fn previews_wait_for_room_and_end_with_their_branches() {
     }
     lab.check("main=a f/x=b");
     lab.pass(5);
+    // The run of the deleted branch may only get this far now.
+    assert!(preview(&mut lab, "git:shop:previews", up(&name)).contains("was deleted"));
     assert_eq!(lab.0.0.tables.applications.find(skep_tables::Key::Preview).count(), 0);
     assert_eq!(lab.start(Lane::Previews).unwrap().1, "b");
 }
@@ -214,4 +216,22 @@ fn push_waits_while_a_service_is_stopped() {
     lab.release("by-hand");
     lab.pass(20);
     assert_eq!(lab.start(Lane::Main).unwrap().1, "b");
+}
+
+#[test]
+fn commit_is_tried_again_after_a_long_outage_unless_somebody_has_deployed_by_hand() {
+    for is_deployed_by_hand in [false, true] {
+        let mut lab = Repository::new();
+        for _ in 0..3 {
+            lab.check("main=a");
+            let (run, _) = lab.start(Lane::Main).unwrap();
+            lab.end(run, GitRunState::Interrupted("the registry is down".into()));
+        }
+        if is_deployed_by_hand {
+            assert_eq!(lab.up(ROOT, "shop", vec![web("", "", "")]), "");
+        }
+        lab.pass(120);
+        lab.check("main=a");
+        assert_eq!(lab.start(Lane::Main).is_none(), is_deployed_by_hand);
+    }
 }

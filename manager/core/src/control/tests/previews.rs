@@ -4,7 +4,7 @@ use skep_model::schedule::Schedule;
 use skep_model::units::Nanos;
 
 use super::*;
-use crate::previews::{PreviewRequest, SettingsChange};
+use crate::applications::previews::{PreviewRequest, SettingsChange};
 
 const PREVIEW: &str = "shop-preview-a";
 
@@ -107,18 +107,61 @@ fn preview_reaches_nothing_of_production_whoever_deploys_it() {
 }
 
 #[test]
-fn preview_neither_gets_nor_leaves_images_for_others() {
+fn preview_gets_no_image_of_production_and_stays_within_its_limits() {
     let mut lab = Lab::new();
-    lab.run("ci", Command::ClaimImage { tag: "shop-web".into() }).unwrap();
+    assert_eq!(lab.up(ROOT, "shop", vec![spec("shop_web", "private@1", "", "", "")]), "");
     allow_previews(&mut lab, ROOT, 1);
     preview(&mut lab, ROOT, up("a"));
-    let foreign = spec("shop-preview-a_web", "shop-web@sha256:1", "", "", "");
-    assert!(deploy_preview(&mut lab, ROOT, vec![foreign]).contains("a preview cannot use image"));
-
-    let tables = &lab.0.tables;
-    let may = |name: &str| {
-        let owner = tables.applications.by_name(name).unwrap().owner();
-        access::may_use_image(tables, &[owner], "shop-preview-removed-web")
+    let routed = |count| {
+        Vec::from_iter((0..count).map(|number| {
+            spec(&format!("{PREVIEW}_{number}"), "web:1", "", "", &route(&format!("h{number}.test"), ""))
+        }))
     };
-    assert_eq!([may("shop"), may(PREVIEW), may(DEPLOYERS[1].1)], [true, true, false]);
+    for (services, refusal) in [
+        (vec![spec("shop-preview-a_web", "private@1", "", "", "")], "is not part of"),
+        (routed(21), "21 tasks"),
+        (routed(6), "6 host names"),
+    ] {
+        let error = deploy_preview(&mut lab, ROOT, services);
+        assert!(error.contains(refusal), "{refusal}: {error}");
+    }
+    assert_eq!(deploy_preview(&mut lab, ROOT, routed(5)), "");
+
+    let mut task = skep_model::Task::clone(lab.0.tables.tasks.iter().find(|task| task.budget.is_some()).unwrap());
+    task.status.state = TaskState::Failed;
+    task.status.failure = skep_model::task::FailureKind::OutOfMemory;
+    lab.0.write(vec![Action::Update(task.into())]);
+    lab.pass(5);
+    assert!(lab.0.tables.tasks.iter().all(|task| task.budget.is_none()));
+    assert!(deploy_preview(&mut lab, "ci", routed(1)).contains("out of memory, of which it may use 1"));
+    assert_eq!(preview(&mut lab, "ci", up("a")) + &deploy_preview(&mut lab, "ci", routed(1)), "");
+}
+
+#[test]
+fn failed_preview_gives_up_its_place() {
+    let mut lab = Lab::new();
+    allow_previews(&mut lab, ROOT, 1);
+    preview(&mut lab, "ci", up("a"));
+    assert_eq!(deploy_preview(&mut lab, "ci", vec![spec("shop-preview-a_web", "bad:1", "", "", "")]), "");
+    lab.pass(70);
+    assert_eq!(preview(&mut lab, "ci", up("b")), "");
+    lab.pass(5);
+    assert!(lab.0.tables.applications.by_name(PREVIEW).is_none());
+}
+
+#[test]
+fn preview_keeps_its_password_and_does_not_drain_for_long() {
+    let mut lab = Lab::new();
+    allow_previews(&mut lab, ROOT, 1);
+    let password = Some(SecretBytes::new(b"sesame".into()));
+    preview(&mut lab, ROOT, PreviewCommand::Up(PreviewRequest { name: "a".into(), password, ..Default::default() }));
+    let mut web = preview_web("", &route("shop.test", ""));
+    web.routes[0].drain_timeout = Some(Nanos::from_secs(3600));
+    assert_eq!(deploy_preview(&mut lab, ROOT, vec![web]), "");
+    let service = lab.0.tables.services.by_name("shop-preview-a_web").unwrap().clone();
+    let mut open = Box::new(service.spec.clone());
+    open.routes[0].basic_auth = None;
+    let update =
+        Command::UpdateService { id: service.id, version: service.meta.version, change: ServiceChange::Spec(open) };
+    assert_eq!((lab.run("ci", update).is_err(), service.spec.drain_timeout()), (true, Some(Nanos::from_secs(5))));
 }

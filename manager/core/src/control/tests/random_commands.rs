@@ -40,6 +40,12 @@ impl Run {
         let image = self.pick(&["app:1@", "app:1@", "app:1@", "bad:1@", "app:1"]);
         let image =
             if image.ends_with('@') || user != ROOT { format!("{}@by-{user}", &image[..5]) } else { image.to_owned() };
+        // The admin builds an image for each application. Deployers know all digests, and try them under any name.
+        let image = match (self.random.random_ratio(1, 6), user) {
+            (false, _) => image,
+            (true, ROOT) => format!("app:1@private-{application}"),
+            (true, _) => format!("{}@private-{}", self.pick(&["app:1", "other/name"]), self.pick(&APPLICATIONS)),
+        };
         // A single setting decides a command, so many services have none.
         if self.random.random_ratio(2, 5) {
             return spec(name, &image, "", "", "");
@@ -151,10 +157,21 @@ impl Run {
                 _ => false,
             };
             confirmed = Some(application).filter(|_| user == ROOT && asks_for_trust);
+            // After an admin's deployment, none of its services has an image of a deployer.
+            let renewed = match &command {
+                Command::Deploy { deployment } if user == ROOT => {
+                    deployment.services.iter().map(|service| service.spec.name.clone()).collect()
+                }
+                _ => Vec::new(),
+            };
             let description = format!("{user}: {command:?}");
             if self.lab.run(user, command).is_ok() {
                 self.log.push(description);
                 has_deployed = user != ROOT;
+                let mut services = renewed.iter().filter_map(|name| self.lab.0.tables.services.by_name(name));
+                if let Some(planted) = services.find(|service| is_from_deployer(&service.spec.task_template)) {
+                    return Err(format!("{} has kept the image of a deployer", planted.spec.name));
+                }
             }
         }
         if has_deployed {
@@ -208,7 +225,9 @@ impl Run {
                 secrets.into_iter().any(|it| !it.spec.data.expose().starts_with(format!("{name} ").as_bytes()));
             let networks = task.networks.iter().filter_map(|used| tables.networks.get(used.target.parse().ok()?));
             let joins_other_network = networks.into_iter().any(|network| network.owner != owner);
-            if reaches_host(task) || reads_other_secret || joins_other_network {
+            let reads_other_image =
+                task.images().any(|image| image.split_once("@private-").is_some_and(|(_, owner)| owner != name));
+            if reaches_host(task) || reads_other_secret || reads_other_image || joins_other_network {
                 return Err(format!("{name} is confined, but has {task:?}"));
             }
         }
@@ -261,7 +280,11 @@ fn check_only_own_changes(before: &Tables, after: &Tables, application: &str) ->
             }
             Some(object)
         };
-        let is_own = before.is_confined(owner) && change.versions().all(|object| object.owner() == Some(owner));
+        let belongs_to_owner = |object: &Object| match object {
+            Object::Operation(header) => header.owner == owner,
+            _ => object.owner() == Some(owner),
+        };
+        let is_own = before.is_confined(owner) && change.versions().all(belongs_to_owner);
         if !is_own && content(&change.before) != content(&change.after) {
             return Err(format!("a deployer of {application} has made the change {change:?}"));
         }
@@ -272,7 +295,7 @@ fn check_only_own_changes(before: &Tables, after: &Tables, application: &str) ->
 #[test]
 fn deployers_stay_in_their_applications_and_confined_ones_stay_confined() {
     let (mut deployed, mut runs) = (0, 0);
-    for seed in crate::orchestrator::tests::seeds(30) {
+    for seed in crate::services::orchestrator::tests::seeds(30) {
         runs += 1;
         let random = StdRng::seed_from_u64(seed);
         let mut run = Run { lab: Lab::new(), random, log: Vec::new(), offered: BTreeSet::new() };

@@ -124,8 +124,11 @@ fn directory_on_a_node_is_the_first_copy_and_moves_like_any_volume() {
     lab.drain(2, DrainMode::Move).unwrap();
     lab.pass(20);
     let tables = &lab.world.tables;
-    let left: Vec<_> =
-        tables.operations.iter().flat_map(|it| super::super::directories::left_directories(tables, it)).collect();
+    let left: Vec<_> = tables
+        .volume_operations
+        .iter()
+        .flat_map(|it| super::super::directories::left_directories(tables, it))
+        .collect();
     assert!(left.concat().starts_with("The directory /p/data is no longer used"), "{left:?}");
     assert!(lab.notes(&with_data("shop", Some(2))).files.concat().contains("whose files are on node n1."));
     assert_eq!(lab.deploy(with_data("shop", Some(2))), Ok(Vec::new()));

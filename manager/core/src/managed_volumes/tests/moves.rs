@@ -1,19 +1,19 @@
 //! Tests moves, drains, standby copies and failovers.
 
 use skep_model::Availability;
-use skep_model::operation::Phase;
 use skep_model::units::Nanos;
 use skep_model::user::Principal;
+use skep_model::volume_operation::Phase;
 use skep_model::volume_policy::{LEASE_WAIT, StandbyPolicy, VolumePolicy};
 
 use super::super::{CopySelection, DrainMode};
 use super::*;
 use crate::control::{Command, RequestId, change};
-use crate::leases::{LeaseTimers, grants};
-use crate::quorum::Quorum;
+use crate::nodes::quorum::Quorum;
+use crate::services::leases::{LeaseTimers, grants};
 
 fn is_finishing(world: &World) -> bool {
-    world.tables.operations.iter().any(|operation| operation.phase == Phase::Finishing)
+    world.tables.volume_operations.iter().any(|operation| operation.phase == Phase::Finishing)
 }
 
 #[test]

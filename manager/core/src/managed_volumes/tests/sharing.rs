@@ -258,6 +258,8 @@ fn restore_of_several_copies_is_undone_by_one_command() {
     for services in [vec![writer("api", 1), writer("jobs", 1)], vec![writer("db", 2)]] {
         let mut lab = deployed(Deployment { follows_compose: false, ..compose(&services) });
         let current = |lab: &Lab| BTreeSet::from_iter(lab.volume("data").copies_of_replicas().map(|copy| copy.id));
+        lab.pass(30);
+        lab.world.write(crate::applications::rollout::plan(&lab.world.tables, u64::MAX, lab.world.now).0.actions);
         let before = current(&lab);
         lab.set_target();
         lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();

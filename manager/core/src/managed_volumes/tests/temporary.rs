@@ -11,8 +11,8 @@ use skep_model::units::Nanos;
 use skep_model::{ObjectKey, SecretBytes, SecretSpec, Service};
 
 use super::*;
-use crate::backup_tests::{self, TestCommand};
-use crate::previews::{self, PreviewCommand, PreviewRequest, SettingsChange};
+use crate::applications::backup_tests::{self, TestCommand};
+use crate::applications::previews::{self, PreviewCommand, PreviewRequest, SettingsChange};
 
 fn after(service: &str, condition: DependencyCondition) -> Vec<Dependency> {
     vec![Dependency { service: service.into(), condition, optional: false }]
@@ -93,7 +93,9 @@ fn copy_is_isolated_and_leaves_nothing_behind() {
     let mut lab = shop();
     let before = (lab.inventory(), super::super::catalog::stored(&lab.world.tables, "data").cloned());
     lab.test(TestCommand::Start(with_command())).unwrap();
-    assert!(lab.test(TestCommand::Start(with_command())).unwrap_err().contains("in progress"));
+    // The same command joins the first one.
+    lab.test(TestCommand::Start(with_command())).unwrap();
+    assert!(lab.test(TestCommand::Start(TestSpec::default())).unwrap_err().contains("in progress"));
 
     let tables = lab.world.tables.clone();
     let mut services: Vec<&Service> = tables.services.iter().map(AsRef::as_ref).collect();
@@ -177,7 +179,8 @@ fn schedule_starts_tests_and_a_cancelled_one_has_no_result() {
     let mut lab = shop();
     let before = lab.inventory();
     lab.test(TestCommand::Start(TestSpec::default())).unwrap();
-    lab.test(TestCommand::Cancel).unwrap();
+    let id = crate::operations::running(&lab.world.tables)[0].id;
+    lab.execute(Command::CancelOperation { id }).unwrap();
     lab.run_tests(10);
     assert!(lab.inventory() == before && !lab.status().contains("test"), "{}", lab.status());
 
@@ -205,6 +208,29 @@ fn preview_keeps_only_the_cleaned_volumes_of_its_copy() {
     run(&mut lab, configure(Some(("shop".into(), with_command())))).unwrap();
     run(&mut lab, up()).unwrap();
 
+    // Nothing of the branch may be there before the data is cleaned.
+    let mut spec = ServiceSpec { name: "shop-preview-a_web".into(), ..Default::default() };
+    Arc::make_mut(&mut spec.task_template).container.image = skep_image_spec::name::WHOAMI.into();
+    let services = vec![crate::applications::ServiceRequest { spec, ..Default::default() }];
+    let deployment = crate::applications::Deployment {
+        application: "shop-preview-a".into(),
+        is_preview: true,
+        services,
+        ..Default::default()
+    };
+    let deploy = Command::Deploy { deployment: Box::new(deployment) };
+    let spec = SecretSpec { name: "shop-preview-a_key".into(), data: SecretBytes::new(vec![1]), ..Default::default() };
+    let id = skep_model::SecretId::random();
+    let owner = lab.world.tables.applications.by_name("shop-preview-a").unwrap().owner();
+    lab.world.write(vec![Action::Create(
+        skep_model::Secret::new(id, owner, skep_model::owner::Author::Deployer, spec).into(),
+    )]);
+    assert!(lab.execute(deploy.clone()).unwrap_err().contains("is not empty"));
+
+    lab.execute(Command::RemoveSecret { id, force: true }).unwrap();
+    lab.execute(deploy).unwrap();
+    assert!(lab.world.tables.releases.iter().all(|release| release.spec.service("shop-preview-a_web").is_none()));
+
     // While the copy has personal data and the secrets of production, no deployer gets in.
     let has_access = |lab: &Lab| {
         let tables = &lab.world.tables;
@@ -217,10 +243,17 @@ fn preview_keeps_only_the_cleaned_volumes_of_its_copy() {
     assert!(!has_access(&lab));
     lab.run_tests(30);
     assert!(has_access(&lab));
-    let owner = lab.world.tables.applications.by_name("shop-preview-a").unwrap().owner();
     let left = lab.world.tables.objects().filter(|object| object.owner() == Some(owner));
-    assert_eq!(left.map(|object| object.key().kind()).collect::<Vec<_>>(), ["application", "volume"]);
+    let mut kinds = Vec::from_iter(left.map(|object| object.key().kind()));
+    kinds.sort_unstable();
+    assert_eq!(kinds, ["application", "release", "service", "task", "volume"]);
     assert_eq!(lab.copies("shop-preview-a_data"), "n2:Current");
+    // A volume that the preview creates itself has no plan.
+    let restored = crate::managed_volumes::stored(&lab.world.tables, "shop-preview-a_data").unwrap();
+    let own = ManagedVolume { backup_plan: None, ..(**restored).clone() };
+    lab.world.write(vec![Action::Update(own.into())]);
+    lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
+    assert_eq!(crate::managed_volumes::stored(&lab.world.tables, "shop-preview-a_data").unwrap().backups.len(), 0);
 
     // A deployer could leave secrets there for the next attempt to clean the data.
     let mut failed = skep_model::Application::clone(lab.world.tables.application(owner).unwrap());

@@ -8,7 +8,7 @@ use http::header::RETRY_AFTER;
 use http::{HeaderMap, StatusCode};
 use http_body_util::BodyExt as _;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
-use skep_manager_core::certificates::AcmeError;
+use skep_manager_core::routes::certificates::AcmeError;
 use skep_model::with_causes;
 
 /// The delay after a rate limit for which the CA names none.

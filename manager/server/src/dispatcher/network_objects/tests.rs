@@ -213,7 +213,7 @@ fn nodes_that_are_not_woken_miss_nothing() {
             tx.create(cluster());
             let mut spec = ServiceSpec::default();
             Arc::make_mut(&mut spec.task_template).container.image = "web".into();
-            skep_manager_core::objects::service::create(tables, tx, ServiceId::from_u128(1), Owner::Cluster, spec)
+            skep_manager_core::services::service::create(tables, tx, ServiceId::from_u128(1), Owner::Cluster, spec)
                 .unwrap();
         });
         for _ in 0..150 {

@@ -1,0 +1,267 @@
+//! Nodes that still answer, although their disks, their tunnels or their helper processes do not work.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use skep_chaos_tests::{Host, LIMIT, Terminal, TestCluster, require_root};
+
+/// A web server whose page needs the disk.
+const WEB: &str = r#"
+    image: busybox
+    init: true
+    command:
+      - sh
+      - -c
+      - mkdir -p /w/cgi-bin /data; printf '#!/bin/sh\necho >>/data/n && echo && echo stored' >/w/cgi-bin/w; chmod +x /w/cgi-bin/w; exec httpd -f -h /w
+    x-routes: [{host: shop.test, port: 80, http_only: true}]
+"#;
+/// Prints "all work" if twelve requests in a row succeed.
+const VISIT: &str = "test $(seq 12 | xargs -I_ sh -c 'curl -fsm 2 -H Host:shop.test 127.0.0.1/cgi-bin/w || exit 255' | grep -c stored) = 12 && echo all work";
+pub(crate) const BLOCK_TUNNELS: &str = "nft 'add table inet block; add chain inet block in { type filter hook prerouting priority -400; }; add rule inet block in udp dport 4789 drop'";
+pub(crate) const OPEN_TUNNELS: &str = "nft delete table inet block";
+const HEALTH: &str = "curl -sm 2 -o /dev/null -w '%{http_code}' 127.0.0.1/.well-known/skep-health";
+
+pub(crate) fn terminal(host: &Host) -> Terminal<'_> {
+    Terminal::new(host, host.dir().join("shop"))
+}
+
+/// Gives a host a disk of its own for the daemon's data.
+pub(crate) fn mount_disk(host: &Host, size: &str, inodes: u32) {
+    let data = host.data().display().to_string();
+    terminal(host).ok(&format!("mkdir -p {data}; truncate -s {size} ../disk; mkfs.ext4 -q -N {inodes} ../disk; mount -o loop,errors=remount-ro ../disk {data}"));
+}
+
+/// Stops a helper process of a host, such as `proxy`, without ending it.
+pub(crate) fn hang(host: &Host, helper: &str) {
+    terminal(host).ok(&format!(
+        "kill -STOP $(grep -slaP '\\x00{helper}\\x00{}/' /proc/*/cmdline | cut -d/ -f3)",
+        host.dir().display()
+    ));
+}
+
+/// Returns a cluster of managers. The first one leads, and has its data on a small disk.
+fn with_small_disk(count: u8) -> TestCluster {
+    let cluster = TestCluster::new(count);
+    mount_disk(cluster.host(1), "400M", 4000);
+    cluster.hosts().for_each(Host::start_daemon_with_slow_elections);
+    cluster.form_swarm(count.into());
+    cluster.hosts().for_each(Host::import_busybox);
+    cluster
+}
+
+/// Adds a receiver of alerts on a host, and returns its messages.
+pub(crate) fn receive_alerts(host: &Host, delay: &str) -> mpsc::Receiver<String> {
+    let listener = host.within_network(|| TcpListener::bind("0.0.0.0:0").unwrap());
+    let port = listener.local_addr().unwrap().port();
+    let (sender, messages) = mpsc::channel();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut request = Vec::new();
+            stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+            drop(stream.read_to_end(&mut request));
+            drop(stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n"));
+            drop(sender.send(String::from_utf8_lossy(&request).into_owned()));
+        }
+    });
+    host.ok(&[
+        "alert",
+        "add",
+        "--delay",
+        delay,
+        "--name",
+        &format!("port-{port}"),
+        &format!("http://{}:{port}/", host.addr()),
+    ]);
+    messages
+}
+
+#[track_caller]
+pub(crate) fn expect_first(alerts: &mpsc::Receiver<String>, cause: &str) {
+    let first = alerts.recv_timeout(LIMIT).unwrap();
+    assert!(first.contains(cause), "{first}");
+}
+
+pub(crate) fn make_read_only(host: &Host) {
+    terminal(host).ok(&format!("mount -o remount,abort {0} || true; ! touch {0}/x", host.data().display()));
+}
+
+/// The data disk of a host hangs while this exists.
+pub(crate) struct FrozenDisk<'a>(&'a Host);
+
+impl<'a> FrozenDisk<'a> {
+    pub(crate) fn new(host: &'a Host) -> Self {
+        terminal(host).ok(&format!("fsfreeze -f {}", host.data().display()));
+        Self(host)
+    }
+}
+
+impl Drop for FrozenDisk<'_> {
+    fn drop(&mut self) {
+        let _ = self.0.exec("fsfreeze", &["-u", &self.0.data().display().to_string()]);
+    }
+}
+
+#[test]
+fn leader_whose_disk_hangs_gives_up_its_role_its_tasks_and_its_visitors() {
+    require_root!();
+    let cluster = with_small_disk(3);
+    let [sick, good] = [1, 2].map(|number| terminal(cluster.host(number)));
+    good.write("compose.yaml", &format!("services:\n  web:{WEB}    deploy: {{replicas: 3}}"));
+    good.ok("skep up");
+    sick.prints("skep ps", "shop_web");
+
+    let healthy = cluster.host(2).running();
+    let frozen = FrozenDisk::new(cluster.host(1));
+    good.awaits("skep why", "n1 is out of service: its disk with");
+    assert_ne!(cluster.leader(2), 1);
+    cluster.host(2).await_replicas("shop_web", "3/3");
+    good.awaits(VISIT, "all work");
+    sick.awaits(VISIT, "all work");
+    sick.prints(HEALTH, "503");
+    good.prints(HEALTH, "200");
+    assert!(healthy.iter().all(|task| cluster.host(2).running().contains(task)));
+
+    drop(frozen);
+    good.awaits("skep why", "No problems");
+    sick.awaits(HEALTH, "200");
+    sick.awaits("skep ps -q | wc -l", "0");
+}
+
+#[test]
+fn volume_on_a_read_only_disk_fails_over() {
+    require_root!();
+    let cluster = with_small_disk(3);
+    let good = terminal(cluster.host(2));
+    let volume = "volumes: {data: {x-standby: {every: 10s, failover: {max-loss: 5m}}}}";
+    good.write(
+        "compose.yaml",
+        &format!("services:\n  db:{WEB}    x-exclusive: true\n    volumes: ['data:/data']\n{volume}"),
+    );
+    good.ok("for n in n2 n3; do skep node update --availability pause $n; done; skep up; skep node activate n2; skep node activate n3");
+    good.awaits("skep status | grep ^shop_data", " ago");
+
+    make_read_only(cluster.host(1));
+    good.awaits("skep why db; skep node ls", "is read-only");
+    good.awaits(VISIT, "all work");
+}
+
+#[test]
+fn only_manager_sends_an_alert_about_its_read_only_disk() {
+    require_root!();
+    let cluster = with_small_disk(1);
+    let alerts = receive_alerts(cluster.host(1), "10s");
+    make_read_only(cluster.host(1));
+    expect_first(&alerts, "is read-only");
+}
+
+#[test]
+fn full_disk_costs_the_task_that_fills_it_but_no_volume_and_no_plain_container() {
+    require_root!();
+    let cluster = with_small_disk(1);
+    let shell = terminal(cluster.host(1));
+    shell.ok(
+        "skep run -d --name plain --init --health-cmd true --health-interval 200ms -v kept:/kept busybox sleep 999",
+    );
+    shell.ok("skep exec plain fallocate -l 150M /large; skep service create --update-monitor 1s --name hog --init busybox sleep 999");
+    shell.ok("skep exec hog fallocate -l 1G /log || true");
+    shell.awaits("skep why", "it has removed task hog.1");
+    cluster.host(1).await_replicas("hog", "1/1");
+    shell.ok(&format!("test $(find {} -xdev -name 'tenant-*' | wc -l) -lt 3", cluster.host(1).dir().display()));
+
+    let sizes = "skep system df --format '{{.Size}}' | tr -d ' B' | tr k K | numfmt --from=auto | awk '{sum += $1} END {print sum}'";
+    let totals = shell.ok(&format!("{sizes}; du -sxB1 {} | cut -f1", cluster.host(1).data().display()));
+    let totals = Vec::from_iter(totals.lines().map(|line| line.parse::<f64>().unwrap()));
+    assert!((totals[0] / totals[1] - 1.0).abs() < 0.02, "{totals:?}");
+
+    shell.ok("skep exec plain sh -c 'cd /kept; seq 4000 | xargs touch 2>/dev/null || true'");
+    shell.awaits("skep why", "has run out of inodes");
+    shell.awaits("skep why", "volume kept: ");
+    shell.ok("skep service rm hog; skep exec plain ls /large /kept/1");
+}
+
+#[test]
+fn hung_helpers_are_replaced_and_a_node_without_tunnels_loses_its_visitors() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 1);
+    cluster.hosts().for_each(Host::import_busybox);
+    let [good, hung, blocked] = [1, 2, 3].map(|number| terminal(cluster.host(number)));
+    good.write(
+        "compose.yaml",
+        &format!("services:\n  web:{WEB}    deploy: {{placement: {{constraints: [node.hostname==n1]}}}}"),
+    );
+    good.ok("skep up");
+
+    hang(cluster.host(2), "proxy");
+    hang(cluster.host(2), "datapath");
+    blocked.ok(BLOCK_TUNNELS);
+    hung.awaits(VISIT, "all work");
+    good.awaits("skep why", "n3 is out of service: its tunnels get no answer");
+    blocked.awaits(HEALTH, "503");
+    blocked.ok(OPEN_TUNNELS);
+    good.awaits("skep why", "No problems");
+}
+
+#[test]
+fn database_outlives_a_neighbour_that_leaks_memory() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    cluster.host(1).import_busybox();
+    let shell = terminal(cluster.host(1));
+    shell.write("compose.yaml", r#"
+services:
+  db: {image: busybox, init: true, command: "sh -c 'dd if=/dev/zero bs=120M count=1 | sleep 999'", mem_reservation: 150m}
+  leak:
+    image: busybox
+    command: "sh -c 'until test -e /go; do sleep 1; done; exec dd if=/dev/zero of=/dev/null bs=300M count=1'"
+    mem_limit: 500m
+"#);
+    shell.ok("skep up");
+
+    // The cgroup around all containers stands for the memory of the host.
+    let cgroup = cluster.host(1).cgroup();
+    shell.ok(&format!("cd /sys/fs/cgroup; if cd memory/{cgroup}; then echo 200M | tee memory.limit_in_bytes memory.memsw.limit_in_bytes; else echo 200M >./{cgroup}/memory.max; echo 0 >./{cgroup}/memory.swap.max; fi || true"));
+    shell.ok("skep exec leak touch /go || true");
+    shell.awaits("skep why leak", "node n1 ran out of memory, and its largest user was");
+    shell.ok("skep exec db pidof dd");
+}
+
+#[test]
+fn cluster_starts_again_after_a_year() {
+    require_root!();
+    let cluster = TestCluster::swarm(4, 3);
+    let [manager, worker] = [1, 4].map(|number| terminal(cluster.host(number)));
+    manager.awaits("skep why", "No problems");
+    let nodes = manager.ok("skep node ls -q");
+    cluster.hosts().for_each(Host::kill_daemon);
+    for host in cluster.hosts() {
+        host.set_clock_offset_hours(365 * 24);
+        host.start_daemon();
+    }
+    manager.awaits("skep why", "n4 is down, and its certificate has expired");
+    worker.fails("skep why", "has expired");
+
+    // The expired node also needs a valid join token.
+    let join = |token: String| format!("skep swarm join --token {} {}", token.trim(), cluster.host(1).addr());
+    let old = manager.ok("skep swarm join-token -q worker");
+    let new = manager.ok("skep swarm join-token -q --rotate worker");
+    worker.fails(&join(old), "a valid join token is necessary");
+    worker.ok(&join(new));
+    manager.awaits("skep why", "No problems");
+    assert_eq!(manager.ok("skep node ls -q"), nodes);
+
+    cluster.host(4).set_clock_offset_hours(365 * 24 + 2);
+    manager.awaits("skep node ls", "ahead of the leader's");
+}
+
+#[test]
+fn survival_counts_the_majority_of_a_replicated_database() {
+    require_root!();
+    let cluster = TestCluster::swarm(3, 3);
+    let shell = terminal(cluster.host(1));
+    shell.ok("skep service create -d --name etcd --replicas 3 --replicas-max-per-node 1 --mount src=data,dst=/data skep/whoami");
+    cluster.host(1).await_replicas("etcd", "3/3");
+    shell.ok("skep node drain --force n3");
+    shell.awaits("skep plan --lose n2", "etcd would have 1 of 3 replicas");
+}

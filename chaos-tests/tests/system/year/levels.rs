@@ -1,0 +1,94 @@
+//! Measures everything that a node could leak, charts it, and finds out what keeps growing.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use skep_chaos_tests::TestCluster;
+
+use crate::sick_nodes::terminal;
+
+/// Prints a value, its unit and its subject in each line.
+const MEASURE: &str = r#"
+set +e; exec 2>/dev/null
+for name in daemon proxy datapath; do
+    pid=$(grep -laP "\x00$name\x00.*$DIR/" /proc/*/cmdline | cut -d/ -f3 | tail -1)
+    awk -v name=$name '/^RssAnon/ {print $2, "KiB", name} /^Threads/ {print $2, "threads", name}' /proc/$pid/status
+    echo $(ls /proc/$pid/fd | wc -l) descriptors $name
+done
+echo $(wc -l </proc/self/mountinfo) mounts host
+echo $(find /sys/fs/cgroup/$CGROUP /sys/fs/cgroup/memory/$CGROUP -type d | wc -l) cgroups host
+echo $(nft list ruleset | wc -l) rules host
+echo $(ip -o link | wc -l) interfaces host
+cd $DIR
+for dir in data/* run exec backups; do
+    du -sxk $dir | awk '{print $1, "KiB", $2}'
+    du -sx --inodes $dir | awk '{print $1, "files", $2}'
+done
+"#;
+
+/// The daily values of each level on the three nodes.
+#[derive(Default)]
+pub(super) struct Levels(BTreeMap<String, [Vec<u64>; 3]>);
+
+impl Levels {
+    /// Adds the values of a day, and writes all values and their charts.
+    pub(super) fn measure(&mut self, cluster: &TestCluster) {
+        for (number, host) in cluster.hosts().enumerate() {
+            let output = terminal(host).ok(&format!("DIR={} CGROUP={}{MEASURE}", host.dir().display(), host.cgroup()));
+            for (value, name) in output.lines().filter_map(|line| line.split_once(' ')) {
+                self.0.entry(name.to_owned()).or_default()[number].push(value.parse().unwrap());
+            }
+        }
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/soak");
+        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::write(dir.join("year.json"), serde_json::to_vec(&self.0).unwrap()).unwrap();
+        std::fs::write(dir.join("year.svg"), self.chart()).unwrap();
+    }
+
+    /// Describes the levels that are usually higher in the last quarter than they ever were in the first half.
+    pub(super) fn growing(&self) -> Vec<String> {
+        let mut found = Vec::new();
+        for (name, nodes) in &self.0 {
+            // Tasks move between the nodes, so the highest node counts.
+            let early = nodes.iter().flat_map(|days| &days[..days.len() / 2]).max().copied().unwrap_or(0);
+            let late = nodes.iter().map(|days| median(&days[days.len() * 3 / 4..])).max().unwrap_or(0);
+            let noise = early / 10 + if name.starts_with("KiB") { 512 } else { 5 };
+            if late > early + noise {
+                found.push(format!("{name}: from {early} to {late}"));
+            }
+        }
+        found
+    }
+
+    /// Returns a picture with a chart for each level, and a line for each node.
+    fn chart(&self) -> String {
+        let height = self.0.len().div_ceil(5) * 110;
+        let mut svg = format!(
+            "<svg xmlns='http://www.w3.org/2000/svg' width='1250' height='{height}' font-family='sans-serif' font-size='12' style='background:white'>"
+        );
+        for (place, (name, nodes)) in self.0.iter().enumerate() {
+            let top = nodes.iter().flatten().max().copied().unwrap_or(0).max(1);
+            svg += &format!(
+                "<g transform='translate({} {})'><text y='-5'>{top} {name}</text><rect width='230' height='80' fill='#eee'/>",
+                place % 5 * 250 + 10,
+                place / 5 * 110 + 20
+            );
+            for (days, colour) in nodes.iter().zip(["crimson", "teal", "navy"]) {
+                let points = days
+                    .iter()
+                    .enumerate()
+                    .map(|(day, value)| format!("{},{}", day * 230 / days.len(), 80 - value * 80 / top));
+                svg +=
+                    &format!("<polyline fill='none' stroke='{colour}' points='{}'/>", Vec::from_iter(points).join(" "));
+            }
+            svg += "</g>";
+        }
+        svg + "</svg>"
+    }
+}
+
+fn median(values: &[u64]) -> u64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_unstable();
+    sorted.get(sorted.len() / 2).copied().unwrap_or(0)
+}

@@ -1,0 +1,134 @@
+//! `skep operation`: lists, watches and cancels the work of the cluster.
+
+use anyhow::{Context as _, bail};
+use serde::Serialize;
+use skep_api_types::operation::{Operation, OperationState};
+
+use crate::client::{Client, escape};
+use crate::operations::print_escaped;
+use crate::output::{ListArgs, ago, escape_controls, print_line};
+use crate::watcher::Watcher;
+
+const PATH: &str = "/skep/v1/all-operations";
+
+#[derive(clap::Subcommand)]
+pub(crate) enum OperationCommand {
+    /// List the operations that run or wait
+    #[command(alias = "list")]
+    Ls {
+        /// Also show the last 200 that have ended
+        #[arg(short, long)]
+        all: bool,
+        /// Format the output with a Go template, or as json
+        #[arg(long)]
+        format: Option<String>,
+    },
+    /// Show the progress of an operation until it ends, and fail unless it has succeeded
+    Watch {
+        /// ID of the operation, or its start
+        id: String,
+    },
+    /// Cancel an operation and its parts; a deployment is rolled back
+    Cancel {
+        /// ID of the operation, or its start
+        id: String,
+    },
+}
+
+pub(crate) async fn run(client: &Client, command: OperationCommand) -> anyhow::Result<()> {
+    match command {
+        OperationCommand::Ls { all, format } => list(client, all, format).await,
+        OperationCommand::Watch { id } => watch(client, &id).await,
+        OperationCommand::Cancel { id } => cancel(client, &id).await,
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Row {
+    #[serde(rename = "ID")]
+    id: String,
+    title: String,
+    author: String,
+    state: OperationState,
+    since: String,
+    details: String,
+}
+
+async fn list(client: &Client, all: bool, format: Option<String>) -> anyhow::Result<()> {
+    let mut operations: Vec<Operation> = client.get(PATH).await?;
+    operations.retain(|operation| all || !operation.state.has_ended());
+    if format.as_deref() == Some("json") {
+        return operations.iter().try_for_each(|operation| print_line(&serde_json::to_string(operation)?));
+    }
+    let rows = operations.iter().map(|operation| Row {
+        id: format!("{:.12}", operation.id),
+        title: escape_controls(&operation.title),
+        author: escape_controls(operation.author.as_deref().unwrap_or("(cluster)")),
+        state: operation.state,
+        since: ago(operation.since),
+        details: escape_controls(&operation.details),
+    });
+    let columns = [
+        ("ID", "ID"),
+        ("Title", "OPERATION"),
+        ("Author", "BY"),
+        ("State", "STATE"),
+        ("Since", "SINCE"),
+        ("Details", "DETAILS"),
+    ];
+    ListArgs::with_format(format).print(&columns, &Vec::from_iter(rows))
+}
+
+/// Returns the operation whose ID starts with `prefix`, and its parts.
+async fn fetch(client: &Client, prefix: &str) -> anyhow::Result<Vec<Operation>> {
+    anyhow::ensure!(!prefix.is_empty(), "the ID of the operation is empty");
+    let mut all: Vec<Operation> = client.find(PATH).await?.unwrap_or_default();
+    let count = all.iter().filter(|operation| operation.id.starts_with(prefix)).count();
+    anyhow::ensure!(count <= 1, "the IDs of several operations start with {prefix}");
+    all.retain(|operation| operation.parent.iter().chain([&operation.id]).any(|id| id.starts_with(prefix)));
+    Ok(all)
+}
+
+async fn watch(client: &Client, id: &str) -> anyhow::Result<()> {
+    // A host that is no manager would look like an outage.
+    let is_unknown = fetch(client, id).await?.is_empty();
+    let ended = Watcher::of_operation(id)
+        .run(async |display| {
+            let family = fetch(client, id).await?;
+            for operation in family.iter().filter(|operation| !operation.state.has_ended()) {
+                display.show(&operation.id, &format!("{}: {}", operation.title, operation.details));
+            }
+            Ok(family.iter().all(|operation| operation.state.has_ended()).then_some(family))
+        })
+        .await?;
+    ended.first().with_context(|| match is_unknown {
+        true => format!("there is no operation {id}: see 'skep operation ls --all'"),
+        false => "the operation has ended, and its result is not kept: 'skep status' shows any problem".to_owned(),
+    })?;
+    let mut errors = Vec::new();
+    for Operation { title, details, state, .. } in ended {
+        match state {
+            OperationState::Succeeded => print_escaped(&format!("The {title} has succeeded."))?,
+            OperationState::Cancelled => errors.push(escape_controls(&format!("the {title} was cancelled {details}"))),
+            _ => errors.push(escape_controls(&format!("the {title} has failed: {details}"))),
+        }
+    }
+    if !errors.is_empty() {
+        bail!(errors.join("\n"));
+    }
+    Ok(())
+}
+
+async fn cancel(client: &Client, id: &str) -> anyhow::Result<()> {
+    let before = fetch(client, id).await?;
+    client.post(&format!("{PATH}/{}/cancel", escape(id))).await?;
+    let after = fetch(client, id).await?;
+    for Operation { id, title, .. } in before.iter().filter(|operation| !operation.state.has_ended()) {
+        print_escaped(&match after.iter().find(|operation| operation.id == *id && !operation.state.has_ended()) {
+            Some(rest) => format!("The {title} ends after this step: {}.", rest.details),
+            None => format!("Cancelled the {title}."),
+        })?;
+    }
+    Ok(())
+}

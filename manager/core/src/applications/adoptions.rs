@@ -1,0 +1,28 @@
+//! Moves applications from Docker to this cluster, and back (ADR 67).
+//!
+//! ```text
+//! Copying ▶ Stopping ▶ Finishing ▶ Starting ▶ Adopted ▶ Checking
+//!    │         │           │          │          ▲─────────┤
+//!    │         │           │          └────▶ Removing ◀────┘
+//!    │         └───────────┴──────▶ Returning ◀──┘
+//!    └────────────────────────────▶ Returned
+//! ```
+//!
+//! Invariant: the cluster only deploys after every node has confirmed that Docker's containers have stopped, and Docker
+//! only starts them after every node has confirmed that the cluster's tasks have stopped.
+//!
+//! - `commands` starts and undoes an adoption. `takeover` has the changes that make the application the cluster's.
+//! - `steps` takes an adoption from phase to phase, and `orders` tells the nodes their part.
+
+mod commands;
+mod orders;
+mod steps;
+mod takeover;
+#[cfg(test)]
+mod tests;
+
+pub use commands::{AdoptionPreview, preview};
+pub(crate) use commands::{start, undo};
+pub use orders::{record_result, work_id, work_of_node};
+pub use steps::plan;
+pub use takeover::AdoptionRequest;

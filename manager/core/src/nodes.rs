@@ -1,0 +1,16 @@
+//! Nodes, and the cluster that they form.
+//!
+//! - `node`, `managers` and `cluster` carry out commands, within what `quorum` allows.
+//! - `reboots`, which includes upgrades, `node_removal` and `cluster_version` take several steps.
+//! - `builds` chooses the node for a build, and `images` says which images a node may fetch and must keep.
+
+pub mod builds;
+pub(crate) mod cluster;
+pub mod cluster_version;
+pub mod images;
+pub mod managers;
+pub(crate) mod node;
+pub mod node_removal;
+pub mod quorum;
+pub mod reboots;
+pub mod restrictions;

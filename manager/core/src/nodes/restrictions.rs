@@ -1,0 +1,170 @@
+//! Decides which work a node loses because of its conditions (ADR 91).
+//!
+//! The cure must not be worse than the fault: a fault of most nodes restricts none of them, and the last address and the
+//! last task of a service stay in use.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_model::condition::{Condition, ConditionKind, Restrictions};
+use skep_model::node::NodeStatus;
+use skep_model::{ClusterVersion, Node, NodeState, Task, TaskId, TaskState, Timestamp};
+use skep_tables::{Key, Tables, Transaction};
+
+use crate::managed_volumes::{failover_after_loss, mounts};
+use crate::routes::{self, public_addresses};
+use crate::services::orchestrator::forecast;
+
+/// The number of working nodes that must be silent before a node's own tunnels are at fault. With one, either end may be.
+const WITNESSES_MIN: usize = 2;
+/// The time that the other nodes get to report the same fault. They do not run their tests at the same moment.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(6);
+/// The time that a node gets to set up its tunnels before its silence counts.
+const TUNNEL_SETUP_TIME: Duration = Duration::from_secs(20);
+
+/// Returns the transaction that changes the restrictions of one node. The decision for the next node depends on it.
+#[must_use]
+pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
+    let mut transaction = Transaction::new(now);
+    if tables.cluster().is_some_and(|cluster| cluster.version < ClusterVersion::CONDITIONS) {
+        return transaction;
+    }
+
+    let majorities = Majorities::count(tables, now);
+    for node in tables.nodes.find(Key::Impaired) {
+        let restrictions = decide(tables, node, &majorities, now);
+        if restrictions == node.restrictions {
+            continue;
+        }
+
+        // A node that returns to service stays down until its next session, like any other.
+        let mut status = node.status.clone();
+        if restrictions.is_out_of_service && status.state == NodeState::Ready {
+            let message = fault(tables, node, now).map(|(_, condition)| condition.cause.clone()).unwrap_or_default();
+            status = NodeStatus { state: NodeState::Down, message, since: now, keeps_tasks_until: now, ..status };
+        }
+        transaction.update(Node { restrictions, status, ..Node::clone(node) });
+        break;
+    }
+    transaction
+}
+
+/// The kinds of trouble that most nodes share. Their cause is then outside of the nodes, and the others could not take the load.
+struct Majorities {
+    have_faults: bool,
+    have_shortages: bool,
+}
+
+impl Majorities {
+    fn count(tables: &Tables, now: Timestamp) -> Self {
+        let nodes = Vec::from_iter(tables.nodes.iter().filter(|node| is_reporting(node)));
+        let half = nodes.len() / 2;
+        Self {
+            have_faults: nodes.iter().filter(|node| fault(tables, node, now).is_some()).count() > half,
+            have_shortages: nodes.iter().filter(|node| has_shortage(node)).count() > half,
+        }
+    }
+}
+
+fn decide(tables: &Tables, node: &Node, majorities: &Majorities, now: Timestamp) -> Restrictions {
+    if !is_reporting(node) {
+        return Restrictions::default();
+    }
+    let Some((kind, _)) = fault(tables, node, now).filter(|_| !majorities.have_faults) else {
+        return Restrictions {
+            is_last_resort: has_shortage(node) && !majorities.have_shortages,
+            ..Restrictions::default()
+        };
+    };
+
+    let since = node.restrictions.faulty_since.unwrap_or(now);
+    let suspected = Restrictions { is_last_resort: true, faulty_since: Some(since), ..Restrictions::default() };
+    if !node.restrictions.is_out_of_service && now.end_of_wait(since, CONFIRMATION_TIME).is_some() {
+        return suspected;
+    }
+
+    // A node without tasks only keeps its tunnels for a proxy or the routing mesh. Without tunnels, its test would always pass.
+    let keeps_tunnels = tables.services.has(Key::Ingress) || routes::proxies(tables).any(|proxy| proxy.node == node.id);
+    if kind == ConditionKind::Tunnels && !keeps_tunnels {
+        return suspected;
+    }
+
+    let kept_tasks = kept_tasks(tables, node, now);
+    let mut other_proxies =
+        routes::proxies(tables).filter(|proxy| proxy.node != node.id).filter_map(|proxy| tables.nodes.get(proxy.node));
+    let has_other_address = other_proxies.any(|other| public_addresses::can_serve(other));
+
+    // Only the node's own tasks and its own proxy reach a task behind broken tunnels, so they have to stay with it.
+    if kind == ConditionKind::Tunnels && !kept_tasks.is_empty() {
+        let owners =
+            BTreeSet::from_iter(kept_tasks.iter().filter_map(|&id| tables.tasks.get(id)).map(|task| task.owner));
+        let is_needed_by_site = tables.services.find(Key::Routes).any(|service| owners.contains(&service.owner));
+        return Restrictions { gets_no_visitors: has_other_address && !is_needed_by_site, ..suspected };
+    }
+    Restrictions { gets_no_visitors: has_other_address, is_out_of_service: true, kept_tasks, ..suspected }
+}
+
+/// Returns whether the stored conditions of a node count. Those of a node that has merely vanished are out of date.
+fn is_reporting(node: &Node) -> bool {
+    node.status.state == NodeState::Ready || node.restrictions.is_out_of_service
+}
+
+/// Returns whether new tasks would probably fail on a node, although its present tasks may work.
+fn has_shortage(node: &Node) -> bool {
+    [ConditionKind::DiskFull, ConditionKind::Memory, ConditionKind::Dns]
+        .iter()
+        .any(|kind| node.description.conditions.contains_key(kind))
+}
+
+/// Returns the condition that keeps the tasks of a node from working, if it has one.
+pub(crate) fn fault<'a>(tables: &Tables, node: &'a Node, now: Timestamp) -> Option<(ConditionKind, &'a Condition)> {
+    let is_restricted = node.restrictions.is_out_of_service || node.restrictions.gets_no_visitors;
+    let is_witness = |peer: &Node| {
+        peer.status.state == NodeState::Ready
+            && now.end_of_wait(peer.status.since, TUNNEL_SETUP_TIME).is_none()
+            && should_answer_pings(tables, peer, now)
+            && !peer.description.conditions.contains_key(&ConditionKind::Tunnels)
+    };
+    for (&kind, condition) in &node.description.conditions {
+        let witnesses =
+            condition.peers.iter().filter_map(|&id| tables.nodes.get(id)).filter(|peer| is_witness(peer)).count();
+        let is_isolated = kind == ConditionKind::Tunnels && (is_restricted || witnesses >= WITNESSES_MIN);
+        if (kind.is_disk_fault() || is_isolated) && (is_restricted || !condition.is_recovering) {
+            return Some((kind, condition));
+        }
+    }
+    None
+}
+
+/// Returns whether a node has needed its tunnels for long enough to set them up. An idle node has no tunnels.
+fn should_answer_pings(tables: &Tables, node: &Node, now: Timestamp) -> bool {
+    let tasks = tables
+        .tasks_of_node(node.id)
+        .filter(|task| task.status.state == TaskState::Running && !task.networks.is_empty());
+    let attachments = tables.attachments.find(Key::Node(node.id)).map(|attachment| attachment.meta.created_at);
+    tasks
+        .filter_map(|task| task.running_since)
+        .chain(attachments)
+        .any(|since| now.end_of_wait(since, TUNNEL_SETUP_TIME).is_none())
+}
+
+/// Returns the running tasks of a node that have no other replica, no possible replacement and no failover.
+fn kept_tasks(tables: &Tables, node: &Node, now: Timestamp) -> BTreeSet<TaskId> {
+    let runs = |task: &Task| task.is_runnable() && task.status.state == TaskState::Running;
+    let running = tables.tasks_of_node(node.id).filter(|task| runs(task));
+    // The set only shrinks: the lease of any other task may have ended already.
+    if node.restrictions.is_out_of_service {
+        return running.map(|task| task.id).filter(|id| node.restrictions.kept_tasks.contains(id)).collect();
+    }
+
+    let after = forecast::after_loss(tables, node, now);
+    let has_substitute = |task: &Task| {
+        let others = after.tasks_of_service(task.service_id).filter(|other| other.is_runnable());
+        others.filter_map(|other| after.nodes.get(other.node_id?)).any(|home| home.status.state == NodeState::Ready)
+    };
+    let fails_over = |task: &Task| {
+        let volumes = Vec::from_iter(mounts::names(task));
+        !volumes.is_empty() && volumes.iter().all(|name| failover_after_loss(&after, name, now).is_some())
+    };
+    running.filter(|task| !has_substitute(task) && !fails_over(task)).map(|task| task.id).collect()
+}

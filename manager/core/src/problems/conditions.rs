@@ -1,0 +1,56 @@
+//! The problems that nodes find in themselves.
+
+use skep_model::Node;
+use skep_model::condition::{Condition, ConditionKind};
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+
+/// Describes a condition of a node, and the leader's response to it.
+#[must_use]
+pub fn of_condition(node: &Node, kind: ConditionKind, condition: &Condition) -> Problem {
+    let name = node.display_name();
+    let restrictions = &node.restrictions;
+    let is_reason = restrictions.is_out_of_service && (kind.is_disk_fault() || kind == ConditionKind::Tunnels);
+    let state = if is_reason { " is out of service" } else { "" };
+
+    let mut evidence = condition.evidence.clone();
+    if is_reason && !restrictions.kept_tasks.is_empty() {
+        evidence.push("the tasks that no other node can replace keep running there".to_owned());
+    }
+    if condition.is_recovering {
+        evidence.push("the node passes this test again, and waits to see whether that lasts".to_owned());
+    }
+    let problem = Problem::new(format!("node {name}{state}: {}", condition.cause))
+        .about(ProblemSubject::Node(node.id), ProblemKind::Condition(kind))
+        .with_remedy(remedy(kind, &name));
+    Problem { evidence, node: name, ..problem }
+}
+
+/// Returns the problem of a node's disk that makes programs fail.
+pub(super) fn of_unusable_disk(node: &Node) -> Option<Problem> {
+    let mut all = node.description.conditions.iter();
+    let (&kind, condition) = all.find(|(kind, _)| kind.is_disk_fault() || **kind == ConditionKind::DiskFull)?;
+    Some(of_condition(node, kind, condition))
+}
+
+fn remedy(kind: ConditionKind, node: &str) -> String {
+    match kind {
+        ConditionKind::DiskHangs => {
+            format!("Read 'dmesg' on {node}, and ask your provider about its storage. The node recovers by itself.")
+        }
+        ConditionKind::DiskErrors => {
+            format!("Read 'dmesg' on {node}. Reboot the host to check its file system, or replace the server.")
+        }
+        ConditionKind::Tunnels => {
+            format!("Check the firewalls of {node} and of your provider. The node recovers by itself.")
+        }
+        ConditionKind::DiskFull | ConditionKind::DiskFilling => format!(
+            "See what uses the space with 'skep --node {node} system df'. Then delete data, move a volume with 'skep volume move', or enlarge the disk."
+        ),
+        ConditionKind::Eviction => {
+            "Let the program log to its standard output, and keep its data in a volume.".to_owned()
+        }
+        ConditionKind::Memory => "Set deploy.resources.limits.memory for the largest user, or add memory.".to_owned(),
+        ConditionKind::Dns => format!("Check /etc/resolv.conf on {node}, and the servers that it names."),
+        ConditionKind::Clock => format!("Run 'timedatectl set-ntp true' on {node} and on the managers."),
+    }
+}

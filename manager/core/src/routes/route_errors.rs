@@ -1,0 +1,181 @@
+//! Decides when the share of status 5xx on a route has risen so much that it is a problem, and when that ends.
+//!
+//! The counts stay on the nodes. The store only has the decision, in [`Service::failing_routes`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use skep_encoding::Extensible;
+use skep_model::application::ReleaseReason;
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::route::RouteErrors;
+use skep_model::{Service, Timestamp};
+use skep_tables::{Tables, Transaction};
+
+use crate::outcome::Outcome;
+use crate::queries::releases;
+use crate::routes;
+
+/// The share of errors, in percent, that is a problem: three times the usual one, within these bounds.
+const THRESHOLD_MIN: u64 = 5;
+const THRESHOLD_MAX: u64 = 50;
+/// The number of errors in one minute, or in five, below which the share may be chance.
+const ERRORS_PER_MINUTE_MIN: u64 = 10;
+const ERRORS_PER_FIVE_MINUTES_MIN: u64 = 5;
+/// The lowest share, in percent, at which so few errors count.
+const QUIET_THRESHOLD_MIN: u64 = 20;
+/// The change of the share that is stored. Each change is an entry in Raft's log.
+const PERCENT_STEP: u8 = 10;
+/// A release at most this long before the errors is their likely cause.
+const RELEASE_WINDOW: Duration = Duration::from_secs(600);
+
+/// The responses of a route in some period.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+pub struct Responses {
+    pub all: u64,
+    /// The number of responses with status 5xx.
+    pub errors: u64,
+}
+
+impl Responses {
+    pub const fn add(&mut self, other: Self) {
+        self.all = self.all.saturating_add(other.all);
+        self.errors = self.errors.saturating_add(other.errors);
+    }
+
+    fn percent(self) -> u64 {
+        (self.errors.saturating_mul(100) / self.all.max(1)).min(100)
+    }
+}
+
+/// The recent responses of a route.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize, Deserialize)]
+pub struct RouteTraffic {
+    pub last_minute: Responses,
+    /// Includes `last_minute`.
+    pub last_five_minutes: Responses,
+    /// The rest of the last hour.
+    pub earlier: Responses,
+    /// Whether a node that serves the route has not reported its share.
+    pub is_incomplete: bool,
+}
+
+impl RouteTraffic {
+    pub const fn add(&mut self, other: Self) {
+        self.last_minute.add(other.last_minute);
+        self.last_five_minutes.add(other.last_five_minutes);
+        self.earlier.add(other.earlier);
+    }
+
+    /// Returns the state of a route after this measurement.
+    fn judge(self, before: Option<RouteErrors>, now: Timestamp) -> Option<RouteErrors> {
+        let Self { last_minute: minute, last_five_minutes: five, earlier, is_incomplete } = self;
+        let usual = before.map_or_else(|| earlier.percent(), |errors| errors.usual_percent.into());
+        let threshold = (3 * usual).clamp(THRESHOLD_MIN, THRESHOLD_MAX);
+        let latest = if minute.all >= ERRORS_PER_MINUTE_MIN { minute } else { five };
+        if latest.percent() < threshold / 2 {
+            // The proxy of a silent node may still answer the requests that the others do not see.
+            return before.filter(|_| is_incomplete && latest.all < ERRORS_PER_MINUTE_MIN);
+        }
+        let is_busy_and_bad = minute.errors >= ERRORS_PER_MINUTE_MIN && minute.percent() >= threshold;
+        let is_quiet_and_bad = minute.errors > 0
+            && five.errors >= ERRORS_PER_FIVE_MINUTES_MIN
+            && five.percent() >= threshold.max(QUIET_THRESHOLD_MIN);
+        let new = RouteErrors { since: now, percent: latest.percent() as u8, usual_percent: usual as u8 };
+        match before {
+            Some(old) if old.percent.abs_diff(new.percent) >= PERCENT_STEP => {
+                Some(RouteErrors { since: old.since, ..new })
+            }
+            Some(old) => Some(old),
+            None => (is_busy_and_bad || is_quiet_and_bad).then_some(new),
+        }
+    }
+}
+
+/// Updates the failing routes of all services. `traffic` has the sums of all nodes, by `HOST[/PATH]`.
+pub(crate) fn observe(tables: &Tables, tx: &mut Transaction, traffic: &BTreeMap<String, RouteTraffic>) -> Outcome {
+    for service in tables.services.iter().filter(|service| !service.removed) {
+        let mut failing = BTreeMap::new();
+        for address in service.spec.routes.iter().filter(|_| !service.stopped).map(|route| route.address()) {
+            let before = service.failing_routes.get(&address).copied();
+            if let Some(errors) = traffic.get(&address).and_then(|traffic| traffic.judge(before, tx.at)) {
+                failing.insert(address, errors);
+            }
+        }
+        if failing != service.failing_routes {
+            tx.update(Service { failing_routes: failing, ..Service::clone(service) });
+        }
+    }
+    Outcome::Done
+}
+
+/// Returns a problem for each failing route.
+pub(crate) fn problems(tables: &Tables) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (service, route) in routes::all(tables).filter(|(service, _)| !service.failing_routes.is_empty()) {
+        let address = route.address();
+        let Some(errors) = service.failing_routes.get(&address) else { continue };
+        let name = &service.spec.name;
+        let mut problem = Problem {
+            evidence: vec![format!("in the hour before, it was {} %", errors.usual_percent)],
+            services: vec![name.clone()],
+            remedy: format!("See 'skep logs --since 10m {name}' and 'skep route logs --since 10m {}'.", route.host),
+            ..Problem::new(format!("{} % of the requests to {address} get status 5xx", errors.percent))
+        };
+        if let Some((application, number)) = suspected_release(tables, service, errors.since) {
+            problem.cause += &format!(" since release {number} of {application}");
+            problem.remedy = format!("To undo the release, run 'skep rollback -p {application}'. {}", problem.remedy);
+        }
+        problems.push(problem.about(ProblemSubject::Service(service.id), ProblemKind::RouteErrors(address)));
+    }
+    problems
+}
+
+/// Returns the name of the service's application and its current release, if that came just before `time`.
+fn suspected_release<'a>(tables: &'a Tables, service: &Service, time: Timestamp) -> Option<(&'a str, u64)> {
+    let application = tables.applications.by_name(tables.application_name(service.owner)?)?;
+    let release = releases::release(tables, application, application.current)?;
+    let created = release.meta.created_at;
+    // The first release has nothing to return to, and the rollback of a rollback is the release that was given up.
+    let can_return = release.number > 1 && !matches!(release.reason, ReleaseReason::Rollback(_));
+    (can_return && created <= time && time.since(created) <= RELEASE_WINDOW)
+        .then_some((&*application.name, release.number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each pair has the errors and all responses: of the last minute, the last five, and before.
+    fn traffic(counts: [(u64, u64); 3]) -> RouteTraffic {
+        let [last_minute, last_five_minutes, earlier] = counts.map(|(errors, all)| Responses { all, errors });
+        RouteTraffic { last_minute, last_five_minutes, earlier, is_incomplete: false }
+    }
+
+    #[test]
+    fn only_a_clear_rise_begins_a_problem_and_only_a_clear_fall_ends_it() {
+        let open = RouteErrors { since: Timestamp::from_nanos(1), percent: 30, usual_percent: 0 };
+        for (counts, begins, lasts) in [
+            ([(30, 100), (30, 500), (0, 5000)], true, true),
+            ([(2, 3), (6, 12), (0, 100)], true, true),
+            // One visitor on a quiet site; a large site; a route that always has some errors.
+            ([(2, 2), (2, 2), (0, 0)], false, true),
+            ([(20, 10_000), (20, 50_000), (0, 500_000)], false, false),
+            ([(12, 100), (55, 500), (500, 5000)], false, true),
+            // A share just below the threshold; a recovery; no more visitors.
+            ([(12, 300), (100, 1500), (0, 5000)], false, true),
+            ([(1, 100), (300, 500), (0, 5000)], false, false),
+            ([(0, 0), (9, 10), (0, 0)], false, true),
+            ([(0, 0), (0, 0), (9, 10)], false, false),
+        ] {
+            let now = Timestamp::from_nanos(2);
+            assert_eq!(traffic(counts).judge(None, now).is_some(), begins, "{counts:?}");
+            let since = traffic(counts).judge(Some(open), now).map(|errors| errors.since);
+            assert_eq!(since, lasts.then_some(open.since), "{counts:?}");
+        }
+        let judge = |traffic: RouteTraffic| traffic.judge(Some(open), Timestamp::from_nanos(2)).map(|it| it.percent);
+        assert_eq!(judge(RouteTraffic { is_incomplete: true, ..RouteTraffic::default() }), Some(30));
+        assert_eq!(judge(traffic([(99, 100), (150, 500), (0, 0)])), Some(99));
+    }
+}

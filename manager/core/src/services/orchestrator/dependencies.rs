@@ -1,0 +1,366 @@
+//! Delays services until the services that they depend on are ready.
+//!
+//! The delay applies to the first tasks of a service, each run of a job, and the start of an
+//! update. Tasks that replace others never wait, so that a failure of one service cannot keep
+//! others from recovering.
+
+use std::sync::Arc;
+
+use skep_model::service::{Dependency, DependencyCondition, UpdateState};
+use skep_model::task::{FailureKind, RestartCondition};
+use skep_model::{Service, ServiceMode, Task, TaskState};
+use skep_tables::Tables;
+
+use super::service_plan::is_dirty;
+
+/// Returns a message that names the dependency for which `service` waits, or `None` if the service
+/// does not wait.
+pub(super) fn waiting_reason(tables: &Tables, service: &Service) -> Option<String> {
+    first_unmet(tables, service).map(|(_, (reason, failure))| reason + &failure)
+}
+
+/// Returns the name of the dependency for which `service` waits, and a text such as "waits until db is
+/// healthy".
+pub(crate) fn awaited<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a str, String)> {
+    first_unmet(tables, service).map(|(dependency, (reason, _))| (dependency.service.as_str(), reason))
+}
+
+fn first_unmet<'a>(tables: &Tables, service: &'a Service) -> Option<(&'a Dependency, (String, String))> {
+    if !service.awaits_dependencies {
+        return None;
+    }
+    // A rollback stops a failed migration. That must not block later changes of the old version.
+    let is_skipped = |dependency: &&Dependency| {
+        let other = tables.service_of(service.owner, &dependency.service);
+        other.is_some_and(|job| job.spec.mode.is_job() && job.stopped && job.meta.version <= service.meta.spec_version)
+    };
+    service
+        .spec
+        .depends_on
+        .iter()
+        .filter(|dependency| !is_skipped(dependency))
+        .find_map(|dependency| Some((dependency, unmet(tables, service, dependency)?)))
+}
+
+/// Returns whether any stored task of the service has reached RUNNING. Always returns `false` for
+/// jobs.
+///
+/// Once a service has run, an unmet dependency delays its updates, but not the restarts of its
+/// tasks.
+pub(crate) fn has_run(tables: &Tables, service: &Service) -> bool {
+    !service.spec.mode.is_job() && tables.tasks_of_service(service.id).any(|task| task.running_since.is_some())
+}
+
+/// Returns a copy of `service` with the task template, ports and routes of its previous spec. The
+/// orchestrator creates tasks from this copy while the service's update waits for a dependency.
+///
+/// Returns `None` if no update is in progress, if the update has already created tasks, or if there
+/// is no previous spec.
+pub(super) fn version_before_update(tables: &Tables, service: &Service) -> Option<Arc<Service>> {
+    let update = service.update_status.as_ref().filter(|status| status.state == UpdateState::Updating)?;
+    let is_updated = |task: &Arc<Task>| task.meta.created_at >= update.started_at && !is_dirty(service, task);
+    if tables.tasks_of_service(service.id).any(is_updated) {
+        return None;
+    }
+    let mut service = service.clone();
+    let previous = service.previous_spec.take()?;
+    service.spec.task_template = previous.task_template;
+    service.spec.endpoint_spec = previous.endpoint_spec;
+    service.spec.routes = previous.routes;
+    Some(Arc::new(service))
+}
+
+/// Checks one dependency of a service. Returns a message such as "waits until db is healthy" and
+/// a suffix with the last failure, or `None` if the service need not wait for this dependency.
+fn unmet(tables: &Tables, waiting: &Service, dependency: &Dependency) -> Option<(String, String)> {
+    let name = &dependency.service;
+    let Some(service) = tables.service_of(waiting.owner, name) else {
+        return (!dependency.optional)
+            .then(|| (format!("waits for service {name}, which does not exist"), String::new()));
+    };
+    // When checking the dependency, ignore its tasks that an update is about to replace.
+    let is_updating = service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress());
+    let is_leaving = |task: &Task| (is_updating || service.spec.mode.is_job()) && is_dirty(service, task);
+    let tasks: Vec<&Arc<Task>> = tables.tasks_of_service(service.id).filter(|task| !is_leaving(task)).collect();
+    // A service that joins the other's network needs no name, and the other may only be ready with its help.
+    let joins_network = waiting.spec.task_template.network_provider() == Some(name);
+    if joins_network
+        && dependency.condition == DependencyCondition::ServiceStarted
+        && tasks.iter().any(|task| has_process(task))
+    {
+        return None;
+    }
+    if is_met(dependency.condition, service, &tasks) || (dependency.optional && has_given_up(service, &tasks)) {
+        return None;
+    }
+    if service.stopped {
+        return (!dependency.optional).then(|| (format!("waits for service {name}, which is stopped"), String::new()));
+    }
+    let condition = match dependency.condition {
+        DependencyCondition::ServiceStarted => "has started",
+        DependencyCondition::ServiceHealthy => "is healthy",
+        DependencyCondition::ServiceCompletedSuccessfully => "has completed",
+    };
+    let last_failed = tasks.iter().filter(|task| has_failed(task)).max_by_key(|task| task.meta.spec_version);
+    let failure = last_failed.map(|task| format!("; its last task failed: {}", task.status.error));
+    Some((format!("waits until {name} {condition}"), failure.unwrap_or_default()))
+}
+
+fn is_met(condition: DependencyCondition, service: &Service, tasks: &[&Arc<Task>]) -> bool {
+    if matches!(service.spec.mode, ServiceMode::Replicated { replicas: 0 }) || service.spec.schedule.is_some() {
+        return true;
+    }
+    match condition {
+        DependencyCondition::ServiceStarted | DependencyCondition::ServiceHealthy if has_starting_replica(tasks) => {
+            false
+        }
+        DependencyCondition::ServiceStarted => tasks.iter().any(|task| {
+            // The name of a service answers once a task is running. If its health check never passes, the
+            // check may need the waiting service, which Compose would have started.
+            let was_never_healthy = task.status.failure == FailureKind::Unhealthy;
+            let has_answered = task.running_since.is_some() && (task.spec.ready.is_none() || task.is_ready());
+            has_answered || task.status.state == TaskState::Complete || was_never_healthy
+        }),
+        // A service also counts as healthy if one of its tasks was healthy and then completed.
+        DependencyCondition::ServiceHealthy => tasks.iter().any(|task| {
+            // Skip running tasks with an error: the error means that the task's node is down.
+            let runs = task.is_runnable() && task.is_ready() && task.status.error.is_empty();
+            runs || (task.status.state == TaskState::Complete && task.running_since.is_some())
+        }),
+        DependencyCondition::ServiceCompletedSuccessfully => {
+            let completed = tasks.iter().filter(|task| task.status.state == TaskState::Complete).count();
+            match service.spec.mode {
+                ServiceMode::Replicated { .. } | ServiceMode::Global => completed > 0,
+                ServiceMode::ReplicatedJob { total_completions, .. } => completed as u64 >= total_completions,
+                ServiceMode::GlobalJob => completed > 0 && !tasks.iter().any(|task| task.is_runnable()),
+            }
+        }
+    }
+}
+
+/// Returns whether a replica is in its first attempt to start. Compose waits for all replicas, but one that fails or has no
+/// node must not block other services.
+fn has_starting_replica(tasks: &[&Arc<Task>]) -> bool {
+    let is_starting = |task: &Task| {
+        task.is_runnable()
+            && (TaskState::Assigned..TaskState::Running).contains(&task.status.state)
+            && task.status.error.is_empty()
+    };
+    let is_first = |task: &Task| tasks.iter().all(|other| other.id == task.id || other.slot != task.slot);
+    tasks.iter().any(|task| is_starting(task) && is_first(task))
+}
+
+fn has_process(task: &Task) -> bool {
+    task.status.container_status.as_ref().is_some_and(|status| status.pid != 0)
+}
+
+fn has_failed(task: &Task) -> bool {
+    matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
+}
+
+/// Returns whether a service has failed and its restart policy allows no further attempt.
+fn has_given_up(service: &Service, tasks: &[&Arc<Task>]) -> bool {
+    let policy = service.spec.task_template.restart_policy.clone().unwrap_or_default();
+    let is_limited = policy.condition == RestartCondition::None || policy.max_attempts.is_some_and(|limit| limit > 0);
+    is_limited && tasks.iter().any(|task| has_failed(task)) && !tasks.iter().any(|task| task.is_runnable())
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::task::{ContainerStatus, RestartPolicy};
+    use skep_model::{JobStatus, NodeState, ServiceId, ServiceSpec, TaskId, TaskStatus};
+    use skep_tables::Action;
+
+    use super::super::tests::{World, replicated};
+    use super::super::{Plan, plan};
+    use super::*;
+
+    const OTHER: ServiceId = ServiceId::from_u128(2);
+
+    /// Creates a simulated cluster with a service that depends on the service `db`, which does not
+    /// exist yet.
+    fn world(condition: DependencyCondition, optional: bool) -> World {
+        let dependency = Dependency { service: "db".into(), condition, optional };
+        World::new(2, ServiceSpec { depends_on: vec![dependency], ..replicated(1) })
+    }
+
+    impl World {
+        fn create_other(&mut self, mode: ServiceMode) {
+            let mut spec = ServiceSpec { name: "db".into(), mode, ..ServiceSpec::default() };
+            Arc::make_mut(&mut spec.task_template).restart_policy =
+                Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
+            let mut service = self.service().clone();
+            service.job_status = mode.is_job().then(|| JobStatus::first(self.now));
+            (service.id, service.spec, service.awaits_dependencies) = (OTHER, spec, false);
+            self.write(vec![Action::Create(service.into())]);
+        }
+
+        fn other(&self) -> Service {
+            self.tables.services.get(OTHER).unwrap().as_ref().clone()
+        }
+
+        /// Runs the orchestrator once, without the workers.
+        fn plan_once(&mut self) {
+            let Plan { transaction, .. } = plan(&self.tables, self.now, &mut TaskId::random);
+            if !transaction.is_empty() {
+                self.write(transaction.actions);
+            }
+        }
+
+        /// Returns the state of the newest task of the dependent service, or why it waits.
+        fn state(&self) -> String {
+            let tasks = self.tables.tasks_of_service(self.service().id);
+            let newest = tasks.max_by_key(|task| (task.meta.created_at, task.meta.version)).unwrap();
+            let TaskStatus { state, error, .. } = &newest.status;
+            if error.is_empty() { state.as_str().to_owned() } else { error.clone() }
+        }
+    }
+
+    #[test]
+    fn first_tasks_wait_until_the_other_service_is_healthy() {
+        let mut world = world(DependencyCondition::ServiceHealthy, false);
+        world.settle();
+        assert_eq!(world.state(), "waits for service db, which does not exist");
+        world.create_other(ServiceMode::default());
+        world.plan_once();
+        assert_eq!(world.state(), "waits until db is healthy");
+        world.settle();
+        assert_eq!(world.state(), "running");
+
+        // Remove the dependency `db`. The task of a lost node must still be replaced.
+        world.write(vec![Action::Update(Service { removed: true, ..world.other() }.into())]);
+        let tasks = |world: &World| world.tables.tasks_of_service(world.service().id).cloned().collect::<Vec<_>>();
+        let lost = tasks(&world)[0].node_id.unwrap();
+        world.node(u128::from_be_bytes(lost.to_bytes()), |node| node.status.state = NodeState::Down);
+        world.settle();
+        let replaced = |task: &Arc<Task>| task.node_id != Some(lost) && task.status.state == TaskState::Running;
+        assert!(tasks(&world).iter().any(replaced), "{:?}", tasks(&world));
+    }
+
+    #[test]
+    fn dependency_has_started_once_its_name_answers_or_its_health_check_has_given_up() {
+        for (state, failure) in [(TaskState::Running, FailureKind::Other), (TaskState::Failed, FailureKind::Unhealthy)]
+        {
+            let mut world = world(DependencyCondition::ServiceStarted, false);
+            world.create_other(ServiceMode::default());
+            world.plan_once();
+            let report = |world: &mut World, state, failure| {
+                let mut task = Task::clone(world.tables.tasks_of_service(OTHER).next().unwrap());
+                let container_status = Some(ContainerStatus { pid: 7, ..ContainerStatus::default() });
+                task.status = TaskStatus { state, failure, container_status, ..TaskStatus::default() };
+                task.running_since = (state == TaskState::Running).then_some(world.now);
+                world.write(vec![Action::Update(task.into())]);
+                world.plan_once();
+            };
+            report(&mut world, TaskState::Starting, FailureKind::Other);
+            assert_eq!(world.state(), "waits until db has started");
+            report(&mut world, state, failure);
+            assert_eq!(world.state(), "assigned");
+        }
+    }
+
+    #[test]
+    fn service_waits_for_the_first_attempt_of_each_replica() {
+        for condition in [DependencyCondition::ServiceStarted, DependencyCondition::ServiceHealthy] {
+            for second in [TaskState::Running, TaskState::Failed] {
+                let mut world = world(condition, false);
+                world.create_other(ServiceMode::Replicated { replicas: 2 });
+                world.plan_once();
+                let tasks: Vec<_> = world.tables.tasks_of_service(OTHER).cloned().collect();
+                for (task, state) in tasks.iter().zip([TaskState::Running, second]) {
+                    assert!(world.state().starts_with("waits until db"), "{}", world.state());
+                    let mut task = Task::clone(task);
+                    task.status.state = state;
+                    task.running_since = (state == TaskState::Running).then_some(world.now);
+                    world.write(vec![Action::Update(task.into())]);
+                    world.plan_once();
+                }
+                assert_eq!(world.state(), "assigned");
+            }
+        }
+    }
+
+    #[test]
+    fn update_begins_when_the_dependencies_are_ready() {
+        let mut world = world(DependencyCondition::ServiceCompletedSuccessfully, false);
+        world.create_other(ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 });
+        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.settle();
+        assert_eq!(world.state(), "running");
+
+        // Start a new run of the job `db`, as an update of the job would.
+        let now = world.now;
+        let other = world.other();
+        let job_status = other.job_status.map(|status| status.next(now));
+        world.write(vec![Action::Update(Service { job_status, ..other }.into())]);
+        world.outcome = |_| TaskState::Running;
+        world.update(|spec| spec.force_update = 1);
+        world.pass(std::time::Duration::from_secs(60));
+        let message = |world: &World| world.service().update_status.clone().unwrap().message;
+        let running = |world: &World| {
+            let tasks = world.tables.tasks_of_service(world.service().id).filter(|task| task.is_runnable());
+            tasks.map(|task| task.spec.force_update).collect::<Vec<_>>()
+        };
+        assert_eq!((message(&world).as_str(), running(&world)), ("waits until db has completed", vec![0]));
+        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.pass(std::time::Duration::from_secs(60));
+        assert_eq!((message(&world).as_str(), running(&world)), ("update completed", vec![1]));
+    }
+
+    #[test]
+    fn first_tasks_wait_until_a_job_has_completed() {
+        for mode in [ServiceMode::default(), ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 2 }] {
+            let mut world = world(DependencyCondition::ServiceCompletedSuccessfully, false);
+            world.create_other(mode);
+            world.settle();
+            assert_eq!(world.state(), "waits until db has completed", "{mode:?}");
+            world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+            world.settle();
+            assert_eq!(world.state(), "running", "{mode:?}");
+        }
+    }
+
+    #[test]
+    fn failed_dependency_only_blocks_if_it_is_required() {
+        for (optional, want) in [(false, "waits until db has completed; its last task failed: "), (true, "running")] {
+            let mut world = world(DependencyCondition::ServiceCompletedSuccessfully, optional);
+            world.create_other(ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 });
+            world.outcome = |task| if task.service_id == OTHER { TaskState::Failed } else { TaskState::Running };
+            world.settle();
+            assert_eq!(world.state(), want);
+        }
+        let mut world = world(DependencyCondition::ServiceStarted, true);
+        world.settle();
+        assert_eq!(world.state(), "running", "the other service does not exist");
+    }
+
+    #[test]
+    fn task_that_restarts_during_a_postponed_update_keeps_the_old_version() {
+        let mut world = world(DependencyCondition::ServiceCompletedSuccessfully, false);
+        world.create_other(ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 });
+        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.settle();
+        let run_job_again = |world: &mut World| {
+            let job_status = world.other().job_status.map(|status| status.next(world.now));
+            world.write(vec![Action::Update(Service { job_status, ..world.other() }.into())]);
+        };
+        let live_tasks = |world: &World| {
+            let tasks = world.tables.tasks_of_service(world.service().id).filter(|task| task.is_runnable());
+            tasks.map(|task| (task.spec.force_update, task.status.state)).collect::<Vec<_>>()
+        };
+
+        // Both the job and the running task of the dependent service fail.
+        run_job_again(&mut world);
+        world.update(|spec| spec.force_update = 1);
+        world.outcome = |_| TaskState::Failed;
+        world.settle();
+        assert_eq!(live_tasks(&world), [(0, TaskState::Ready)], "the restart delay applies");
+        world.outcome = |task| if task.service_id == OTHER { TaskState::Complete } else { TaskState::Running };
+        world.pass(std::time::Duration::from_secs(60));
+        assert_eq!(live_tasks(&world), [(0, TaskState::Running)]);
+
+        run_job_again(&mut world);
+        world.pass(std::time::Duration::from_secs(60));
+        assert_eq!(live_tasks(&world), [(1, TaskState::Running)]);
+    }
+}

@@ -1,0 +1,277 @@
+//! Plans the services in the [`Scope`], and remembers what the next plan needs.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
+use skep_model::volume_operation::Phase;
+use skep_model::{Object, ObjectKey, Service, TaskId, TaskState, Timestamp};
+use skep_tables::{Action, Key, Tables, Transaction};
+
+use super::room::Room;
+use super::scope::{Event, Scope, Timer, awaited_events, takes_something};
+use super::service_plan::ServicePlan;
+use super::usage::NodeUsage;
+use super::{
+    ClusterSnapshot, NextWakeup, Plan, StoreOperation, TaskChange, TaskIdGenerator, addressing, csi_volumes, placement,
+    reconcile, verdict,
+};
+use crate::managed_volumes::{self, Catalog};
+use crate::plan::alert_events;
+use crate::services::{allocator, host_names};
+
+/// The orchestrator's memory. It is only a cache: it holds nothing that does not follow from the store.
+#[derive(Debug, Default)]
+pub struct Planner {
+    /// The state and the time of the last plan.
+    tables: Tables,
+    now: Timestamp,
+    scope: Scope,
+    usage: NodeUsage,
+}
+
+/// A service in the current plan.
+struct PlannedService {
+    service: Arc<Service>,
+    /// The positions of its tasks in the list of all planned tasks.
+    tasks: Range<usize>,
+    wakeup: NextWakeup,
+    /// Whether the next plan must include the service in any case: the store may reject its changes, or its
+    /// update depends on the room that all other tasks leave.
+    is_unsettled: bool,
+}
+
+impl Planner {
+    /// Returns the changes that the cluster needs. The store need not have accepted the last plan.
+    pub fn plan(&mut self, tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
+        self.catch_up(tables, now);
+        if self.scope.events.contains(&Event::Volumes) {
+            let mut wakeup = NextWakeup::default();
+            // A new leader begins here. The names must be stored before it replaces a task.
+            let mut transaction = host_names::record_after_upgrade(tables, now);
+            // A step of an operation on volumes changes where tasks may run, so it is written first.
+            if transaction.is_empty() {
+                transaction = managed_volumes::plan(tables, now, &mut wakeup, verdict::of_operation);
+            }
+            if !transaction.is_empty() {
+                return Plan { transaction, next_run: Some(now) };
+            }
+            self.scope.set_timer(Timer::Volumes, wakeup.time());
+        }
+        let cluster = ClusterSnapshot::new(tables, now);
+        let mut transaction = Transaction::new(now);
+        let mut room = Room::new(&cluster);
+        let mut planned = Vec::new();
+        let mut changes = Vec::new();
+        for service in self.scope.services.iter().filter_map(|&id| tables.services.get(id)) {
+            let mut plan = ServicePlan::new(&cluster, service);
+            let mut wakeup = NextWakeup::default();
+            reconcile::reconcile_service(&mut plan, &cluster, &mut room, ids, &mut wakeup);
+            // Planning changes a service's spec only to roll back a failed update. Write that rollback
+            // in a transaction of its own.
+            if !Arc::ptr_eq(service, &plan.service) && plan.service.spec != service.spec {
+                return rollback_plan(&cluster, service, plan.service);
+            }
+            let is_written = write_service(&mut transaction, service, &plan);
+            let tasks = changes.len()..changes.len() + plan.changes.len();
+            let is_unsettled = room.take_usage() || is_written;
+            planned.push(PlannedService { service: plan.service, tasks, wakeup, is_unsettled });
+            changes.extend(plan.changes);
+        }
+        for id in std::mem::take(&mut self.scope.services).into_iter().filter(|&id| !tables.services.contains(id)) {
+            self.usage.update_service(id, &[]);
+            self.scope.set_awaited(id, Vec::new());
+            self.scope.set_timer(Timer::Service(id), None);
+        }
+        planned.iter().for_each(|plan| self.usage.update_service(plan.service.id, &changes[plan.tasks.clone()]));
+        self.allocate(&cluster, &mut changes, ids, &mut transaction);
+        let has_taken = changes.iter().any(takes_something);
+        planned.into_iter().for_each(|plan| self.remember(tables, plan, &changes, has_taken));
+        for TaskChange { task, operation } in changes {
+            match operation {
+                StoreOperation::Keep => {}
+                StoreOperation::Create => transaction.create(Object::Task(task)),
+                StoreOperation::Update => transaction.update(Object::Task(task)),
+                StoreOperation::Delete => transaction.delete(ObjectKey::Task(task.id), task.meta.version),
+            }
+        }
+        Plan { transaction, next_run: self.scope.next_timer() }
+    }
+
+    /// Like [`plan`](Self::plan), but also makes the complete plan, and panics if the two differ.
+    pub fn plan_and_verify(&mut self, tables: &Tables, now: Timestamp, ids: TaskIdGenerator<'_>) -> Plan {
+        let mut used = Vec::new();
+        let plan = self.plan(tables, now, &mut || *used.push_mut(ids()));
+        let mut used = used.into_iter();
+        let complete = Self::default().plan(tables, now, &mut || used.next().unwrap_or(TaskId::from_u128(0)));
+        let [own, reference] = [&plan, &complete].map(|plan| {
+            Vec::from_iter(plan.transaction.actions.iter().filter(|action| !only_recounts_nodes(tables, action)))
+        });
+        assert_eq!(own, reference, "the incremental plan differs from the complete one");
+        plan
+    }
+
+    /// Returns the number of services in the next plan.
+    #[cfg(test)]
+    pub(crate) fn count_affected(&mut self, tables: &Tables, now: Timestamp) -> usize {
+        self.catch_up(tables, now);
+        self.scope.services.len()
+    }
+
+    /// Adds everything that has happened since the last plan to the scope.
+    fn catch_up(&mut self, tables: &Tables, now: Timestamp) {
+        let [old, new] = [&self.tables, tables]
+            .map(|tables| tables.cluster().map(|cluster| (cluster.version, &cluster.spec.orchestration)));
+        // Timers are of no use once the clock was set back.
+        if old != new || now < self.now {
+            *self = Self::default();
+        }
+        // The first service starts the backups of the cluster.
+        if self.tables.services.is_empty() {
+            self.scope.events.insert(Event::Volumes);
+        }
+        // Any change can take or release a claim that an operation asks for, or end a job that it waits for.
+        if tables.volume_operations.iter().any(|operation| matches!(operation.phase, Phase::Waiting | Phase::Stopping))
+        {
+            self.scope.events.insert(Event::Volumes);
+        }
+        for change in tables.changes_since(&self.tables) {
+            if let ObjectKey::Node(id) = change.key {
+                self.usage.update_node(tables, id);
+            }
+            self.scope.add_change(tables, &change, now);
+        }
+        self.scope.complete(tables, now);
+        self.tables = tables.clone();
+        self.now = now;
+    }
+
+    /// Gives addresses, nodes and volumes to the tasks, and addresses to the proxies.
+    fn allocate(
+        &mut self,
+        cluster: &ClusterSnapshot<'_>,
+        changes: &mut [TaskChange],
+        ids: TaskIdGenerator<'_>,
+        tx: &mut Transaction,
+    ) {
+        let events = std::mem::take(&mut self.scope.events);
+        let start = tx.actions.len();
+        let mut new_proxies = Vec::new();
+        if events.contains(&Event::Proxies) {
+            addressing::delete_orphaned_attachments(cluster, tx);
+            new_proxies = addressing::plan_proxies(cluster, tx);
+        }
+        // An event stays until the store has accepted its consequences.
+        if tx.actions.len() > start || !new_proxies.is_empty() {
+            self.scope.events.insert(Event::Proxies);
+        }
+        let mut addresses = allocator::AddressAllocator::new(cluster.tables);
+        addressing::admit_new_tasks(cluster, changes, &mut addresses);
+
+        let has_volumes = events.contains(&Event::Volumes);
+        let mut catalog = if has_volumes { Catalog::new(cluster.tables) } else { Catalog::empty(cluster.tables) };
+        let mut wakeup = NextWakeup::default();
+        placement::place(cluster, &mut self.usage.view, &mut catalog, &mut addresses, changes, &mut wakeup);
+        addressing::finish(cluster, addresses, new_proxies, ids, tx);
+        let start = tx.actions.len();
+        if has_volumes {
+            catalog.write(tx);
+            csi_volumes::update_publish_status(cluster, changes, tx);
+            self.scope.set_timer(Timer::VolumeOutage, wakeup.time());
+        }
+        if tx.actions.len() > start {
+            self.scope.events.insert(Event::Volumes);
+        }
+    }
+
+    /// `has_taken` says that the plan has given tasks something for which others may wait. That becomes free
+    /// again without an event if the store rejects the plan.
+    fn remember(&mut self, tables: &Tables, planned: PlannedService, all: &[TaskChange], has_taken: bool) {
+        let id = planned.service.id;
+        let changes = &all[planned.tasks];
+        self.usage.adopt_placed(id, changes);
+        self.scope.set_timer(Timer::Service(id), planned.wakeup.time());
+        let events = awaited_events(tables, &planned.service, changes);
+        let may_have_lost =
+            has_taken && events.iter().any(|event| matches!(event, Event::Resources | Event::Addresses));
+        self.scope.set_awaited(id, events);
+        if planned.is_unsettled
+            || may_have_lost
+            || changes.iter().any(|change| change.operation != StoreOperation::Keep)
+        {
+            self.scope.services.insert(id);
+        }
+    }
+}
+
+/// Returns whether an action only updates the numbers of nodes in the reason why a task waits. The
+/// incremental plan leaves these until something happens that could help the task.
+fn only_recounts_nodes(tables: &Tables, action: &Action) -> bool {
+    let Action::Update(Object::Task(after)) = action else { return false };
+    let has_no_node = |status: &skep_model::TaskStatus| {
+        status.state == TaskState::Pending && status.error.contains("no suitable node (")
+    };
+    tables.tasks.get(after.id).is_some_and(|before| {
+        has_no_node(&before.status) && has_no_node(&after.status) && before.desired_state == after.desired_state
+    })
+}
+
+/// Returns a plan that only stores the rollback of one service. Allocates the ports and addresses
+/// that the restored spec needs.
+///
+/// All other changes wait for the next run. They could also allocate addresses, and each allocation
+/// step updates `Network::cursor`, the position of the next address to try. A transaction can
+/// update the same network only once.
+fn rollback_plan(cluster: &ClusterSnapshot<'_>, before: &Service, mut after: Arc<Service>) -> Plan {
+    let mut transaction = Transaction::new(cluster.now);
+    let endpoint = allocator::endpoint(cluster.tables, &mut transaction, after.id, &before.endpoint, &after.spec);
+    let service = Arc::make_mut(&mut after);
+    match endpoint {
+        Ok(endpoint) => service.endpoint = endpoint,
+        // Another service has taken the old ports or addresses in the meantime.
+        Err(error) => {
+            if let Some(status) = &mut service.update_status {
+                status.message =
+                    format!("{}; cannot restore the previous ports and addresses: {error}", status.message);
+            }
+        }
+    }
+    announce_rollback(cluster.tables, &mut transaction, before, &after);
+    transaction.update(Object::Service(after));
+    Plan { transaction, next_run: Some(cluster.now) }
+}
+
+/// Tells the receivers of alerts that an update has failed. If it belongs to a release, that fails next and
+/// has an alert of its own.
+fn announce_rollback(tables: &Tables, tx: &mut Transaction, before: &Service, after: &Service) {
+    let name = &after.spec.name;
+    let mut rollouts = tables.applications.find(Key::Changing).filter_map(|application| application.rollout.as_ref());
+    if rollouts.any(|rollout| rollout.services.contains(name)) {
+        return;
+    }
+    let tasks = tables.tasks_of_service(after.id).filter(|task| task.spec == before.spec.task_template);
+    let failed = tasks.filter(|task| !task.status.error.is_empty()).max_by_key(|task| task.meta.updated_at);
+    let event = Problem {
+        key: ProblemKey::new(ProblemSubject::Service(after.id), ProblemKind::Rollback(before.meta.version)),
+        cause: format!("the update of service {name} has failed, and was rolled back"),
+        evidence: Vec::from_iter(failed.map(|task| format!("{}: {}", task.slot_name(), task.status.error))),
+        remedy: format!("Read the log with 'skep logs {name}'."),
+        services: vec![name.clone()],
+        ..Problem::default()
+    };
+    alert_events::queue(tables, tx, &event);
+}
+
+/// Writes a service if it has changed, and deletes a removed one once it has no tasks. Returns whether it
+/// has done either.
+fn write_service(transaction: &mut Transaction, before: &Arc<Service>, plan: &ServicePlan) -> bool {
+    let after = &plan.service;
+    if after.removed && plan.changes.is_empty() {
+        transaction.delete(ObjectKey::Service(after.id), after.meta.version);
+    } else if !Arc::ptr_eq(before, after) {
+        transaction.update(Object::Service(after.clone()));
+    } else {
+        return false;
+    }
+    true
+}

@@ -1,0 +1,141 @@
+//! Predicts whether stopping an old task makes room for its replacement.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_model::container::{Mount, MountKind};
+use skep_model::task::Slot;
+use skep_model::{NodeId, Service, ServiceId, Task, TaskState};
+use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node};
+
+use super::ClusterSnapshot;
+use super::placement::requirements;
+use crate::managed_volumes::mounts::uses_local_volumes;
+
+/// A forecast of the free CPU, memory and host ports of each node after its stopping tasks have
+/// ended. Every planned task is subtracted, so two tasks are never promised the same resources.
+///
+/// The forecast ignores whether another task uses a cluster volume.
+pub(super) struct Room<'a> {
+    cluster: &'a ClusterSnapshot<'a>,
+    view: ClusterView,
+    /// The nodes in `view`. They are added on demand, because an update usually needs only a few.
+    nodes: BTreeSet<NodeId>,
+    /// The results of [`vacated_slots`] that were needed so far.
+    vacated: BTreeMap<ServiceId, Vec<NodeId>>,
+    is_used: bool,
+}
+
+impl<'a> Room<'a> {
+    pub(super) fn new(cluster: &'a ClusterSnapshot<'a>) -> Self {
+        Self { cluster, view: ClusterView::default(), nodes: BTreeSet::new(), vacated: BTreeMap::new(), is_used: false }
+    }
+
+    /// Returns whether the forecast was asked since the last call.
+    pub(super) const fn take_usage(&mut self) -> bool {
+        std::mem::replace(&mut self.is_used, false)
+    }
+
+    /// Checks whether a new task of `service` fits once the running task `old` has stopped. If so,
+    /// reserves its resources and returns true, which means that the caller may stop `old`.
+    pub(super) fn claim_in_place_of(&mut self, service: &Service, old: &Task) -> bool {
+        // A task on a lost node receives no requests, so stopping it causes no downtime.
+        let Some(node) = old.node_id.filter(|&node| !self.cluster.is_lost(node)) else { return true };
+        self.is_used = true;
+        self.load(node);
+        self.view.remove_task(node, &requirements(old));
+        let is_claimed = self.claim(node, new_task_of(service)) || self.claim_with_volumes_of(service, old);
+        if !is_claimed {
+            self.view.add_task(node, &requirements(old));
+        }
+        is_claimed
+    }
+
+    /// Reserves resources for the new task on any node that can access the cluster volumes of `old`.
+    /// The new task can only start there after `old` has stopped and released the volumes.
+    fn claim_with_volumes_of(&mut self, service: &Service, old: &Task) -> bool {
+        if old.volumes.is_empty() || matches!(old.slot, Slot::Node(_)) || uses_local_volumes(old) {
+            return false;
+        }
+        let cluster = self.cluster;
+        let held = || old.volumes.iter().filter_map(|held| cluster.tables.csi_volumes.get(held.id));
+        let is_held = |mount: &Mount| {
+            mount.kind == MountKind::Cluster && held().any(|volume| volume.matches_source(&mount.source))
+        };
+        let mut new = new_task_of(service);
+        Arc::make_mut(&mut new.spec).container.mounts.retain(|mount| !is_held(mount));
+        let mut reachable =
+            cluster.tables.nodes.iter().filter(|node| held().all(|volume| volume.is_accessible_from(node)));
+        reachable.any(|node| self.claim(node.id, new.clone()))
+    }
+
+    /// Adds a task to `node` if it fits there, and returns whether it does.
+    fn claim(&mut self, node: NodeId, requirements: TaskRequirements) -> bool {
+        self.load(node);
+        let group = Group { requirements, tasks: Vec::new(), avoided: BTreeSet::new() };
+        let fits = check_node(&self.view, node, &group).is_ok();
+        if fits {
+            self.view.add_task(node, &group.requirements);
+        }
+        fits
+    }
+
+    /// Adds a node to the view on first use. Reserves resources for its current tasks, and for the
+    /// replacements of its stopped tasks.
+    fn load(&mut self, id: NodeId) {
+        let cluster = self.cluster;
+        let Some(node) = cluster.tables.nodes.get(id).filter(|_| self.nodes.insert(id)) else { return };
+        if self.nodes.len() == 1 {
+            cluster.tables.csi_volumes.iter().for_each(|volume| self.view.set_volume(Arc::clone(volume)));
+        }
+        self.view.set_node(Arc::clone(node));
+        let mut with_former_tasks = BTreeSet::new();
+        for task in cluster.tables.tasks_of_node(id) {
+            if stays(task) {
+                self.view.add_task(id, &requirements(task));
+            } else {
+                with_former_tasks.insert(task.service_id);
+            }
+        }
+        for service in with_former_tasks
+            .into_iter()
+            .filter_map(|id| cluster.tables.services.get(id))
+            .filter(|service| !service.removed)
+        {
+            let vacated = self.vacated.entry(service.id).or_insert_with(|| vacated_slots(cluster, service.id));
+            for _ in 0..vacated.iter().filter(|&&node| node == id).count() {
+                self.claim(id, new_task_of(service));
+            }
+        }
+    }
+}
+
+fn new_task_of(service: &Service) -> TaskRequirements {
+    let spec = &service.spec;
+    TaskRequirements {
+        service: service.id,
+        spec: spec.task_template.clone(),
+        ports: spec.host_ports().cloned().collect(),
+        assigned: Vec::new(),
+    }
+}
+
+fn stays(task: &Task) -> bool {
+    task.is_runnable() && task.status.state >= TaskState::Assigned
+}
+
+/// Returns a node for each replacement task of a service that has none yet: the node on which the
+/// previous task of its slot ran.
+fn vacated_slots(cluster: &ClusterSnapshot<'_>, service: ServiceId) -> Vec<NodeId> {
+    let mut slots: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
+    for task in cluster.tables.tasks_of_service(service) {
+        slots.entry(task.slot).or_default().push(task);
+    }
+    let vacated = slots.values().filter(|tasks| !tasks.iter().any(|task| stays(task))).filter_map(|tasks| {
+        // A task that has just failed is still wanted, and its replacement does not exist yet.
+        let needs_task = tasks.iter().any(|task| task.desired_state.is_wanted() && !task.is_done());
+        let placed = tasks.iter().filter(|task| needs_task && task.status.state >= TaskState::Assigned);
+        placed.max_by_key(|task| task.meta.created_at)?.node_id
+    });
+    vacated.collect()
+}

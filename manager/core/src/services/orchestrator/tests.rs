@@ -1,0 +1,636 @@
+//! Runs the orchestrator against a simulated cluster with services, nodes and workers. The tests
+//! control the time.
+
+mod generic_resources;
+mod incremental_plans;
+mod random_updates;
+mod rebalancing;
+mod service_commands;
+mod site;
+mod standbys;
+mod updates_without_room;
+mod world;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use skep_model::node::testing;
+use skep_model::port::{PortConfig, PublishMode};
+use skep_model::service::{EndpointSpec, FailureAction, UpdateConfig, UpdateOrder, UpdateState};
+use skep_model::task::{RestartCondition, RestartPolicy};
+use skep_model::units::Nanos;
+use skep_model::{
+    Availability, NodeId, NodeState, ServiceId, ServiceMode, ServiceSpec, Task, TaskId, TaskState, Timestamp,
+};
+use skep_tables::Action;
+
+use super::{Plan, plan};
+
+pub(crate) use site::{HOST, Site};
+pub(crate) use world::World;
+
+/// Returns the seeds of a randomized test. `SKEP_TEST_RUNS` overrides their number, and
+/// `SKEP_TEST_SEED` sets the first one.
+pub(crate) fn seeds(count: u64) -> std::ops::Range<u64> {
+    let variable = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let first = variable("SKEP_TEST_SEED", 0);
+    first..first + variable("SKEP_TEST_RUNS", count)
+}
+
+pub(crate) fn replicated(replicas: u64) -> ServiceSpec {
+    ServiceSpec { name: "web".into(), mode: ServiceMode::Replicated { replicas }, ..ServiceSpec::default() }
+}
+
+pub(super) fn with_update(replicas: u64, config: UpdateConfig) -> ServiceSpec {
+    ServiceSpec { update_config: Some(config), ..replicated(replicas) }
+}
+
+#[test]
+fn service_is_scaled_and_a_second_plan_changes_nothing() {
+    let mut world = World::new(3, replicated(6));
+    world.settle();
+    assert_eq!(world.running(), "n1:2 n2:2 n3:2");
+    world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 3 });
+    world.settle();
+    assert_eq!(world.running(), "n1:1 n2:1 n3:1", "nodes with the most tasks lose theirs first");
+    let again = plan(&world.tables, world.now, &mut || panic!("no new task is necessary"));
+    assert!(again.transaction.is_empty());
+    world.change(|service| service.spec.mode = ServiceMode::Replicated { replicas: 0 });
+    world.settle();
+    assert_eq!((world.running().as_str(), world.tables.tasks.len()), ("", 0));
+}
+
+#[test]
+fn global_service_has_one_task_on_each_available_node() {
+    let mut world = World::new(3, ServiceSpec { mode: ServiceMode::Global, ..replicated(0) });
+    world.settle();
+    assert_eq!(world.running(), "n1:1 n2:1 n3:1");
+    world.node(2, |node| node.spec.availability = Availability::Drain);
+    world.settle();
+    assert_eq!(world.running(), "n1:1 n3:1");
+    world.node(2, |node| node.spec.availability = Availability::Active);
+    world.settle();
+    assert_eq!(world.running(), "n1:1 n2:1 n3:1");
+}
+
+#[test]
+fn global_service_leaves_out_nodes_that_cannot_run_its_image() {
+    let platform = |name: &str| skep_model::resources::Platform { os: "linux".into(), architecture: name.into() };
+    let mut spec = ServiceSpec { mode: ServiceMode::Global, ..replicated(0) };
+    std::sync::Arc::make_mut(&mut spec.task_template).placement.platforms = vec![platform("amd64")];
+    let mut world = World::new(2, spec);
+    world.node(2, |node| node.description.platform = platform("aarch64"));
+    world.settle();
+    let live = world.tables.tasks.iter().filter(|task| task.is_runnable()).count();
+    assert_eq!((world.running().as_str(), live), ("n1:1", 1));
+}
+
+#[test]
+fn global_task_of_a_lost_node_is_kept_while_it_matches_its_service() {
+    let mut world = World::new(2, ServiceSpec { mode: ServiceMode::Global, ..replicated(0) });
+    world.settle();
+    world.node(2, |node| node.status.state = NodeState::Down);
+    world.pass(Duration::from_secs(600));
+    assert_eq!((world.running().as_str(), world.tables.tasks.len()), ("n1:1 n2:1", 2));
+    world.update(|spec| spec.force_update = 1);
+    world.pass(Duration::from_secs(60));
+    assert_eq!((world.running().as_str(), world.update_state()), ("n1:1", Some(UpdateState::Completed)));
+}
+
+#[test]
+fn tasks_of_a_lost_node_are_replaced_immediately_and_never_run_twice() {
+    let mut world = World::new(2, replicated(4));
+    world.settle();
+    world.node(2, |node| node.status.state = NodeState::Down);
+    world.settle();
+    let on_first = world.tables.tasks_of_node(NodeId::from_u128(1)).filter(|task| task.is_runnable()).count();
+    assert_eq!(on_first, 4);
+    world.node(2, |node| node.status.state = NodeState::Ready);
+    world.settle();
+    assert_eq!(world.running(), "n1:4", "the returned node stops its old tasks, and no task moves back");
+}
+
+#[test]
+fn ended_task_is_replaced_according_to_the_restart_policy() {
+    let mut world = World::new(1, replicated(1));
+    world.settle();
+    world.outcome = |_| TaskState::Failed;
+    world.settle();
+    world.outcome = |_| TaskState::Running;
+    world.pass(Duration::from_secs(4));
+    assert_eq!(world.running(), "", "5 seconds have not passed");
+    world.pass(Duration::from_secs(2));
+    assert_eq!(world.running(), "n1:1");
+
+    let mut world = World::new(1, replicated(1));
+    world.change(|service| {
+        std::sync::Arc::make_mut(&mut service.spec.task_template).restart_policy =
+            Some(RestartPolicy { condition: RestartCondition::OnFailure, ..RestartPolicy::default() });
+    });
+    world.settle();
+    world.outcome = |_| TaskState::Complete;
+    world.pass(Duration::from_secs(60));
+    assert_eq!(world.tables.tasks.len(), 1, "a successful task is not restarted");
+}
+
+#[test]
+fn restarts_and_updates_continue_after_the_clock_was_set_back() {
+    let config = UpdateConfig { parallelism: 1, delay: Nanos::from_secs(10), ..UpdateConfig::ABSENT };
+    let mut world = World::new(1, with_update(2, config));
+    world.settle();
+    world.outcome = |_| TaskState::Failed;
+    world.settle();
+    world.outcome = |_| TaskState::Running;
+    let hour = 3600 * 1_000_000_000;
+    world.now = Timestamp::from_nanos(world.now.as_nanos() - hour);
+    world.pass(Duration::from_secs(6));
+    assert_eq!(world.running(), "n1:2", "failed tasks are replaced");
+
+    world.update(|spec| spec.force_update = 1);
+    world.settle();
+    world.now = Timestamp::from_nanos(world.now.as_nanos() - hour);
+    world.pass(Duration::from_secs(30));
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
+
+#[test]
+fn restarts_slow_down_and_respect_max_attempts() {
+    let mut world = World::new(1, replicated(1));
+    world.outcome = |_| TaskState::Failed;
+    world.pass(Duration::from_secs(600));
+    let tried = world.next_task - 1;
+    assert!((8..=40).contains(&tried), "without growing delays, there would be 120 tasks: {tried}");
+    assert!(world.tables.tasks.len() <= 6, "history is bounded: {}", world.tables.tasks.len());
+
+    let mut world = World::new(1, replicated(1));
+    world.change(|service| {
+        std::sync::Arc::make_mut(&mut service.spec.task_template).restart_policy =
+            Some(RestartPolicy { max_attempts: Some(2), ..RestartPolicy::default() });
+    });
+    world.outcome = |_| TaskState::Failed;
+    world.pass(Duration::from_secs(600));
+    assert_eq!(world.next_task - 1, 3, "the first run and two restarts");
+}
+
+#[test]
+fn update_replaces_tasks_in_batches_and_completes() {
+    let config = UpdateConfig { parallelism: 2, delay: Nanos::from_secs(10), ..UpdateConfig::ABSENT };
+    let mut world = World::new(3, with_update(6, config));
+    world.settle();
+    world.update(|spec| spec.force_update = 1);
+    let renewed = |world: &World| {
+        world.tables.tasks.iter().filter(|task| task.is_runnable() && task.spec.force_update == 1).count()
+    };
+    world.settle();
+    assert_eq!(renewed(&world), 2);
+    world.pass(Duration::from_secs(11));
+    assert_eq!(renewed(&world), 4);
+    world.pass(Duration::from_secs(30));
+    assert_eq!((renewed(&world), world.update_state()), (6, Some(UpdateState::Completed)));
+}
+
+#[test]
+fn slot_with_two_tasks_keeps_one() {
+    for order in [UpdateOrder::StartFirst, UpdateOrder::StopFirst] {
+        for (case, wanted, second, desired, status) in [
+            ("a leader created the task twice", 0, 0, TaskState::Running, UpdateState::Completed),
+            ("a rollback made a prepared task current again", 1, 1, TaskState::Ready, UpdateState::Updating),
+            ("two updates followed each other, and the last one paused", 2, 1, TaskState::Running, UpdateState::Paused),
+        ] {
+            let mut world = World::new(2, with_update(1, UpdateConfig { order, ..UpdateConfig::ABSENT }));
+            world.settle();
+            let mut task = world.tables.tasks.iter().next().unwrap().as_ref().clone();
+            task.id = TaskId::random();
+            std::sync::Arc::make_mut(&mut task.spec).force_update = second;
+            (task.desired_state, task.status.state) = (desired, desired);
+            world.write(vec![Action::Create(task.into())]);
+            world.update(|spec| spec.force_update = wanted);
+            world.change(|service| service.update_status.as_mut().unwrap().state = status);
+
+            world.pass(Duration::from_secs(60));
+            let left = world.tables.tasks.iter().filter(|task| task.is_runnable());
+            let left: Vec<_> = left.map(|task| (task.spec.force_update, task.status.state)).collect();
+            assert!(matches!(left[..], [(_, TaskState::Running)]), "{order:?}, {case}: {left:?}");
+        }
+    }
+}
+
+#[test]
+fn start_first_keeps_the_old_task_until_the_new_one_runs() {
+    let config = UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::ABSENT };
+    let mut world = World::new(2, with_update(2, config));
+    world.settle();
+    world.update(|spec| spec.force_update = 1);
+    let mut least = usize::MAX;
+    for _ in 0..40 {
+        let Plan { transaction, .. } = plan(&world.tables, world.now, &mut TaskId::random);
+        if !transaction.is_empty() {
+            world.write(transaction.actions);
+        }
+        world.work();
+        let running = world.tables.tasks.iter().filter(|t| t.status.state == TaskState::Running).count();
+        least = least.min(running);
+        world.now = world.now.plus(Duration::from_millis(500));
+    }
+    assert_eq!(least, 2, "never fewer tasks than replicas");
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
+
+#[test]
+fn update_that_waits_for_a_port_of_the_old_task_continues_as_stop_first() {
+    let port = PortConfig { published_port: 8001, publish_mode: PublishMode::Host, ..PortConfig::default() };
+    let config = UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::ABSENT };
+    let endpoint_spec = Some(EndpointSpec { ports: vec![port], ..EndpointSpec::default() });
+    let mut world = World::new(2, ServiceSpec { endpoint_spec, ..with_update(2, config) });
+    world.settle();
+    world.update(|spec| spec.force_update = 1);
+    world.pass(Duration::from_secs(60));
+    assert_eq!((world.running().as_str(), world.update_state()), ("n1:1 n2:1", Some(UpdateState::Updating)));
+    world.change(|service| service.spec.update_config.as_mut().unwrap().order = UpdateOrder::StopFirst);
+    world.pass(Duration::from_secs(60));
+    assert_eq!((world.running().as_str(), world.update_state()), ("n1:1 n2:1", Some(UpdateState::Completed)));
+}
+
+#[test]
+fn replica_without_a_node_does_not_block_the_update_of_others() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        for state in [NodeState::Down, NodeState::Ready] {
+            let mut spec = with_update(3, UpdateConfig { order, ..UpdateConfig::ABSENT });
+            std::sync::Arc::make_mut(&mut spec.task_template).placement.max_replicas = 1;
+            let mut world = World::new(3, spec);
+            world.settle();
+            world.node(3, |node| (node.status.state, node.spec.availability) = (state, Availability::Drain));
+            world.pass(Duration::from_secs(60));
+            assert_eq!(world.running(), "n1:1 n2:1");
+            world.update(|spec| spec.force_update = 1);
+            world.pass(Duration::from_secs(60));
+            let old =
+                world.tables.tasks.iter().filter(|task| task.is_runnable() && task.spec.force_update == 0).count();
+            assert_eq!((old, world.update_state()), (0, Some(UpdateState::Updating)), "{order:?} {state:?}");
+            let message = &world.service().update_status.as_ref().unwrap().message;
+            assert!(message.starts_with("update waits: no suitable node"), "{message}");
+            world
+                .node(3, |node| (node.status.state, node.spec.availability) = (NodeState::Ready, Availability::Active));
+            world.pass(Duration::from_secs(60));
+            assert_eq!(world.update_state(), Some(UpdateState::Completed), "{order:?} {state:?}");
+        }
+    }
+}
+
+#[test]
+fn repeated_update_to_a_failing_version_stops_no_further_tasks() {
+    let config = UpdateConfig { delay: Nanos::from_secs(10), ..UpdateConfig::ABSENT };
+    let mut world = World::new(3, with_update(3, config));
+    world.settle();
+    world.outcome = |task| if task.spec.force_update == 7 { TaskState::Failed } else { TaskState::Running };
+    for _ in 0..4 {
+        world.update(|spec| spec.force_update = 7);
+        world.pass(Duration::from_secs(60));
+        let good = world.tables.tasks.iter().filter(|task| task.is_runnable() && task.spec.force_update == 0).count();
+        assert_eq!((good, world.update_state()), (2, Some(UpdateState::Paused)));
+    }
+}
+
+#[test]
+fn tasks_that_complete_are_updated_without_failures() {
+    for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
+        let mut spec = with_update(2, UpdateConfig { order, ..UpdateConfig::ABSENT });
+        std::sync::Arc::make_mut(&mut spec.task_template).restart_policy =
+            Some(RestartPolicy { condition: RestartCondition::OnFailure, ..RestartPolicy::default() });
+        let mut world = World::new(2, spec);
+        world.settle();
+        world.outcome = |_| TaskState::Complete;
+        world.update(|spec| spec.force_update = 1);
+        world.pass(Duration::from_secs(60));
+        let complete =
+            |task: &&std::sync::Arc<Task>| task.spec.force_update == 1 && task.status.state == TaskState::Complete;
+        let complete = world.tables.tasks.iter().filter(complete).count();
+        assert_eq!((complete, world.running().as_str(), world.update_state()), (2, "", Some(UpdateState::Completed)));
+    }
+}
+
+#[test]
+fn constraint_that_no_node_meets_is_rolled_back_without_stopping_a_task() {
+    let mut world = World::new(3, with_update(3, UpdateConfig::ABSENT));
+    world.settle();
+    world.update(|spec| spec.placement.constraints = vec!["node.labels.no == x".into()]);
+    world.pass(Duration::from_secs(60));
+    assert_eq!(world.tables.tasks.iter().filter(|task| task.is_runnable() && task.running_since.is_some()).count(), 3);
+    let now = world.now;
+    world.change(|service| super::roll_back(service, now, "requested"));
+    world.pass(Duration::from_secs(60));
+    assert_eq!(
+        (world.running().as_str(), world.update_state()),
+        ("n1:1 n2:1 n3:1", Some(UpdateState::RollbackCompleted))
+    );
+}
+
+#[test]
+fn failing_update_pauses_continues_or_rolls_back() {
+    for (action, want) in [
+        (FailureAction::Pause, UpdateState::Paused),
+        (FailureAction::Continue, UpdateState::Completed),
+        (FailureAction::Rollback, UpdateState::RollbackCompleted),
+    ] {
+        let config = UpdateConfig { failure_action: action, ..UpdateConfig::ABSENT };
+        let mut world = World::new(2, with_update(3, config));
+        world.settle();
+        world.outcome = |task| if task.spec.force_update == 7 { TaskState::Failed } else { TaskState::Running };
+        world.update(|spec| spec.force_update = 7);
+        world.pass(Duration::from_secs(60));
+        assert_eq!(world.update_state(), Some(want), "{action:?}");
+        if action == FailureAction::Rollback {
+            assert_eq!(world.service().spec.task_template.force_update, 0);
+            let running = world.tables.tasks.iter().filter(|task| task.is_runnable()).count();
+            assert_eq!(running, 3);
+        }
+    }
+}
+
+#[test]
+fn rollback_restores_a_port_unless_another_service_uses_it() {
+    let published = |number, publish_mode| {
+        let port = PortConfig { target_port: 80, published_port: number, publish_mode, ..PortConfig::default() };
+        EndpointSpec { ports: vec![port], ..EndpointSpec::default() }
+    };
+    // Publish the ports in host mode, because the simulated cluster has no ingress network.
+    let at = |number| published(number, PublishMode::Host);
+    for (taken, want) in [(false, 8001), (true, 8002)] {
+        let config = UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::ABSENT };
+        let mut world = World::new(2, with_update(2, config));
+        world.change(|service| service.spec.endpoint_spec = Some(at(8001)));
+        world.settle();
+        world.outcome = |task| if task.spec.force_update == 7 { TaskState::Failed } else { TaskState::Running };
+        world.update(|spec| spec.force_update = 7);
+        world.change(|service| {
+            service.spec.endpoint_spec = Some(at(8002));
+            service.endpoint.ports = at(8002).ports;
+        });
+        if taken {
+            let mut other = world.service().clone();
+            (other.id, other.spec, other.previous_spec) = (ServiceId::from_u128(2), replicated(0), None);
+            (other.spec.name, other.update_status) = ("other".into(), None);
+            other.endpoint.ports = published(8001, PublishMode::Ingress).ports;
+            world.write(vec![Action::Create(other.into())]);
+        }
+        world.pass(Duration::from_secs(60));
+        assert_eq!(world.update_state(), Some(UpdateState::RollbackCompleted));
+        assert_eq!(world.service().spec.endpoint_spec, Some(at(8001)));
+        assert_eq!(world.service().endpoint.ports[0].published_port, want);
+    }
+}
+
+#[test]
+fn removed_service_is_deleted_with_its_last_task() {
+    let mut world = World::new(2, replicated(4));
+    world.settle();
+    world.change(|service| service.removed = true);
+    world.settle();
+    assert!(world.tables.services.is_empty() && world.tables.tasks.is_empty());
+}
+
+#[test]
+fn task_history_is_limited_by_the_cluster_setting() {
+    let mut world = World::new(1, replicated(1));
+    let mut cluster = skep_model::fixtures::cluster();
+    cluster.spec.orchestration.task_history_retention_limit = 2;
+    world.write(vec![Action::Create(cluster.into())]);
+    world.outcome = |_| TaskState::Failed;
+    world.pass(Duration::from_secs(120));
+    assert!(world.tables.tasks.len() <= 2, "{}", world.tables.tasks.len());
+}
+
+/// Returns how many tasks of a job are running, done and failed.
+fn job_counts(world: &World) -> (usize, usize, usize) {
+    let count = |counts: &dyn Fn(&Task) -> bool| world.tables.tasks.iter().filter(|task| counts(task)).count();
+    (
+        count(&|task| task.is_runnable() && task.status.state == TaskState::Running),
+        count(&Task::is_done),
+        count(&|task| task.status.state == TaskState::Failed),
+    )
+}
+
+fn job(max_concurrent: u64, total_completions: u64) -> ServiceSpec {
+    ServiceSpec { mode: ServiceMode::ReplicatedJob { max_concurrent, total_completions }, ..replicated(0) }
+}
+
+fn end_one(world: &mut World, state: TaskState) {
+    let task = world.tables.tasks.iter().find(|task| task.is_runnable()).unwrap();
+    let mut task = (**task).clone();
+    task.status.state = state;
+    task.status.timestamp = world.now;
+    world.write(vec![Action::Update(task.into())]);
+    world.settle();
+}
+
+#[test]
+fn job_runs_with_limited_concurrency_until_enough_tasks_succeed() {
+    let mut world = World::new(2, job(2, 5));
+    world.settle();
+    assert_eq!(job_counts(&world), (2, 0, 0));
+    end_one(&mut world, TaskState::Complete);
+    assert_eq!(job_counts(&world), (2, 1, 0));
+    end_one(&mut world, TaskState::Failed);
+    assert_eq!(job_counts(&world), (1, 1, 1), "a failed task is replaced after the delay, and its slot stays reserved");
+    world.pass(Duration::from_secs(6));
+    assert_eq!(job_counts(&world), (2, 1, 1));
+    world.outcome = |_| TaskState::Complete;
+    world.pass(Duration::from_secs(60));
+    assert_eq!(job_counts(&world), (0, 5, 1));
+    let again = plan(&world.tables, world.now, &mut || panic!("no new task is necessary"));
+    assert!(again.transaction.is_empty());
+    let slots: std::collections::BTreeSet<_> =
+        world.tables.tasks.iter().filter(|task| task.is_done()).map(|task| task.slot).collect();
+    assert_eq!(slots.len(), 5, "each slot is completed once");
+}
+
+#[test]
+fn update_starts_a_new_run_of_a_job_after_the_old_tasks_ended() {
+    let mut world = World::new(1, job(1, 2));
+    world.settle();
+    end_one(&mut world, TaskState::Complete);
+    assert_eq!(job_counts(&world), (1, 1, 0));
+    let now = world.now;
+    world.change(|service| service.job_status = service.job_status.map(|status| status.next(now)));
+    world.settle();
+    let iterations: Vec<_> = world.tables.tasks.iter().map(|task| task.job_iteration).collect();
+    assert_eq!((job_counts(&world), iterations), ((1, 0, 0), vec![Some(1)]), "the tasks of the first run are removed");
+    world.outcome = |_| TaskState::Complete;
+    world.settle();
+    assert_eq!(job_counts(&world), (0, 2, 0));
+}
+
+#[test]
+fn job_without_restarts_stays_incomplete_after_a_failure() {
+    let mut spec = job(3, 3);
+    std::sync::Arc::make_mut(&mut spec.task_template).restart_policy =
+        Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
+    let mut world = World::new(1, spec);
+    world.outcome =
+        |task| if task.slot == skep_model::task::Slot::Replica(2) { TaskState::Failed } else { TaskState::Complete };
+    world.pass(Duration::from_secs(60));
+    assert_eq!(job_counts(&world), (0, 2, 1));
+}
+
+#[test]
+fn global_job_runs_once_on_each_node_including_new_ones() {
+    let mut world = World::new(2, ServiceSpec { mode: ServiceMode::GlobalJob, ..replicated(0) });
+    world.outcome = |_| TaskState::Complete;
+    world.settle();
+    assert_eq!(job_counts(&world), (0, 2, 0));
+    world.write(vec![Action::Create(testing::node(3).into())]);
+    world.node(1, |node| node.spec.availability = Availability::Drain);
+    world.settle();
+    assert_eq!(job_counts(&world), (0, 3, 0), "completed tasks remain when their node is drained");
+    world.node(1, |node| node.spec.availability = Availability::Active);
+    world.settle();
+    assert_eq!((job_counts(&world), world.tables.tasks.len()), ((0, 3, 0), 3), "completed tasks do not run again");
+}
+
+#[test]
+fn scaling_during_an_update_stops_no_further_tasks() {
+    for (state, renewed) in [(UpdateState::Updating, 2), (UpdateState::Paused, 1)] {
+        let config = UpdateConfig { parallelism: 1, delay: Nanos::from_secs(20), ..UpdateConfig::ABSENT };
+        let mut world = World::new(3, with_update(6, config));
+        world.settle();
+        world.update(|spec| spec.force_update = 1);
+        world.settle();
+        world.change(|service| {
+            service.update_status.as_mut().unwrap().state = state;
+            service.spec.mode = ServiceMode::Replicated { replicas: 7 };
+        });
+        world.settle();
+        let count = |new| {
+            let tasks = world.tables.tasks.iter().filter(|task| task.is_runnable());
+            tasks.filter(|task| (task.spec.force_update == 1) == new).count()
+        };
+        assert_eq!((count(true), count(false)), (renewed.max(2), 5), "{state:?}");
+        assert_eq!(world.update_state(), Some(state));
+    }
+}
+
+#[test]
+fn tasks_that_end_before_the_update_continues_count_as_failed() {
+    let config = UpdateConfig { delay: Nanos::from_secs(60), ..UpdateConfig::ABSENT };
+    let mut world = World::new(2, with_update(3, config));
+    world.settle();
+    world.update(|spec| spec.force_update = 1);
+    world.pass(Duration::from_secs(20));
+    world.outcome = |task| if task.spec.force_update == 1 { TaskState::Failed } else { TaskState::Running };
+    world.pass(Duration::from_secs(20));
+    assert_eq!(
+        world.update_state(),
+        Some(UpdateState::Paused),
+        "the monitoring period is 5 s, but the update waits for 60 s"
+    );
+}
+
+#[test]
+fn paused_node_keeps_its_global_task_and_gets_no_new_one() {
+    let mut world = World::new(3, ServiceSpec { mode: ServiceMode::Global, ..replicated(0) });
+    world.settle();
+    world.node(2, |node| node.spec.availability = Availability::Pause);
+    world.update(|spec| spec.force_update = 1);
+    world.pass(Duration::from_secs(60));
+    let versions = |world: &World| {
+        let live = world.tables.tasks.iter().filter(|task| task.is_runnable());
+        live.map(|task| (task.slot, task.spec.force_update))
+            .collect::<BTreeMap<_, _>>()
+            .into_values()
+            .collect::<Vec<_>>()
+    };
+    assert_eq!((versions(&world), world.update_state()), (vec![1, 0, 1], Some(UpdateState::Updating)));
+    world.node(2, |node| node.spec.availability = Availability::Active);
+    world.pass(Duration::from_secs(60));
+    assert_eq!((versions(&world), world.update_state()), (vec![1, 1, 1], Some(UpdateState::Completed)));
+}
+
+#[test]
+fn rejected_task_is_replaced_after_the_delay() {
+    let mut world = World::new(1, replicated(1));
+    world.settle();
+    world.outcome = |_| TaskState::Rejected;
+    world.pass(Duration::from_secs(15));
+    let tried = world.tables.tasks.len();
+    assert!((3..=4).contains(&tried), "expected one task per 5 s, got {tried} in 15 s");
+}
+
+#[test]
+fn updates_keep_tasks_spread_over_the_nodes() {
+    for (order, max_replicas) in [
+        (UpdateOrder::StopFirst, 0),
+        (UpdateOrder::StartFirst, 0),
+        (UpdateOrder::StopFirst, 1),
+        (UpdateOrder::StartFirst, 1),
+    ] {
+        let mut spec = with_update(2, UpdateConfig { order, ..UpdateConfig::ABSENT });
+        std::sync::Arc::make_mut(&mut spec.task_template).placement.max_replicas = max_replicas;
+        let mut world = World::new(2, spec);
+        world.settle();
+        for version in 1..6 {
+            world.update(|spec| spec.force_update = version);
+            world.pass(Duration::from_secs(60));
+            assert_eq!(world.update_state(), Some(UpdateState::Completed), "{order:?}, {max_replicas}");
+            assert_eq!(world.running(), "n1:1 n2:1", "{order:?}, {max_replicas}, update {version}");
+        }
+    }
+}
+
+#[test]
+fn node_that_returns_in_time_keeps_its_tasks() {
+    let mut world = World::new(2, replicated(4));
+    world.settle();
+    let before: Vec<_> = world.tables.tasks.iter().map(|task| task.id).collect();
+    for (away, is_kept) in [(4, true), (12, false)] {
+        let now = world.now;
+        world.node(2, |node| {
+            node.status.state = NodeState::Down;
+            (node.status.since, node.status.keeps_tasks_until) = (now, now.plus(Duration::from_secs(10)));
+        });
+        world.pass(Duration::from_secs(away));
+        world.node(2, |node| node.status.state = NodeState::Ready);
+        world.pass(Duration::from_secs(1));
+        let live = world.tables.tasks.iter().filter(|task| task.is_runnable()).map(|task| task.id);
+        assert_eq!(live.eq(before.iter().copied()), is_kept, "after {away} s");
+    }
+}
+
+#[test]
+fn long_run_or_node_outage_resets_the_restart_delay() {
+    for absence in [false, true] {
+        let mut world = World::new(1, replicated(1));
+        world.outcome = |_| TaskState::Failed;
+        world.pass(Duration::from_secs(600));
+        world.outcome = |_| TaskState::Running;
+        if absence {
+            let now = world.now;
+            world.node(1, |node| node.status.since = now);
+        } else {
+            world.pass(Duration::from_secs(300));
+            world.outcome = |_| TaskState::Failed;
+            world.settle();
+            world.outcome = |_| TaskState::Running;
+        }
+        world.pass(Duration::from_secs(6));
+        assert_eq!(world.running(), "n1:1", "absence: {absence}");
+    }
+}
+
+#[test]
+fn job_that_has_completed_does_not_run_again_if_the_clock_was_set_back() {
+    let mode = ServiceMode::ReplicatedJob { max_concurrent: 1, total_completions: 1 };
+    let mut world = World::new(1, ServiceSpec { mode, ..replicated(1) });
+    world.settle();
+    let mut stopped = Task::clone(world.tables.tasks.iter().next().unwrap());
+    stopped.desired_state = TaskState::Shutdown;
+    stopped.status.state = TaskState::Shutdown;
+    world.write(vec![Action::Update(stopped.into())]);
+
+    world.now = Timestamp::from_nanos(world.now.as_nanos() - 600_000_000_000);
+    world.outcome = |_| TaskState::Complete;
+    for _ in 0..3 {
+        world.now = world.now.plus(Duration::from_secs(20));
+        world.settle();
+    }
+    assert_eq!(world.tables.tasks.iter().filter(|task| task.is_done()).count(), 1);
+}

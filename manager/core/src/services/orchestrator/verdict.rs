@@ -1,0 +1,117 @@
+//! Answers the question whether services work (ADR 83).
+//!
+//! Releases, previews, adoptions, tests of backups, moves and restores all wait for this answer. They only differ in
+//! their services and their time limits.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_model::task::Slot;
+use skep_model::{Service, Task, Timestamp, VolumeOperation};
+use skep_tables::Tables;
+
+use super::NextWakeup;
+use super::readiness::{self, Readiness, ServiceProgress};
+use crate::services::listening::{Novelty, PortNeed};
+
+/// The state of a group of services.
+pub(crate) enum Verdict {
+    Starting,
+    /// All services answer, but a task is so new that it may still crash.
+    Monitoring,
+    Working,
+    /// A service will not work without a change.
+    Failed(Fault),
+    /// A service has not started within the time limit.
+    TimedOut(Fault),
+}
+
+/// A service that does not work.
+pub(crate) struct Fault {
+    pub(crate) service: Arc<Service>,
+    /// The error, or what the service waits for.
+    pub(crate) detail: String,
+    /// The task whose log may explain the fault.
+    pub(crate) task: Option<Arc<Task>>,
+}
+
+/// Decides whether services work. If several do not, names the first one. `is_overdue` says that the time limit has passed.
+pub(crate) fn verdict(
+    tables: &Tables,
+    services: &[(Arc<Service>, ServiceProgress)],
+    is_overdue: bool,
+    wakeup: &mut NextWakeup,
+) -> Verdict {
+    if let Some((service, progress)) = services.iter().find(|(_, progress)| progress.readiness == Readiness::Failed) {
+        let task = progress.failed.last().cloned();
+        return Verdict::Failed(Fault { service: service.clone(), detail: progress.detail.clone(), task });
+    }
+
+    for (service, progress) in services {
+        let (detail, task) = match &progress.closed_port {
+            Some((closed, task)) if closed.need == PortNeed::Required => (closed.to_string(), Some(task)),
+            _ if !progress.readiness.is_up() => {
+                let newest = tables.tasks_of_service(service.id).max_by_key(|task| task.meta.spec_version);
+                (progress.detail.clone(), progress.failed.last().or(newest))
+            }
+            // The service may not need this port, so it is only a reason to wait.
+            Some((closed, _)) if !is_overdue => {
+                if let PortNeed::Possible(until) = closed.need {
+                    wakeup.request(until);
+                }
+                return Verdict::Starting;
+            }
+            Some(_) | None => continue,
+        };
+        let fault = Fault { service: service.clone(), detail, task: task.cloned() };
+        return if is_overdue { Verdict::TimedOut(fault) } else { Verdict::Starting };
+    }
+
+    match services.iter().filter_map(|(_, progress)| progress.stable_at).max() {
+        Some(stable_at) => {
+            wakeup.request(stable_at);
+            Verdict::Monitoring
+        }
+        None => Verdict::Working,
+    }
+}
+
+/// How long the replicas of a move or a restore may take to work on their new copies.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Decides whether the replicas of a move or a restore work on their new copies. Returns `None` until that is known.
+pub(super) fn of_operation(
+    tables: &Tables,
+    operation: &VolumeOperation,
+    now: Timestamp,
+    wakeup: &mut NextWakeup,
+) -> Option<Result<(), String>> {
+    let mut slots: BTreeMap<&str, BTreeSet<Slot>> = BTreeMap::new();
+    for user in operation.users.iter().filter(|user| matches!(user.slot, Slot::Replica(_))) {
+        slots.entry(&user.service).or_default().insert(user.slot);
+    }
+    let mut services = Vec::new();
+    for (name, slots) in slots {
+        let Some(service) = tables.services.by_name(name).filter(|service| !service.spec.mode.is_job()) else {
+            continue;
+        };
+        let since = operation.meta.version;
+        let progress = readiness::assess_slots(tables, service, Some(&slots), Novelty::Data, now, since);
+        // A service that had failed for good does not start again, and says nothing about the new copy.
+        if !progress.has_given_up || !progress.failed.is_empty() {
+            services.push((service.clone(), progress));
+        }
+    }
+
+    let is_overdue = wakeup.has_passed(operation.since, OPERATION_TIMEOUT, now);
+    let node = operation.node.and_then(|id| tables.nodes.get(id));
+    let is_node_up = node.is_some_and(|node| node.status.state == skep_model::NodeState::Ready);
+    match verdict(tables, &services, is_overdue, wakeup) {
+        Verdict::Starting | Verdict::Monitoring => None,
+        Verdict::Working if is_node_up => Some(Ok(())),
+        Verdict::Working => is_overdue.then(|| Err("its node is down".to_owned())),
+        Verdict::Failed(fault) => Some(Err(fault.detail)),
+        Verdict::TimedOut(fault) => Some(Err(format!("it has timed out ({})", fault.detail))),
+    }
+}

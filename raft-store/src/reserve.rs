@@ -1,0 +1,31 @@
+//! Keeps disk space for the store, so that the commands which free space work on a full disk.
+//!
+//! Both functions ignore errors: the disk may be full already, and not every file system can allocate space in advance.
+
+use std::fs::File;
+use std::path::Path;
+
+use nix::fcntl::{FallocateFlags, fallocate};
+use nix::sys::statvfs::fstatvfs;
+
+/// The space that is allocated behind the end of the database: a sixteenth of the file system, up to this many bytes.
+const GROWTH_LEN_MAX: u64 = 64 << 20;
+/// The space for the index that sled writes at each start, in bytes.
+const START_LEN: i64 = 1 << 20;
+
+/// Allocates the space into which the database will grow. No other file can take it, as it could take freed space.
+pub(crate) fn extend(database: &File) {
+    let (Ok(metadata), Ok(disk)) = (database.metadata(), fstatvfs(database)) else { return };
+    let growth = (disk.blocks() / 16 * disk.fragment_size()).min(GROWTH_LEN_MAX);
+    let _ = fallocate(database, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, (metadata.len() + growth).cast_signed());
+}
+
+/// Lends the space and the inode of the file `placeholder` to `open`.
+pub(crate) fn with_room<T>(placeholder: &Path, open: impl FnOnce() -> T) -> T {
+    let _ = std::fs::remove_file(placeholder);
+    let opened = open();
+    if let Ok(file) = File::create(placeholder) {
+        let _ = fallocate(&file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, START_LEN);
+    }
+    opened
+}

@@ -1,0 +1,450 @@
+//! Endpoints for services.
+
+pub mod images;
+pub mod platforms;
+pub mod warnings;
+
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::Path;
+use axum::http::HeaderMap;
+use axum::response::Response;
+use serde::Deserialize;
+use skep_api_types::service as api;
+use skep_host_net::port_use::{is_in_use, port_owner};
+use skep_http::filters::Filters;
+use skep_http::json::{JsonBody, parse_service};
+use skep_http::lookup::find_service;
+use skep_http::query::{Query, parse_flag};
+use skep_http::{ApiError, Caller, State};
+use skep_manager_core::control::{Command, ServiceChange};
+use skep_manager_core::outcome::Outcome;
+use skep_manager_core::problems::{TaskCounts, task_counts};
+use skep_model::container::Mount;
+use skep_model::owner::requested_application;
+use skep_model::port::{PortConfig, Protocol};
+use skep_model::service::UpdateConfig;
+use skep_model::task::RestartPolicy;
+use skep_model::units::Nanos;
+use skep_model::{SecretBytes, Service, ServiceSpec};
+use skep_raft_store::Tables;
+
+use super::images::registry_auth;
+use super::nodes::VersionQuery;
+use crate::image_scope::ImageScope;
+use crate::logs::LogParams;
+use crate::services::warnings::trust_warnings;
+use crate::setting_labels;
+
+#[derive(Deserialize)]
+pub(super) struct ListQuery {
+    filters: Option<String>,
+    #[serde(default)]
+    status: String,
+}
+
+pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result<Json<Vec<api::Service>>, ApiError> {
+    let known = ["id", "label", "mode", "name", "runtime"];
+    let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
+    let tables = state.swarm.manager().await?.read().await?;
+    let matching = tables.services.iter().filter(|service| {
+        !service.removed
+            && filters.any("id", |id| service.id.to_string().starts_with(id))
+            && filters.any("name", |name| service.spec.name.starts_with(name))
+            && filters.labels("label", &service.spec.labels)
+            && filters.any("mode", |mode| mode == service.spec.mode.as_str())
+            && filters.any("runtime", |runtime| runtime == "container")
+    });
+    let shows_status = parse_flag("status", &query.status)?;
+    let described = |service: &Arc<Service>| api::Service {
+        service_status: shows_status.then(|| status(service, &tables)),
+        ..describe(service)
+    };
+    Ok(Json(skep_raft_store::compute(|| matching.map(described).collect())))
+}
+
+/// Converts a service for a client.
+fn describe(service: &Service) -> api::Service {
+    let mut described = api::Service::from(service);
+    for spec in std::iter::once(&mut described.spec).chain(&mut described.previous_spec) {
+        "container".clone_into(&mut Arc::make_mut(&mut spec.task_template).runtime);
+    }
+    described
+}
+
+/// Returns the numbers of running and desired tasks, and for jobs also of completed tasks.
+pub fn status(service: &Service, tables: &Tables) -> api::ServiceStatus {
+    let TaskCounts { running, desired, completed } = task_counts(tables, service);
+    api::ServiceStatus { running_tasks: running, desired_tasks: desired, completed_tasks: completed }
+}
+
+/// Stores the registry credentials from the request in the spec, so that workers can pull the
+/// image.
+fn set_registry_auth(spec: &mut ServiceSpec, auth: SecretBytes) {
+    Arc::make_mut(&mut spec.task_template).container.registry_auth = auth;
+}
+
+/// Parses the spec in a request, and names its anonymous volumes if it belongs to a stack.
+fn read_spec(body: &JsonBody) -> Result<ServiceSpec, ApiError> {
+    let mut spec = parse_service(body)?;
+    spec.name_anonymous_volumes(&[]).map_err(ApiError::bad_request)?;
+    Ok(spec)
+}
+
+/// Returns an error if a program on this host listens on a port that the service publishes,
+/// unless a spec in `before` has already published it.
+pub fn check_ports(state: &State, spec: &ServiceSpec, before: &[&ServiceSpec]) -> Result<(), ApiError> {
+    let is_new = |port: &&PortConfig| {
+        let mut existing = before.iter().flat_map(|spec| spec.ingress_ports());
+        port.published_port != 0 && !existing.any(|old| old.published_port == port.published_port)
+    };
+    for port in spec.ingress_ports().filter(is_new) {
+        for container in state.engine.containers().list() {
+            let skep_engine::ContainerState::Running(running) = &container.state else { continue };
+            // A task may still hold the port while its service changes from host mode to ingress.
+            let is_task = container.config.labels.contains_key(skep_worker::TASK_ID_LABEL);
+            if !is_task
+                && running
+                    .ports
+                    .iter()
+                    .any(|used| used.protocol == port.protocol && used.host_port == port.published_port)
+            {
+                let number = port.published_port;
+                let name = &container.config.name;
+                return Err(ApiError::conflict(format!("port {number} is used by container {name} on this host")));
+            }
+        }
+        let is_reserved =
+            state.engine.networks().cluster_ports().is_some_and(|ports| ports.udp.contains(&port.published_port));
+        if port.protocol == Protocol::Udp && is_reserved {
+            let number = port.published_port;
+            return Err(ApiError::conflict(format!(
+                "port {number}/udp is used by the cluster: choose another published port"
+            )));
+        }
+        check_published(port.protocol, port.published_port).map_err(ApiError::conflict)?;
+    }
+    Ok(())
+}
+
+pub(super) async fn create(
+    state: State,
+    caller: Caller,
+    headers: HeaderMap,
+    body: JsonBody,
+) -> Result<(axum::http::StatusCode, Json<api::CreateResponse>), ApiError> {
+    let mut spec = read_spec(&body)?;
+    setting_labels::apply_to_service(&mut spec)?;
+    set_registry_auth(&mut spec, registry_auth(&headers)?);
+    check_ports(&state, &spec, &[])?;
+    let application = requested_application(&spec.labels);
+    let scope = ImageScope::of(&state, &caller, application.as_deref().unwrap_or_default()).await?.for_name(&spec.name);
+    let mut warnings = Vec::from_iter(images::pin(&state, &scope, &mut spec).await?);
+    warnings.extend(warnings::for_spec(&state, &spec, None));
+    let tables = state.swarm.manager().await?.stale_view();
+    warnings.extend(skep_manager_core::managed_volumes::empty_start_warnings(&tables, &spec));
+
+    let owner = application.as_ref().and_then(|name| tables.applications.by_name(name)).map(|it| it.owner());
+    warnings.extend(skep_manager_core::problems::socket_warning(&tables, owner.unwrap_or_default(), &spec));
+    platforms::restrict(&state, &[], &mut spec).await?;
+    let outcome =
+        state.swarm.manager().await?.execute(caller.principal(), Command::CreateService { application, spec }).await?;
+    warnings.extend(trust_warnings(&tables, &*state.swarm.manager().await?.read().await?));
+    Ok((axum::http::StatusCode::CREATED, Json(api::CreateResponse { id: created(outcome), warnings })))
+}
+
+pub fn created(outcome: Outcome) -> String {
+    match outcome {
+        Outcome::Created(id) => id,
+        Outcome::Done => String::new(),
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct InspectQuery {
+    #[serde(default)]
+    insert_defaults: String,
+    /// Whether to add the numbers of tasks, as in a list. Not part of Docker's API.
+    #[serde(default)]
+    status: String,
+}
+
+pub(super) async fn inspect(
+    state: State,
+    Path(id): Path<String>,
+    Query(query): Query<InspectQuery>,
+) -> Result<Json<api::Service>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let found = find_service(&tables, &id)?;
+    let service_status = parse_flag("status", &query.status)?.then(|| status(found, &tables));
+    let mut service = api::Service { service_status, ..describe(found) };
+    if parse_flag("insertDefaults", &query.insert_defaults)? {
+        insert_defaults(&mut service);
+    }
+    Ok(Json(service))
+}
+
+/// Adds the default values of missing settings.
+fn insert_defaults(service: &mut api::Service) {
+    const MONITOR: Nanos = Nanos::from_secs(5);
+    const RESTART_DELAY: Nanos = Nanos::from_secs(5);
+    const STOP_GRACE_PERIOD: Nanos = Nanos::from_secs(10);
+    if service.job_status.is_none() {
+        let default = || UpdateConfig { monitor: Some(MONITOR), ..UpdateConfig::ABSENT };
+        service.spec.update_config.get_or_insert_with(default);
+        service.spec.rollback_config.get_or_insert_with(default);
+    }
+    let template = Arc::make_mut(&mut service.spec.task_template);
+    template.restart_policy.get_or_insert_with(|| RestartPolicy {
+        delay: Some(RESTART_DELAY),
+        max_attempts: Some(0),
+        ..RestartPolicy::default()
+    });
+    template.container.stop_grace_period.get_or_insert(STOP_GRACE_PERIOD);
+}
+
+pub(super) async fn remove(state: State, caller: Caller, Path(id): Path<String>) -> Result<(), ApiError> {
+    let manager = state.swarm.manager().await?;
+    let id = find_service(&*manager.read().await?, &id)?.id;
+    manager.execute(caller.principal(), Command::RemoveService { id }).await?;
+    Ok(())
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[derive(Default)]
+pub(super) struct UpdateQuery {
+    rollback: String,
+    /// Which spec to take the credentials from if the request has none: `spec` or `previous-spec`.
+    registry_auth_from: String,
+    /// The fields that are removed if the spec does not have them, separated by commas: `Routes`,
+    /// `Schedule`, `VolumePolicies`, `Exclusive`, `FreshVolumes`, `Autoscale`, `Prefer` and `Ready`. Not part of
+    /// Docker's API.
+    remove: String,
+    /// Whether a forced update only restarts the tasks, without looking for new local images. Not
+    /// part of Docker's API.
+    keep_image: String,
+}
+
+/// Copies the fields that only Skep has from `before`, unless `spec` has them or `removed` lists
+/// them. Docker's clients leave out the fields that they do not know.
+fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) {
+    let is_kept = |field: &str| !removed.split(',').any(|name| name == field);
+    if spec.schedule.is_none() && is_kept("Schedule") {
+        spec.schedule.clone_from(&before.schedule);
+    }
+    if spec.routes.is_empty() && is_kept("Routes") {
+        spec.routes.clone_from(&before.routes);
+    }
+    if spec.volume_policies.is_empty() && is_kept("VolumePolicies") {
+        let mounts = &spec.task_template.container.mounts;
+        let kept = before.volume_policies.iter().filter(|it| mounts.iter().any(|mount| mount.source == it.volume));
+        spec.volume_policies = kept.cloned().collect();
+    }
+    if before.fresh_volumes && is_kept("FreshVolumes") {
+        spec.fresh_volumes = true;
+    }
+    if spec.autoscale.is_none() && is_kept("Autoscale") {
+        spec.autoscale = before.autoscale;
+    }
+    if spec.prefer.is_none() && is_kept("Prefer") {
+        spec.prefer = before.prefer;
+    }
+    let has_files = spec.task_template.container.mounts.iter().any(Mount::binds_host_files);
+    if spec.task_template.files_node.is_none() && has_files && is_kept("FilesNode") {
+        Arc::make_mut(&mut spec.task_template).files_node = before.task_template.files_node;
+    }
+    if spec.task_template.ready.is_none() && before.task_template.ready.is_some() && is_kept("Ready") {
+        Arc::make_mut(&mut spec.task_template).ready.clone_from(&before.task_template.ready);
+    }
+    if before.task_template.exclusive && is_kept("Exclusive") {
+        Arc::make_mut(&mut spec.task_template).exclusive = true;
+    }
+}
+
+pub(super) async fn update(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+    (Query(version), Query(query)): (Query<VersionQuery>, Query<UpdateQuery>),
+    headers: HeaderMap,
+    body: JsonBody,
+) -> Result<Json<api::UpdateResponse>, ApiError> {
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let before = find_service(&tables, &id)?;
+    let id = before.id;
+    let mut warnings = Vec::new();
+    let change = match query.rollback.as_str() {
+        "" => {
+            let mut spec = read_spec(&body)?;
+            keep_own_fields(&mut spec, &before.spec, &query.remove);
+            setting_labels::apply_to_service(&mut spec)?;
+            let provided = registry_auth(&headers)?;
+            let auth_source = match (query.registry_auth_from.as_str(), &before.previous_spec) {
+                ("" | "spec", _) => &before.spec,
+                ("previous-spec", Some(previous)) => previous,
+                ("previous-spec", None) => {
+                    return Err(ApiError::bad_request("service has no previous spec to take credentials from"));
+                }
+                (other, _) => {
+                    return Err(ApiError::bad_request(format!(
+                        "unknown registryAuthFrom={other}: use spec or previous-spec"
+                    )));
+                }
+            };
+            let has_auth = !provided.is_empty();
+            set_registry_auth(&mut spec, provided);
+            if !has_auth {
+                spec.keep_registry_auth(auth_source);
+            }
+            check_ports(&state, &spec, &[&before.spec])?;
+            if let skep_http::Identity::User(user) = &caller.identity {
+                let subject = format!("service {}", before.spec.name);
+                skep_manager_core::access::check_change(&tables, user, before.owner, &subject)
+                    .map_err(ApiError::forbidden)?;
+            }
+            let scope = ImageScope::new(
+                &state,
+                tables.clone(),
+                &caller,
+                tables.application_name(before.owner).unwrap_or_default(),
+            )?;
+            let is_forced = spec.task_template.force_update != before.spec.task_template.force_update;
+            if is_forced && !parse_flag("keepImage", &query.keep_image)? {
+                let chosen_at = images::image_chosen_at(&tables, before);
+                warnings.extend(images::follow_local_tags(&state, &scope, chosen_at, &mut spec, &before.spec).await?);
+            }
+            // Only add a digest if the update changes the image.
+            if spec.task_template.container.image != before.spec.task_template.container.image || scope.is_confined() {
+                warnings.extend(images::pin(&state, &scope, &mut spec).await?);
+                images::require_obtainable(&state, &scope, before, &spec).await?;
+            }
+            platforms::update(&state, &before.spec, &mut spec).await?;
+            warnings.extend(warnings::for_spec(&state, &spec, Some(&before.spec)));
+            ServiceChange::Spec(Box::new(spec))
+        }
+        "previous" => ServiceChange::RollBack,
+        other => return Err(ApiError::bad_request(format!("unknown rollback={other}: use previous"))),
+    };
+    manager.execute(caller.principal(), Command::UpdateService { id, version: version.version, change }).await?;
+    warnings.extend(trust_warnings(&tables, &*manager.read().await?));
+    Ok(Json(api::UpdateResponse { warnings }))
+}
+
+pub(super) async fn logs(
+    state: State,
+    Path(id): Path<String>,
+    Query(params): Query<LogParams>,
+) -> Result<Response, ApiError> {
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let service = find_service(&tables, &id)?.id;
+    let tasks = tables.tasks_of_service(service).cloned().collect();
+    let more = params.follows().then_some(service);
+    crate::task_logs::collect(&state, manager, tasks, &params, more)
+}
+
+/// Returns an error if another program on this host listens on a port that a service is about to
+/// publish. The routing mesh would take that program's connections, for example those of the SSH
+/// server.
+fn check_published(protocol: Protocol, port: u16) -> Result<(), String> {
+    let any = (Ipv4Addr::UNSPECIFIED, port);
+    let bound = match protocol {
+        Protocol::Tcp => TcpListener::bind(any).map(drop),
+        Protocol::Udp => UdpSocket::bind(any).map(drop),
+        Protocol::Sctp => Ok(()),
+    };
+    // Finding the owner reads the open files of all processes, which is too slow for a range of ports.
+    if !is_in_use(&bound) {
+        return Ok(());
+    }
+    let name = protocol.as_str();
+    // Ignore `skep-forward`, which serves the published ports of containers, and `skep-proxy`. The
+    // leader refuses a port that a route needs.
+    let is_own = |owner: &String| owner.starts_with("skep-forward") || owner.starts_with("skep-proxy");
+    match port_owner(name, port).filter(|owner| !is_own(owner)) {
+        Some(owner) => {
+            Err(format!("port {port}/{name} is used by {owner} on this host: choose another published port"))
+        }
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Tests that a client can read a spec and send it back without changing the service. Any
+    /// difference in the task template would replace all tasks.
+    #[test]
+    fn spec_stays_equal_when_a_client_sends_it_back() {
+        let requests = [
+            r#"{"Name":"web","TaskTemplate":{"ContainerSpec":{"Image":"a"}}}"#,
+            r#"{"Name":"web","TaskTemplate":{"Runtime":"container","ContainerSpec":{"Image":"a","Env":[],"Mounts":null},
+                "Resources":{"Limits":{}},"Placement":{},"Networks":[{"Target":"n"}],"LogDriver":{"Name":"local"},
+                "RestartPolicy":{}},"Mode":{"Global":{}},"EndpointSpec":{"Ports":[{"TargetPort":80}]}}"#,
+        ];
+        for request in requests {
+            let spec = parse_service(request.as_bytes()).unwrap();
+            let service = Service::new(
+                skep_model::ServiceId::from_u128(1),
+                skep_model::Owner::Cluster,
+                spec.clone(),
+                skep_model::Timestamp::NEVER,
+            );
+            let mut described = describe(&service);
+            let returned = |described: &api::Service| parse_service(&serde_json::to_vec(&described.spec).unwrap());
+            assert_eq!(returned(&described).unwrap(), spec);
+            insert_defaults(&mut described);
+            assert!(returned(&described).is_ok());
+        }
+    }
+
+    #[test]
+    fn routes_are_kept_unless_the_client_removes_them() {
+        let before = ServiceSpec { routes: vec!["shop.test:80".parse().unwrap()], ..ServiceSpec::default() };
+        for (removed, count) in [("", 1), ("Schedule", 1), ("Routes,Schedule", 0)] {
+            let mut spec = ServiceSpec::default();
+            keep_own_fields(&mut spec, &before, removed);
+            assert_eq!(spec.routes.len(), count, "{removed}");
+        }
+    }
+
+    #[test]
+    fn protection_of_data_is_kept_unless_the_client_removes_it() {
+        let read = |text: &str| serde_json::from_str::<ServiceSpec>(text).unwrap();
+        let before = read(r#"{"TaskTemplate":{"Exclusive":true},"VolumePolicies":[{"Volume":"a"},{"Volume":"b"}]}"#);
+        for (removed, want) in [("Routes", (true, 1)), ("VolumePolicies,Exclusive", (false, 0))] {
+            let mut spec = read(r#"{"TaskTemplate":{"ContainerSpec":{"Mounts":[{"Type":"volume","Source":"a"}]}}}"#);
+            keep_own_fields(&mut spec, &before, removed);
+            assert_eq!((spec.task_template.exclusive, spec.volume_policies.len()), want, "{removed}");
+        }
+    }
+
+    #[test]
+    fn credentials_are_only_kept_for_the_same_registry() {
+        let spec = |image: &str| {
+            let mut spec = ServiceSpec::default();
+            Arc::make_mut(&mut spec.task_template).container.image = image.into();
+            set_registry_auth(&mut spec, SecretBytes::new(b"password".to_vec()));
+            spec
+        };
+        let pinned = format!("corp.example/app:1@sha256:{}", "0".repeat(64));
+        for (old, new, is_kept) in [
+            (pinned.as_str(), "corp.example/other:2", true),
+            ("team/app", "docker.io/team/app:2", true),
+            (pinned.as_str(), "other.example/app", false),
+            ("corp.example/app", "corp.example:5000/app", false),
+            ("corp.example/app", "nginx", false),
+        ] {
+            let mut updated = spec(new);
+            set_registry_auth(&mut updated, SecretBytes::default());
+            updated.keep_registry_auth(&spec(old));
+            assert_eq!(!updated.task_template.container.registry_auth.is_empty(), is_kept, "{old} to {new}");
+        }
+    }
+}

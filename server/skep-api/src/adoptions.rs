@@ -1,0 +1,135 @@
+//! Endpoints that move applications from Docker, and back.
+
+use axum::Json;
+use axum::extract::Path;
+use skep_api_types::adoption as api;
+use skep_docker_api::networks;
+use skep_http::json::{JsonBody, parse};
+use skep_http::{ApiError, Caller, State};
+use skep_manager_core::applications::adoptions::{self, AdoptionRequest};
+use skep_manager_core::applications::services_of;
+use skep_manager_core::control::Command;
+use skep_model::Adoption;
+use skep_model::adoption::{AdoptedCopy, AdoptionPhase};
+use skep_model::port::{PortConfig, PublishMode};
+use skep_model::route::PROXY_PORTS;
+use skep_model::work::Progress;
+use skep_raft_store::Tables;
+
+use crate::applications::{config_spec, now, read_deployment, secret_spec, sign};
+use crate::volume_operations;
+
+async fn read_request(
+    state: &State,
+    caller: &Caller,
+    tables: &Tables,
+    name: String,
+    body: &JsonBody,
+) -> Result<AdoptionRequest, ApiError> {
+    let request: api::AdoptRequest = parse(body)?;
+    let ports = request.docker.hosts.values().flat_map(|host| &host.ports);
+    let ports = ports.map(|port| PortConfig { publish_mode: PublishMode::Ingress, ..port.clone() }).collect();
+    let mut deployment =
+        read_deployment(state, caller, tables, name, request.deployment, crate::applications::Purpose::Adopt(ports))
+            .await?;
+    sign(&mut deployment.options.origin, caller);
+    // The leader deploys later, without a client that could answer questions or upload files.
+    deployment.answers_questions = false;
+    // The volumes of Docker's swarm keep their meaning.
+    deployment.follows_compose &= request.docker.services.is_empty();
+    deployment.project.directories.iter_mut().for_each(|directory| directory.has_files = false);
+
+    let networks = request.networks.into_iter().map(|network| networks::create::overlay_spec(state, network));
+    Ok(AdoptionRequest {
+        deployment,
+        docker: request.docker,
+        sources: request.sources,
+        node_labels: request.node_labels,
+        networks: networks.collect::<Result<_, _>>()?,
+        secrets: request.secrets.into_iter().map(secret_spec).collect(),
+        configs: request.configs.into_iter().map(config_spec).collect(),
+        shared: request.shared,
+        certificates: request.certificates,
+    })
+}
+
+fn describe_copies(tables: &Tables, copies: &[AdoptedCopy]) -> Vec<api::PlannedCopy> {
+    let describe = |copy: &AdoptedCopy| api::PlannedCopy {
+        volume: copy.volume.clone(),
+        node_id: copy.node.to_string(),
+        node: tables.nodes.get(copy.node).map(|node| node.display_name()).unwrap_or_default(),
+        source: copy.source.clone(),
+    };
+    copies.iter().map(describe).collect()
+}
+
+pub(super) async fn plan(
+    state: State,
+    caller: Caller,
+    Path(name): Path<String>,
+    body: JsonBody,
+) -> Result<Json<api::AdoptionPlan>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let request = read_request(&state, &caller, &tables, name, &body).await?;
+    let adoptions::AdoptionPreview { copies, warnings, deployed } = adoptions::preview(&tables, &request, now())?;
+    let forecasts = tokio::task::spawn_blocking(move || deployed.forecast()).await.map_err(ApiError::internal)?;
+    let problems = forecasts.into_iter().map(|(name, forecast)| (name, forecast.problem));
+    let problems = problems.filter(|(_, problem)| !problem.is_empty()).collect();
+    Ok(Json(api::AdoptionPlan { copies: describe_copies(&tables, &copies), warnings, problems }))
+}
+
+pub(super) async fn start(
+    state: State,
+    caller: Caller,
+    Path(name): Path<String>,
+    body: JsonBody,
+) -> Result<(), ApiError> {
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let request = Box::new(read_request(&state, &caller, &tables, name, &body).await?);
+    manager.execute(caller.principal(), Command::Adopt { request }).await?;
+    Ok(())
+}
+
+pub(super) async fn undo(state: State, caller: Caller, Path(application): Path<String>) -> Result<(), ApiError> {
+    state.swarm.manager().await?.execute(caller.principal(), Command::UndoAdoption { application }).await?;
+    Ok(())
+}
+
+pub(super) async fn list(state: State) -> Result<Json<Vec<api::Adoption>>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let mut all = Vec::new();
+    for adoption in tables.adoptions.iter() {
+        let containers = adoption.docker.hosts.values().flat_map(|host| &host.containers).map(|it| it.id.clone());
+        let application = tables.applications.by_name(&adoption.application);
+        let mut ports = adoption.docker.hosts.values().flat_map(|host| &host.ports);
+        all.push(api::Adoption {
+            id: adoption.id.to_string(),
+            application: adoption.application.clone(),
+            phase: adoption.phase,
+            obstacle: adoption.obstacle.clone(),
+            error: adoption.error.clone(),
+            stopped_at: adoption.stopped_at,
+            downtime: adoption.downtime,
+            copies: describe_copies(&tables, &adoption.copies),
+            parts: containers.chain(adoption.docker.services.iter().map(|it| it.id.clone())).collect(),
+            has_services: application.is_some_and(|found| services_of(&tables, found).next().is_some()),
+            has_proxy: ports.any(|port| PROXY_PORTS.contains(&port.published_port)),
+            progress: progress(&state, &tables, adoption).await,
+        });
+    }
+    Ok(Json(all))
+}
+
+/// Adds up the progress of the nodes that are still copying.
+async fn progress(state: &State, tables: &Tables, adoption: &Adoption) -> Option<Progress> {
+    let mut sum: Option<Progress> = None;
+    for &node in adoption.steps.keys().filter(|_| adoption.phase == AdoptionPhase::Copying) {
+        let Some(work) = adoptions::work_id(adoption, node) else { continue };
+        let Some(part) = volume_operations::progress_on(state, tables, node, work.operation).await else { continue };
+        let sum = sum.get_or_insert_default();
+        sum.done_bytes = sum.done_bytes.saturating_add(part.done_bytes);
+        sum.total_bytes = sum.total_bytes.saturating_add(part.total_bytes);
+    }
+    sum
+}

@@ -1,0 +1,101 @@
+//! Endpoints for draining, removing and balancing nodes.
+
+use axum::Json;
+use axum::extract::Path;
+use skep_api_types::node as api;
+use skep_api_types::volume_operation::Started;
+use skep_http::json::{JsonBody, parse};
+use skep_http::lookup::find_node;
+use skep_http::{ApiError, Caller, State};
+use skep_manager_core::control::Command;
+use skep_manager_core::managed_volumes::{DrainMode, VolumeCommand};
+use skep_manager_core::problems::survival;
+use skep_manager_core::services::orchestrator::rebalance;
+
+use crate::volume_operations;
+
+/// Drains a node and lets the leader remove it. The node's `Removal` shows the progress.
+pub(super) async fn start_removal(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Started>, ApiError> {
+    let api::RemovalRequest { force, timeout, move_volumes } = parse(&body)?;
+    let manager = state.swarm.manager().await?;
+    let id = find_node(&*manager.read().await?, &id)?.id;
+    let command = Command::StartNodeRemoval { id, force, timeout, requested_on: manager.node(), move_volumes };
+    Ok(volume_operations::started(manager.execute(caller.principal(), command).await?))
+}
+
+/// Drains a node. While its volumes move, the node's `Evacuation` is in progress.
+pub(super) async fn drain(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Started>, ApiError> {
+    let mode = match parse(&body)? {
+        api::DrainRequest { move_volumes: true, force: true } => DrainMode::MoveOrLeave,
+        api::DrainRequest { move_volumes: true, .. } => DrainMode::Move,
+        api::DrainRequest { force: true, .. } => DrainMode::Leave,
+        api::DrainRequest { .. } => DrainMode::Refuse,
+    };
+    let node = find_node(&*state.swarm.manager().await?.read().await?, &id)?.id;
+    volume_operations::start(&state, &caller, VolumeCommand::Drain { node, mode }).await
+}
+
+pub(super) async fn balance_managers(state: State, caller: Caller) -> Result<(), ApiError> {
+    let manager = state.swarm.manager().await?;
+    manager.execute(caller.principal(), Command::BalanceManagers { requested_on: manager.node() }).await?;
+    Ok(())
+}
+
+pub(super) async fn plan_rebalancing(state: State) -> Result<Json<api::RebalancingPlan>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let name = |id| tables.nodes.get(id).map(|node| node.display_name()).unwrap_or_default();
+    let describe = |rebalance::Move { task, from, to, interrupts }| api::TaskMove {
+        task: task.slot_name(),
+        service: task.service_name.clone(),
+        from: name(from),
+        to: name(to),
+        interrupts,
+    };
+    let (moves, staying) =
+        skep_raft_store::compute(|| (rebalance::moves(&tables), rebalance::staying_services(&tables)));
+    let staying =
+        staying.into_iter().map(|(reason, names)| (reason.into(), names.into_iter().map(String::from).collect()));
+    Ok(Json(api::RebalancingPlan { moves: moves.into_iter().map(describe).collect(), staying: staying.collect() }))
+}
+
+pub(super) async fn rebalance(state: State, caller: Caller) -> Result<(), ApiError> {
+    state.swarm.manager().await?.execute(caller.principal(), Command::Rebalance).await?;
+    Ok(())
+}
+
+pub(super) async fn reconnect(state: State, body: JsonBody) -> Result<Json<Vec<String>>, ApiError> {
+    Ok(Json(state.swarm.reconnect(&parse::<api::ReconnectRequest>(&body)?.addresses).await?))
+}
+
+pub(super) async fn forecast_loss(state: State, Path(id): Path<String>) -> Result<Json<api::LossForecast>, ApiError> {
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let quorum = manager.quorum().await;
+    let node = find_node(&tables, &id)?;
+    let consequences =
+        skep_raft_store::compute(|| survival::forecast(&tables, &quorum, node, skep_http::caller::now()));
+    Ok(Json(api::LossForecast { node: node.display_name(), consequences }))
+}
+
+pub(super) async fn set_public_addresses(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<(), ApiError> {
+    let api::PublicAddressesRequest { addresses } = parse(&body)?;
+    let manager = state.swarm.manager().await?;
+    let id = find_node(&*manager.read().await?, &id)?.id;
+    manager.execute(caller.principal(), Command::SetPublicAddresses { id, addresses }).await?;
+    Ok(())
+}

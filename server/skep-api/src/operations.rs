@@ -1,0 +1,83 @@
+//! The endpoints behind `skep operation`.
+
+use axum::Json;
+use axum::extract::Path;
+use skep_api_types::operation as api;
+use skep_http::caller::{Identity, now};
+use skep_http::{ApiError, Caller, State};
+use skep_manager_core::control::Command;
+use skep_manager_core::nodes::reboots;
+use skep_manager_core::outcome::ControlErrorKind;
+use skep_manager_core::{access, operations};
+use skep_model::operation::{OperationResult, OperationState, WaitReason};
+use skep_model::{ObjectKey, Operation};
+use skep_raft_store::Tables;
+
+pub(crate) async fn list(state: State, caller: Caller) -> Result<Json<Vec<api::Operation>>, ApiError> {
+    let tables = state.swarm.manager().await?.read().await?;
+    let all = operations::list(&tables, now());
+    Ok(Json(all.iter().map(|header| describe(&tables, &caller, header, &all)).collect()))
+}
+
+fn describe(tables: &Tables, caller: &Caller, header: &Operation, all: &[Operation]) -> api::Operation {
+    // A cause can quote a command, or its output.
+    let sees_cause = match &caller.identity {
+        Identity::User(user) => access::may_see_details(tables, user, header.owner),
+        Identity::Root => true,
+    };
+    let (state, details) = match &header.state {
+        OperationState::Queued(_) => (api::OperationState::Queued, operations::describe_progress(header, all)),
+        OperationState::Running => (api::OperationState::Running, header.progress.clone()),
+        OperationState::Ended(OperationResult::Succeeded) => (api::OperationState::Succeeded, String::new()),
+        OperationState::Ended(OperationResult::Failed(cause)) => (
+            api::OperationState::Failed,
+            if sees_cause { cause.clone() } else { "an admin can see the cause".to_owned() },
+        ),
+        OperationState::Ended(OperationResult::Cancelled) => (
+            api::OperationState::Cancelled,
+            format!("by {}", header.cancelled_by.as_deref().unwrap_or("a later command")),
+        ),
+    };
+    api::Operation {
+        id: header.id.to_string(),
+        parent: header.parent.map(|id| id.to_string()),
+        kind: header.kind,
+        title: header.title.clone(),
+        application: tables.application_name(header.owner).map(str::to_owned),
+        author: header.author.clone(),
+        state,
+        waits_for: if let OperationState::Queued(WaitReason::Claim(id)) = header.state {
+            Some(id.to_string())
+        } else {
+            None
+        },
+        details,
+        since: header.since,
+    }
+}
+
+pub(crate) async fn cancel(state: State, caller: Caller, Path(prefix): Path<String>) -> Result<(), ApiError> {
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    // The failure of a reboot can outlast its header.
+    let mut ids =
+        std::collections::BTreeSet::from_iter(reboots::series(&tables).iter().map(|(_, reboot)| reboot.batch));
+    ids.extend(operations::list(&tables, now()).iter().flat_map(|header| [header.id, header.family()]));
+    ids.retain(|id| id.to_string().starts_with(&prefix));
+    let id = ids
+        .pop_first()
+        .ok_or_else(|| ApiError::not_found(format!("there is no operation {prefix}: see 'skep operation ls'")))?;
+    if !ids.is_empty() {
+        return Err(ApiError::bad_request(format!("the IDs of several operations start with {prefix}")));
+    }
+    let Err(error) = manager.execute(caller.principal(), Command::CancelOperation { id }).await else { return Ok(()) };
+    // A leader of an earlier version cannot decode the command.
+    if error.reason == ControlErrorKind::Unavailable {
+        tables.require_version(ObjectKey::Operation(id).since(), "cancelling").map_err(|needed| {
+            ApiError::conflict(format!(
+                "{needed}. Until then, cancel it with the skep of a manager that is not upgraded"
+            ))
+        })?;
+    }
+    Err(error.into())
+}

@@ -1,0 +1,33 @@
+//! Endpoints for the rotation of secrets.
+
+use axum::Json;
+use axum::extract::Path;
+use skep_api_types::application::RotateRequest;
+use skep_docker_api::payloads::find;
+use skep_docker_api::services::created;
+use skep_http::json::{JsonBody, parse, refuse_sealed};
+use skep_http::{ApiError, Caller, State};
+use skep_manager_core::control::Command;
+
+/// Creates the next version of a secret. Returns the names of the services that now use it.
+pub(super) async fn rotate_secret(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Vec<String>>, ApiError> {
+    let RotateRequest { data, mut origin } = parse(&body)?;
+    refuse_sealed(data.expose(), "secret")?;
+    crate::applications::sign(&mut origin, &caller);
+    let manager = state.swarm.manager().await?;
+    let id = find(&manager.read().await?.secrets, &id)?.id;
+    let new =
+        created(manager.execute(caller.principal(), Command::RotateSecret { id, data, origin }).await?).parse().ok();
+    let tables = manager.read().await?;
+    let specs = tables.services.iter().filter(|service| !service.removed).map(|service| &service.spec);
+    let users = specs.filter(|spec| {
+        let mounted = spec.task_template.container.secrets.iter().map(|secret| Some(secret.secret_id));
+        mounted.chain(spec.route_secrets().map(|secret| secret.id)).any(|id| id == new)
+    });
+    Ok(Json(users.map(|spec| spec.name.clone()).collect()))
+}

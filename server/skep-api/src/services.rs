@@ -1,0 +1,4 @@
+//! Endpoints that stop, start and run services.
+
+pub(crate) mod one_off;
+pub(crate) mod state;

@@ -1,0 +1,98 @@
+//! Tests this node, and reports the faults as its conditions (ADR 91). The leader decides what follows from them.
+//!
+//! Each test has its own loop, so a test that hangs on a disk does not delay the others.
+
+mod eviction;
+mod forecast;
+mod report;
+mod space;
+mod writes;
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skep_engine::Engine;
+use skep_model::condition::{Condition, ConditionKind, Conditions};
+use skep_overlay_net::Overlay;
+use tokio::sync::watch;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::sleep;
+
+use self::report::Report;
+use crate::memory;
+
+const TUNNEL_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval of the tests of memory and DNS.
+const SLOW_INTERVAL: Duration = Duration::from_secs(15);
+/// The number of those tests in a row that must fail.
+const FAILURES_MIN: u32 = 3;
+/// The number of silent nodes that a condition names.
+const PEERS_MAX: usize = 16;
+
+/// Keeps `conditions` up to date, and frees a full disk. Never returns.
+pub async fn test_node(engine: Arc<Engine>, overlay: Arc<Overlay>, conditions: watch::Sender<Conditions>) {
+    conditions.send_replace(Conditions::new());
+    let report = |kind| Report::new(kind, conditions.clone());
+    let disks = disks(&engine);
+
+    let mut tests = JoinSet::new();
+    tests.spawn(writes::test(disks.clone(), report(ConditionKind::DiskErrors), report(ConditionKind::DiskHangs)));
+    tests.spawn(space::test(
+        engine.clone(),
+        disks,
+        report(ConditionKind::DiskFull),
+        report(ConditionKind::DiskFilling),
+    ));
+    tests.spawn(eviction::run(engine.clone(), report(ConditionKind::Eviction)));
+    tests.spawn(test_tunnels(overlay, report(ConditionKind::Tunnels)));
+    tests.spawn(test_memory(engine, report(ConditionKind::Memory)));
+    tests.spawn(test_dns(report(ConditionKind::Dns)));
+    std::future::pending().await
+}
+
+/// Returns one directory on each file system that the engine writes to.
+fn disks(engine: &Engine) -> Vec<PathBuf> {
+    let mut dirs = vec![engine.data_dir().to_owned(), engine.data_dir().join("volumes"), engine.run_dir().to_owned()];
+    let mut devices = std::collections::BTreeSet::new();
+    dirs.retain(|dir| dir.metadata().is_ok_and(|metadata| devices.insert(metadata.dev())));
+    dirs
+}
+
+async fn test_tunnels(overlay: Arc<Overlay>, mut report: Report) {
+    loop {
+        sleep(TUNNEL_INTERVAL).await;
+        let silent = overlay.isolated_from();
+        report.set((!silent.is_empty()).then(|| Condition {
+            peers: silent.into_iter().take(PEERS_MAX).collect(),
+            ..Condition::new(format!("its tunnels get no answer on UDP port {} from any node", overlay.port()))
+        }));
+    }
+}
+
+async fn test_memory(engine: Arc<Engine>, mut report: Report) {
+    let mut failures = 0;
+    loop {
+        sleep(SLOW_INTERVAL).await;
+        failures = if memory::is_short() { failures + 1 } else { 0 };
+        if failures == 0 {
+            report.set(None);
+        } else if failures == FAILURES_MIN {
+            let engine = engine.clone();
+            let largest = spawn_blocking(move || memory::largest_user(&engine, None)).await.unwrap_or_default();
+            report
+                .set(Some(Condition::new(format!("its memory is almost used up, and the largest user is {largest}"))));
+        }
+    }
+}
+
+async fn test_dns(mut report: Report) {
+    // A host without access to the internet may never have had DNS, and not need it.
+    let mut failures = None;
+    loop {
+        sleep(SLOW_INTERVAL).await;
+        failures = if skep_name_server::upstream_answers().await { Some(0) } else { failures.map(|count| count + 1) };
+        report.set((failures >= Some(FAILURES_MIN)).then(|| Condition::new("its DNS servers have stopped answering")));
+    }
+}

@@ -1,0 +1,180 @@
+//! Watches the free space and the free inodes of the node's disks, and finds out what uses them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use skep_engine::Engine;
+use skep_host_files::disk::{Footprint, footprint};
+use skep_host_files::reserve::{Supply, Unit};
+use skep_model::condition::Condition;
+use skep_model::units::ByteSize;
+
+use super::forecast::{self, Forecast};
+use super::report::Report;
+
+const INTERVAL: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
+/// The intervals at which all files are measured: during a shortage, and otherwise, to have something to compare with.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(30 * 60);
+const BASELINE_INTERVAL: Duration = Duration::from_secs(12 * 3600);
+/// The number of measurements that are kept. Growth is counted from the oldest one.
+const BASELINES_MAX: usize = 3;
+/// The number of users of a disk that a condition names.
+const NAMED_MAX: usize = 3;
+
+/// The usage of each volume, container and other part of the node's data, by its description.
+type Survey = BTreeMap<String, Footprint>;
+
+/// A supply that is used up, or soon will be.
+struct Shortage {
+    dir: PathBuf,
+    supply: Supply,
+    time_left: Option<Duration>,
+}
+
+/// Reports the worst shortage on the file systems of `dirs`. Never returns.
+pub(super) async fn test(engine: Arc<Engine>, dirs: Vec<PathBuf>, mut full: Report, mut filling: Report) {
+    let mut forecasts: BTreeMap<(&Path, Unit), Forecast> = BTreeMap::new();
+    let mut sample_at = Instant::now();
+    let mut surveys =
+        Surveys { engine, baselines: VecDeque::new(), baseline_at: Instant::now() + SAMPLE_INTERVAL, latest: None };
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let is_sample_due = sample_at <= Instant::now();
+        if is_sample_due {
+            sample_at += SAMPLE_INTERVAL;
+        }
+
+        let mut shortages = Vec::new();
+        for (dir, supply) in dirs.iter().flat_map(|dir| Supply::of(dir).into_iter().map(move |supply| (dir, supply))) {
+            let forecast = forecasts.entry((dir, supply.unit)).or_default();
+            if is_sample_due {
+                forecast.add(supply.free);
+            }
+            let time_left = forecast.time_left();
+            if time_left.is_some() || supply.free < (supply.total / 10).min(20 * supply.floor()) {
+                shortages.push(Shortage { dir: dir.clone(), supply, time_left });
+            }
+        }
+
+        let worst = shortages
+            .into_iter()
+            .min_by_key(|shortage| (!shortage.supply.is_used_up(), shortage.time_left.unwrap_or(Duration::MAX)));
+        let evidence = surveys.explain(worst.as_ref()).await;
+        let is_full = worst.as_ref().is_some_and(|shortage| shortage.supply.is_used_up());
+        let condition = worst.map(|shortage| Condition { evidence, ..Condition::new(shortage.describe()) });
+        full.set(condition.clone().filter(|_| is_full));
+        filling.set(condition.filter(|_| !is_full));
+    }
+}
+
+impl Shortage {
+    fn describe(&self) -> String {
+        let state = match (self.supply.unit, self.time_left.map(forecast::describe)) {
+            (Unit::Bytes, _) if self.supply.is_used_up() => "is full".to_owned(),
+            (Unit::Bytes, Some(when)) => format!("will be full {when}"),
+            (Unit::Bytes, None) => "is almost full".to_owned(),
+            (Unit::Inodes, _) if self.supply.is_used_up() => {
+                "has run out of inodes, because it has too many files".to_owned()
+            }
+            (Unit::Inodes, Some(when)) => format!("will run out of inodes {when}"),
+            (Unit::Inodes, None) => "has few inodes left, because it has too many files".to_owned(),
+        };
+        format!("its disk with {} {state}", self.dir.display())
+    }
+}
+
+/// The measurements of the node's files.
+struct Surveys {
+    engine: Arc<Engine>,
+    baselines: VecDeque<Survey>,
+    baseline_at: Instant,
+    /// The last measurement during the current shortage, and its time.
+    latest: Option<(Instant, Survey)>,
+}
+
+impl Surveys {
+    /// Names the users of the disk that have grown most. Measures them if that is due.
+    async fn explain(&mut self, shortage: Option<&Shortage>) -> Vec<String> {
+        let Some(shortage) = shortage.filter(|shortage| shortage.dir.starts_with(self.engine.data_dir())) else {
+            self.latest = None;
+            if self.baseline_at <= Instant::now() {
+                self.baseline_at = Instant::now() + BASELINE_INTERVAL;
+                self.baselines.push_front(self.measure().await);
+                self.baselines.truncate(BASELINES_MAX);
+            }
+            return Vec::new();
+        };
+        if self.latest.as_ref().is_none_or(|(at, _)| at.elapsed() > SURVEY_INTERVAL) {
+            self.latest = Some((Instant::now(), self.measure().await));
+        }
+
+        let unit = shortage.supply.unit;
+        let mut users = Vec::new();
+        for (name, usage) in self.latest.iter().flat_map(|(_, survey)| survey) {
+            let before =
+                self.baselines.back().and_then(|baseline| baseline.get(name)).map_or(0, |before| before.of(unit));
+            users.push((usage.of(unit).saturating_sub(before), usage.of(unit), name));
+        }
+        users.retain(|&(_, size, _)| size >= shortage.supply.floor() / 4);
+        users.sort();
+        let describe = |(growth, size, name)| {
+            let change = if (1..size).contains(&growth) {
+                format!(", after growing by {}", amount(growth, unit))
+            } else {
+                String::new()
+            };
+            format!("{name}: {}{change}", amount(size, unit))
+        };
+        users.into_iter().rev().take(NAMED_MAX).map(describe).collect()
+    }
+
+    async fn measure(&self) -> Survey {
+        let engine = self.engine.clone();
+        tokio::task::spawn_blocking(move || survey(&engine)).await.unwrap_or_default()
+    }
+}
+
+pub(super) fn amount(count: u64, unit: Unit) -> String {
+    match unit {
+        Unit::Bytes => ByteSize(count.cast_signed()).to_string(),
+        Unit::Inodes => format!("{count} files"),
+    }
+}
+
+fn survey(engine: &Engine) -> Survey {
+    let root = engine.data_dir();
+    let mut dirs = vec![
+        ("images and the build cache".to_owned(), root.join("image")),
+        ("the logs of services".to_owned(), engine.log_archive_dir()),
+        ("the cluster's state".to_owned(), root.join("swarm")),
+        ("standby copies and the trash".to_owned(), root.join("volumes/.copies")),
+    ];
+    dirs.extend(
+        engine
+            .containers()
+            .list()
+            .into_iter()
+            .map(|container| (format!("container {}", container.config.name), container.data_dir)),
+    );
+    let volumes = engine.volumes().list().into_iter().filter(|volume| !volume.has_device());
+    dirs.extend(volumes.map(|volume| (format!("volume {}", volume.name), engine.volumes().dir(&volume.name))));
+    let mut survey = Survey::from_iter(dirs.into_iter().map(|(name, dir)| (name, footprint(&dir, None))));
+
+    let mut rest = Footprint {
+        bytes: crate::host_state::disk_usage(root).used.0.unsigned_abs(),
+        inodes: Supply::of(root)
+            .iter()
+            .filter(|supply| supply.unit == Unit::Inodes)
+            .map(|supply| supply.total.saturating_sub(supply.free))
+            .sum(),
+    };
+    for usage in survey.values() {
+        rest.bytes = rest.bytes.saturating_sub(usage.bytes);
+        rest.inodes = rest.inodes.saturating_sub(usage.inodes);
+    }
+    survey.insert("other files of the host, including bind mounts".to_owned(), rest);
+    survey
+}
