@@ -388,9 +388,11 @@ impl Agent {
         let containers = self.containers();
         let stopped = update.tasks.iter().filter(|task| !task.desired_state.is_wanted()).map(|task| &task.id);
         for id in stopped.chain(&update.removed).filter_map(|task| containers.get(task)) {
-            if let Ok(ContainerState::Running(running)) = self.config.engine.containers().inspect(id).map(|container| container.state)
-// The shim cannot record an exit now, so another process may have got the ID.
-&& std::fs::read_to_string(format!("/proc/{}/cgroup", running.pid)).is_ok_and(|cgroups| cgroups.contains(id))
+            let state = self.config.engine.containers().inspect(id).map(|container| container.state);
+            let Ok(ContainerState::Running(running)) = state else { continue };
+            // The shim cannot record an exit now, so another process may have got the ID.
+            if std::fs::read_to_string(format!("/proc/{}/cgroup", running.pid))
+                .is_ok_and(|cgroups| cgroups.contains(id))
             {
                 let _ = kill(Pid::from_raw(running.pid), Signal::SIGKILL);
             }

@@ -2,6 +2,8 @@
 //!
 //! Each test has its own loop, so a test that hangs on a disk does not delay the others.
 
+mod blame;
+mod deleted_files;
 mod eviction;
 mod forecast;
 mod report;

@@ -1,17 +1,15 @@
 //! Tests `examples/postgresql-ha` as `docs/guide/postgresql.md` uses it. Only `make soak` runs them.
 
+mod sick_primary;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use skep_chaos_tests::{Example, Host, TestCluster, require_root, wait_for, wait_until};
 
-use crate::sick_nodes::{self, BLOCK_TUNNELS, FrozenDisk, OPEN_TUNNELS, terminal};
-
 /// The longest pause of the writes after the loss of the primary, and after its planned stop.
 const FAILOVER_MAX: Duration = Duration::from_secs(30);
 const SWITCHOVER_MAX: Duration = Duration::from_secs(10);
-/// The longest pause of the writes after a fault that leaves the node of the primary running.
-const SICK_NODE_MAX: Duration = Duration::from_secs(60);
 /// The time for a replica to start, and to catch up with the others.
 const REJOIN_LIMIT: Duration = Duration::from_secs(120);
 
@@ -267,97 +265,4 @@ fn power_cuts_and_partitions_lose_no_acknowledged_write() {
         shop.await_write();
         set("active");
     });
-}
-
-/// Returns three managers with disks of their own, and a worker for the client.
-fn cluster_with_disks() -> TestCluster {
-    let cluster = TestCluster::new(4);
-    cluster.hosts().take(3).for_each(|host| sick_nodes::mount_disk(host, "4G", 150_000));
-    cluster.hosts().for_each(Host::start_daemon);
-    cluster.form_swarm(3);
-    cluster
-}
-
-#[test]
-fn sick_node_of_the_primary_is_reported_and_loses_no_acknowledged_write() {
-    require_root!();
-    let cluster = cluster_with_disks();
-    let shop = Shop::deploy(&cluster, cluster.host(4));
-    let admin = terminal(cluster.host(1));
-    admin.ok(&format!("skep backup init n4:{}/backups", cluster.host(4).dir().display()));
-
-    // `cause` makes the primary's node sick, calls its second argument, and cures the node.
-    let check = |alert: &str, cause: &dyn Fn(&Host, &dyn Fn())| {
-        // Alerts treat a problem that returns within 10 s as the same problem. 300 writes take at least 15 s.
-        let start = shop.await_write();
-        wait_until("the last fault is over", REJOIN_LIMIT, || (shop.await_write() > start + 300, String::new()));
-        shop.survives(alert, SICK_NODE_MAX, |primary| {
-            let alerts = sick_nodes::receive_alerts(cluster.host(1), "30s");
-            cause(primary, &|| {
-                shop.await_write();
-                sick_nodes::expect_first(&alerts, alert);
-                shop.await_write();
-            });
-        });
-    };
-    check("UDP port 4789", &|primary, wait| {
-        terminal(primary).ok(BLOCK_TUNNELS);
-        wait();
-        terminal(primary).ok(OPEN_TUNNELS);
-    });
-    admin.awaits("skep why", "No problems");
-    check("hangs", &|primary, wait| {
-        let _frozen = FrozenDisk::new(primary);
-        wait();
-    });
-    admin.awaits("skep why", "No problems");
-    check("is read-only", &|primary, wait| {
-        sick_nodes::make_read_only(primary);
-        wait();
-        primary.power().cut();
-        let data = primary.data().display().to_string();
-        terminal(primary).ok(&format!(
-            "cp --sparse=always ../disk ../new; rm ../disk; e2fsck -fy ../new || true; mount -o loop ../new {data}"
-        ));
-        primary.power().on();
-    });
-    admin.awaits("skep why", "No problems");
-    for (alert, fill) in [
-        ("iB outside of volumes", "fallocate -l 4G /log"),
-        ("files outside of volumes", "cd /tmp; seq 150000 | xargs touch"),
-    ] {
-        check(alert, &|primary, wait| {
-            admin.ok(&format!(
-                "skep service create --name hog --init --constraint node.hostname=={} debian:bookworm-slim sleep 999",
-                primary.name()
-            ));
-            admin.ok(&format!("skep exec hog sh -c '{fill}' >/dev/null 2>&1 || true"));
-            wait();
-            admin.ok("skep service rm hog");
-            // A daemon reports an eviction for an hour, unless it restarts.
-            primary.stop_daemon();
-            primary.start_daemon();
-        });
-        admin.awaits("skep why", "No problems");
-    }
-    shop.survives("a data path that hangs", SICK_NODE_MAX, |primary| sick_nodes::hang(primary, "datapath"));
-}
-
-#[test]
-fn ten_minutes_at_a_load_of_30_move_no_task() {
-    require_root!();
-    let cluster = cluster_with_disks();
-    let shop = Shop::deploy(&cluster, cluster.host(4));
-    shop.await_primary();
-    let before = cluster.running();
-
-    let mut load = "for i in $(seq 27); do timeout 600 sh -c 'while :; do :; done' & done;".to_owned();
-    for host in cluster.hosts().take(3) {
-        load += &format!(
-            "timeout 600 sh -c 'while :; do dd if=/dev/zero of={}/load bs=1M count=200 conv=fsync,notrunc status=none; done' &",
-            host.data().display()
-        );
-    }
-    terminal(cluster.host(1)).ok(&(load + " wait"));
-    assert_eq!(cluster.running(), before);
 }

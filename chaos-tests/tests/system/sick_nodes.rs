@@ -1,7 +1,7 @@
 //! Nodes that still answer, although their disks, their tunnels or their helper processes do not work.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const WEB: &str = r#"
 const VISIT: &str = "test $(seq 12 | xargs -I_ sh -c 'curl -fsm 2 -H Host:shop.test 127.0.0.1/cgi-bin/w || exit 255' | grep -c stored) = 12 && echo all work";
 pub(crate) const BLOCK_TUNNELS: &str = "nft 'add table inet block; add chain inet block in { type filter hook prerouting priority -400; }; add rule inet block in udp dport 4789 drop'";
 pub(crate) const OPEN_TUNNELS: &str = "nft delete table inet block";
-const HEALTH: &str = "curl -sm 2 -o /dev/null -w '%{http_code}' 127.0.0.1/.well-known/skep-health";
+pub(crate) const HEALTH: &str = "curl -sm 2 -o /dev/null -w '%{http_code}' 127.0.0.1/.well-known/skep-health";
 
 pub(crate) fn terminal(host: &Host) -> Terminal<'_> {
     Terminal::new(host, host.dir().join("shop"))
@@ -52,7 +52,7 @@ fn with_small_disk(count: u8) -> TestCluster {
 }
 
 /// Adds a receiver of alerts on a host, and returns its messages.
-pub(crate) fn receive_alerts(host: &Host, delay: &str) -> mpsc::Receiver<String> {
+pub(crate) fn receive_alerts(manager: &Host, host: &Host, delay: &str) -> mpsc::Receiver<String> {
     let listener = host.within_network(|| TcpListener::bind("0.0.0.0:0").unwrap());
     let port = listener.local_addr().unwrap().port();
     let (sender, messages) = mpsc::channel();
@@ -65,22 +65,17 @@ pub(crate) fn receive_alerts(host: &Host, delay: &str) -> mpsc::Receiver<String>
             drop(sender.send(String::from_utf8_lossy(&request).into_owned()));
         }
     });
-    host.ok(&[
-        "alert",
-        "add",
-        "--delay",
-        delay,
-        "--name",
-        &format!("port-{port}"),
-        &format!("http://{}:{port}/", host.addr()),
-    ]);
+    let url = format!("http://{}:{port}/", host.addr());
+    manager.ok(&["alert", "add", "--delay", delay, "--name", &format!("port-{port}"), &url]);
     messages
 }
 
-#[track_caller]
-pub(crate) fn expect_first(alerts: &mpsc::Receiver<String>, cause: &str) {
-    let first = alerts.recv_timeout(LIMIT).unwrap();
-    assert!(first.contains(cause), "{first}");
+/// Limits the cgroup around all containers of a host, which stands for the host's memory.
+pub(crate) fn limit_memory(host: &Host, size: &str) {
+    let cgroup = host.cgroup();
+    let version_1 = format!("cd memory/{cgroup}; echo {size} | tee memory.limit_in_bytes memory.memsw.limit_in_bytes");
+    let version_2 = format!("cd ./{cgroup}; echo {size} >memory.max; echo 0 >memory.swap.max");
+    terminal(host).ok(&format!("cd /sys/fs/cgroup; if test -d memory; then {version_1}; else {version_2}; fi || true"));
 }
 
 pub(crate) fn make_read_only(host: &Host) {
@@ -151,9 +146,10 @@ fn volume_on_a_read_only_disk_fails_over() {
 fn only_manager_sends_an_alert_about_its_read_only_disk() {
     require_root!();
     let cluster = with_small_disk(1);
-    let alerts = receive_alerts(cluster.host(1), "10s");
+    let alerts = receive_alerts(cluster.host(1), cluster.host(1), "10s");
     make_read_only(cluster.host(1));
-    expect_first(&alerts, "is read-only");
+    let first = alerts.recv_timeout(LIMIT).unwrap();
+    assert!(first.contains("is read-only"), "{first}");
 }
 
 #[test]
@@ -179,6 +175,53 @@ fn full_disk_costs_the_task_that_fills_it_but_no_volume_and_no_plain_container()
     shell.awaits("skep why", "has run out of inodes");
     shell.awaits("skep why", "volume kept: ");
     shell.ok("skep service rm hog; skep exec plain ls /large /kept/1");
+}
+
+#[test]
+fn deleted_log_costs_its_task_but_not_a_large_neighbour() {
+    require_root!();
+    let cluster = with_small_disk(1);
+    let shell = terminal(cluster.host(1));
+    let create = "skep service create --update-monitor 1s --init --name";
+    shell.ok(&format!("{create} site busybox sleep 999; skep exec site fallocate -l 100M /uploads"));
+    shell.ok(&format!("{create} hog busybox sh -c 'exec 3>/log; rm /log; exec sleep 999'"));
+    shell.ok("skep exec hog sh -c 'fallocate -l 1G /proc/$(pidof sleep)/fd/3' || true");
+    shell.awaits("skep why", "it has removed task hog.1");
+    shell.ok("skep exec site ls /uploads");
+}
+
+#[test]
+fn volume_that_fills_the_disk_can_be_removed() {
+    require_root!();
+    let cluster = with_small_disk(1);
+    let shell = terminal(cluster.host(1));
+    shell.ok("skep service create --update-monitor 1s --init --name db --mount src=data,dst=/data busybox sleep 999");
+
+    let data = cluster.host(1).data().display().to_string();
+    shell.ok(&format!("cd {data}/volumes/data/_data; fallocate -l 1G large || true; mkdir $(seq 2000) || true"));
+    shell.ok("skep service scale -d db=0; skep service rm db");
+    shell.awaits("skep ps -aq | wc -l", "0");
+    shell.awaits("skep volume rm --yes --now data && echo done", "done");
+    shell.awaits(&format!("test $(du -sxm {data} | cut -f1) -lt 100 && echo free"), "free");
+}
+
+#[test]
+fn image_that_is_removed_during_a_build_leaves_no_layer_and_no_cache_entry() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    cluster.host(1).import_busybox();
+    let shell = terminal(cluster.host(1));
+    let store = cluster.host(1).data().join("image").display().to_string();
+    shell.ok("for name in a b; do printf 'FROM busybox\\nRUN touch /%s' $name | skep build -t $name -; done");
+    shell.write("Dockerfile", "FROM busybox\nRUN sleep 999");
+    std::thread::scope(|scope| {
+        scope.spawn(|| shell.run("skep build ."));
+        shell.awaits("skep ps -a --filter name=build-", "Up");
+        shell.ok("skep rmi a; skep kill $(skep ps -aq --filter name=build-)");
+    });
+
+    assert_eq!(shell.ok(&format!("skep rmi b >/dev/null; ls {store}/layers | wc -l")), "1\n");
+    shell.ok(&format!("skep image prune -f; ! grep -r sha256 {store}/cache"));
 }
 
 #[test]
@@ -219,12 +262,47 @@ services:
 "#);
     shell.ok("skep up");
 
-    // The cgroup around all containers stands for the memory of the host.
-    let cgroup = cluster.host(1).cgroup();
-    shell.ok(&format!("cd /sys/fs/cgroup; if cd memory/{cgroup}; then echo 200M | tee memory.limit_in_bytes memory.memsw.limit_in_bytes; else echo 200M >./{cgroup}/memory.max; echo 0 >./{cgroup}/memory.swap.max; fi || true"));
+    shell.ok("test $(skep exec leak sh -c 'cat /sys/fs/cgroup/pids.max || cat /sys/fs/cgroup/pids/pids.max') -gt 1000");
+    let shim = "$(awk '/^PPid/ {print $2}' /proc/$(skep inspect -f '{{.State.Pid}}' $(skep ps -qf name=leak))/status)";
+    shell.ok(&format!("test $(cat /proc/{shim}/oom_score_adj) -lt 500"));
+    limit_memory(cluster.host(1), "200M");
     shell.ok("skep exec leak touch /go || true");
     shell.awaits("skep why leak", "node n1 ran out of memory, and its largest user was");
     shell.ok("skep exec db pidof dd");
+    shell.prints("skep why || true", "its kernel has killed task shop_leak.1");
+}
+
+#[test]
+fn node_whose_dns_server_falls_silent_gets_no_new_tasks() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 1);
+    let [good, sick] = [1, 2].map(|number| terminal(cluster.host(number)));
+    let server = cluster.host(2).within_network(|| UdpSocket::bind("127.0.0.1:53").unwrap());
+    sick.ok("echo nameserver 127.0.0.1 >resolv.conf; mount --bind resolv.conf /etc/resolv.conf");
+
+    // The server answers once, by setting the response flag in the query.
+    server.set_read_timeout(Some(LIMIT)).unwrap();
+    let mut message = [0; 512];
+    let (len, client) = server.recv_from(&mut message).unwrap();
+    message[2] |= 0x80;
+    server.send_to(&message[..len], client).unwrap();
+
+    good.awaits("skep why", "n2: its DNS servers have stopped answering");
+    good.ok("skep service create --name first skep/whoami; skep service create --name web --replicas 2 skep/whoami");
+    good.prints("skep ps -q --filter name=web | wc -l", "2");
+}
+
+#[test]
+fn build_that_fills_the_disk_is_stopped() {
+    require_root!();
+    let cluster = with_small_disk(1);
+    let shell = terminal(cluster.host(1));
+    shell.write("Dockerfile", "FROM busybox\nRUN fallocate -l 1G /large; sleep 100");
+    shell.fails("skep build .", "the disk is almost full");
+    shell.awaits(
+        &format!("test $(du -sxm {} | cut -f1) -lt 100 && echo free", cluster.host(1).data().display()),
+        "free",
+    );
 }
 
 #[test]

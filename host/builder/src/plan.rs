@@ -355,7 +355,7 @@ const NO_LAYER: &str = "none";
 
 impl BuildPlan {
     pub(super) fn cache_path(&self, key: &str) -> PathBuf {
-        self.engine.images().store().dir().join("cache").join(self.rights.own_key(key))
+        self.engine.images().store().step_cache().join(self.rights.own_key(key))
     }
 
     /// Returns the cached result of a step: `Some(None)` if the step changed no files, `None` if

@@ -33,6 +33,9 @@ use crate::platform::Platform;
 use crate::recipient::Recipient;
 use crate::unpack;
 
+/// The time after which the cache forgets a build step that has changed no files.
+const EMPTY_STEP_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(30 * 24 * 3600);
+
 /// A stored image.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Image {
@@ -531,6 +534,37 @@ impl ImageStore {
             }
         }
         Ok(removal)
+    }
+
+    /// Like [`remove_orphans`](Self::remove_orphans), but only for these layers, which no container may use.
+    pub fn remove_unused_layers(&self, layers: &BTreeSet<Digest>) {
+        let images = self.lock();
+        for layer in layers.iter().filter(|layer| !images.values().any(|image| image.layers.contains(layer))) {
+            if let Err(error) = self.layers.remove(layer) {
+                tracing::warn!(%layer, %error, "cannot delete an unused layer");
+            }
+        }
+    }
+
+    /// Returns the directory with the results of build steps. Each file has the digest of a layer or an image, unless its step has changed nothing.
+    pub fn step_cache(&self) -> PathBuf {
+        self.dir.join("cache")
+    }
+
+    /// Deletes the results of build steps whose layer or image is gone.
+    pub fn remove_stale_steps(&self) {
+        for entry in fs::read_dir(self.step_cache()).into_iter().flatten().flatten() {
+            let age =
+                entry.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|time| time.elapsed().ok());
+            let is_stale = match fs::read_to_string(entry.path()).unwrap_or_default().parse::<Digest>() {
+                Ok(digest) => !self.layers.path(&digest).exists() && !self.lock().contains_key(&digest),
+                // A name with an extension belongs to a file that is being written.
+                Err(_) => age > Some(EMPTY_STEP_AGE_MAX) && entry.path().extension().is_none(),
+            };
+            if is_stale {
+                disk::remove_any(&entry.path());
+            }
+        }
     }
 
     /// Deletes layers that neither an image nor a container uses, such as those of failed builds.

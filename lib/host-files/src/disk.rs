@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 pub use skep_durable_file::sync_directory_of;
@@ -99,17 +98,14 @@ impl Footprint {
     }
 }
 
-/// Measures a tree as `du --one-file-system` does. With `age_max`, only counts the files that were written within that time.
+/// Measures a tree as `du --one-file-system` does.
 #[must_use]
-pub fn footprint(top: &Path, age_max: Option<Duration>) -> Footprint {
+pub fn footprint(top: &Path) -> Footprint {
     let Ok(top_metadata) = fs::metadata(top) else { return Footprint::default() };
-    let oldest = age_max.and_then(|age| SystemTime::now().checked_sub(age));
     let mut total = Footprint::default();
     let mut count = |meta: &fs::Metadata| {
-        if meta.modified().ok() >= oldest {
-            total.bytes += meta.blocks() * 512;
-            total.inodes += 1;
-        }
+        total.bytes += meta.blocks() * 512;
+        total.inodes += 1;
     };
     count(&top_metadata);
     walk(top, |meta| {

@@ -332,7 +332,6 @@ impl Command {
     pub const fn needs_space(&self) -> bool {
         match self {
             Self::CreateService { .. }
-            | Self::UpdateService { .. }
             | Self::CreateOneOff { .. }
             | Self::CreateSecret { .. }
             | Self::CreateConfig { .. }
@@ -344,8 +343,9 @@ impl Command {
             | Self::RotateSecret { .. }
             | Self::Preview { command: PreviewCommand::Up(_), .. }
             | Self::AdmitNode { .. } => true,
-            // These commands add little data, or delete data.
+            // These commands add little data, or delete data. Scaling down or restarting a service can free space.
             Self::UpdateCluster { .. }
+            | Self::UpdateService { .. }
             | Self::UpdateRouteSettings { .. }
             | Self::SetDashboardRoute { .. }
             | Self::RetryCertificate { .. }

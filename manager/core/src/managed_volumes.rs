@@ -13,6 +13,7 @@
 //! - `orders` tells the nodes what to do, and stores their results. `relay` keeps credentials away from workers.
 //! - `findings` records damage and other clusters in the target, and `target_commands` lets the user act on that.
 //! - `readings` records the pauses and differences that copies and backups have seen.
+//! - `rescue` moves volumes off a node before it is taken out of service.
 //! - `temporary` fills and deletes the volumes of a temporary application.
 
 mod backup_plans;
@@ -36,6 +37,7 @@ mod problems;
 mod readings;
 mod relay;
 pub(crate) mod rename;
+pub(crate) mod rescue;
 pub(crate) mod reverted;
 mod schedule;
 pub(crate) mod split;

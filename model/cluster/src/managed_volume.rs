@@ -158,6 +158,9 @@ pub struct Trash {
     pub state: CopyState,
     /// The users that it had.
     pub users: BTreeSet<VolumeUser>,
+    /// The time at which the leader has found the copy long expired, perhaps because its clock had jumped.
+    #[added]
+    pub overdue_since: Option<Timestamp>,
 }
 
 /// The event that has put a copy into the trash.
@@ -394,7 +397,14 @@ impl VolumeCopy {
         if self.state == CopyState::Current {
             self.data_time = now;
         }
-        self.trash = Some(Trash { id, reason, since: now, state: self.state, users: std::mem::take(&mut self.users) });
+        self.trash = Some(Trash {
+            id,
+            reason,
+            since: now,
+            state: self.state,
+            users: std::mem::take(&mut self.users),
+            overdue_since: None,
+        });
         self.state = CopyState::Trashed;
     }
 

@@ -39,7 +39,7 @@ pub(super) async fn usage(
 }
 
 fn directories(root: &std::path::Path) -> DirectoryUsage {
-    let size = |path: &std::path::Path| skep_host_files::disk::footprint(path, None).bytes;
+    let size = |path: &std::path::Path| skep_host_files::disk::footprint(path).bytes;
     let mut usage = DirectoryUsage { copies: size(&root.join("volumes/.copies")), ..DirectoryUsage::default() };
     for entry in std::fs::read_dir(root).into_iter().flatten().flatten() {
         let bytes = size(&entry.path());

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use skep_api_types::commands::{Resolution, ResolvedService, TaskContainer};
 use skep_model::name::scoped_service_name;
 use skep_model::task::Slot;
-use skep_model::{NodeState, Service, Task, TaskState};
+use skep_model::{Service, Task, TaskState};
 use skep_raft_store::Tables;
 
 use crate::query::{Query, is_on};
@@ -122,7 +122,7 @@ fn running_container(tables: &Tables, task: &Task) -> Option<TaskContainer> {
 /// Returns the container of a task that has not ended, if its node is up.
 fn container(tables: &Tables, task: &Task) -> Option<TaskContainer> {
     let container = task.status.container_status.as_ref()?;
-    let node = tables.nodes.get(task.node_id?).filter(|node| node.status.state != NodeState::Down)?;
+    let node = tables.nodes.get(task.node_id?).filter(|node| !node.is_down_for(task.id))?;
     (!task.status.state.is_terminal()).then(|| TaskContainer {
         id: container.container_id.clone(),
         name: task.name(),

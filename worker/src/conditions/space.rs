@@ -161,7 +161,15 @@ fn survey(engine: &Engine) -> Survey {
     );
     let volumes = engine.volumes().list().into_iter().filter(|volume| !volume.has_device());
     dirs.extend(volumes.map(|volume| (format!("volume {}", volume.name), engine.volumes().dir(&volume.name))));
-    let mut survey = Survey::from_iter(dirs.into_iter().map(|(name, dir)| (name, footprint(&dir, None))));
+    let mut survey = Survey::from_iter(dirs.into_iter().map(|(name, dir)| (name, footprint(&dir))));
+    let deleted = super::deleted_files::measure(engine);
+    for container in engine.containers().list() {
+        let Some(&bytes) = deleted.get(&container.id) else { continue };
+        survey.insert(
+            format!("deleted files that container {} keeps open", container.config.name),
+            Footprint { bytes, inodes: 0 },
+        );
+    }
 
     let mut rest = Footprint {
         bytes: crate::host_state::disk_usage(root).used.0.unsigned_abs(),

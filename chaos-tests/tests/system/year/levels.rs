@@ -15,16 +15,31 @@ for name in daemon proxy datapath; do
     awk -v name=$name '/^RssAnon/ {print $2, "KiB", name} /^Threads/ {print $2, "threads", name}' /proc/$pid/status
     echo $(ls /proc/$pid/fd | wc -l) descriptors $name
 done
+pid=$(awk '/^PPid/ {print $2}' /proc/$(skep inspect --format '{{.State.Pid}}' $(skep ps -q --filter name=checked))/status)
+echo $(awk '/^RssAnon/ {print $2}' /proc/$pid/status) KiB shim
+echo $(ls /proc/$pid/fd | wc -l) descriptors shim
 echo $(wc -l </proc/self/mountinfo) mounts host
 echo $(find /sys/fs/cgroup/$CGROUP /sys/fs/cgroup/memory/$CGROUP -type d | wc -l) cgroups host
 echo $(nft list ruleset | wc -l) rules host
 echo $(ip -o link | wc -l) interfaces host
 cd $DIR
-for dir in data/* run exec backups; do
+for dir in data/* run exec backups backups/snapshots; do
     du -sxk $dir | awk '{print $1, "KiB", $2}'
     du -sx --inodes $dir | awk '{print $1, "files", $2}'
 done
 "#;
+
+/// The levels that take more than half a year to reach their limits in `docs/reference/growth.md`.
+const LIMITS: [(&str, u64); 6] = [
+    ("KiB data/audit.log", 8 << 10),
+    ("KiB data/metrics", 40_000),
+    ("files data/metrics", 1000),
+    // The volume and the cluster's state each have 14 daily, 8 weekly and 12 monthly backups, and 7 manual ones.
+    ("files backups/snapshots", 2 * 41),
+    // A backup of the state has the images of up to ten releases, of 500 kB each.
+    ("KiB backups", 41 * 5000),
+    ("files backups", 41 * 20),
+];
 
 /// The daily values of each level on the three nodes.
 #[derive(Default)]
@@ -53,7 +68,8 @@ impl Levels {
             let early = nodes.iter().flat_map(|days| &days[..days.len() / 2]).max().copied().unwrap_or(0);
             let late = nodes.iter().map(|days| median(&days[days.len() * 3 / 4..])).max().unwrap_or(0);
             let noise = early / 10 + if name.starts_with("KiB") { 512 } else { 5 };
-            if late > early + noise {
+            let limit = LIMITS.iter().find(|(limited, _)| limited == name).map_or(early + noise, |(_, limit)| *limit);
+            if late > limit {
                 found.push(format!("{name}: from {early} to {late}"));
             }
         }

@@ -83,6 +83,16 @@ fn reports_kill(record: &str, id: &str, pid: i32) -> bool {
     is_of_container() || record.contains(&format!("Killed process {pid} ("))
 }
 
+/// Calls `create`, and restores the OOM score of this process. libcontainer sets that to the container's, which inherits it.
+pub(crate) fn with_own_oom_score<T>(create: impl FnOnce() -> T) -> T {
+    const PATH: &str = "/proc/self/oom_score_adj";
+    let own = fs::read(PATH);
+    let created = create();
+    // The container works without this protection of its shim.
+    let _ = own.and_then(|score| fs::write(PATH, score));
+    created
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

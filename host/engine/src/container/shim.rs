@@ -31,7 +31,7 @@ use skep_log_drivers::forward::ContainerMetadata;
 use skep_model::with_causes;
 
 use crate::container::cgroup::Cgroup;
-use crate::container::oom::OomKillDetector;
+use crate::container::oom::{OomKillDetector, with_own_oom_score};
 use crate::container::program::{CODE_NOT_EXECUTABLE, ProgramError};
 use crate::container::runtime::{self, ExternalRuntime, RuntimeCli};
 use crate::container::runtime_errors::RuntimeErrorLog;
@@ -323,14 +323,14 @@ fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, 
         .with_root_path(&config.root)
         .map_err(fail)?
         .with_executor(ProgramExecutor::new(config.filter.as_deref(), config.privileges.clone(), report)?);
-    let mut container = stdio
+    let builder = stdio
         .connect(builder)?
         .as_init(&config.bundle)
         // Enabling systemd is harmless on hosts without it: libcontainer only uses systemd if the
         // cgroup path in the OCI spec is not absolute.
         .with_systemd(true)
-        .with_detach(true)
-        .build()
+        .with_detach(true);
+    let mut container = with_own_oom_score(|| builder.build())
         .map_err(|error| take_mount_errors(&config.bundle).unwrap_or_else(|| fail(error)))
         .map_err(|reason| StartFailure::from_libcontainer(reason, &errors))?;
     let pid = container.pid().ok_or_else(|| "the container has no process".to_owned());
@@ -527,7 +527,9 @@ fn create_exec_process(config: &ExecConfig, stdio: &ContainerStdio) -> Result<i3
         .with_executor(ProgramExecutor::new(config.filter.as_deref(), config.privileges.clone(), report)?);
     let process = Some(config.process_path.clone());
     let builder = stdio.connect(builder)?.as_tenant().with_detach(true).with_process(process);
-    let pid = builder.build().map_err(|error| StartFailure::from_libcontainer(with_causes(&error), &errors))?.as_raw();
+    let pid = with_own_oom_score(|| builder.build())
+        .map_err(|error| StartFailure::from_libcontainer(with_causes(&error), &errors))?
+        .as_raw();
     await_program(errors)?;
     Ok(pid)
 }

@@ -54,6 +54,8 @@ pub struct Images {
     /// adds layers holds the read lock, and pruning takes the write lock. Read locks are nested, so
     /// only use `try_write`: a waiting writer would deadlock.
     unreferenced_layers: tokio::sync::RwLock<()>,
+    /// The layers of the images that were removed during a pull or a build. The next removal deletes the unused ones.
+    spared_layers: Mutex<BTreeSet<Digest>>,
     /// Locks for the cache mounts of builds (`RUN --mount=type=cache`) that only one step may use
     /// at a time.
     build_caches: KeyedMutex,
@@ -177,6 +179,7 @@ impl Images {
             storage,
             builtin_image_lock: Mutex::default(),
             unreferenced_layers: tokio::sync::RwLock::default(),
+            spared_layers: Mutex::default(),
             build_caches: KeyedMutex::default(),
             table,
             events,
@@ -444,9 +447,13 @@ impl Images {
             images.iter().map(|image| Ok((image, extent(image)?))).collect::<Result<Vec<_>, EngineError>>()?;
         let mut in_use: BTreeSet<Digest> = containers.values().flat_map(|container| container.used_layers()).collect();
         let guard = self.unreferenced_layers.try_write();
+        let mut spared = self.spared_layers.lock().expect("no thread panics while holding the lock");
         if guard.is_err() {
-            // A running pull or build may rely on these layers. The next prune removes them.
-            in_use.extend(images.iter().flat_map(|image| image.layers.iter().cloned()));
+            // A running pull or build may rely on these layers.
+            spared.extend(images.iter().flat_map(|image| image.layers.iter().cloned()));
+            in_use.extend(spared.iter().cloned());
+        } else {
+            self.store.remove_unused_layers(&(&std::mem::take(&mut *spared) - &in_use));
         }
         let mut all = ImageRemovalResult::default();
         for (image, extent) in removals {
@@ -460,7 +467,7 @@ impl Images {
             }
             all.add(removal);
         }
-        drop((containers, guard));
+        drop((containers, guard, spared));
         self.prune_storage()?;
         Ok(all)
     }
@@ -483,6 +490,7 @@ impl Images {
             };
             all.add(self.store.unless_leased(&id, prune).unwrap_or_default());
         }
+        self.store.remove_stale_steps();
         all
     }
 
@@ -493,6 +501,7 @@ impl Images {
         let in_use: BTreeSet<Digest> =
             self.table.lock().values().flat_map(|container| container.used_layers()).collect();
         let bytes = self.store.remove_orphans(&in_use);
+        self.store.remove_stale_steps();
         self.prune_storage()?;
         Ok(bytes)
     }

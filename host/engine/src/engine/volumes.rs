@@ -69,8 +69,11 @@ impl fmt::Debug for Volumes {
 
 impl Volumes {
     pub(super) fn open(config: &EngineConfig, table: Arc<ContainerTable>, events: Arc<Events>) -> Self {
+        let store = VolumeStore::open(&config.data_dir.join("volumes"), &config.mounts_dir.join("volumes"));
+        // Ignore errors: each removal tries again.
+        let _ = store.prepare_removals();
         Self {
-            store: VolumeStore::open(&config.data_dir.join("volumes"), &config.mounts_dir.join("volumes")),
+            store,
             removal_lock: RwLock::default(),
             started: Mutex::default(),
             write_watches: Mutex::default(),

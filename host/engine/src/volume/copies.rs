@@ -136,6 +136,12 @@ impl VolumeStore {
         rename(&dir, &self.aside_dir(id))
     }
 
+    /// Creates the directories that the removal of a copy needs. On a full disk, that would be too late.
+    pub(crate) fn prepare_removals(&self) -> io::Result<()> {
+        self.ensure_copies_dir()?;
+        disk::create_dir(&self.dir.join(TOMBSTONES))
+    }
+
     fn ensure_copies_dir(&self) -> io::Result<()> {
         // Other users of the host must not reach the setuid programs and devices of another node.
         skep_durable_file::create_directory(&self.dir.join(COPIES), 0o700)

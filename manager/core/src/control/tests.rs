@@ -90,6 +90,16 @@ impl Lab {
             let (transaction, _) = rollout::plan(&self.0.tables, u64::MAX, self.0.now);
             self.0.write(transaction.actions);
             self.0.write(crate::applications::previews::plan(&self.0.tables, self.0.now).0.actions);
+            self.confirm_deleted_copies();
+        }
+    }
+
+    fn confirm_deleted_copies(&mut self) {
+        use skep_model::managed_volume::{CopyReport, CopyState};
+        let tables = self.0.tables.clone();
+        for copy in tables.managed_volumes.iter().flat_map(|volume| volume.copies_in(CopyState::Deleted)) {
+            let report = CopyReport { is_deleted: true, ..CopyReport::new(copy.id) };
+            self.0.node(u128::from_be_bytes(copy.node.to_bytes()), |node| node.description.copies.push(report));
         }
     }
 

@@ -294,6 +294,8 @@ impl<'a> Catalog<'a> {
                 }
                 // The deployment has chosen the node for a directory of its project.
                 (Some(_), None) if volume.project_path.is_some() && copy.state == CopyState::Current => true,
+                // The node may be creating the copy right now, and only this record could make it delete the copy again.
+                (Some(_), None) if is_temporary(tables, volume) => true,
                 // Forget a copy that was never created, because its task failed before that.
                 (Some(node), None) => {
                     !copy.is_unconfirmed

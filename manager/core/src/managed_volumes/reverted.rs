@@ -53,10 +53,11 @@ pub fn unknown_copies<'a>(tables: &'a Tables, node: &'a Node) -> impl Iterator<I
         tables.managed_volumes.find(Key::Node(node.id)).flat_map(|volume| &volume.copies).map(|copy| copy.id),
     );
     node.description.copies.iter().filter(move |report| {
-        !report.is_deleted && !recorded.contains(&report.id)
-&& node.description.volumes.iter().all(|volume| volume.copy != Some(report.id))
-// A host that has joined again has the copies of its former node.
-&& tables.managed_volumes.iter().all(|volume| volume.copy(report.id).is_none())
+        // Search the records of all nodes: a host that has joined again has the copies of its former node.
+        !report.is_deleted
+            && !recorded.contains(&report.id)
+            && node.description.volumes.iter().all(|volume| volume.copy != Some(report.id))
+            && tables.managed_volumes.iter().all(|volume| volume.copy(report.id).is_none())
     })
 }
 

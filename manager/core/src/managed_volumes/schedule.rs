@@ -7,10 +7,11 @@ use std::time::Duration;
 use skep_model::adoption::AdoptionPhase;
 use skep_model::backup::Attempt;
 use skep_model::backup_plan::BackupPlan;
+use skep_model::condition::ConditionKind;
 use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeCopy};
 use skep_model::volume_operation::{Phase, Request};
 use skep_model::volume_policy::LEASE_PERIOD;
-use skep_model::{BackupTarget, ManagedVolume, ObjectKey, OperationId, Timestamp, VolumeOperation};
+use skep_model::{BackupTarget, ManagedVolume, Node, ObjectKey, OperationId, Timestamp, VolumeOperation};
 use skep_tables::{Tables, Transaction};
 
 use super::backup_plans::backup_plan;
@@ -158,6 +159,9 @@ pub(super) fn failover(tables: &Tables, volume: &ManagedVolume, now: Timestamp) 
         return Ok(None);
     }
     let standby = volume.copies_in(CopyState::Standby).next().ok_or("it has no standby copy")?;
+    if tables.nodes.get(standby.node).is_some_and(|node| !has_room(node)) {
+        return Err(format!("the disk of node {}, which has its standby copy, is full", standby.node_name));
+    }
     if standby.data_time > node.status.since.plus(LEASE_PERIOD) {
         return Err("the age of its standby copy is unknown, because the clock was set back".to_owned());
     }
@@ -187,6 +191,10 @@ pub(super) fn failover(tables: &Tables, volume: &ManagedVolume, now: Timestamp) 
     }
 }
 
+fn has_room(node: &Node) -> bool {
+    !node.description.conditions.contains_key(&ConditionKind::DiskFull)
+}
+
 /// The copy that would take over by itself.
 pub(crate) struct Failover<'a> {
     pub(crate) standby: &'a VolumeCopy,
@@ -201,7 +209,7 @@ pub(crate) fn failover_after_loss<'a>(tables: &'a Tables, name: &str, now: Times
     let standby = volume.copies_in(CopyState::Standby).next()?;
     let loss = now.plus(LEASE_PERIOD).since(standby.data_time);
     let request = Request::Promote { volume: volume.name.clone(), copy: standby.id };
-    let is_possible = tables.nodes.get(standby.node).is_some_and(|node| node.accepts_tasks());
+    let is_possible = tables.nodes.get(standby.node).is_some_and(|node| node.accepts_tasks() && has_room(node));
     (is_possible && loss <= max_loss.duration() && start::prepare(tables, &request).is_ok())
         .then_some(Failover { standby, loss })
 }
@@ -275,7 +283,8 @@ fn delete_ended_operations(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Re
         tables.volume_operations.iter().filter(|operation| !open.contains(&operation.batch)).collect();
     ended.sort_by_key(|operation| std::cmp::Reverse(operation.meta.version));
     for (index, operation) in ended.into_iter().enumerate() {
-        let is_periodic = operation.is_automatic && !matches!(operation.request, Request::Promote { .. });
+        let is_periodic =
+            operation.is_automatic && !matches!(operation.request, Request::Promote { .. } | Request::Move { .. });
         let is_over = match failed_restore::is_open(tables, operation) {
             true => failed_restore::is_repaired(tables, operation, now, wakeup),
             false => is_periodic || index >= ENDED_MAX || wakeup.has_passed(operation.since, DAY, now),

@@ -1,7 +1,9 @@
 //! Keeps the copies that were removed or replaced for a week, and finds them again (ADR 63).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use skep_model::condition::ConditionKind;
 use skep_model::managed_volume::{CopyState, TRASH_PERIOD, Trash, TrashId, TrashReason, VolumeCopy};
 use skep_model::units::ByteSize;
 use skep_model::{ManagedVolume, NodeId, Timestamp, VolumeOperation};
@@ -15,6 +17,11 @@ use crate::plan::wakeup::NextWakeup;
 
 /// The number of characters of a [`TrashId`] that people see.
 pub const TRASH_ID_LEN: usize = 12;
+
+/// If the leader notices an expiry later than this, its clock may have jumped.
+const LATENESS_MAX: Duration = Duration::from_secs(60);
+/// The copy then stays for this time, in which the clock is corrected, or the other nodes report that it is wrong.
+const CLOCK_DOUBT_TIME: Duration = Duration::from_secs(3600);
 
 /// A copy in the trash.
 #[derive(Clone, Copy)]
@@ -57,9 +64,19 @@ pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> 
         for Entry { copy, trash, .. } in entries_of(volume) {
             // A time in the future means that the clock was set back.
             let end = trash.since.plus(TRASH_PERIOD);
-            if now < end {
+            let is_overdue = now > end.plus(LATENESS_MAX);
+            let overdue_since = is_overdue.then(|| trash.overdue_since.unwrap_or(now).min(now));
+            let end = overdue_since.map_or(end, |since| since.plus(CLOCK_DOUBT_TIME));
+            if overdue_since != trash.overdue_since {
+                edit(&mut draft, &volume.name, |volume| {
+                    volume
+                        .copy_mut(copy.id)
+                        .into_iter()
+                        .for_each(|copy| copy.trash = Some(Trash { overdue_since, ..trash.clone() }));
+                })?;
+            } else if now < end {
                 wakeup.request(end);
-            } else if !may_be_needed(tables, volume) {
+            } else if !may_be_needed(tables, volume) && !is_clock_disputed(tables) {
                 edit(&mut draft, &volume.name, |volume| {
                     volume.copy_mut(copy.id).into_iter().for_each(|copy| copy.set_state(CopyState::Deleted));
                 })?;
@@ -67,6 +84,13 @@ pub(super) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup) -> 
         }
     }
     Ok(draft.transaction())
+}
+
+/// Returns whether at least half of the nodes disagree with the leader's clock.
+fn is_clock_disputed(tables: &Tables) -> bool {
+    let disagreeing =
+        tables.nodes.iter().filter(|node| node.description.conditions.contains_key(&ConditionKind::Clock));
+    2 * disagreeing.count() >= tables.nodes.len()
 }
 
 /// Puts a current copy into the trash, with the standby copy. That would keep the volume from starting empty.

@@ -11,6 +11,7 @@ use skep_model::node::NodeStatus;
 use skep_model::{ClusterVersion, Node, NodeState, Task, TaskId, TaskState, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
+use crate::managed_volumes::rescue::{self, Rescue};
 use crate::managed_volumes::{failover_after_loss, mounts};
 use crate::routes::{self, public_addresses};
 use crate::services::orchestrator::forecast;
@@ -21,6 +22,8 @@ const WITNESSES_MIN: usize = 2;
 const CONFIRMATION_TIME: Duration = Duration::from_secs(6);
 /// The time that a node gets to set up its tunnels before its silence counts.
 const TUNNEL_SETUP_TIME: Duration = Duration::from_secs(20);
+/// The time that volumes get to move off a node without tunnels. After it, they fail over.
+const RESCUE_TIME: Duration = Duration::from_secs(120);
 
 /// Returns the transaction that changes the restrictions of one node. The decision for the next node depends on it.
 #[must_use]
@@ -30,9 +33,20 @@ pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
         return transaction;
     }
 
-    let majorities = Majorities::count(tables, now);
+    let is_widespread = most_have_faults(tables, now);
     for node in tables.nodes.find(Key::Impaired) {
-        let restrictions = decide(tables, node, &majorities, now);
+        let mut restrictions = decide(tables, node, is_widespread, now);
+        match rescue_step(tables, node, &restrictions, now) {
+            Rescue::Start(operation) => {
+                transaction.create(*operation);
+                break;
+            }
+            Rescue::Wait => {
+                restrictions.is_out_of_service = false;
+                restrictions.kept_tasks.clear();
+            }
+            Rescue::Done => {}
+        }
         if restrictions == node.restrictions {
             continue;
         }
@@ -49,32 +63,31 @@ pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
     transaction
 }
 
-/// The kinds of trouble that most nodes share. Their cause is then outside of the nodes, and the others could not take the load.
-struct Majorities {
-    have_faults: bool,
-    have_shortages: bool,
-}
-
-impl Majorities {
-    fn count(tables: &Tables, now: Timestamp) -> Self {
-        let nodes = Vec::from_iter(tables.nodes.iter().filter(|node| is_reporting(node)));
-        let half = nodes.len() / 2;
-        Self {
-            have_faults: nodes.iter().filter(|node| fault(tables, node, now).is_some()).count() > half,
-            have_shortages: nodes.iter().filter(|node| has_shortage(node)).count() > half,
+/// Returns the step that comes before the restrictions `next`. Volumes travel over TCP, so they need no tunnels.
+fn rescue_step(tables: &Tables, node: &Node, next: &Restrictions, now: Timestamp) -> Rescue {
+    let is_leaving = next.is_out_of_service && !node.restrictions.is_out_of_service;
+    match (fault(tables, node, now), next.faulty_since) {
+        (Some((ConditionKind::Tunnels, _)), Some(since))
+            if is_leaving && now.end_of_wait(since, RESCUE_TIME).is_some() =>
+        {
+            rescue::next_step(tables, node.id, &next.kept_tasks, since, now)
         }
+        _ => Rescue::Done,
     }
 }
 
-fn decide(tables: &Tables, node: &Node, majorities: &Majorities, now: Timestamp) -> Restrictions {
+/// Returns whether most nodes have a fault. Its cause is then outside of the nodes, and the others could not take the load.
+fn most_have_faults(tables: &Tables, now: Timestamp) -> bool {
+    let nodes = Vec::from_iter(tables.nodes.iter().filter(|node| is_reporting(node)));
+    nodes.iter().filter(|node| fault(tables, node, now).is_some()).count() > nodes.len() / 2
+}
+
+fn decide(tables: &Tables, node: &Node, is_widespread: bool, now: Timestamp) -> Restrictions {
     if !is_reporting(node) {
         return Restrictions::default();
     }
-    let Some((kind, _)) = fault(tables, node, now).filter(|_| !majorities.have_faults) else {
-        return Restrictions {
-            is_last_resort: has_shortage(node) && !majorities.have_shortages,
-            ..Restrictions::default()
-        };
+    let Some((kind, _)) = fault(tables, node, now).filter(|_| !is_widespread) else {
+        return Restrictions { is_last_resort: has_shortage(node), ..Restrictions::default() };
     };
 
     let since = node.restrictions.faulty_since.unwrap_or(now);
@@ -89,7 +102,7 @@ fn decide(tables: &Tables, node: &Node, majorities: &Majorities, now: Timestamp)
         return suspected;
     }
 
-    let kept_tasks = kept_tasks(tables, node, now);
+    let mut kept_tasks = kept_tasks(tables, node, now);
     let mut other_proxies =
         routes::proxies(tables).filter(|proxy| proxy.node != node.id).filter_map(|proxy| tables.nodes.get(proxy.node));
     let has_other_address = other_proxies.any(|other| public_addresses::can_serve(other));
@@ -98,8 +111,16 @@ fn decide(tables: &Tables, node: &Node, majorities: &Majorities, now: Timestamp)
     if kind == ConditionKind::Tunnels && !kept_tasks.is_empty() {
         let owners =
             BTreeSet::from_iter(kept_tasks.iter().filter_map(|&id| tables.tasks.get(id)).map(|task| task.owner));
-        let is_needed_by_site = tables.services.find(Key::Routes).any(|service| owners.contains(&service.owner));
-        return Restrictions { gets_no_visitors: has_other_address && !is_needed_by_site, ..suspected };
+        let companions = Vec::from_iter(running_tasks(tables, node).filter(|task| owners.contains(&task.owner)));
+        // The site of such an application may only work on this node.
+        let has_route =
+            |task: &&Task| tables.services.get(task.service_id).is_some_and(|service| !service.spec.routes.is_empty());
+        if companions.iter().any(has_route) {
+            return suspected;
+        }
+        if !node.restrictions.is_out_of_service {
+            kept_tasks.extend(companions.iter().map(|task| task.id));
+        }
     }
     Restrictions { gets_no_visitors: has_other_address, is_out_of_service: true, kept_tasks, ..suspected }
 }
@@ -150,8 +171,7 @@ fn should_answer_pings(tables: &Tables, node: &Node, now: Timestamp) -> bool {
 
 /// Returns the running tasks of a node that have no other replica, no possible replacement and no failover.
 fn kept_tasks(tables: &Tables, node: &Node, now: Timestamp) -> BTreeSet<TaskId> {
-    let runs = |task: &Task| task.is_runnable() && task.status.state == TaskState::Running;
-    let running = tables.tasks_of_node(node.id).filter(|task| runs(task));
+    let running = running_tasks(tables, node);
     // The set only shrinks: the lease of any other task may have ended already.
     if node.restrictions.is_out_of_service {
         return running.map(|task| task.id).filter(|id| node.restrictions.kept_tasks.contains(id)).collect();
@@ -167,4 +187,9 @@ fn kept_tasks(tables: &Tables, node: &Node, now: Timestamp) -> BTreeSet<TaskId> 
         !volumes.is_empty() && volumes.iter().all(|name| failover_after_loss(&after, name, now).is_some())
     };
     running.filter(|task| !has_substitute(task) && !fails_over(task)).map(|task| task.id).collect()
+}
+
+fn running_tasks<'a>(tables: &'a Tables, node: &Node) -> impl Iterator<Item = &'a Task> {
+    let all = tables.tasks_of_node(node.id).map(AsRef::as_ref);
+    all.filter(|task| task.is_runnable() && task.status.state == TaskState::Running)
 }

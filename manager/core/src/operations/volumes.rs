@@ -137,10 +137,9 @@ fn progress(tables: &Tables, operation: &VolumeOperation) -> String {
 
 /// Returns whether a schedule repeats an operation. Its last result is in the record of its volume or of the target.
 pub(super) fn is_periodic(tables: &Tables, id: OperationId) -> bool {
-    tables
-        .volume_operations
-        .get(id)
-        .is_some_and(|operation| operation.is_automatic && !matches!(operation.request, Request::Promote { .. }))
+    tables.volume_operations.get(id).is_some_and(|operation| {
+        operation.is_automatic && !matches!(operation.request, Request::Promote { .. } | Request::Move { .. })
+    })
 }
 
 pub(super) fn result(tables: &Tables, id: OperationId) -> Option<OperationResult> {

@@ -1,8 +1,14 @@
 //! The problems that nodes find in themselves.
 
-use skep_model::Node;
+use std::time::Duration;
+
 use skep_model::condition::{Condition, ConditionKind};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::{Node, Timestamp};
+use skep_tables::Tables;
+
+/// How long a kill for lack of memory stays a problem. Alerts are only sent for problems that last.
+const KILL_REPORT_TIME: Duration = Duration::from_secs(3600);
 
 /// Describes a condition of a node, and the leader's response to it.
 #[must_use]
@@ -30,6 +36,20 @@ pub(super) fn of_unusable_disk(node: &Node) -> Option<Problem> {
     let mut all = node.description.conditions.iter();
     let (&kind, condition) = all.find(|(kind, _)| kind.is_disk_fault() || **kind == ConditionKind::DiskFull)?;
     Some(of_condition(node, kind, condition))
+}
+
+/// Returns the problem of a node whose kernel has recently killed a task. The shortage is then over before the node's test sees it.
+pub(super) fn of_recent_kill(tables: &Tables, node: &Node, now: Timestamp) -> Option<Problem> {
+    let killed = tables.tasks_of_node(node.id).filter_map(|task| Some((task, task.status.host_shortage.as_ref()?)));
+    let (task, largest) = killed.max_by_key(|(task, _)| task.status.timestamp)?;
+    if now.since(task.status.timestamp) > KILL_REPORT_TIME
+        || node.description.conditions.contains_key(&ConditionKind::Memory)
+    {
+        return None;
+    }
+    let cause = format!("it ran out of memory, so its kernel has killed task {}", task.slot_name());
+    let condition = Condition { evidence: vec![format!("the largest user was {largest}")], ..Condition::new(cause) };
+    Some(of_condition(node, ConditionKind::Memory, &condition))
 }
 
 fn remedy(kind: ConditionKind, node: &str) -> String {

@@ -94,10 +94,13 @@ fn of_conditions(tables: &Tables, node: &Node, now: Timestamp) -> Vec<Problem> {
                 problem.evidence.push(condition.cause.clone());
                 problem.evidence.extend(condition.evidence.iter().cloned());
             }
+            // Space was freed. A problem with another key would cause a new alert.
+            (ConditionKind::DiskFull | ConditionKind::DiskFilling, None) if condition.is_recovering => {}
             _ => problems.push(of_condition(node, kind, condition)),
         }
     }
     problems.extend(lack_of_space);
+    problems.extend(super::conditions::of_recent_kill(tables, node, now));
     problems
 }
 
@@ -106,8 +109,12 @@ fn expired(tables: &Tables, node: &Node) -> Problem {
     let name = node.display_name();
     let mut managers = tables.nodes.find(Key::Manager).filter(|manager| manager.status.state == NodeState::Ready);
     let addr = managers.find_map(|manager| manager.raft.as_ref()).map_or("MANAGER", |member| &member.addr);
-    of_node(node, ProblemKind::Down, format!("node {name} is down, and its certificate has expired")).with_remedy(format!(
-"Run 'skep swarm join --token TOKEN {addr}' there, with the token of 'skep swarm join-token worker'. It keeps its data."))
+    let remedy = format!(
+        "Run 'skep swarm join --token TOKEN {addr}' there, with the token of 'skep swarm join-token worker'. \
+         It keeps its data."
+    );
+    of_node(node, ProblemKind::Down, format!("node {name} is down, and its certificate has expired"))
+        .with_remedy(remedy)
 }
 
 /// Returns the problem for a node that is down. `is_alone` is true if only one node of the cluster is ready.

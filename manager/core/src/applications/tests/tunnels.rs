@@ -6,11 +6,11 @@ use skep_model::condition::{Condition, ConditionKind, Restrictions};
 use super::*;
 use crate::nodes::restrictions;
 
-/// Deploys a service on three nodes, and returns the restrictions of node 1 after it has reported silent peers.
-fn restrictions_with(spec: ServiceSpec) -> Restrictions {
+/// Deploys services on three nodes, and returns the restrictions of node 1 after it has reported silent peers.
+fn restrictions_with(specs: Vec<ServiceSpec>) -> Restrictions {
     let mut world = cluster();
     world.write(vec![Action::Create(skep_model::node::testing::node(3).into())]);
-    up(&mut world, vec![spec]);
+    up(&mut world, specs);
     let condition = Condition { peers: [2, 3].map(NodeId::from_u128).into(), ..Condition::default() };
     world.node(1, |node| node.description.conditions = [(ConditionKind::Tunnels, condition)].into());
     for _ in 0..6 {
@@ -22,21 +22,31 @@ fn restrictions_with(spec: ServiceSpec) -> Restrictions {
 
 #[test]
 fn silence_of_idle_nodes_is_no_fault() {
-    assert_eq!(restrictions_with(service("worker", "1")), Restrictions::default());
+    assert_eq!(restrictions_with(vec![service("worker", "1")]), Restrictions::default());
 }
 
 #[test]
 fn node_stays_in_service_if_it_could_not_notice_its_recovery() {
-    let found = restrictions_with(ServiceSpec { mode: ServiceMode::Global, ..service("worker", "1") });
+    let found = restrictions_with(vec![ServiceSpec { mode: ServiceMode::Global, ..service("worker", "1") }]);
     assert!(found.is_last_resort && !found.is_out_of_service, "{found:?}");
 }
 
 #[test]
 fn node_with_a_proxy_is_taken_out_of_service_unless_its_task_cannot_move() {
     let mut web = with_route(service("site", "1"), "a.test:80");
-    assert!(restrictions_with(web.clone()).is_out_of_service);
+    assert!(restrictions_with(vec![web.clone()]).is_out_of_service);
 
     Arc::make_mut(&mut web.task_template).placement.constraints.push("node.hostname==n1".into());
-    let found = restrictions_with(web);
+    let found = restrictions_with(vec![web]);
     assert!(found.is_last_resort && !found.is_out_of_service && !found.gets_no_visitors, "{found:?}");
+}
+
+#[test]
+fn node_without_a_task_of_the_site_loses_its_visitors() {
+    let mut specs = vec![with_route(service("site", "1"), "a.test:80"), service("stats", "1")];
+    for (spec, constraint) in specs.iter_mut().zip(["node.hostname!=n1", "node.hostname==n1"]) {
+        Arc::make_mut(&mut spec.task_template).placement.constraints.push(constraint.into());
+    }
+    let found = restrictions_with(specs);
+    assert!(found.gets_no_visitors && !found.kept_tasks.is_empty(), "{found:?}");
 }

@@ -1,6 +1,9 @@
 //! Tests nodes that answer, but have found a fault in themselves.
 
 use skep_model::condition::{Condition, ConditionKind};
+use skep_model::units::Nanos;
+use skep_model::volume_operation::{Phase, Request};
+use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
 
 use super::*;
 use crate::nodes::restrictions;
@@ -10,7 +13,8 @@ use crate::services::leases;
 fn report(lab: &mut Lab, numbers: &[u128], kind: ConditionKind) {
     for step in 0..8 {
         if let Some(&number) = numbers.get(step) {
-            lab.world.node(number, |node| node.description.conditions = [(kind, Condition::default())].into());
+            let condition = Condition { peers: [1, 3].map(node).into(), ..Condition::default() };
+            lab.world.node(number, |node| node.description.conditions = [(kind, condition)].into());
         }
         lab.world.write(restrictions::plan(&lab.world.tables, lab.world.now).actions);
         lab.pass(2);
@@ -34,11 +38,66 @@ fn only_task_of_a_database_keeps_running_on_a_broken_disk_with_its_lease() {
 #[test]
 fn fault_of_most_nodes_or_a_mere_shortage_moves_nothing() {
     for (numbers, kind) in
-        [(&[1, 3][..], ConditionKind::DiskHangs), (&[1], ConditionKind::Memory), (&[1], ConditionKind::DiskFull)]
+        [(&[1, 3][..], ConditionKind::DiskHangs), (&[1], ConditionKind::Memory), (&[1, 3], ConditionKind::DiskFull)]
     {
         let mut lab = Lab::with(spec("db", 1, None));
         let before = lab.world.running();
         report(&mut lab, numbers, kind);
         assert_eq!((out_of_service(&lab), lab.world.running()), (0, before));
+        let is_avoided = lab.world.tables.nodes.get(node(1)).unwrap().restrictions.is_last_resort;
+        assert_eq!(is_avoided, !kind.is_disk_fault());
     }
+}
+
+/// Deploys an application with a route, so that each node has a proxy and needs its tunnels.
+fn add_site(lab: &mut Lab) {
+    let ingress = skep_model::NetworkSpec::ingress();
+    lab.execute(Command::CreateNetwork { application: None, spec: ingress }).unwrap();
+    let mut spec = ServiceSpec { routes: vec!["shop.test:80".parse().unwrap()], ..spec("shop_web", 3, None) };
+    Arc::make_mut(&mut spec.task_template).container.mounts.clear();
+    lab.execute(Command::CreateService { application: Some("shop".into()), spec }).unwrap();
+    lab.pass(30);
+}
+
+#[test]
+fn task_that_cannot_move_keeps_no_other_application_behind_broken_tunnels() {
+    let mut lab = Lab::with(spec("db", 1, None));
+    add_site(&mut lab);
+    assert!(lab.world.tables.tasks_of_node(node(2)).count() > 1);
+    report(&mut lab, &[2], ConditionKind::Tunnels);
+    let left = lab.world.tables.tasks_of_node(node(2)).filter(|task| task.is_runnable());
+    assert_eq!(Vec::from_iter(left.map(|task| &task.service_name)), ["db"]);
+}
+
+#[test]
+fn volume_behind_broken_tunnels_moves_instead_of_failing_over() {
+    for is_slow in [false, true] {
+        let mut lab = with_failover();
+        add_site(&mut lab);
+
+        // A move that does not end must not keep the node in service.
+        lab.is_slow = is_slow;
+        (0..9).for_each(|_| report(&mut lab, &[2], ConditionKind::Tunnels));
+        let mut succeeded =
+            lab.world.tables.volume_operations.iter().filter(|operation| operation.phase == Phase::Succeeded);
+        assert_eq!(succeeded.any(|operation| matches!(operation.request, Request::Move { .. })), !is_slow);
+        assert_eq!(out_of_service(&lab), 1);
+    }
+}
+
+#[test]
+fn standby_copy_on_a_full_disk_is_no_substitute() {
+    let mut lab = with_failover();
+    report(&mut lab, &[1, 3], ConditionKind::DiskFull);
+    report(&mut lab, &[2], ConditionKind::DiskHangs);
+    assert_eq!(lab.world.tables.nodes.get(node(2)).unwrap().restrictions.kept_tasks.len(), 1);
+}
+
+fn with_failover() -> Lab {
+    let standby =
+        StandbyPolicy { every: Nanos::from_secs(60), max_pause: None, failover_max_loss: Some(Nanos::from_secs(600)) };
+    let mut db = spec("db", 1, None);
+    db.volume_policies.push(VolumePolicy { volume: "data".into(), backup: None, standby: Some(standby) });
+    Arc::make_mut(&mut db.task_template).exclusive = true;
+    Lab::with(db)
 }

@@ -121,6 +121,30 @@ fn copy_is_isolated_and_leaves_nothing_behind() {
 }
 
 #[test]
+fn volume_that_a_slow_node_creates_after_the_end_of_its_task_is_deleted_too() {
+    let mut lab = shop();
+    let before = lab.inventory();
+    lab.test(TestCommand::Start(with_command())).unwrap();
+
+    // The order for a task's new copy is still on its way when the leader finds that task gone.
+    let tables = lab.world.tables.clone();
+    let mut volume = ManagedVolume::clone(tables.managed_volumes.iter().find(|volume| volume.name != "data").unwrap());
+    let mut copy =
+        super::super::new_copy(&tables, &volume.name, tables.nodes.get(node(3)).unwrap(), CopyState::Current);
+    copy.is_unconfirmed = true;
+    volume.copies.push(copy);
+    let mut transaction = skep_tables::Transaction::new(lab.world.now);
+    transaction.update(volume);
+    lab.world.write(transaction.actions);
+    let late = orders::of_node(&lab.world.tables, node(3));
+    lab.world.settle();
+    lab.world.node(3, |node| apply(&mut node.description, &late.copies[0]));
+
+    lab.run_tests(20);
+    assert_eq!(lab.inventory(), before);
+}
+
+#[test]
 fn each_replica_waits_for_the_restore_of_its_own_copy() {
     let mut lab = Lab::new();
     let mut db = spec("shop_db", 3, None);

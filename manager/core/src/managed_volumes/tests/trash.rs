@@ -32,6 +32,20 @@ fn data_that_a_restore_replaces_is_kept_for_a_week() {
 }
 
 #[test]
+fn clock_that_is_wrong_for_a_moment_does_not_empty_the_trash() {
+    let mut lab = with_backups();
+    lab.restore("").unwrap();
+    let today = lab.world.now;
+    for (days, copies) in
+        [(30, "n2:Current n2:Trashed"), (0, "n2:Current n2:Trashed"), (40, "n2:Current n2:Trashed"), (41, "n2:Current")]
+    {
+        lab.world.now = today.plus(days * 24 * HOUR);
+        lab.pass(5);
+        assert_eq!(lab.copies("data"), copies);
+    }
+}
+
+#[test]
 fn user_chooses_among_the_entries_of_two_restores() {
     let mut lab = with_backups();
     let good = lab.current();

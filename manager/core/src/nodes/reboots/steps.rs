@@ -156,9 +156,9 @@ impl Step<'_> {
             return Progress::Waiting("installing the binary".to_owned());
         }
         if self.node.description.boot != self.reboot.boot {
-            return Progress::Failed(
-"the node has rebooted before the command ended, so its result is unknown. The command need not reboot \
-                 the node: Skep does that afterwards".to_owned());
+            let reason = "the node has rebooted before the command ended, so its result is unknown. The command need \
+                not reboot the node: Skep does that afterwards";
+            return Progress::Failed(reason.to_owned());
         }
         Progress::Waiting("running the command".to_owned())
     }

@@ -89,8 +89,14 @@ impl Observations {
     /// Returns the changes that have lasted for `delay`. Each takes along the more recent changes with
     /// the same node, so that a node and its services cause one message.
     pub fn message(&self, open: &BTreeMap<ProblemKey, OpenAlert>, delay: Duration) -> Message {
-        let new = self.current.iter().filter(|problem| !open.contains_key(&problem.key));
-        let new = new.map(|problem| (problem, problem.node.as_str(), self.now - self.seen[&problem.key].0));
+        let new = || self.current.iter().filter(|problem| !open.contains_key(&problem.key));
+        let age = |problem: &Problem| self.now - self.seen[&problem.key].0;
+        let is_any_due = new().any(|problem| age(problem) >= delay);
+        let new = new().map(|problem| match problem.key.subject {
+            // A fault of a node may be the cause of any other problem, even if it was found later.
+            ProblemSubject::Node(_) if is_any_due => (problem, problem.node.as_str(), delay),
+            _ => (problem, problem.node.as_str(), age(problem)),
+        });
         let begun = due(new.collect(), delay).take(OPEN_MAX.saturating_sub(open.len())).cloned().collect();
         let current: BTreeSet<&ProblemKey> = self.current.iter().map(|problem| &problem.key).collect();
         let gone = open.iter().filter(|(key, _)| !current.contains(key) && !self.undecided.contains(key));
@@ -136,10 +142,11 @@ mod tests {
                 Undecided(undecided.iter().map(|word| (ProblemSubject::Host(word[1..].to_owned()), None)).collect());
             let problems = problems.into_iter().map(|text| {
                 let (key, node) = text.split_once('@').unwrap_or((text, ""));
-                Problem {
-                    node: node.into(),
-                    ..Problem::new(key).about(ProblemSubject::Host(key.into()), ProblemKind::Other)
-                }
+                let subject = match key {
+                    "node" => ProblemSubject::Node(skep_model::NodeId::from_u128(1)),
+                    _ => ProblemSubject::Host(key.into()),
+                };
+                Problem { node: node.into(), ..Problem::new(key).about(subject, ProblemKind::Other) }
             });
             observations.update(problems.collect(), now);
             let message = observations.message(&open, Duration::from_secs(60));
@@ -181,6 +188,11 @@ mod tests {
         check(&[(0, "a", ""), (60, "a", "+a"), (70, "?a", ""), (500, "?a", ""), (510, "a", ""), (570, "", "-a")]);
         let both = "down@n1 web@n1";
         check(&[(0, both, ""), (60, both, "+down +web"), (115, "web@n1", ""), (120, "", "-down"), (125, "web@n1", "")]);
+    }
+
+    #[test]
+    fn first_message_names_a_fault_of_a_node_that_was_found_after_its_effects() {
+        check(&[(0, "backup", ""), (20, "node@n1 backup other", ""), (60, "node@n1 backup other", "+node +backup")]);
     }
 
     #[test]

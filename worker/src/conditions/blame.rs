@@ -1,0 +1,118 @@
+//! Decides which task is filling a disk, by comparing the growth of writable layers with the loss of free space.
+//!
+//! A writable layer may hold a user's data, so its size alone is no reason to remove it.
+
+use std::collections::BTreeMap;
+
+use skep_host_files::reserve::Supply;
+
+/// The growing layers must have one part in this many of the disk. Otherwise, removing them would not help.
+const DISK_SHARE: u64 = 10;
+
+/// The writable layer of a task's container.
+#[derive(Clone, Debug)]
+pub(super) struct Layer {
+    pub(super) container: String,
+    pub(super) service_id: String,
+    /// In the unit of the supply: bytes or inodes.
+    pub(super) size: u64,
+    pub(super) has_ended: bool,
+}
+
+/// The measurements of one supply on its way down.
+#[derive(Default)]
+pub(super) struct Blame {
+    /// The size of each container's layer, by the free amount at that time.
+    samples: BTreeMap<u64, BTreeMap<String, u64>>,
+    /// The size at which a task has filled the disk, by the ID of its service.
+    offenders: BTreeMap<String, u64>,
+}
+
+impl Blame {
+    /// Returns whether the supply has changed by enough for a new measurement. The steps shrink as the disk fills.
+    pub(super) fn is_sample_due(&self, supply: Supply) -> bool {
+        self.samples.keys().next().is_none_or(|&last| last.abs_diff(supply.free) > last.max(supply.floor()) / 4)
+    }
+
+    /// Records a measurement, and returns the layer to remove.
+    pub(super) fn handle_sample(&mut self, supply: Supply, layers: &[Layer]) -> Option<Layer> {
+        let culprit = self.choose(supply, layers).cloned();
+        if self.is_sample_due(supply) {
+            self.samples.retain(|&free, _| free > supply.free);
+            self.samples
+                .insert(supply.free, layers.iter().map(|layer| (layer.container.clone(), layer.size)).collect());
+        }
+        if let Some(layer) = culprit.as_ref().filter(|layer| !layer.has_ended) {
+            self.offenders.entry(layer.service_id.clone()).or_insert(layer.size);
+        }
+        culprit
+    }
+
+    pub(super) fn forget_offenders(&mut self) {
+        self.offenders.clear();
+    }
+
+    fn choose<'a>(&self, supply: Supply, layers: &'a [Layer]) -> Option<&'a Layer> {
+        // The replacement of a removed task usually does the same. It must not starve its neighbours again and again.
+        if !supply.is_used_up() {
+            let repeats =
+                |layer: &&Layer| self.offenders.get(&layer.service_id).is_some_and(|size| layer.size > size / 2);
+            return self.growing(supply, layers).into_iter().find(repeats).filter(|_| supply.free < supply.total / 2);
+        }
+        let ended = layers.iter().filter(|layer| layer.has_ended && layer.size >= supply.floor());
+        ended.max_by_key(|layer| layer.size).or_else(|| self.growing(supply, layers).first().copied())
+    }
+
+    /// Returns the large layers that have grown, the fastest first. The list is empty unless they have used at least half of the recent loss.
+    fn growing<'a>(&self, supply: Supply, layers: &'a [Layer]) -> Vec<&'a Layer> {
+        // A daemon that has started on a full disk compares with an empty disk.
+        let earlier = self.samples.range(supply.free + supply.floor() / 2..).next();
+        let loss = earlier.map_or(supply.total, |(&free, _)| free).saturating_sub(supply.free);
+        let growth = |layer: &Layer| {
+            let before = earlier.and_then(|(_, sizes)| sizes.get(&layer.container));
+            layer.size.saturating_sub(before.copied().unwrap_or(0))
+        };
+
+        let mut found = Vec::from_iter(layers.iter().filter(|layer| layer.size >= supply.floor() && growth(layer) > 0));
+        found.sort_by_key(|layer| std::cmp::Reverse(growth(layer)));
+        let are_cause = found.iter().map(|layer| growth(layer)).sum::<u64>() >= loss / 2;
+        let are_large = found.iter().map(|layer| layer.size).sum::<u64>() >= supply.total / DISK_SHARE;
+        if are_cause && are_large { found } else { Vec::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_host_files::reserve::Unit;
+
+    use super::*;
+
+    /// Each row has the free part of a disk of 1000 bytes, the layers of services `a` and `b`, and the service that loses its task.
+    #[track_caller]
+    fn check(rows: &[(u64, [u64; 2], &str)]) {
+        let mut blame = Blame::default();
+        for &(free, [a, b], expected) in rows {
+            let layers = [("a", a), ("b", b)].map(|(name, size)| Layer {
+                container: name.into(),
+                service_id: name.into(),
+                size,
+                has_ended: false,
+            });
+            let culprit = blame.handle_sample(Supply { unit: Unit::Bytes, free, total: 1000 }, &layers);
+            assert_eq!(culprit.map(|layer| layer.container).unwrap_or_default(), expected, "with {free} free");
+        }
+    }
+
+    #[test]
+    fn large_layer_stays_if_something_else_fills_the_disk() {
+        check(&[(400, [550, 0], ""), (10, [560, 0], ""), (0, [560, 0], "")]);
+        check(&[(400, [550, 0], ""), (10, [551, 380], "b")]);
+        check(&[(0, [300, 0], "")]);
+        check(&[(0, [700, 0], "a")]);
+    }
+
+    #[test]
+    fn replacement_is_removed_before_the_disk_is_full_again() {
+        check(&[(900, [0, 0], ""), (300, [600, 0], ""), (20, [880, 0], "a"), (900, [0, 0], ""), (400, [500, 0], "a")]);
+    }
+}
