@@ -313,6 +313,11 @@ fn await_program(errors: OwnedFd) -> Result<(), StartFailure> {
 }
 
 fn create_container(config: &ShimConfig, stdio: &ContainerStdio) -> Result<Pid, StartFailure> {
+    // libcontainer fails if another container creates the parent of its cgroup at the same moment, as after a reboot.
+    if let Some(parent) = config.oom_file.ancestors().nth(2).filter(|_| config.systemd_cgroup.is_none()) {
+        // It reports any other error itself.
+        let _ = fs::create_dir_all(parent);
+    }
     let logged = RuntimeErrorLog::collect().map_err(|error| error.to_string())?;
     let fail = |error: libcontainer::error::LibcontainerError| match logged.first() {
         Some(cause) => format!("{}: {cause}", with_causes(&error)),
