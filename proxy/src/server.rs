@@ -46,6 +46,7 @@ impl Server {
     /// the daemon disconnects without sending a configuration: the predecessor then carries on.
     pub(crate) async fn run(self) -> io::Result<()> {
         let Self { state, listeners, daemon, predecessor, threads } = self;
+        let threads: Arc<[Handle]> = threads.into();
         let http = HttpServer::new(Arc::clone(&state))?;
         let mut daemon = Channel::new(daemon, DECODED_LEN_MAX);
         daemon.send(&Reply::Ready).await?;
@@ -58,11 +59,11 @@ impl Server {
             let plain = watch(&listeners.http)?;
             let tls = watch(&listeners.https)?;
             let control = watch(&listeners.control)?;
-            tokio::spawn(finish_start(Arc::clone(&state), daemon, predecessor, problems));
+            tokio::spawn(finish_start(Arc::clone(&state), Arc::clone(&threads), daemon, predecessor, problems));
             tokio::select! {
                 biased;
                 () = state.draining() => {}
-                never = accept_commands(&control, &state, &listeners) => match never {},
+                never = accept_commands(&control, &state, &threads, &listeners) => match never {},
                 never = accept_clients(&plain, false, &http, &threads) => match never {},
                 never = accept_clients(&tls, true, &http, &threads) => match never {},
                 never = close_idle_connections(&state) => match never {},
@@ -91,6 +92,7 @@ impl Server {
 /// Tells the predecessor to drain, confirms the first configuration, and then answers the daemon.
 async fn finish_start(
     state: Arc<SharedState>,
+    threads: Arc<[Handle]>,
     mut daemon: Channel,
     predecessor: Option<UnixStream>,
     problems: Vec<String>,
@@ -105,7 +107,7 @@ async fn finish_start(
         }
     }
     daemon.send(&Reply::Applied { problems }).await?;
-    answer_commands(&state, daemon).await
+    answer_commands(&state, &threads, daemon).await
 }
 
 #[expect(unsafe_code, reason = "tokio has no safe function to watch a file descriptor")]
@@ -158,16 +160,22 @@ async fn close_idle_connections(state: &SharedState) -> Infallible {
 async fn accept_commands(
     listener: &AsyncFd<BorrowedFd<'_>>,
     state: &Arc<SharedState>,
+    threads: &Arc<[Handle]>,
     listeners: &Arc<Listeners>,
 ) -> Infallible {
     loop {
         let (socket, _) = accept(listener).await;
         // The other side reports errors. It may also connect just to see whether the proxy runs.
-        tokio::spawn(serve_control(Arc::clone(state), Arc::clone(listeners), socket.into()));
+        tokio::spawn(serve_control(Arc::clone(state), Arc::clone(threads), Arc::clone(listeners), socket.into()));
     }
 }
 
-async fn serve_control(state: Arc<SharedState>, listeners: Arc<Listeners>, socket: OwnedFd) -> io::Result<()> {
+async fn serve_control(
+    state: Arc<SharedState>,
+    threads: Arc<[Handle]>,
+    listeners: Arc<Listeners>,
+    socket: OwnedFd,
+) -> io::Result<()> {
     let mut stream = UnixStream::from_std(socket.into())?;
     match stream.read_u8().await? {
         HANDOVER => {
@@ -181,17 +189,23 @@ async fn serve_control(state: Arc<SharedState>, listeners: Arc<Listeners>, socke
             drop(listeners);
             let mut channel = Channel::new(stream, DECODED_LEN_MAX);
             channel.send(&Reply::Ready).await?;
-            answer_commands(&state, channel).await
+            answer_commands(&state, &threads, channel).await
         }
         _ => Ok(()),
     }
 }
 
-async fn answer_commands(state: &SharedState, mut channel: Channel) -> io::Result<()> {
+async fn answer_commands(state: &SharedState, threads: &[Handle], mut channel: Channel) -> io::Result<()> {
     while let Some(command) = channel.receive().await? {
         let reply = match command {
             Command::Apply { config, backends } => Reply::Applied { problems: state.apply(config, backends) },
-            Command::Metrics => Reply::Metrics { routes: state.metrics() },
+            Command::Metrics => {
+                // This is also the daemon's ping. A single thread that hangs would keep its share of the visitors waiting.
+                for thread in threads {
+                    thread.spawn(async {}).await?;
+                }
+                Reply::Metrics { routes: state.metrics() }
+            }
             Command::Follow => return send_requests(state, channel).await,
         };
         channel.send(&reply).await?;

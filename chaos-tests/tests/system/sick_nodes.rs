@@ -236,10 +236,17 @@ fn hung_helpers_are_replaced_and_a_node_without_tunnels_loses_its_visitors() {
     );
     good.ok("skep up");
 
-    hang(cluster.host(2), "proxy");
-    hang(cluster.host(2), "datapath");
+    // No firewall rule can forward a connection to ::1, so this one needs the helper `forward`.
+    let via_forwarder = "curl -fsm 2 -o /dev/null '[::1]:8080' && echo forwarded";
+    hung.ok("skep run -d -p 8080:80 skep/whoami");
+    hung.awaits(via_forwarder, "forwarded");
+
+    for helper in ["proxy", "datapath", "forward"] {
+        hang(cluster.host(2), helper);
+    }
     blocked.ok(BLOCK_TUNNELS);
     hung.awaits(VISIT, "all work");
+    hung.awaits(via_forwarder, "forwarded");
     good.awaits("skep why", "n3 is out of service: its tunnels get no answer");
     blocked.awaits(HEALTH, "503");
     blocked.ok(OPEN_TUNNELS);

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_model::certificate::{DashboardRoute, HookState, RouteSettings, RouteSettingsSpec};
+use skep_model::condition::ConditionKind;
 use skep_model::constraint::Constraint;
 use skep_model::dns::DnsConnection;
 use skep_model::port::{Protocol, PublishMode};
@@ -98,9 +99,9 @@ pub fn proxy_problems(tables: &Tables) -> BTreeMap<NodeId, String> {
     let full = "the ingress network has no free address for the proxy: select fewer nodes with 'skep route settings'";
     let mut problems: BTreeMap<_, _> = nodes.map(|node| (node.id, full.to_owned())).collect();
     for node in proxies(tables).filter_map(|attachment| tables.nodes.get(attachment.node)) {
-        match &node.description.proxy_problem {
+        match node.description.conditions.get(&ConditionKind::Proxy) {
             None => problems.remove(&node.id),
-            Some(problem) => problems.insert(node.id, problem.clone()),
+            Some(condition) => problems.insert(node.id, condition.cause.clone()),
         };
     }
     problems

@@ -20,6 +20,8 @@ pub enum ConditionKind {
     DiskErrors,
     /// No other node answers through the tunnels.
     Tunnels,
+    /// The node should serve routes, but its proxy does not start or does not answer.
+    Proxy,
     /// A file system has almost no space or no inodes left.
     DiskFull,
     Memory,

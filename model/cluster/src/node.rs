@@ -137,7 +137,7 @@ pub struct NodeDescription {
     /// The highest cluster version that the node supports.
     #[serde(skip)]
     pub cluster_version: ClusterVersion,
-    /// The reason why the node's proxy does not run although it should.
+    /// The reason why the node's proxy does not run although it should. The leader stores it as a condition instead.
     #[serde(skip)]
     pub proxy_problem: Option<String>,
     /// The node's copies of managed volumes, in any state.

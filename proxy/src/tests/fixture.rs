@@ -71,7 +71,7 @@ impl TestProxy {
         let listeners = Listeners::bind([0, 0], &dir.path().join(SOCKET_FILE)).unwrap();
         let sockets = [&listeners.http, &listeners.https];
         let ports = sockets.map(|socket| socket.local_addr().unwrap().as_socket().unwrap().port());
-        let (client, server) = start_server(listeners, None, timeouts).await;
+        let (client, server) = start_server(listeners, None, timeouts, Handle::current()).await;
         let routes = routes.into_iter().map(|route| ServedRoute { route, ..ServedRoute::default() }).collect();
         let config = ProxyConfig {
             settings: ProxySettings {
@@ -106,7 +106,7 @@ impl TestProxy {
         });
         let (listeners, predecessor) = take_over.await.unwrap();
         predecessor.set_nonblocking(true).unwrap();
-        start_server(listeners, Some(predecessor.try_into().unwrap()), self.timeouts).await
+        start_server(listeners, Some(predecessor.try_into().unwrap()), self.timeouts, Handle::current()).await
     }
 
     pub(super) async fn apply(&mut self) {
@@ -186,13 +186,14 @@ impl TestProxy {
     }
 }
 
-async fn start_server(
+pub(super) async fn start_server(
     listeners: Listeners,
     predecessor: Option<UnixStream>,
     timeouts: ServerTimeouts,
+    thread: Handle,
 ) -> (ProxyClient, JoinHandle<io::Result<()>>) {
     let (ours, daemon) = UnixStream::pair().unwrap();
-    let (state, threads) = (SharedState::new(1000, timeouts), vec![Handle::current()]);
+    let (state, threads) = (SharedState::new(1000, timeouts), vec![thread]);
     let server = tokio::spawn(Server { state, listeners, daemon, predecessor, threads }.run());
     (ProxyClient::await_start(ours).await.unwrap(), server)
 }

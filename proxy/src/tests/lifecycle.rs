@@ -9,7 +9,8 @@ use skep_model::units::Nanos;
 use tokio::time::timeout;
 
 use super::fixture::{
-    ManualTask, SHORT, TASK_1, TASK_2, TestProxy, check, full, plain, read_to_end, read_until, soon, start_echo, write,
+    ManualTask, SHORT, TASK_1, TASK_2, TestProxy, check, full, plain, read_to_end, read_until, soon, start_echo,
+    start_server, write,
 };
 use crate::listeners::Listeners;
 use crate::timeout::ServerTimeouts;
@@ -228,4 +229,20 @@ async fn port_of_another_program_is_reported() {
     let (other, dir) = (ManualTask::new().await, tempfile::tempdir().unwrap());
     let error = Listeners::bind([other.port, 0], &dir.path().join("socket")).err().unwrap();
     check(&error.to_string(), &[&format!("port {} is in use by another program", other.port)]);
+}
+
+#[tokio::test]
+async fn proxy_does_not_answer_a_ping_while_a_thread_for_clients_hangs() {
+    let mut working = TestProxy::start([]).await;
+    working.client.ping().await.unwrap();
+
+    // Nothing runs the tasks of this runtime.
+    let hung = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let listeners = Listeners::bind([0, 0], &working.dir.path().join("hung.sock")).unwrap();
+    let (mut client, _server) = start_server(listeners, None, ServerTimeouts::DEFAULT, hung.handle().clone()).await;
+    client.apply(&working.config, &working.backends).await.unwrap();
+
+    let answer = timeout(SHORT, client.ping()).await;
+    hung.shutdown_background();
+    assert!(answer.is_err(), "{answer:?}");
 }

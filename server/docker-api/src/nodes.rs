@@ -29,8 +29,6 @@ pub fn describe(tables: &Tables, node: &Node, leader: Option<u64>, reachable: &B
         // The problems above already name the silent nodes, unless those are down.
         let conditions = node.description.conditions.iter().filter(|(kind, _)| **kind != ConditionKind::Tunnels);
         problems.extend(conditions.map(|(_, condition)| condition.cause.clone()));
-        problems
-            .extend(node.description.proxy_problem.iter().map(|reason| format!("cannot serve routes: {reason:.200}")));
     }
     if !problems.is_empty() {
         described.status.message = problems.join("; ");

@@ -63,6 +63,7 @@ fn remedy(kind: ConditionKind, node: &str) -> String {
         ConditionKind::Tunnels => {
             format!("Check the firewalls of {node} and of your provider. The node recovers by itself.")
         }
+        ConditionKind::Proxy => format!("Read 'journalctl -u skep' on {node}. The daemon keeps starting the proxy."),
         ConditionKind::DiskFull | ConditionKind::DiskFilling => format!(
             "See what uses the space with 'skep --node {node} system df'. Then delete data, move a volume with 'skep volume move', or enlarge the disk."
         ),

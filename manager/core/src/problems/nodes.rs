@@ -88,6 +88,8 @@ fn of_conditions(tables: &Tables, node: &Node, now: Timestamp) -> Vec<Problem> {
     let mut lack_of_space = full_disk(tables, node);
     for (&kind, condition) in &node.description.conditions {
         match (kind, &mut lack_of_space) {
+            // This has the kind `ProblemKind::Proxy`, like the other reasons for which a node serves no routes.
+            (ConditionKind::Proxy, _) => {}
             // The other nodes may be silent because they are down.
             (ConditionKind::Tunnels, _) if crate::nodes::restrictions::fault(tables, node, now).is_none() => {}
             (ConditionKind::DiskFull | ConditionKind::DiskFilling, Some(problem)) => {

@@ -191,6 +191,7 @@ pub(crate) fn problem(tables: &Tables) -> Option<Problem> {
 #[cfg(test)]
 mod tests {
     use skep_model::NodeState;
+    use skep_model::condition::{Condition, ConditionKind};
 
     use super::*;
     use crate::control::Command;
@@ -231,9 +232,9 @@ mod tests {
         assert_eq!(choose(&mut site, &[]), 3, "it does not move back");
         assert_eq!(choose(&mut site, &[1, 2, 3]), 3);
         site.set_state(2, NodeState::Down);
-        site.world.node(3, |node| node.description.proxy_problem = Some("port 443 is in use".into()));
+        site.world.node(3, |node| node.description.conditions = [(ConditionKind::Proxy, Condition::default())].into());
         assert_eq!(choose(&mut site, &[]), 1);
-        site.world.node(3, |node| node.description.proxy_problem = None);
+        site.world.node(3, |node| node.description.conditions.clear());
         site.world.node(3, |node| node.description.floating_ip_problem = Some("no link".into()));
         assert_eq!(choose(&mut site, &[1]), 3, "an earlier failure does not rule out the last node");
         site.connect_dns();

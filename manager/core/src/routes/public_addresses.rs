@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use skep_model::condition::ConditionKind;
 use skep_model::{Node, NodeId, NodeState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
@@ -34,7 +35,7 @@ pub(crate) fn serving_nodes<'a>(tables: &'a Tables, now: Timestamp, wakeup: &mut
 pub(crate) fn can_serve(node: &Node) -> bool {
     (node.status.state == NodeState::Ready || node.restrictions.is_out_of_service)
         && !node.restrictions.gets_no_visitors
-        && node.description.proxy_problem.is_none()
+        && !node.description.conditions.contains_key(&ConditionKind::Proxy)
         && !node.description.is_shutting_down
         && !node.is_rebooting()
 }

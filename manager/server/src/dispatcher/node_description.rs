@@ -75,6 +75,11 @@ pub(super) fn read_description(bytes: &[u8]) -> Result<NodeDescription, Descript
     }
     let mut description: NodeDescription =
         encoding::decode(bytes).map_err(|error| DescriptionError::Unreadable(error.to_string()))?;
+    // Nodes of all versions report their proxy in this field.
+    if let Some(reason) = description.proxy_problem.take() {
+        let cause = format!("its proxy does not run: {reason}");
+        description.conditions.insert(ConditionKind::Proxy, Condition::new(cause));
+    }
     truncate_lists(&mut description);
     compare_clock(&mut description, Timestamp::from_system(SystemTime::now()));
     if description.hostname.len() > HOSTNAME_LEN_MAX {
@@ -213,6 +218,13 @@ mod tests {
         assert_eq!(read(&NodeDescription { csi, ..NodeDescription::default() }), Err(DescriptionError::CsiId));
         let repeated = NodeDescription { volumes: vec![NodeVolume::default(); 2], ..NodeDescription::default() };
         assert_eq!(read(&repeated), Err(DescriptionError::DuplicateVolume));
+    }
+
+    #[test]
+    fn problem_of_the_proxy_becomes_a_condition() {
+        let sent = NodeDescription { proxy_problem: Some("port 443 is in use".into()), ..NodeDescription::default() };
+        let read = read_description(&encoding::encode(&sent)).unwrap();
+        assert_eq!(read.conditions[&ConditionKind::Proxy].cause, "its proxy does not run: port 443 is in use");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
+use skep_model::condition::ConditionKind;
 use skep_model::reboot::{NodeReboot, RebootOptions, RebootPhase};
 use skep_model::{ClusterVersion, Extensible, Node, NodeId, NodeState, OperationId, Service, Timestamp};
 use skep_tables::{Tables, Transaction};
@@ -110,7 +111,7 @@ fn start(
             boot: None,
             blocker: None,
             binary: binaries.get(&node.id).cloned(),
-            had_proxy_problem: node.description.proxy_problem.is_some(),
+            had_proxy_problem: node.description.conditions.contains_key(&ConditionKind::Proxy),
         };
         tx.update(Node { reboot: Some(Box::new(reboot)), ..node.clone() });
     }

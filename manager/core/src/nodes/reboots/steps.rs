@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use skep_model::certificate::HookState;
+use skep_model::condition::ConditionKind;
 use skep_model::dns::DnsControl;
 use skep_model::reboot::{NodeReboot, RebootPhase};
 use skep_model::service::UpdateObstacle;
@@ -322,10 +323,10 @@ impl Step<'_> {
         if self.node.status.state != NodeState::Ready || has_unreported_task {
             return Some("waiting for the node's report".to_owned());
         }
-        if let Some(problem) = &description.proxy_problem
+        if let Some(proxy) = description.conditions.get(&ConditionKind::Proxy)
             && !self.reboot.had_proxy_problem
         {
-            return Some(format!("waiting for the node's proxy: {problem:.300}"));
+            return Some(format!("waiting for the node: {:.300}", proxy.cause));
         }
         if self.node.raft.as_ref().is_some_and(|raft| !self.quorum.reachable.contains(&raft.raft_id)) {
             self.quorum.has_refused.store(true, Ordering::Relaxed);

@@ -1,6 +1,7 @@
 //! Tests which addresses the leader publishes, and when it asks the provider.
 
 use skep_model::certificate::AcmeAccount;
+use skep_model::condition::{Condition, ConditionKind};
 
 use super::*;
 use crate::control::Command;
@@ -17,7 +18,7 @@ fn records_follow_the_nodes_whose_proxy_works_and_keep_the_last_address() {
     let mut site = connected();
     assert_eq!(site.in_dns(), [1, 2, 3]);
     site.set_state(2, NodeState::Down);
-    site.world.node(3, |node| node.description.proxy_problem = Some("port 443 is in use".into()));
+    site.world.node(3, |node| node.description.conditions = [(ConditionKind::Proxy, Condition::default())].into());
     site.pass(1);
     assert_eq!(site.in_dns(), [1]);
 
