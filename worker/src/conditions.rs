@@ -37,7 +37,8 @@ const PEERS_MAX: usize = 16;
 pub async fn test_node(engine: Arc<Engine>, overlay: Arc<Overlay>, conditions: watch::Sender<Conditions>) {
     conditions.send_replace(Conditions::new());
     let report = |kind| Report::new(kind, conditions.clone());
-    let disks = disks(&engine);
+    let data_dir = engine.data_dir();
+    let disks = one_per_disk(vec![data_dir.to_owned(), data_dir.join("volumes"), engine.run_dir().to_owned()]);
 
     let mut tests = JoinSet::new();
     tests.spawn(writes::test(disks.clone(), report(ConditionKind::DiskErrors), report(ConditionKind::DiskHangs)));
@@ -54,11 +55,14 @@ pub async fn test_node(engine: Arc<Engine>, overlay: Arc<Overlay>, conditions: w
     std::future::pending().await
 }
 
-/// Returns one directory on each file system that the engine writes to.
-fn disks(engine: &Engine) -> Vec<PathBuf> {
-    let mut dirs = vec![engine.data_dir().to_owned(), engine.data_dir().join("volumes"), engine.run_dir().to_owned()];
+/// Returns the first of `dirs` on each file system.
+fn one_per_disk(mut dirs: Vec<PathBuf>) -> Vec<PathBuf> {
     let mut devices = std::collections::BTreeSet::new();
-    dirs.retain(|dir| dir.metadata().is_ok_and(|metadata| devices.insert(metadata.dev())));
+    dirs.retain(|dir| match dir.metadata() {
+        Ok(metadata) => devices.insert(metadata.dev()),
+        // XFS fails even this call once it has shut down. Such a disk needs its test most.
+        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+    });
     dirs
 }
 
@@ -96,5 +100,16 @@ async fn test_dns(mut report: Report) {
         sleep(SLOW_INTERVAL).await;
         failures = if skep_name_server::upstream_answers().await { Some(0) } else { failures.map(|count| count + 1) };
         report.set((failures >= Some(FAILURES_MIN)).then(|| Condition::new("its DNS servers have stopped answering")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_that_cannot_be_examined_is_tested_as_a_disk_of_its_own() {
+        let dirs = ["/proc", "/proc/sys", "/proc/missing", "/proc/version/not-a-directory"].map(PathBuf::from);
+        assert_eq!(one_per_disk(dirs.to_vec()), [dirs[0].clone(), dirs[3].clone()]);
     }
 }

@@ -132,6 +132,38 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
 }
 
 #[test]
+fn backup_that_a_wrong_clock_has_dated_ahead_does_not_count_as_the_latest() {
+    require_root!();
+    let cluster = TestCluster::new(2);
+    let [first, spare] = [1, 2].map(|number| cluster.host(number));
+    first.set_clock_offset_hours(0);
+    cluster.hosts().for_each(Host::start_daemon);
+    first.ok(&["swarm", "init", "--advertise-addr", first.addr()]);
+    deploy(first, "node.role==manager");
+    let shell = |host| Terminal::new(host, first.dir().to_owned());
+    shell(first).ok("skep backup init $PWD/backups; skep backup key >key");
+
+    for (hours, orders) in [(30 * 24, "old"), (0, "new")] {
+        first.set_clock_offset_hours(hours);
+        write(first, orders);
+        first.ok(&["backup", "now"]);
+    }
+    first.kill_daemon();
+    first.power().off();
+
+    let restore =
+        format!("skep restore --from $PWD/backups --key-file key --take-over --advertise-addr {}", spare.addr());
+    let refusal = shell(spare).run(&restore);
+    assert!(!refusal.success && refusal.stdout.contains("in the future"), "{refusal:?}");
+    let mut words =
+        refusal.stdout.split(|letter: char| letter.is_whitespace() || letter == '\'').filter(|word| !word.is_empty());
+    let id = words.find(|&word| word == "--backup").and_then(|_| words.next()).unwrap();
+    shell(spare).ok(&format!("{restore} --backup {id}"));
+    spare.await_replicas("shop_db", "1/1");
+    assert_eq!(spare.ok(&["exec", "shop_db", "cat", "/data/orders"]), "new\n");
+}
+
+#[test]
 fn backup_after_the_loss_of_a_pack_can_be_restored() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);

@@ -5,7 +5,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use skep_chaos_tests::{Host, LIMIT, Terminal, TestCluster, require_root};
+use skep_chaos_tests::{Host, LIMIT, Terminal, TestCluster, require_root, wait_until};
 
 /// A web server whose page needs the disk.
 const WEB: &str = r#"
@@ -336,8 +336,14 @@ fn cluster_starts_again_after_a_year() {
     manager.awaits("skep why", "No problems");
     assert_eq!(manager.ok("skep node ls -q"), nodes);
 
-    cluster.host(4).set_clock_offset_hours(365 * 24 + 2);
+    // To a node whose clock is far ahead, each new certificate looks as if it were due again.
+    let issued = || cluster.hosts().map(|host| host.log().matches("issued a certificate").count()).sum::<usize>();
+    let before = issued();
+    cluster.host(4).set_clock_offset_hours((365 + 80) * 24);
+    wait_until("the node renews its certificate", LIMIT, || (issued() > before, String::new()));
     manager.awaits("skep node ls", "ahead of the leader's");
+    manager.ok("for i in $(seq 10); do skep node ls; done");
+    assert!(issued() < before + 4, "{} certificates", issued() - before);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use skep_manager_core::control::Command;
 use skep_model::user::TokenDigest;
-use skep_model::{Availability, ClusterVersion, NodeId, NodeRole, SecretBytes, Timestamp};
+use skep_model::{Availability, ClusterVersion, NodeId, NodeRole, NodeState, SecretBytes, Timestamp};
 use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Signature, Subject, TlsIdentity};
 use skep_raft_store::Tables;
 use skep_rpc::grpc::{CertificateRequest, IssuedCertificate};
@@ -78,6 +78,13 @@ pub(crate) fn decide_return(
             "the cluster no longer knows this node: run 'skep swarm leave --force', and join again",
         )
     })?;
+    let is_replaced = former.zip(node.description.tls.expires).is_some_and(|(former, end)| former.not_after != end);
+    if is_replaced && node.status.state == NodeState::Ready {
+        return Err(Status::permission_denied(
+            "this node is already connected with another certificate, so this host is an old copy of it: run \
+             'skep swarm leave --force', and join again",
+        ));
+    }
     if temporary.is_some() || (node.spec.role == NodeRole::Manager && role != NodeRole::Manager) {
         return Err(Status::permission_denied(format!(
             "this node needs the token of 'skep swarm join-token {}'",
@@ -128,4 +135,53 @@ pub(crate) fn sign(
         root_certificate_pem: cluster.root_ca.certificate_pem.clone().into_bytes(),
         data_path_port: u32::from(cluster.data_path_port),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use skep_model::fixtures;
+    use skep_model::node::testing;
+    use skep_pki::PendingIdentity;
+    use skep_raft_store::Transaction;
+
+    use super::*;
+
+    const TOKEN: &str = "SWMTKN-1-00000000000000000000000000000000000000000000000001-0000000000000000000000002";
+
+    #[test]
+    fn old_disk_of_a_node_cannot_return_while_the_node_is_connected() {
+        let now = SystemTime::now();
+        let (root, _) = RootAuthority::generate(now).unwrap();
+        let mut cluster = fixtures::cluster();
+        cluster.join_tokens.worker = SecretBytes::new(TOKEN.into());
+        let subject = Subject { node: NodeId::from_u128(1), role: NodeRole::Worker, cluster: cluster.id };
+        let pending = PendingIdentity::generate().unwrap();
+        let certificate = root.sign(&pending.request_pem().unwrap(), subject, 0, Duration::from_hours(1), now).unwrap();
+        let old = TlsIdentity::new(pending.certified(&certificate, root.certificate_pem()).unwrap()).unwrap();
+        let signature = old.sign_return(&[]).unwrap();
+        let request = CertificateRequest {
+            join_token: TOKEN.into(),
+            expired_certificates: signature.certificates,
+            signature: signature.bytes,
+            ..CertificateRequest::default()
+        };
+
+        let same = old.peer().not_after;
+        let newer = same.plus(Duration::from_hours(24));
+        for (state, expires, may_return) in
+            [(NodeState::Ready, same, true), (NodeState::Down, newer, true), (NodeState::Ready, newer, false)]
+        {
+            let mut node = testing::node(1);
+            node.status.state = state;
+            node.description.tls.expires = Some(expires);
+            let mut objects = Transaction::new(Timestamp::from_nanos(1));
+            objects.create(cluster.clone());
+            objects.create(node);
+            let mut tables = Tables::default();
+            tables.apply_for_test(1, objects).unwrap();
+            assert_eq!(decide_return(&request, &old, &tables, now).is_ok(), may_return, "{state:?} {expires}");
+        }
+    }
 }

@@ -236,11 +236,15 @@ impl Network for TlsNetwork {
 
 /// A cache of gRPC channels, one per manager. A channel connects when it is first used, and
 /// reconnects after its connection was lost.
+///
+/// A manager checks the certificate of a connection at each call. A renewal therefore replaces the channels: their
+/// calls would be refused once the old certificate has expired.
 #[derive(Clone)]
 pub struct Channels {
     tls: Arc<TlsIdentity>,
     network: Arc<dyn Network>,
-    open: Arc<Mutex<BTreeMap<String, ManagerChannel>>>,
+    /// The channel to each address, and this node's certificate at the time when it was opened.
+    open: Arc<Mutex<BTreeMap<String, (ManagerChannel, PeerIdentity)>>>,
 }
 
 impl std::fmt::Debug for Channels {
@@ -264,11 +268,12 @@ impl Channels {
     /// peer presents a manager's certificate.
     pub fn to(&self, addr: &str) -> Result<ManagerChannel, TlsError> {
         let mut open = self.open.lock().expect("no thread panics while holding the lock");
-        if let Some(channel) = open.get(addr) {
+        let certificate = self.tls.peer();
+        if let Some((channel, _)) = open.get(addr).filter(|(_, used)| *used == certificate) {
             return Ok(channel.clone());
         }
         let channel = self.network.channel(addr)?;
-        open.insert(addr.to_owned(), channel.clone());
+        open.insert(addr.to_owned(), (channel.clone(), certificate));
         Ok(channel)
     }
 
@@ -278,14 +283,9 @@ impl Channels {
         session_connection(Arc::new(config), addr).await
     }
 
-    /// Drops a channel. The next use opens a new connection, for example with a renewed
-    /// certificate.
+    /// Drops a channel. The next use opens a new connection.
     pub fn forget(&self, addr: &str) {
         self.open.lock().expect("no thread panics while holding the lock").remove(addr);
-    }
-
-    pub fn forget_all(&self) {
-        self.open.lock().expect("no thread panics while holding the lock").clear();
     }
 }
 
@@ -358,7 +358,7 @@ mod tests {
     use std::time::SystemTime;
 
     use skep_model::{ClusterId, NodeId, NodeRole};
-    use skep_pki::{PendingIdentity, RootAuthority, Subject};
+    use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject};
     use skep_rpc::grpc::ReadIndexRequest;
     use skep_rpc::grpc::control_client::ControlClient;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -366,13 +366,38 @@ mod tests {
     use super::*;
 
     fn identity() -> Arc<TlsIdentity> {
-        let now = SystemTime::now();
-        let (root, _) = RootAuthority::generate(now).unwrap();
+        let (root, _) = RootAuthority::generate(SystemTime::now()).unwrap();
+        TlsIdentity::new(issue(&root, 1)).unwrap()
+    }
+
+    fn issue(root: &RootAuthority, hours: u64) -> NodeIdentity {
         let pending = PendingIdentity::generate().unwrap();
         let subject = Subject { node: NodeId::random(), role: NodeRole::Manager, cluster: ClusterId::random() };
         let request = pending.request_pem().unwrap();
-        let certificate = root.sign(&request, subject, 0, Duration::from_secs(3600), now).unwrap();
-        TlsIdentity::new(pending.certified(&certificate, root.certificate_pem()).unwrap()).unwrap()
+        let certificate = root.sign(&request, subject, 0, Duration::from_hours(hours), SystemTime::now()).unwrap();
+        pending.certified(&certificate, root.certificate_pem()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn calls_use_a_renewed_certificate_although_their_connection_is_still_open() {
+        let (root, _) = RootAuthority::generate(SystemTime::now()).unwrap();
+        let tls = TlsIdentity::new(issue(&root, 1)).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let AcceptedConnections { mut grpc, .. } = accept(listener, &tls, CancellationToken::new()).unwrap();
+        let channels = Channels::new(tls.clone());
+
+        let mut connections = Vec::new();
+        for hours in [2, 3] {
+            tls.replace(issue(&root, hours)).unwrap();
+            let mut client = ControlClient::new(channels.to(&addr).unwrap());
+            let connection = tokio::select! {
+                reply = client.read_index(ReadIndexRequest {}) => panic!("the call has used an old connection: {reply:?}"),
+                connection = grpc.recv() => connection.unwrap().unwrap(),
+            };
+            assert_eq!(connection.info().identity, Some(tls.peer()));
+            connections.push((client, connection));
+        }
     }
 
     #[tokio::test]

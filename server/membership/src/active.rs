@@ -522,7 +522,6 @@ impl ActiveNode {
         let [certificate, root] = [issued.certificate_pem, issued.root_certificate_pem].map(String::from_utf8);
         let identity = pending.certified(&certificate?, &root?)?;
         self.replace_identity(|_| identity).await?;
-        self.channels.forget_all();
         Ok(())
     }
 
@@ -533,7 +532,6 @@ impl ActiveNode {
             "the managers have an earlier version of Skep: upgrade them first"
         );
         self.replace_identity(|_| identity).await?;
-        self.channels.forget_all();
         self.bulk.moved_managers().latest.send_replace(manager.to_owned());
         Ok(())
     }
@@ -552,8 +550,6 @@ impl ActiveNode {
         }
         let identity = admission::renew(&self.channels, &managers, &root_pem, role).await?;
         self.replace_identity(|_| identity).await?;
-        // Discard the existing channels. New connections use the new certificate.
-        self.channels.forget_all();
         Ok(())
     }
 
@@ -613,6 +609,10 @@ impl ActiveNode {
             if let Err(error) = self.renew(None).await {
                 tracing::warn!(error = format!("{error:#}"), "cannot renew the certificate: trying again later");
                 retry = if self.has_expired() && self.is_manager() { EXPIRY_CHECK_INTERVAL } else { RENEW_RETRY };
+            }
+            if !is_urgent && retry.is_zero() && self.tls.identity().renew_after(SystemTime::now(), jitter).is_zero() {
+                // This node's clock is far ahead of the issuer's, so the new certificate is already due.
+                retry = RENEW_RETRY;
             }
             if is_urgent && self.has_old_issuer() {
                 // Retry soon, because the manager that issued the certificate may not know the new

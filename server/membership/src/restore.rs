@@ -8,7 +8,7 @@ mod histories;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use skep_backup::{Destination, Job, Request, permanent};
 use skep_host_files::disk;
@@ -27,6 +27,8 @@ use super::{InitRequest, Swarm, SwarmError, failed};
 
 /// The directory in the data root that holds the files of the backup while they are read.
 const TEMPORARY_DIR: &str = "cluster-restore";
+/// A backup whose date is more than this ahead of the present was made with a wrong clock, or this host has one.
+const CLOCK_ERROR_MAX: Duration = Duration::from_hours(1);
 /// The maximum size of the sealed state, in bytes. A larger one counts as forged.
 const STATE_LEN_MAX: u64 = 1 << 30;
 
@@ -92,12 +94,16 @@ impl Swarm {
             Survey::read(&reader).await.map_err(to_error)?;
         let chosen = histories::choose(&clusters, cluster.as_deref()).map_err(to_error)?;
         let inherited = History { cluster: None, ancestors: clusters[chosen].inheritance() };
+        let now = Timestamp::from_system(SystemTime::now());
         let (backup, ClusterState { summary, objects }) = match snapshot {
             Some(id) => {
                 unusable_backups.clear();
                 reader.state_with_id(&inherited, &id).await.map_err(to_error)?
             }
-            None => states.swap_remove(chosen),
+            None => {
+                reader.require_plausible_date(&states[chosen].0, &inherited, now)?;
+                states.swap_remove(chosen)
+            }
         };
         drop(states);
 
@@ -123,8 +129,10 @@ impl Swarm {
             RestoreSource::Directory(path) => Location::Directory { node, path },
             RestoreSource::S3(location) => Location::S3(location),
         };
-        let now = Timestamp::from_system(SystemTime::now());
-        let listing = reader.listing.iter().filter(|backup| inherited.contains(backup)).cloned().collect();
+        let mut listing = Vec::from_iter(reader.listing.iter().filter(|backup| inherited.contains(backup)).cloned());
+        // The last backup of each volume is restored. Those with impossible dates only count if there is no other.
+        let present = now.max(backup.time).plus(CLOCK_ERROR_MAX);
+        listing.sort_by_key(|backup| backup.time <= present);
         let target = BackupTarget {
             is_drill,
             other_clusters: inherited.others(&reader.listing),
@@ -245,6 +253,21 @@ impl Reader {
         let destination = Destination { snapshot: backup.snapshot.clone(), dir: self.dir.clone(), only: Some(names) };
         let job = Job::Restore(vec![destination]);
         run(&self.program, &Request { place: self.place.clone(), key: self.master_key.clone(), job }).await.map(drop)
+    }
+
+    /// Fails if the state with the latest date is from the future, and others are not. It may then be an old one.
+    fn require_plausible_date(&self, latest: &Backup, history: &History, now: Timestamp) -> Result<(), SwarmError> {
+        let is_past = |backup: &Backup| backup.time <= now.plus(CLOCK_ERROR_MAX);
+        let mut states = self.listing.iter().filter(|backup| backup.volume.is_empty() && history.contains(backup));
+        let Some(past) = states.rfind(|backup| is_past(backup)).filter(|_| !is_past(latest)) else { return Ok(()) };
+        Err(SwarmError::Invalid(format!(
+            "backup {} has the date {}, which is in the future: correct this host's clock. If the cluster's clock \
+             was wrong instead, add '--backup {}' for the backup of {}",
+            latest.short_id(),
+            latest.time,
+            past.short_id(),
+            past.time
+        )))
     }
 
     /// Returns the newest intact state in `backups`. Adds newer ones to `unusable`.

@@ -65,13 +65,12 @@ impl Blame {
 
     /// Returns the large layers that have grown, the fastest first. The list is empty unless they have used at least half of the recent loss.
     fn growing<'a>(&self, supply: Supply, layers: &'a [Layer]) -> Vec<&'a Layer> {
-        // A daemon that has started on a full disk compares with an empty disk.
-        let earlier = self.samples.range(supply.free + supply.floor() / 2..).next();
-        let loss = earlier.map_or(supply.total, |(&free, _)| free).saturating_sub(supply.free);
-        let growth = |layer: &Layer| {
-            let before = earlier.and_then(|(_, sizes)| sizes.get(&layer.container));
-            layer.size.saturating_sub(before.copied().unwrap_or(0))
+        let Some((&free_before, sizes)) = self.samples.range(supply.free + supply.floor() / 2..).next() else {
+            // The daemon has started on a full disk, so it cannot know what has filled it.
+            return Vec::new();
         };
+        let loss = free_before - supply.free;
+        let growth = |layer: &Layer| layer.size.saturating_sub(sizes.get(&layer.container).copied().unwrap_or(0));
 
         let mut found = Vec::from_iter(layers.iter().filter(|layer| layer.size >= supply.floor() && growth(layer) > 0));
         found.sort_by_key(|layer| std::cmp::Reverse(growth(layer)));
@@ -107,8 +106,11 @@ mod tests {
     fn large_layer_stays_if_something_else_fills_the_disk() {
         check(&[(400, [550, 0], ""), (10, [560, 0], ""), (0, [560, 0], "")]);
         check(&[(400, [550, 0], ""), (10, [551, 380], "b")]);
-        check(&[(0, [300, 0], "")]);
-        check(&[(0, [700, 0], "a")]);
+    }
+
+    #[test]
+    fn daemon_that_starts_on_a_full_disk_waits_until_a_layer_grows() {
+        check(&[(0, [700, 0], ""), (0, [700, 0], ""), (100, [700, 0], ""), (0, [800, 0], "a")]);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::{ApplicationSpec, Fallback, PROBATION_PERIOD, Probation};
+use skep_model::condition::ConditionKind;
 use skep_model::task::Slot;
 use skep_model::{Application, NodeState, Service, Task, TaskState, Timestamp};
 use skep_tables::Tables;
@@ -25,6 +26,10 @@ pub(super) fn find_fault(
     probation: &Probation,
     now: Timestamp,
 ) -> Option<Fault> {
+    // The earlier release would fail in the same way.
+    if uses_unusable_disk(tables, application) {
+        return None;
+    }
     find_crash(tables, application, probation, now).or_else(|| {
         let failing = probation
             .failing_requests
@@ -33,6 +38,14 @@ pub(super) fn find_fault(
         let service = tables.service_of(application.owner(), &failing.service)?.clone();
         Some(Fault { service, detail: failing.cause.clone(), task: None })
     })
+}
+
+/// Returns whether a task in or around an application is on a node whose disk is full or broken.
+fn uses_unusable_disk(tables: &Tables, application: &Application) -> bool {
+    let tasks = reachable_services(tables, application.owner()).flat_map(|service| tables.tasks_of_service(service.id));
+    let nodes = tasks.filter(|task| task.is_runnable()).filter_map(|task| tables.nodes.get(task.node_id?));
+    let mut conditions = nodes.flat_map(|node| node.description.conditions.keys());
+    conditions.any(|&kind| kind.is_disk_fault() || kind == ConditionKind::DiskFull)
 }
 
 /// Returns the reason why a release that is still on probation is no state to return to. `changed` are the services that

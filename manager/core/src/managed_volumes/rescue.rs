@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_model::managed_volume::CopyState;
 use skep_model::units::ByteSize;
-use skep_model::volume_operation::Request;
+use skep_model::volume_operation::{Phase, Request};
 use skep_model::{NodeId, OperationId, TaskId, Timestamp, VolumeOperation};
 use skep_tables::Tables;
 
@@ -12,6 +12,10 @@ use super::catalog::derive_id;
 use super::group::standby_policy;
 use super::schedule::standby_owner;
 use super::{mounts, start};
+
+/// A move that has failed this often will not work, for example because a firewall blocks its port, too. Each further
+/// second would add writes that the failover loses.
+const FAILURES_MAX: u32 = 2;
 
 /// The next step in moving the volumes of a node.
 pub(crate) enum Rescue {
@@ -31,8 +35,11 @@ pub(crate) fn next_step(
 ) -> Rescue {
     let mut tried = BTreeSet::new();
     for operation in tables.volume_operations.iter() {
+        let is_hopeless = operation.phase == Phase::Copying && operation.retries >= FAILURES_MAX;
         match &operation.request {
-            Request::Move { from, .. } if *from == node && !operation.phase.has_ended() => return Rescue::Wait,
+            Request::Move { from, .. } if *from == node && !operation.phase.has_ended() => {
+                return if is_hopeless { Rescue::Done } else { Rescue::Wait };
+            }
             Request::Move { volume, .. } if operation.meta.created_at >= since => drop(tried.insert(volume)),
             _ => {}
         }

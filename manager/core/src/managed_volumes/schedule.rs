@@ -210,7 +210,8 @@ pub(crate) fn failover_after_loss<'a>(tables: &'a Tables, name: &str, now: Times
     let loss = now.plus(LEASE_PERIOD).since(standby.data_time);
     let request = Request::Promote { volume: volume.name.clone(), copy: standby.id };
     let is_possible = tables.nodes.get(standby.node).is_some_and(|node| node.accepts_tasks() && has_room(node));
-    (is_possible && loss <= max_loss.duration() && start::prepare(tables, &request).is_ok())
+    let has_known_age = standby.data_time <= now.plus(LEASE_PERIOD);
+    (is_possible && has_known_age && loss <= max_loss.duration() && start::prepare(tables, &request).is_ok())
         .then_some(Failover { standby, loss })
 }
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use skep_model::condition::{Condition, ConditionKind, Restrictions};
 use skep_model::node::NodeStatus;
-use skep_model::{ClusterVersion, Node, NodeState, Task, TaskId, TaskState, Timestamp};
+use skep_model::{ClusterVersion, Node, NodeState, Task, TaskId, TaskState, Timestamp, VolumeOperation};
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::managed_volumes::rescue::{self, Rescue};
-use crate::managed_volumes::{failover_after_loss, mounts};
+use crate::managed_volumes::{failover_after_loss, mounts, unfinished};
 use crate::routes::{self, public_addresses};
 use crate::services::orchestrator::forecast;
 
@@ -63,7 +63,7 @@ pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
     transaction
 }
 
-/// Returns the step that comes before the restrictions `next`. Volumes travel over TCP, so they need no tunnels.
+/// Returns the step that comes before the restrictions `next`. Volumes travel on their own port, so they need no tunnels.
 fn rescue_step(tables: &Tables, node: &Node, next: &Restrictions, now: Timestamp) -> Rescue {
     let is_leaving = next.is_out_of_service && !node.restrictions.is_out_of_service;
     match (fault(tables, node, now), next.faulty_since) {
@@ -102,6 +102,11 @@ fn decide(tables: &Tables, node: &Node, is_widespread: bool, now: Timestamp) -> 
         return suspected;
     }
 
+    // No task starts on a node that is out of service. Its disk works, so it returns until that task runs.
+    if kind == ConditionKind::Tunnels && is_needed_for_a_start(tables, node, now) {
+        return suspected;
+    }
+
     let mut kept_tasks = kept_tasks(tables, node, now);
     let mut other_proxies =
         routes::proxies(tables).filter(|proxy| proxy.node != node.id).filter_map(|proxy| tables.nodes.get(proxy.node));
@@ -119,7 +124,10 @@ fn decide(tables: &Tables, node: &Node, is_widespread: bool, now: Timestamp) -> 
             return suspected;
         }
         if !node.restrictions.is_out_of_service {
-            kept_tasks.extend(companions.iter().map(|task| task.id));
+            // A volume with a failover moves now. Otherwise, it would fail over, and lose writes, when its task next ends.
+            let after = forecast::after_loss(tables, node, now);
+            let staying = companions.iter().filter(|task| !fails_over(&after, task, now));
+            kept_tasks.extend(staying.map(|task| task.id));
         }
     }
     Restrictions { gets_no_visitors: has_other_address, is_out_of_service: true, kept_tasks, ..suspected }
@@ -178,15 +186,40 @@ fn kept_tasks(tables: &Tables, node: &Node, now: Timestamp) -> BTreeSet<TaskId> 
     }
 
     let after = forecast::after_loss(tables, node, now);
-    let has_substitute = |task: &Task| {
-        let others = after.tasks_of_service(task.service_id).filter(|other| other.is_runnable());
-        others.filter_map(|other| after.nodes.get(other.node_id?)).any(|home| home.status.state == NodeState::Ready)
-    };
-    let fails_over = |task: &Task| {
-        let volumes = Vec::from_iter(mounts::names(task));
-        !volumes.is_empty() && volumes.iter().all(|name| failover_after_loss(&after, name, now).is_some())
-    };
-    running.filter(|task| !has_substitute(task) && !fails_over(task)).map(|task| task.id).collect()
+    running.filter(|task| is_irreplaceable(&after, task, now)).map(|task| task.id).collect()
+}
+
+/// Returns whether a service that has run on a node has no running task, and no other node could start one.
+fn is_needed_for_a_start(tables: &Tables, node: &Node, now: Timestamp) -> bool {
+    let in_transit = BTreeSet::from_iter(unfinished(tables).flat_map(VolumeOperation::volumes));
+    let mut waiting = Vec::new();
+    for service in BTreeSet::from_iter(tables.tasks_of_node(node.id).map(|task| task.service_id)) {
+        let tasks = Vec::from_iter(tables.tasks_of_service(service).filter(|task| task.is_runnable()));
+        if tasks.iter().all(|task| task.status.state != TaskState::Running && task.job_iteration.is_none()) {
+            waiting.extend(tasks);
+        }
+    }
+    // A move or a failover decides where these tasks start.
+    waiting.retain(|task| !mounts::names(task).iter().any(|name| in_transit.contains(name.as_str())));
+    if waiting.is_empty() {
+        return false;
+    }
+
+    let after = forecast::after_loss(tables, node, now);
+    waiting.iter().any(|task| is_irreplaceable(&after, task, now))
+}
+
+/// Returns whether the service of a task has no other task and no failover. In `after`, the task's node was lost.
+fn is_irreplaceable(after: &Tables, task: &Task, now: Timestamp) -> bool {
+    let others = after.tasks_of_service(task.service_id).filter(|other| other.is_runnable());
+    let mut homes = others.filter_map(|other| after.nodes.get(other.node_id?));
+    !homes.any(|home| home.status.state == NodeState::Ready) && !fails_over(after, task, now)
+}
+
+/// Returns whether a task has volumes, and all of them would fail over.
+fn fails_over(tables: &Tables, task: &Task, now: Timestamp) -> bool {
+    let volumes = Vec::from_iter(mounts::names(task));
+    !volumes.is_empty() && volumes.iter().all(|name| failover_after_loss(tables, name, now).is_some())
 }
 
 fn running_tasks<'a>(tables: &'a Tables, node: &Node) -> impl Iterator<Item = &'a Task> {

@@ -1,5 +1,6 @@
 //! Tests releases whose tasks run, but do not listen, or fail their requests.
 
+use skep_model::condition::{Condition, ConditionKind};
 use skep_model::task::StartSign;
 
 use super::super::failing_requests::{RequestSample, Requests, SAMPLE_PERIOD};
@@ -160,6 +161,25 @@ fn requests_do_not_count_while_another_service_is_down() {
     execute(&mut site.world, Command::StartService { id, version }).unwrap();
     site.visit(2, many(0), many(20));
     check(&site.world, &["at 3;"]);
+    site.visit(6, many(0), many(20));
+    check(&site.world, &["at 2;"]);
+}
+
+#[test]
+fn release_is_not_blamed_for_the_full_disk_of_a_node() {
+    let mut site = Site::released_after(0);
+    let worker = site.world.tables.services.by_name("worker").unwrap().id;
+    let task = site.world.tables.tasks_of_service(worker).find(|task| task.is_runnable()).unwrap();
+    let node = u128::from_be_bytes(task.node_id.unwrap().to_bytes());
+
+    site.world
+        .node(node, |node| node.description.conditions = [(ConditionKind::DiskFull, Condition::default())].into());
+    site.visit(10, many(0), many(20));
+    site.visit(3, many(20), many(0));
+    site.world.node(node, |node| node.description.conditions.clear());
+    site.visit(3, many(20), many(0));
+    check(&site.world, &["at 3;"]);
+
     site.visit(6, many(0), many(20));
     check(&site.world, &["at 2;"]);
 }

@@ -86,6 +86,59 @@ fn volume_behind_broken_tunnels_moves_instead_of_failing_over() {
 }
 
 #[test]
+fn move_that_keeps_failing_does_not_delay_the_failover() {
+    let mut lab = with_failover();
+    add_site(&mut lab);
+    lab.error = |_, _| Some(WorkError { message: "timed out".into(), is_temporary: true });
+    report(&mut lab, &[2], ConditionKind::Tunnels);
+    assert_eq!(out_of_service(&lab), 1);
+}
+
+#[test]
+fn volume_moves_off_broken_tunnels_although_another_task_of_its_application_stays() {
+    let mut lab = with_failover();
+    let mut pinned = spec("pinned", 1, Some(2));
+    Arc::make_mut(&mut pinned.task_template).container.mounts.clear();
+    lab.execute(Command::CreateService { application: None, spec: pinned }).unwrap();
+    add_site(&mut lab);
+
+    (0..3).for_each(|_| report(&mut lab, &[2], ConditionKind::Tunnels));
+    let left = lab.world.tables.tasks_of_node(node(2)).filter(|task| task.is_runnable());
+    assert_eq!(Vec::from_iter(left.map(|task| &task.service_name)), ["pinned"]);
+    assert_eq!(out_of_service(&lab), 1);
+}
+
+#[test]
+fn last_task_behind_broken_tunnels_starts_again_after_a_crash() {
+    let mut lab = Lab::with(spec("db", 1, None));
+    add_site(&mut lab);
+    report(&mut lab, &[2], ConditionKind::Tunnels);
+    let restrictions = |lab: &Lab| lab.world.tables.nodes.get(node(2)).unwrap().restrictions.clone();
+    let first = restrictions(&lab).kept_tasks.pop_first().unwrap();
+
+    let mut crashed = skep_model::Task::clone(lab.world.tables.tasks.get(first).unwrap());
+    crashed.status.state = TaskState::Failed;
+    lab.world.write(vec![Action::Update(crashed.into())]);
+    report(&mut lab, &[], ConditionKind::Tunnels);
+    assert!(!restrictions(&lab).is_out_of_service);
+
+    // The node opens a new session, starts the task, and is taken out of service again.
+    lab.world.node(2, |node| node.status.state = NodeState::Ready);
+    report(&mut lab, &[], ConditionKind::Tunnels);
+    let second = restrictions(&lab).kept_tasks.pop_first().unwrap();
+    assert_eq!(lab.world.tables.tasks.get(second).unwrap().service_name, "db");
+}
+
+#[test]
+fn failover_is_not_promised_for_a_standby_copy_from_the_future() {
+    let mut lab = with_failover();
+    lab.pass(120);
+    let promise = |now| super::super::failover_after_loss(&lab.world.tables, "data", now).is_some();
+    assert!(promise(lab.world.now));
+    assert!(!promise(skep_model::Timestamp::from_nanos(lab.world.now.as_nanos() - 110_000_000_000)));
+}
+
+#[test]
 fn standby_copy_on_a_full_disk_is_no_substitute() {
     let mut lab = with_failover();
     report(&mut lab, &[1, 3], ConditionKind::DiskFull);
