@@ -541,7 +541,7 @@ impl ImageStore {
         let images = self.lock();
         for layer in layers.iter().filter(|layer| !images.values().any(|image| image.layers.contains(layer))) {
             if let Err(error) = self.layers.remove(layer) {
-                tracing::warn!(%layer, %error, "cannot delete an unused layer");
+                tracing::warn!(%layer, error = with_causes(&error), "cannot delete an unused layer");
             }
         }
     }

@@ -29,9 +29,9 @@ const BIND: &str = r#","Mounts":[{"Type":"bind","Source":"/","Target":"/host"}]"
 
 /// A cluster of two nodes. Tasks fail if the name of their image contains `bad`. Anybody can pull an image,
 /// unless its name contains `private`.
-struct Lab(World);
+struct CommandLab(World);
 
-impl Lab {
+impl CommandLab {
     fn new() -> Self {
         let mut lab = Self(World::new(2, replicated(0)));
         lab.0.outcome =
@@ -125,7 +125,7 @@ impl Lab {
 }
 
 /// Gives images to the application of a deployer, unless that is trusted.
-fn record(lab: &mut Lab, user: &str, images: Vec<OwnedImage>) {
+fn record(lab: &mut CommandLab, user: &str, images: Vec<OwnedImage>) {
     if let Some(&application) = lab.0.tables.users.by_name(user).and_then(|user| user.applications.first()) {
         drop(lab.run(user, Command::RecordImages { application, images }));
     }
@@ -148,12 +148,12 @@ fn web(container: &str, task: &str, service: &str) -> ServiceSpec {
 
 #[test]
 fn paused_host_stays_paused_when_a_release_adds_a_route_or_renames_the_service() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     let routed = |name: &str, address: &str| ServiceSpec {
         routes: vec![Route { port: 80, ..Route::at(address) }],
         ..spec(name, "web:1", "", "", "")
     };
-    let paused = |lab: &Lab| -> Vec<bool> {
+    let paused = |lab: &CommandLab| -> Vec<bool> {
         routes::all(&lab.0.tables).map(|(service, route)| service.pause_of(route).is_some()).collect()
     };
     assert_eq!(lab.up(ROOT, "shop", vec![routed("shop_web", "shop.test")]), "");
@@ -249,7 +249,7 @@ fn deployer_is_refused_whatever_leads_to_a_host_or_to_another_owner() {
         (spec("blog_db", "db:1", "", "", ""), "is reserved for blog"),
         (spec("db", "db:1", "", "", ""), "must start with shop_"),
     ] {
-        let mut lab = Lab::new();
+        let mut lab = CommandLab::new();
         let mut node = Node::clone(lab.0.tables.nodes.iter().next().unwrap());
         node.description.volumes.push(NodeVolume { name: "shop_old".into(), ..NodeVolume::default() });
         lab.0.write(vec![Action::Update(node.into())]);
@@ -270,7 +270,7 @@ fn deployer_is_refused_whatever_leads_to_a_host_or_to_another_owner() {
 
 #[test]
 fn deployer_chooses_no_subnet_grants_nothing_and_deletes_no_volume() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     let mut own_subnet = deployment("shop", Vec::new());
     own_subnet.networks[0].ipam.subnet = Some("192.168.1.0/24".parse().unwrap());
     assert!(lab.deploy("ci", own_subnet).unwrap_err().message.contains("chooses its own subnet"));
@@ -290,7 +290,7 @@ fn deployer_chooses_no_subnet_grants_nothing_and_deletes_no_volume() {
 
 #[test]
 fn template_of_a_deployer_stays_its_own_in_the_previous_spec() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     assert_eq!(lab.up("ci", "shop", vec![spec("shop_web", "evil:1", "", "", "")]), "");
     lab.update("ci", "shop_web", |spec| Arc::make_mut(&mut spec.task_template).container.image = "bad:1".into())
         .unwrap();
@@ -306,7 +306,7 @@ fn template_of_a_deployer_stays_its_own_in_the_previous_spec() {
 
 #[test]
 fn trust_replaces_the_tasks_that_a_deployer_could_enter() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     assert_eq!(lab.up(ROOT, "shop", vec![web("", "", "")]), "");
     lab.deploy(ROOT, Deployment { trust: true, ..deployment("shop", vec![web("", "", "")]) }).unwrap();
     lab.pass(20);
@@ -316,7 +316,7 @@ fn trust_replaces_the_tasks_that_a_deployer_could_enter() {
 
 #[test]
 fn external_secret_outlasts_its_application_and_is_not_trusted_if_a_deployer_has_created_it() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     lab.run("ci", Command::CreateSecret { application: None, spec: secret("shop_key", "script") }).unwrap();
     let id = lab.0.tables.secrets.by_name("shop_key").unwrap().id;
     let with_bind = || {
@@ -335,7 +335,7 @@ fn external_secret_outlasts_its_application_and_is_not_trusted_if_a_deployer_has
 
 #[test]
 fn rotation_follows_the_id_of_a_secret_and_not_the_name_in_a_reference() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     lab.run(ROOT, Command::CreateSecret { application: Some("blog".into()), spec: secret("blog_key", "old") }).unwrap();
     lab.run("ci", Command::CreateSecret { application: None, spec: secret("shop_key", "own") }).unwrap();
     let [foreign, own] = ["blog_key", "shop_key"].map(|name| lab.0.tables.secrets.by_name(name).unwrap().id);
@@ -365,7 +365,7 @@ fn new_application_does_not_adopt_what_another_has_declared() {
         (volume("shop_admin_data"), String::new(), "volume"),
         (String::new(), network("shop_admin_default"), "network"),
     ] {
-        let mut lab = Lab::new();
+        let mut lab = CommandLab::new();
         let mut spy = deployment("shop", vec![web(&container, &task, "")]);
         spy.networks.extend((kind == "network").then(|| overlay("shop_admin_default")));
         lab.deploy("ci", spy).unwrap();
@@ -376,7 +376,7 @@ fn new_application_does_not_adopt_what_another_has_declared() {
 
 #[test]
 fn admin_must_confirm_that_an_application_is_taken_from_its_deployers() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     assert_eq!(lab.up(ROOT, "tools", vec![spec("tools_agent", "agent:1", BIND, "", "")]), "");
     assert_eq!(lab.trust_of("tools"), Trust::Trusted, "it has no deployers");
 
@@ -412,7 +412,7 @@ fn admin_must_confirm_that_an_application_is_taken_from_its_deployers() {
 
 #[test]
 fn failed_update_is_paused_instead_of_rolled_back_to_a_host() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     lab.grant(ROOT, "shop", AccessChange { trust: Some(Trust::Trusted), ..AccessChange::default() }).unwrap();
     lab.run(ROOT, Command::CreateService { application: Some("shop".into()), spec: web(BIND, "", "") }).unwrap();
     lab.pass(1);
@@ -428,7 +428,7 @@ fn failed_update_is_paused_instead_of_rolled_back_to_a_host() {
 
 #[test]
 fn domain_belongs_to_the_application_for_which_an_admin_has_last_deployed_it() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     let routed = || vec![web("", "", &route("a.test", ""))];
     assert_eq!(lab.up(ROOT, "shop", routed()), "");
     let blog = |path| vec![spec("blog_web", "blog:1", "", "", &route("a.test", path))];
@@ -443,7 +443,7 @@ fn domain_belongs_to_the_application_for_which_an_admin_has_last_deployed_it() {
 
 #[test]
 fn label_gives_an_owner_once_and_the_last_object_takes_the_application_with_it() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     lab.run(
         ROOT,
         Command::CreateService { application: Some("blog".into()), spec: spec("site", "blog:1", "", "", "") },
@@ -464,7 +464,8 @@ fn label_gives_an_owner_once_and_the_last_object_takes_the_application_with_it()
 #[test]
 fn join_token_admits_nodes_until_it_expires_or_is_used_up() {
     for (lifetime, is_single_use, admitted) in [(1, true, 1), (1, false, 2), (0, false, 0)] {
-        let (mut lab, digest, role) = (Lab::new(), TokenDigest::of(&SecretBytes::new(vec![1])), NodeRole::Worker);
+        let (mut lab, digest, role) =
+            (CommandLab::new(), TokenDigest::of(&SecretBytes::new(vec![1])), NodeRole::Worker);
         let expires = Timestamp::from_nanos(lab.0.now.as_nanos() + lifetime);
         let token = TemporaryToken { digest: digest.clone(), role, expires, is_single_use };
         lab.run(ROOT, Command::Access { command: AccessCommand::AddJoinToken { token } }).unwrap();

@@ -8,25 +8,25 @@ use super::*;
 use crate::applications::git::{CheckResult, Lane, next_branch};
 
 /// A cluster on which application `shop` follows a repository.
-struct Repository(Lab);
+struct Repository(CommandLab);
 
 impl std::ops::Deref for Repository {
-    type Target = Lab;
+    type Target = CommandLab;
 
-    fn deref(&self) -> &Lab {
+    fn deref(&self) -> &CommandLab {
         &self.0
     }
 }
 
 impl std::ops::DerefMut for Repository {
-    fn deref_mut(&mut self) -> &mut Lab {
+    fn deref_mut(&mut self) -> &mut CommandLab {
         &mut self.0
     }
 }
 
 impl Repository {
     fn new() -> Self {
-        let mut lab = Self(Lab::new());
+        let mut lab = Self(CommandLab::new());
         let previews = vec!["f/*".to_owned()];
         let spec = GitSpec { url: "git@git.test:shop".into(), branch: "main".into(), previews, ..GitSpec::default() };
         let add = || GitCommand::Add(Box::new(spec.clone()), Box::default());

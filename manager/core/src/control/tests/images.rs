@@ -7,7 +7,7 @@ use super::previews::{allow_previews, preview, up};
 use super::*;
 
 /// Deploys `image` with a build digest. A name without a digest asks for the image of a release.
-fn deploy_built(lab: &mut Lab, user: &str, image: &str, digest: &str) {
+fn deploy_built(lab: &mut CommandLab, user: &str, image: &str, digest: &str) {
     let mut built = deployment("shop", vec![spec("shop_web", image, "", "", "")]);
     built.services[0].build_digest = Some(digest.into());
     lab.deploy(user, built).unwrap();
@@ -16,7 +16,7 @@ fn deploy_built(lab: &mut Lab, user: &str, image: &str, digest: &str) {
 
 #[test]
 fn admin_does_not_believe_the_build_digest_of_a_deployer() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     deploy_built(&mut lab, ROOT, "web:1@clean", "source");
     deploy_built(&mut lab, "ci", "web:1@planted", "source");
     deploy_built(&mut lab, "ci", "web:1", "source");
@@ -33,7 +33,7 @@ fn admin_does_not_believe_the_build_digest_of_a_deployer() {
 #[test]
 fn admin_keeps_the_image_of_a_deployer_only_if_its_registry_has_sent_it() {
     for (origin, expected) in [(ImageOrigin::Registry, "web:1@private"), (ImageOrigin::User(None), "web:1")] {
-        let mut lab = Lab::new();
+        let mut lab = CommandLab::new();
         record(&mut lab, "ci", vec![entry(Some("web:1"), "web@private", origin)]);
         assert_eq!(lab.up("ci", "shop", vec![spec("shop_web", "web:1@private", "", "", "")]), "");
         assert_eq!(lab.up(ROOT, "shop", vec![web("", "", "")]), "");
@@ -43,13 +43,13 @@ fn admin_keeps_the_image_of_a_deployer_only_if_its_registry_has_sent_it() {
 
 #[test]
 fn images_end_with_their_releases_and_with_their_user() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     let id = lab.0.tables.users.by_name("ci").unwrap().id;
     record(&mut lab, "ci", vec![entry(Some("node:22"), "node@planted", ImageOrigin::User(Some(id)))]);
     for number in 0..=RELEASES_MAX {
         deploy_built(&mut lab, "ci", &format!("web:{number}@{number}"), "source");
     }
-    let is_kept = |lab: &Lab, end: &str| {
+    let is_kept = |lab: &CommandLab, end: &str| {
         crate::nodes::images::kept_images(&lab.0.tables, lab.0.now).iter().any(|image| image.ends_with(end))
     };
     assert_eq!(["@0", "@1", "@planted"].map(|end| is_kept(&lab, end)), [false, true, true]);
@@ -59,7 +59,7 @@ fn images_end_with_their_releases_and_with_their_user() {
 
 #[test]
 fn login_serves_its_application_and_only_on_request_its_previews() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     allow_previews(&mut lab, ROOT, 1);
     preview(&mut lab, "ci", up("a"));
     let login = |username: &str, is_for_previews| RegistryLogin {
@@ -72,7 +72,7 @@ fn login_serves_its_application_and_only_on_request_its_previews() {
         application: application.map(str::to_owned),
         command,
     };
-    let users = |lab: &Lab, image| {
+    let users = |lab: &CommandLab, image| {
         ["shop", "shop_eu", "shop-preview-a"].map(|name| {
             let owner = lab.0.tables.applications.by_name(name).unwrap().owner();
             registry_logins::for_image(&lab.0.tables, owner, image).unwrap_or_default().username
@@ -95,7 +95,7 @@ fn login_serves_its_application_and_only_on_request_its_previews() {
 
 #[test]
 fn task_without_a_node_holds_no_address() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     let mut waiting =
         spec("blog_web", "web:1", "", r#","Placement":{"Constraints":["node.hostname==none"]}"#, &port(8080));
     waiting.mode = ServiceMode::Replicated { replicas: 260 };

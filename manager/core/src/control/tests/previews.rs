@@ -8,12 +8,12 @@ use crate::applications::previews::{PreviewRequest, SettingsChange};
 
 const PREVIEW: &str = "shop-preview-a";
 
-pub(super) fn preview(lab: &mut Lab, user: &str, command: PreviewCommand) -> String {
+pub(super) fn preview(lab: &mut CommandLab, user: &str, command: PreviewCommand) -> String {
     let result = lab.run(user, Command::Preview { application: "shop".into(), command });
     result.err().map(|error| error.message).unwrap_or_default()
 }
 
-pub(super) fn allow_previews(lab: &mut Lab, user: &str, limit: u32) -> String {
+pub(super) fn allow_previews(lab: &mut CommandLab, user: &str, limit: u32) -> String {
     let change = SettingsChange {
         domain: Some("p.test".into()),
         limit: Some(limit),
@@ -23,7 +23,7 @@ pub(super) fn allow_previews(lab: &mut Lab, user: &str, limit: u32) -> String {
     preview(lab, user, PreviewCommand::Configure(change))
 }
 
-fn deploy_preview(lab: &mut Lab, user: &str, services: Vec<ServiceSpec>) -> String {
+fn deploy_preview(lab: &mut CommandLab, user: &str, services: Vec<ServiceSpec>) -> String {
     let result = lab.deploy(user, Deployment { is_preview: true, ..deployment(PREVIEW, services) });
     lab.pass(10);
     result.err().map(|error| error.message).unwrap_or_default()
@@ -39,9 +39,9 @@ fn preview_web(container: &str, service: &str) -> ServiceSpec {
 
 #[test]
 fn preview_is_small_and_leaves_nothing_behind_when_it_expires() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     assert_eq!(lab.up(ROOT, "shop", vec![web("", "", &(route("shop.test", "") + &port(8080)))]), "");
-    let owned = |lab: &Lab| lab.0.tables.objects().filter(|object| object.owner().is_some()).count();
+    let owned = |lab: &CommandLab| lab.0.tables.objects().filter(|object| object.owner().is_some()).count();
     let before = owned(&lab);
 
     assert!(preview(&mut lab, "ci", up("a")).contains("no domain for previews"));
@@ -72,7 +72,7 @@ fn preview_is_small_and_leaves_nothing_behind_when_it_expires() {
 
 #[test]
 fn preview_reaches_nothing_of_production_whoever_deploys_it() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     let created =
         lab.run(ROOT, Command::CreateSecret { application: Some("shop".into()), spec: secret("shop_key", "a") });
     let Ok(Outcome::Created(id)) = created else { panic!("{created:?}") };
@@ -108,7 +108,7 @@ fn preview_reaches_nothing_of_production_whoever_deploys_it() {
 
 #[test]
 fn preview_gets_no_image_of_production_and_stays_within_its_limits() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     assert_eq!(lab.up(ROOT, "shop", vec![spec("shop_web", "private@1", "", "", "")]), "");
     allow_previews(&mut lab, ROOT, 1);
     preview(&mut lab, ROOT, up("a"));
@@ -139,7 +139,7 @@ fn preview_gets_no_image_of_production_and_stays_within_its_limits() {
 
 #[test]
 fn failed_preview_gives_up_its_place() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     allow_previews(&mut lab, ROOT, 1);
     preview(&mut lab, "ci", up("a"));
     assert_eq!(deploy_preview(&mut lab, "ci", vec![spec("shop-preview-a_web", "bad:1", "", "", "")]), "");
@@ -151,7 +151,7 @@ fn failed_preview_gives_up_its_place() {
 
 #[test]
 fn preview_keeps_its_password_and_does_not_drain_for_long() {
-    let mut lab = Lab::new();
+    let mut lab = CommandLab::new();
     allow_previews(&mut lab, ROOT, 1);
     let password = Some(SecretBytes::new(b"sesame".into()));
     preview(&mut lab, ROOT, PreviewCommand::Up(PreviewRequest { name: "a".into(), password, ..Default::default() }));

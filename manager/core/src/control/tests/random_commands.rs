@@ -18,7 +18,7 @@ const HOSTS: [&str; 3] = ["a.corp.test", "b.corp.test", "c.test"];
 const PORTS: [u16; 3] = [5433, 8080, 8081];
 
 struct Run {
-    lab: Lab,
+    lab: CommandLab,
     random: StdRng,
     log: Vec<String>,
     /// The domains and ports that the admin has tried to deploy or grant, each with the application.
@@ -298,7 +298,7 @@ fn deployers_stay_in_their_applications_and_confined_ones_stay_confined() {
     for seed in crate::services::orchestrator::tests::seeds(30) {
         runs += 1;
         let random = StdRng::seed_from_u64(seed);
-        let mut run = Run { lab: Lab::new(), random, log: Vec::new(), offered: BTreeSet::new() };
+        let mut run = Run { lab: CommandLab::new(), random, log: Vec::new(), offered: BTreeSet::new() };
         for application in APPLICATIONS {
             let spec = secret(&format!("{application}_key"), &format!("{application} by-root"));
             run.lab.run(ROOT, Command::CreateSecret { application: Some(application.into()), spec }).unwrap();
