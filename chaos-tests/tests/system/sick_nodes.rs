@@ -238,7 +238,7 @@ fn hung_helpers_are_replaced_and_a_node_without_tunnels_loses_its_visitors() {
 
     // No firewall rule can forward a connection to ::1, so this one needs the helper `forward`.
     let via_forwarder = "curl -fsm 2 -o /dev/null '[::1]:8080' && echo forwarded";
-    hung.ok("skep run -d -p 8080:80 skep/whoami");
+    hung.ok("skep run -d -p 8080:8000 skep/whoami");
     hung.awaits(via_forwarder, "forwarded");
 
     for helper in ["proxy", "datapath", "forward"] {

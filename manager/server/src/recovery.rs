@@ -195,7 +195,9 @@ impl Recovery {
     fn managed_volume(&self, mut volume: ManagedVolume) -> ManagedVolume {
         volume.copies.retain(|copy| copy.state == CopyState::Current);
         // Older backups without a record have expired, or belong to an earlier volume of this name.
-        let start = volume.backups.first().map_or(volume.meta.created_at, |oldest| oldest.time);
+        // A date in the future is from a wrong clock, and would hide all later backups.
+        let dates = volume.backups.iter().map(|backup| backup.time).filter(|&time| time <= self.now);
+        let start = dates.min().unwrap_or(volume.meta.created_at);
         let recorded: BTreeMap<&str, &Backup> = volume.backups.iter().map(|it| (it.snapshot.as_str(), it)).collect();
         let listed = self.listing.iter().filter(|backup| backup.volume == volume.name && backup.time >= start);
         volume.backups = listed.map(|it| recorded.get(it.snapshot.as_str()).copied().unwrap_or(it).clone()).collect();

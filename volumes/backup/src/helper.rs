@@ -98,7 +98,8 @@ fn serve_daemon() -> io::Result<()> {
     let request: Request = frames::decode(&frames::read(&mut socket, DECODED_LEN_MAX)?)?;
     // If memory runs out, the kernel should kill this process rather than a service.
     drop(std::fs::write("/proc/self/oom_score_adj", "1000"));
-    if !matches!(request.job, Job::Restore(_)) {
+    // Somebody waits for a restore, which begins by opening the repository.
+    if !matches!(request.job, Job::Open { .. } | Job::Restore(_)) {
         crate::priority::lower();
     }
     let (status, (sender, ended)) = (Arc::<Status>::default(), mpsc::channel());

@@ -1,6 +1,6 @@
 //! The priority of the helper's threads. A thread inherits it from the one that starts it.
 
-/// The nice value of all jobs except restores. Linux derives the I/O priority from it.
+/// The nice value of the jobs in the background. Linux derives the I/O priority from it.
 const NICENESS: i32 = 10;
 
 /// Lowers the priority of this thread.
