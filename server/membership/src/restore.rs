@@ -94,14 +94,13 @@ impl Swarm {
             Survey::read(&reader).await.map_err(to_error)?;
         let chosen = histories::choose(&clusters, cluster.as_deref()).map_err(to_error)?;
         let inherited = History { cluster: None, ancestors: clusters[chosen].inheritance() };
-        let now = Timestamp::from_system(SystemTime::now());
         let (backup, ClusterState { summary, objects }) = match snapshot {
             Some(id) => {
                 unusable_backups.clear();
                 reader.state_with_id(&inherited, &id).await.map_err(to_error)?
             }
             None => {
-                reader.require_plausible_date(&states[chosen].0, &inherited, now)?;
+                reader.require_plausible_date(&states[chosen].0, &inherited)?;
                 states.swap_remove(chosen)
             }
         };
@@ -129,6 +128,7 @@ impl Swarm {
             RestoreSource::Directory(path) => Location::Directory { node, path },
             RestoreSource::S3(location) => Location::S3(location),
         };
+        let now = Timestamp::from_system(SystemTime::now());
         let mut listing = Vec::from_iter(reader.listing.iter().filter(|backup| inherited.contains(backup)).cloned());
         // The last backup of each volume is restored. Those with impossible dates only count if there is no other.
         let present = now.max(backup.time).plus(CLOCK_ERROR_MAX);
@@ -256,7 +256,8 @@ impl Reader {
     }
 
     /// Fails if the state with the latest date is from the future, and others are not. It may then be an old one.
-    fn require_plausible_date(&self, latest: &Backup, history: &History, now: Timestamp) -> Result<(), SwarmError> {
+    fn require_plausible_date(&self, latest: &Backup, history: &History) -> Result<(), SwarmError> {
+        let now = Timestamp::from_system(SystemTime::now());
         let is_past = |backup: &Backup| backup.time <= now.plus(CLOCK_ERROR_MAX);
         let mut states = self.listing.iter().filter(|backup| backup.volume.is_empty() && history.contains(backup));
         let Some(past) = states.rfind(|backup| is_past(backup)).filter(|_| !is_past(latest)) else { return Ok(()) };

@@ -219,7 +219,7 @@ fn ten_minutes_at_a_load_of_30_move_no_task_and_no_volume() {
         "compose.yaml",
         r"
 name: files
-services: {store: {image: busybox, init: true, command: sleep 9999, volumes: ['data:/data']}}
+services: {store: {image: busybox, init: true, command: sleep 9999, x-exclusive: true, volumes: ['data:/data']}}
 volumes: {data: {x-standby: {every: 1m, failover: {max-loss: 1h}}}}",
     );
     shell.ok("skep up");
