@@ -92,6 +92,10 @@ pub(crate) fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         let name = format!("skep-{}", text(1).unwrap_or_default());
         drop(CString::new(name).map(|name| nix::sys::prctl::set_name(&name)));
     }
+    if matches!(text(1)?, "datapath" | "forward" | "proxy" | "shim-watch") {
+        // The daemon has already warned if this is not allowed.
+        drop(skep_helper_process::keep_code_in_memory());
+    }
     let code = match text(1)? {
         "shim" => skep_engine::shim_main(path(2)?),
         "shim-exec" => skep_engine::exec_main(path(2)?),
@@ -121,6 +125,12 @@ fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow
     // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.
     // Ignore errors, because this is only an optimization.
     drop(skep_engine::set_short_time_slice());
+    if let Err(error) = skep_helper_process::keep_code_in_memory() {
+        tracing::warn!(
+            error = skep_model::with_causes(&error),
+            "cannot lock the daemon's code: it may stall when the memory is short"
+        );
+    }
     // Each write to a hung disk blocks a thread. Keep enough threads to report the fault.
     let threads = std::thread::available_parallelism().map_or(1, usize::from).max(8);
     let runtime = tokio::runtime::Builder::new_multi_thread()

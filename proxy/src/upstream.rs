@@ -74,10 +74,11 @@ impl Upstream<'_> {
                 request = copy.ok_or(StatusCode::BAD_GATEWAY)?;
                 continue;
             };
-            if result.as_ref().is_ok_and(|response| !response.status().is_server_error()) {
-                task.record_success();
-            } else {
-                self.tasks.record_failure(task);
+            match result.as_ref().map(|response| response.status()) {
+                // A task without its database can still say "not found", so that proves nothing.
+                Ok(status) if status.is_client_error() => {}
+                Ok(status) if !status.is_server_error() => task.record_success(),
+                Ok(_) | Err(_) => self.tasks.record_failure(task),
             }
             let mut error = match result {
                 Ok(response) => {

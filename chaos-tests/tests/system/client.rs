@@ -476,6 +476,9 @@ fn client_imports_images_and_shows_disk_usage_and_history() {
     );
     let summary = host.ok(&["system", "df"]);
     assert!(summary.contains("RECLAIMABLE") && summary.contains("Local Volumes"), "{summary}");
+    host.ok(&["create", "--platform", "linux/arm64", "fetched"]);
+    let reclaimable = host.ok(&["system", "df", "--format", "{{.Type}} {{.Reclaimable}}"]);
+    assert!(reclaimable.starts_with("Images 0B"), "each image has a container: {reclaimable}");
     let all = host.ok(&["system", "df", "-v"]);
     for want in ["Images space usage:", "fetched:latest", "Containers space usage:", "made", "VOLUME NAME", "data"] {
         assert!(all.contains(want), "{want}: {all}");

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
+use nix::libc;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{Gid, Uid};
@@ -44,6 +45,29 @@ impl HelperProgram {
         command.arg0("skep");
         command
     }
+}
+
+/// Keeps the parts of the binary in memory that this process has used or will use. Needs root.
+///
+/// Before the kernel kills a process for lack of memory, it drops all cached files, including the code of running programs.
+/// Those then stall for as long as the shortage lasts: the daemon would miss its heartbeats, and its tasks lose their leases.
+pub fn keep_code_in_memory() -> io::Result<()> {
+    // See proc_pid_maps(5). The binary is static, so it is the only file that is mapped at the start.
+    for line in fs::read_to_string("/proc/self/maps")?.lines() {
+        let fields = Vec::from_iter(line.split_whitespace());
+        let [range, "r--p" | "r-xp", _offset, _device, inode, ..] = fields[..] else { continue };
+        let parse = |text| usize::from_str_radix(text, 16).ok();
+        let Some((start, end)) = range.split_once('-').and_then(|(start, end)| parse(start).zip(parse(end))) else {
+            continue;
+        };
+        #[allow(unsafe_code, reason = "nix has no mlock2")]
+        // SAFETY: the call neither reads nor changes the memory in the range.
+        if inode != "0" && unsafe { libc::mlock2(start as *const libc::c_void, end - start, libc::MLOCK_ONFAULT) } != 0
+        {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
 }
 
 /// The kind of a namespace to create.

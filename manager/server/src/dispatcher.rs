@@ -225,7 +225,9 @@ impl Dispatcher {
             for (id, deadline) in overdue {
                 // A node that is out of service is down already. Now even its last tasks and its address are lost.
                 if let Some(node) = tables.nodes.get(*id).filter(|node| node.restrictions.is_out_of_service) {
-                    transaction.update(Node { restrictions: Default::default(), ..Node::clone(node) });
+                    // The tasks that it kept have written until now, which counts against the `max-loss` of a failover.
+                    let status = NodeStatus { since: now, keeps_tasks_until: now.plus(delay), ..node.status.clone() };
+                    transaction.update(Node { restrictions: Default::default(), status, ..Node::clone(node) });
                 }
                 let Some(node) = tables.nodes.get(*id).filter(|node| node.status.state != NodeState::Down) else {
                     continue;

@@ -82,15 +82,16 @@ async fn task_whose_requests_fail_is_avoided_while_its_sibling_works() {
     let mut proxy = TestProxy::start([plain("a.test", task.port)]).await;
     proxy.set_tasks([TASK_1, TASK_2]).await;
     tokio::spawn(async move {
-        loop {
-            write(&mut task.accept().await.0, "HTTP/1.1 500 Error|Connection: close|Content-Length: 0||").await;
+        for status in ["500 Error", "404 Not Found"].into_iter().cycle() {
+            let response = format!("HTTP/1.1 {status}|Connection: close|Content-Length: 0||");
+            write(&mut task.accept().await.0, &response).await;
         }
     });
     let mut failures = 0;
     for _ in 0..20 {
         failures += usize::from(!proxy.get("a.test/", "").await.contains("200 OK"));
     }
-    assert_eq!(failures, 3);
+    assert_eq!(failures, 5, "the third 500 is the last");
 }
 
 #[tokio::test]

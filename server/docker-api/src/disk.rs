@@ -72,8 +72,7 @@ fn measure(state: &State, types: &[String], verbose: Option<bool>) -> DiskUsage 
         }),
         image_usage: images.as_ref().map(|rows| {
             let sum = sum(rows, |row| row.containers > 0, |row| row.size, shows_items);
-            let used = sum.total_size - sum.reclaimable;
-            Usage { total_size: layers_size, reclaimable: layers_size.saturating_sub(used), ..sum }
+            Usage { total_size: layers_size, reclaimable: state.engine.images().reclaimable_size(), ..sum }
         }),
         volume_usage: volumes.as_ref().map(|rows| {
             let size = |row: &Volume| row.usage_data.as_ref().map_or(0, |data| data.size.unsigned_abs());

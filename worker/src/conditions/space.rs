@@ -91,8 +91,22 @@ struct Surveys {
     engine: Arc<Engine>,
     baselines: VecDeque<Survey>,
     baseline_at: Instant,
-    /// The last measurement during the current shortage, and its time.
-    latest: Option<(Instant, Survey)>,
+    /// The last measurement during the current shortage.
+    latest: Option<Measurement>,
+}
+
+struct Measurement {
+    at: Instant,
+    /// The fewest free bytes or inodes since then.
+    free: u64,
+    survey: Survey,
+}
+
+impl Measurement {
+    /// Returns whether the measurement is old, or so much was freed since then that its largest user may be gone.
+    fn is_outdated(&self, supply: &Supply) -> bool {
+        self.at.elapsed() > SURVEY_INTERVAL || supply.free > self.free.saturating_add(supply.floor() / 4)
+    }
 }
 
 impl Surveys {
@@ -107,13 +121,19 @@ impl Surveys {
             }
             return Vec::new();
         };
-        if self.latest.as_ref().is_none_or(|(at, _)| at.elapsed() > SURVEY_INTERVAL) {
-            self.latest = Some((Instant::now(), self.measure().await));
+        match &mut self.latest {
+            Some(latest) if !latest.is_outdated(&shortage.supply) => {
+                latest.free = latest.free.min(shortage.supply.free)
+            }
+            Some(_) | None => {
+                let survey = self.measure().await;
+                self.latest = Some(Measurement { at: Instant::now(), free: shortage.supply.free, survey });
+            }
         }
 
         let unit = shortage.supply.unit;
         let mut users = Vec::new();
-        for (name, usage) in self.latest.iter().flat_map(|(_, survey)| survey) {
+        for (name, usage) in self.latest.iter().flat_map(|latest| &latest.survey) {
             let before =
                 self.baselines.back().and_then(|baseline| baseline.get(name)).map_or(0, |before| before.of(unit));
             users.push((usage.of(unit).saturating_sub(before), usage.of(unit), name));
@@ -185,4 +205,16 @@ fn survey(engine: &Engine) -> Survey {
     }
     survey.insert("other files of the host, including bind mounts".to_owned(), rest);
     survey
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn users_of_a_disk_are_measured_again_once_space_was_freed() {
+        let measurement = Measurement { at: Instant::now(), free: 5 << 30, survey: Survey::new() };
+        let is_outdated = |free| measurement.is_outdated(&Supply { unit: Unit::Bytes, free, total: 100 << 30 });
+        assert_eq!([4 << 30, (5 << 30) + 4096, 6 << 30].map(is_outdated), [false, false, true]);
+    }
 }

@@ -551,6 +551,18 @@ impl Images {
         layers.iter().map(|layer| skep_host_files::disk::usage(&self.store.layer_dir(layer))).sum()
     }
 
+    /// Returns the size in bytes of the layers that no image of a container has.
+    #[must_use]
+    pub fn reclaimable_size(&self) -> u64 {
+        let (unused, used): (Vec<_>, Vec<_>) =
+            self.list().into_iter().partition(|image| self.users(&image.id).is_empty());
+        let layers = |images: Vec<Image>| BTreeSet::from_iter(images.into_iter().flat_map(|image| image.layers));
+        layers(unused)
+            .difference(&layers(used))
+            .map(|layer| skep_host_files::disk::usage(&self.store.layer_dir(layer)))
+            .sum()
+    }
+
     /// Returns the size in bytes that each image shares with other images, by image id.
     #[must_use]
     pub fn shared_sizes(&self) -> BTreeMap<Digest, u64> {

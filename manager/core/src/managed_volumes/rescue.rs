@@ -13,8 +13,7 @@ use super::group::standby_policy;
 use super::schedule::standby_owner;
 use super::{mounts, start};
 
-/// A move that has failed this often will not work, for example because a firewall blocks its port, too. Each further
-/// second would add writes that the failover loses.
+/// A move that has failed this often will not work, for example because a firewall blocks its port, too.
 const FAILURES_MAX: u32 = 2;
 
 /// The next step in moving the volumes of a node.

@@ -22,8 +22,18 @@ const WITNESSES_MIN: usize = 2;
 const CONFIRMATION_TIME: Duration = Duration::from_secs(6);
 /// The time that a node gets to set up its tunnels before its silence counts.
 const TUNNEL_SETUP_TIME: Duration = Duration::from_secs(20);
-/// The time that volumes get to move off a node without tunnels. After it, they fail over.
+/// The time that volumes get to move off a node without tunnels. After it, they stay there.
 const RESCUE_TIME: Duration = Duration::from_secs(120);
+/// The time that a node gets for its next session when it returns to service.
+const RETURN_TIME: Duration = Duration::from_secs(20);
+
+/// What becomes of the volumes with an automatic failover, once their node is out of service.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Volumes {
+    Leave,
+    /// They could not move. The disk works, so a failover would lose writes without need.
+    Stay,
+}
 
 /// Returns the transaction that changes the restrictions of one node. The decision for the next node depends on it.
 #[must_use]
@@ -35,7 +45,7 @@ pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
 
     let is_widespread = most_have_faults(tables, now);
     for node in tables.nodes.find(Key::Impaired) {
-        let mut restrictions = decide(tables, node, is_widespread, now);
+        let mut restrictions = decide(tables, node, is_widespread, Volumes::Leave, now);
         match rescue_step(tables, node, &restrictions, now) {
             Rescue::Start(operation) => {
                 transaction.create(*operation);
@@ -45,17 +55,22 @@ pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
                 restrictions.is_out_of_service = false;
                 restrictions.kept_tasks.clear();
             }
+            Rescue::Done if matches!(fault(tables, node, now), Some((ConditionKind::Tunnels, _))) => {
+                restrictions = decide(tables, node, is_widespread, Volumes::Stay, now);
+            }
             Rescue::Done => {}
         }
         if restrictions == node.restrictions {
             continue;
         }
 
-        // A node that returns to service stays down until its next session, like any other.
         let mut status = node.status.clone();
         if restrictions.is_out_of_service && status.state == NodeState::Ready {
             let message = fault(tables, node, now).map(|(_, condition)| condition.cause.clone()).unwrap_or_default();
             status = NodeStatus { state: NodeState::Down, message, since: now, keeps_tasks_until: now, ..status };
+        } else if node.restrictions.is_out_of_service && !restrictions.is_out_of_service {
+            // The node stays down until its next session, like any other. Nothing may fail over in that short time.
+            status = NodeStatus { since: now, keeps_tasks_until: now.plus(RETURN_TIME), ..status };
         }
         transaction.update(Node { restrictions, status, ..Node::clone(node) });
         break;
@@ -82,7 +97,7 @@ fn most_have_faults(tables: &Tables, now: Timestamp) -> bool {
     nodes.iter().filter(|node| fault(tables, node, now).is_some()).count() > nodes.len() / 2
 }
 
-fn decide(tables: &Tables, node: &Node, is_widespread: bool, now: Timestamp) -> Restrictions {
+fn decide(tables: &Tables, node: &Node, is_widespread: bool, volumes: Volumes, now: Timestamp) -> Restrictions {
     if !is_reporting(node) {
         return Restrictions::default();
     }
@@ -103,11 +118,11 @@ fn decide(tables: &Tables, node: &Node, is_widespread: bool, now: Timestamp) -> 
     }
 
     // No task starts on a node that is out of service. Its disk works, so it returns until that task runs.
-    if kind == ConditionKind::Tunnels && is_needed_for_a_start(tables, node, now) {
+    if kind == ConditionKind::Tunnels && is_needed_for_a_start(tables, node, volumes, now) {
         return suspected;
     }
 
-    let mut kept_tasks = kept_tasks(tables, node, now);
+    let mut kept_tasks = kept_tasks(tables, node, volumes, now);
     let mut other_proxies =
         routes::proxies(tables).filter(|proxy| proxy.node != node.id).filter_map(|proxy| tables.nodes.get(proxy.node));
     let has_other_address = other_proxies.any(|other| public_addresses::can_serve(other));
@@ -124,9 +139,8 @@ fn decide(tables: &Tables, node: &Node, is_widespread: bool, now: Timestamp) -> 
             return suspected;
         }
         if !node.restrictions.is_out_of_service {
-            // A volume with a failover moves now. Otherwise, it would fail over, and lose writes, when its task next ends.
             let after = forecast::after_loss(tables, node, now);
-            let staying = companions.iter().filter(|task| !fails_over(&after, task, now));
+            let staying = companions.iter().filter(|task| !volumes.leave_with(&after, task, now));
             kept_tasks.extend(staying.map(|task| task.id));
         }
     }
@@ -178,7 +192,7 @@ fn should_answer_pings(tables: &Tables, node: &Node, now: Timestamp) -> bool {
 }
 
 /// Returns the running tasks of a node that have no other replica, no possible replacement and no failover.
-fn kept_tasks(tables: &Tables, node: &Node, now: Timestamp) -> BTreeSet<TaskId> {
+fn kept_tasks(tables: &Tables, node: &Node, volumes: Volumes, now: Timestamp) -> BTreeSet<TaskId> {
     let running = running_tasks(tables, node);
     // The set only shrinks: the lease of any other task may have ended already.
     if node.restrictions.is_out_of_service {
@@ -186,11 +200,11 @@ fn kept_tasks(tables: &Tables, node: &Node, now: Timestamp) -> BTreeSet<TaskId> 
     }
 
     let after = forecast::after_loss(tables, node, now);
-    running.filter(|task| is_irreplaceable(&after, task, now)).map(|task| task.id).collect()
+    running.filter(|task| is_irreplaceable(&after, task, volumes, now)).map(|task| task.id).collect()
 }
 
 /// Returns whether a service that has run on a node has no running task, and no other node could start one.
-fn is_needed_for_a_start(tables: &Tables, node: &Node, now: Timestamp) -> bool {
+fn is_needed_for_a_start(tables: &Tables, node: &Node, volumes: Volumes, now: Timestamp) -> bool {
     let in_transit = BTreeSet::from_iter(unfinished(tables).flat_map(VolumeOperation::volumes));
     let mut waiting = Vec::new();
     for service in BTreeSet::from_iter(tables.tasks_of_node(node.id).map(|task| task.service_id)) {
@@ -206,20 +220,24 @@ fn is_needed_for_a_start(tables: &Tables, node: &Node, now: Timestamp) -> bool {
     }
 
     let after = forecast::after_loss(tables, node, now);
-    waiting.iter().any(|task| is_irreplaceable(&after, task, now))
+    waiting.iter().any(|task| is_irreplaceable(&after, task, volumes, now))
 }
 
 /// Returns whether the service of a task has no other task and no failover. In `after`, the task's node was lost.
-fn is_irreplaceable(after: &Tables, task: &Task, now: Timestamp) -> bool {
+fn is_irreplaceable(after: &Tables, task: &Task, volumes: Volumes, now: Timestamp) -> bool {
     let others = after.tasks_of_service(task.service_id).filter(|other| other.is_runnable());
     let mut homes = others.filter_map(|other| after.nodes.get(other.node_id?));
-    !homes.any(|home| home.status.state == NodeState::Ready) && !fails_over(after, task, now)
+    !homes.any(|home| home.status.state == NodeState::Ready) && !volumes.leave_with(after, task, now)
 }
 
-/// Returns whether a task has volumes, and all of them would fail over.
-fn fails_over(tables: &Tables, task: &Task, now: Timestamp) -> bool {
-    let volumes = Vec::from_iter(mounts::names(task));
-    !volumes.is_empty() && volumes.iter().all(|name| failover_after_loss(tables, name, now).is_some())
+impl Volumes {
+    /// Returns whether a task has volumes, and all of them would get to another node.
+    fn leave_with(self, after: &Tables, task: &Task, now: Timestamp) -> bool {
+        let names = Vec::from_iter(mounts::names(task));
+        self == Self::Leave
+            && !names.is_empty()
+            && names.iter().all(|name| failover_after_loss(after, name, now).is_some())
+    }
 }
 
 fn running_tasks<'a>(tables: &'a Tables, node: &Node) -> impl Iterator<Item = &'a Task> {

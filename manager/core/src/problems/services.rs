@@ -38,7 +38,7 @@ pub fn task_counts(tables: &Tables, service: &Service) -> TaskCounts {
     let slots = |counts: &dyn Fn(&Task) -> bool| {
         tasks.iter().filter(|task| counts(task)).map(|task| task.slot).collect::<BTreeSet<_>>().len() as u64
     };
-    let is_live = |task: &Task| node_of(tables, task).is_some_and(|node| node.status.state != NodeState::Down);
+    let is_live = |task: &Task| node_of(tables, task).is_some_and(|node| !node.is_down_for(task.id));
     let runs = |task: &Task| task.status.state == TaskState::Running && task.desired_state.is_wanted() && is_live(task);
     let running = if service.spec.mode.is_job() { count(&runs) } else { slots(&runs) };
     let desired = match service.spec.mode {
@@ -149,7 +149,7 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
 
 /// Returns the reason if tasks run, but all of them fail their readiness check.
 fn without_ready_task(tables: &Tables, service: &Service, tasks: &[&Task]) -> Option<Problem> {
-    let is_up = |task: &Task| node_of(tables, task).is_some_and(|node| node.status.state != NodeState::Down);
+    let is_up = |task: &Task| node_of(tables, task).is_some_and(|node| !node.is_down_for(task.id));
     let live = tasks.iter().filter(|task| task.is_runnable() && task.status.state == TaskState::Running && is_up(task));
     if live.clone().any(|task| task.is_ready()) {
         return None;

@@ -101,6 +101,13 @@ pub fn summary(tables: &Tables, quorum: &Quorum, now: Timestamp) -> Option<Strin
         }
     }
     let fatal = shortened(fatal.into_iter());
+    let away = shortened(services::away(tables));
+    if fatal.is_empty() && !away.is_empty() {
+        return Some(format!(
+            "Does not run now: {}. The rest would survive the loss of any one node.",
+            away.join(", ")
+        ));
+    }
     Some(match (fatal.first(), unknown) {
         (Some(first), _) => {
             format!("Would not survive the loss of {}: see 'skep plan --lose {first}'.", fatal.join(" or "))

@@ -10,7 +10,7 @@ use skep_manager_core::problems::{TaskCounts, task_counts};
 use skep_model::port::Protocol;
 use skep_model::problem::{Problem, ProblemKey};
 use skep_model::task::Slot;
-use skep_model::{NodeState, Service, Task, TaskState, Timestamp};
+use skep_model::{Service, Task, TaskState, Timestamp};
 use skep_raft_store::Tables;
 
 use crate::snapshot::Snapshot;
@@ -250,8 +250,7 @@ pub(crate) fn replica_name(task: &Task) -> String {
 }
 
 pub(super) fn task_state(tables: &Tables, task: &Task) -> Badge {
-    let is_lost =
-        task.node_id.and_then(|id| tables.nodes.get(id)).is_some_and(|node| node.status.state == NodeState::Down);
+    let is_lost = task.node_id.and_then(|id| tables.nodes.get(id)).is_some_and(|node| node.is_down_for(task.id));
     match task.status.state {
         state @ (TaskState::Failed | TaskState::Rejected) => Badge(BAD, state.as_str()),
         state if state.is_terminal() => Badge(IDLE, state.as_str()),

@@ -7,6 +7,7 @@ use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
 
 use super::*;
 use crate::nodes::restrictions;
+use crate::problems::task_counts;
 use crate::services::leases;
 
 /// Lets the nodes report a condition, two seconds after each other.
@@ -86,12 +87,24 @@ fn volume_behind_broken_tunnels_moves_instead_of_failing_over() {
 }
 
 #[test]
-fn move_that_keeps_failing_does_not_delay_the_failover() {
+fn volume_that_cannot_move_off_broken_tunnels_stays_with_all_of_its_writes() {
     let mut lab = with_failover();
     add_site(&mut lab);
     lab.error = |_, _| Some(WorkError { message: "timed out".into(), is_temporary: true });
     report(&mut lab, &[2], ConditionKind::Tunnels);
     assert_eq!(out_of_service(&lab), 1);
+    let kept = Vec::from_iter(lab.world.tables.nodes.get(node(2)).unwrap().restrictions.kept_tasks.clone());
+    assert_eq!(kept.len(), 1);
+    assert_eq!(task_counts(&lab.world.tables, lab.world.tables.services.by_name("db").unwrap()).running, 1);
+    assert!(lab.messages().contains("does not fail over: the disk of node n2 works"), "{}", lab.messages());
+
+    // Nor does a crash of the database cause a failover.
+    let mut crashed = skep_model::Task::clone(lab.world.tables.tasks.get(kept[0]).unwrap());
+    crashed.status.state = TaskState::Failed;
+    lab.world.write(vec![Action::Update(crashed.into())]);
+    lab.pass(2);
+    report(&mut lab, &[], ConditionKind::Tunnels);
+    assert!(lab.copies("data").contains("n2:Current"), "{}", lab.copies("data"));
 }
 
 #[test]

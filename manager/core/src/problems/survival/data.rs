@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use skep_model::backup::Location;
-use skep_model::managed_volume::CopyState;
+use skep_model::condition::ConditionKind;
+use skep_model::managed_volume::{CopyState, VolumeCopy};
 use skep_model::survival::{Consequence, Effect, Topic};
 use skep_model::units::describe_duration;
 use skep_model::{ManagedVolume, TaskState};
@@ -74,6 +75,14 @@ fn of_volume(loss: &Loss<'_>, volume: &ManagedVolume, services: &BTreeSet<String
     }
 
     let standby = volume.copies_in(CopyState::Standby).find(|standby| standby.node != loss.node.id);
+    let is_full = |copy: &&VolumeCopy| {
+        let node = loss.before.nodes.get(copy.node);
+        node.is_some_and(|node| node.description.conditions.contains_key(&ConditionKind::DiskFull))
+    };
+    let remedy = match standby.filter(is_full) {
+        Some(copy) => format!("Free the disk of node {}, which has the standby copy.", copy.node_name),
+        None => "To lose less, give the volume x-standby, or let the service replicate its data.".to_owned(),
+    };
     let standby = standby.map(|copy| (copy.data_time, format!("'skep volume promote {name}'")));
     let backup = copy.and_then(|copy| {
         volume.backup_to_restore(&copy.replica(), loss.before.managed_volumes.iter().map(AsRef::as_ref))
@@ -84,11 +93,7 @@ fn of_volume(loss: &Loss<'_>, volume: &ManagedVolume, services: &BTreeSet<String
         Some((time, command)) => {
             let age = describe_duration(loss.now.since(time));
             let text = format!("{name}{size} would lose the writes of the last {age}, and wait for {command}");
-            result(
-                Effect::Fails,
-                text,
-                "To lose less, give the volume x-standby, or let the service replicate its data.",
-            )
+            result(Effect::Fails, text, &remedy)
         }
         None => {
             let remedy = match target(loss.before) {

@@ -9,9 +9,11 @@ use skep_model::task::Slot;
 use skep_model::units::describe_duration;
 use skep_model::volume_policy::{LEASE_PERIOD, LEASE_WAIT};
 use skep_model::{NodeState, Service, ServiceMode, Task, TaskState};
+use skep_tables::Tables;
 
 use super::{Loss, consequence};
 use crate::managed_volumes::{bind_mounts, failover_after_loss, mounts};
+use crate::problems::services::task_counts;
 
 /// The time until the leader takes a silent node as down.
 const DETECTION_TIME: Duration = Duration::from_secs(3);
@@ -35,8 +37,7 @@ pub(super) fn consequences(loss: &Loss<'_>) -> Vec<Consequence> {
     let mut consequences = Vec::new();
     let mut unplaced = Vec::new();
     let mut replaced = 0;
-    let lasting = loss.before.services.iter().filter(|service| !service.removed && !service.spec.mode.is_job());
-    for service in lasting.filter(|service| !loss.before.is_temporary(service.owner)) {
+    for service in lasting(loss.before) {
         let name = &service.spec.name;
         let running = loss.before.tasks_of_service(service.id).map(AsRef::as_ref).filter(|task| runs(loss, task));
         let (own, others): (Vec<&Task>, Vec<&Task>) = running.partition(|task| task.node_id == Some(loss.node.id));
@@ -67,6 +68,20 @@ pub(super) fn consequences(loss: &Loss<'_>) -> Vec<Consequence> {
         consequences.push(consequence(Topic::Capacity, "", Effect::Survives, text, ""));
     }
     consequences
+}
+
+/// Returns the names of the services that should run, but have no task that does.
+pub(super) fn away(tables: &Tables) -> impl Iterator<Item = String> {
+    let is_away = |service: &&Service| {
+        let counts = task_counts(tables, service);
+        counts.running == 0 && counts.desired > 0
+    };
+    lasting(tables).filter(is_away).map(|service| service.spec.name.clone())
+}
+
+fn lasting(tables: &Tables) -> impl Iterator<Item = &Service> {
+    let services = tables.services.iter().map(AsRef::as_ref);
+    services.filter(|service| !service.removed && !service.spec.mode.is_job() && !tables.is_temporary(service.owner))
 }
 
 fn runs(loss: &Loss<'_>, task: &Task) -> bool {

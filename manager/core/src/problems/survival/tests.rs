@@ -85,3 +85,13 @@ fn domain_with_manual_records_depends_on_their_nodes() {
     site.point_by_hand(&[77]);
     assert_eq!(predicted(&site, 2, Topic::Domain, HOST).0, Effect::Unknown);
 }
+
+#[test]
+fn service_that_is_already_away_is_not_promised_to_survive() {
+    let mut site = Site::new(3);
+    site.connect_dns();
+    site.create("api", 1, |spec| {
+        Arc::make_mut(&mut spec.task_template).placement.constraints.push("node.hostname==none".into());
+    });
+    assert_eq!(summarized(&site), "Does not run now: api. The rest would survive the loss of any one node.");
+}
