@@ -75,7 +75,7 @@ impl Upstream<'_> {
                 continue;
             };
             match result.as_ref().map(|response| response.status()) {
-                // A task without its database can still say "not found", so that proves nothing.
+                // A broken task can still send 404, so a client error is neither a success nor a failure.
                 Ok(status) if status.is_client_error() => {}
                 Ok(status) if !status.is_server_error() => task.record_success(),
                 Ok(_) | Err(_) => self.tasks.record_failure(task),

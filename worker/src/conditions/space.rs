@@ -103,7 +103,7 @@ struct Measurement {
 }
 
 impl Measurement {
-    /// Returns whether the measurement is old, or so much was freed since then that its largest user may be gone.
+    /// Returns whether to measure again: after a while, or after files were deleted.
     fn is_outdated(&self, supply: &Supply) -> bool {
         self.at.elapsed() > SURVEY_INTERVAL || supply.free > self.free.saturating_add(supply.floor() / 4)
     }

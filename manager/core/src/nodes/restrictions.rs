@@ -27,11 +27,11 @@ const RESCUE_TIME: Duration = Duration::from_secs(120);
 /// The time that a node gets for its next session when it returns to service.
 const RETURN_TIME: Duration = Duration::from_secs(20);
 
-/// What becomes of the volumes with an automatic failover, once their node is out of service.
+/// Whether the volumes with an automatic failover leave a node that is out of service.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Volumes {
     Leave,
-    /// They could not move. The disk works, so a failover would lose writes without need.
+    /// The volumes could not move. A failover would lose writes that the working disk still has.
     Stay,
 }
 
