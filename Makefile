@@ -24,7 +24,8 @@ PROGRAM = '$(abspath $(or $(SKEP_BIN),$(BINARY)))'
 # See scripts/test and scripts/soak.
 BUILD = small
 TIERS = test,test-all
-PARTS = system seeds machines
+PARTS = system upgrade seeds machines
+UPGRADE_FROM = e15ac829
 SECONDS ?= 60
 
 .PHONY: help build install packages dist try-readme try-examples try-arm64 try-reboots client-check macos-check demo demo-shell docs check test test-all soak fuzz compare-compose grpc format dependencies lint bench clean
@@ -89,8 +90,8 @@ test: ## Run the unit tests and the main stories (also ONLY=PART-OF-A-NAME)
 test-all: ## Run all tests that do not depend on the machine's speed
 	@scripts/test full $(TIERS) $(ONLY)
 
-soak: $(if $(SKEP_BIN),,build) ## Test the optimized binary for hours: time limits, random seeds, virtual machines
-	@SKEP_BIN=$(PROGRAM) scripts/soak $(or $(SEED),$$(shuf -i 1-1000000000 -n 1)) $(PARTS)
+soak: $(if $(SKEP_BIN),,build) ## Test the optimized binary for hours: time limits, an upgrade, random seeds, virtual machines
+	@SKEP_BIN=$(PROGRAM) UPGRADE_FROM='$(UPGRADE_FROM)' scripts/soak $(or $(SEED),$$(shuf -i 1-1000000000 -n 1)) $(PARTS)
 
 fuzz: ## Search for inputs that break parsers: make fuzz SECONDS=60 (per target)
 	@scripts/bootstrap fuzz

@@ -53,10 +53,10 @@ uninstall() {
     fi
     echo "This stops all containers on this host and removes Skep." >&2
     printf 'Also delete all images, volumes and keys? [y/N] ' >&2
-    read -r answer </dev/tty || fail "cannot ask without a terminal: use 'skep uninstall --force --delete-program'"
+    read -r answer </dev/tty || fail "cannot ask without a terminal: use 'skep uninstall --yes --delete-program'"
     case $answer in
-        [yY]*) $sudo skep uninstall --force --delete-program --delete-data ;;
-        *) $sudo skep uninstall --force --delete-program ;;
+        [yY]*) $sudo skep uninstall --yes --delete-program --discard-data ;;
+        *) $sudo skep uninstall --yes --delete-program ;;
     esac
 }
 

@@ -16,10 +16,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [system, seeds, machines]
+        part: [system, upgrade, seeds, machines]
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # The part `upgrade` builds an earlier commit.
+          fetch-depth: 0
       # More seeds would not fit into the time limit of a job.
       - run: make soak PARTS=${{ matrix.part }} SKEP_SOAK_SEEDS=20000

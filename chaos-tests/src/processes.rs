@@ -6,22 +6,27 @@ use std::path::Path;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// Returns all processes with `path` in their command line.
+/// The environment variable that ties a process and its children to a host, if their command lines do not.
+pub(crate) const HOST_VARIABLE: &str = "SKEP_TEST_HOST";
+
+/// Returns all processes with `path` in their command line, or in [`HOST_VARIABLE`].
 pub(crate) fn find_by_path(path: &Path) -> Vec<Pid> {
     let needle = path.as_os_str().as_encoded_bytes();
+    let variable = [HOST_VARIABLE.as_bytes(), b"=", needle].concat();
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
     let own = i32::try_from(std::process::id()).unwrap_or(0);
     pids.filter(|&pid| pid != own)
         .filter(|pid| {
-            let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            line.windows(needle.len()).any(|window| window == needle)
+            let read = |file| fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
+            read("cmdline").windows(needle.len()).any(|window| window == needle)
+                || read("environ").split(|&byte| byte == 0).any(|entry| entry.starts_with(&variable))
         })
         .map(Pid::from_raw)
         .collect()
 }
 
-/// Kills all processes with `path` in their command line.
+/// Kills all processes that [`find_by_path`] returns.
 pub(crate) fn kill_by_path(path: &Path) {
     kill_until_none_found(|| find_by_path(path));
 }

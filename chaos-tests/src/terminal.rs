@@ -10,14 +10,21 @@ use crate::{CommandOutput, Host, LIMIT, program, wait_until};
 pub struct Terminal<'a> {
     host: &'a Host,
     dir: PathBuf,
+    /// The commands that run before all others.
+    profile: String,
 }
 
 impl<'a> Terminal<'a> {
     /// Creates the directory if it does not exist. All hosts see the same files.
     #[must_use]
     pub fn new(host: &'a Host, dir: PathBuf) -> Self {
+        let skep = format!("skep() {{ timeout 300 '{}' \"$@\"; }}", program().display());
+        Self::with_profile(host, dir, format!("{skep}; export SKEP_HOST={}", host.socket()))
+    }
+
+    pub(crate) fn with_profile(host: &'a Host, dir: PathBuf, profile: String) -> Self {
         fs::create_dir_all(&dir).expect("the host's directory is writable");
-        Self { host, dir }
+        Self { host, dir, profile }
     }
 
     /// Creates or replaces a file in the directory.
@@ -28,9 +35,7 @@ impl<'a> Terminal<'a> {
     /// Runs commands until one fails. Their standard error is part of `stdout`.
     #[must_use]
     pub fn run(&self, commands: &str) -> CommandOutput {
-        let skep = format!("skep() {{ timeout 300 '{}' \"$@\"; }}", program().display());
-        let (socket, dir) = (self.host.socket(), self.dir.display());
-        self.host.exec("sh", &["-ec", &format!("exec 2>&1; {skep}; export SKEP_HOST={socket}; cd {dir}; {commands}")])
+        self.host.exec("sh", &["-ec", &format!("exec 2>&1; {}; cd {}; {commands}", self.profile, self.dir.display())])
     }
 
     /// Returns the output of commands. Panics if one fails.

@@ -206,3 +206,14 @@ fn read(file: &Path) -> String {
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
+
+#[test]
+fn each_guarantee_names_a_test_that_exists() {
+    let page = read(Path::new("docs/guarantees.md"));
+    let tests = Vec::from_iter(page.split('`').skip(1).step_by(2).filter_map(|code| code.split_once("::")));
+    assert!(tests.len() > 20);
+    for (module, start) in tests {
+        let source = read(Path::new(&format!("chaos-tests/tests/system/{module}.rs")));
+        assert!(source.contains(&format!("#[test]\nfn {start}")), "there is no test {module}::{start}");
+    }
+}

@@ -122,6 +122,14 @@ impl ConnectionArgs {
         Ok(self.clone())
     }
 
+    /// Returns the option that selects a project's cluster, if commands would go to another one by default.
+    pub(crate) fn option_for(&self, wanted: &str) -> Option<String> {
+        let of_project = self.for_project(wanted).ok()?.endpoint().ok()?;
+        let is_current = self.endpoint().is_ok_and(|current| current.host() == of_project.host());
+        let name = if wanted.contains("://") { "host" } else { "context" };
+        (!is_current).then(|| format!("--{name} {wanted}"))
+    }
+
     fn endpoint(&self) -> anyhow::Result<DaemonEndpoint> {
         let name = self.context()?;
         if name != DEFAULT_CONTEXT {
@@ -155,6 +163,8 @@ impl ConnectionArgs {
 /// A client that opens a new connection for each request.
 #[derive(Clone)]
 pub(crate) struct Client {
+    /// The start of a suggested command that reaches the same cluster, such as `skep --context production`.
+    pub(crate) invocation: String,
     endpoint: Arc<DaemonEndpoint>,
     /// The application that gets the images of all requests.
     application: Option<String>,
@@ -172,12 +182,24 @@ impl Client {
             token.as_ref().is_none_or(is_valid),
             "invalid SKEP_TOKEN: expected a token from 'skep user add'"
         );
-        Ok(Self { endpoint: Arc::new(target.endpoint()?), application: None, node: target.node.clone(), token })
+        Ok(Self {
+            invocation: "skep".to_owned(),
+            endpoint: Arc::new(target.endpoint()?),
+            application: None,
+            node: target.node.clone(),
+            token,
+        })
     }
 
     /// Returns a client without a token for the daemon at an address, such as `ssh://root@HOST`.
     pub(crate) fn for_host(host: &str) -> anyhow::Result<Self> {
-        Ok(Self { endpoint: Arc::new(DaemonEndpoint::parse(host, None)?), application: None, node: None, token: None })
+        Ok(Self {
+            invocation: "skep".to_owned(),
+            endpoint: Arc::new(DaemonEndpoint::parse(host, None)?),
+            application: None,
+            node: None,
+            token: None,
+        })
     }
 
     /// Returns a client that pulls, loads and looks up images for an application.

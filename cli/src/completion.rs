@@ -96,7 +96,7 @@ fn kinds_of(path: &str, arg: &clap::Arg) -> &'static [Kind] {
     let placeholder = placeholder(arg);
     if let Some(option) = arg.get_long() {
         return match (option, placeholder) {
-            ("app" | "project-name", _) => &[Kind::Application],
+            ("project-name", _) => &[Kind::Application],
             ("scale" | "service", _) => &[Kind::OwnService],
             (_, "NODE") => &[Kind::Node],
             _ => &[],
@@ -104,12 +104,12 @@ fn kinds_of(path: &str, arg: &clap::Arg) -> &'static [Kind] {
     }
     match (path.strip_prefix("container ").unwrap_or(path), placeholder) {
         ("up" | "plan", _) => &[Kind::OwnService],
-        ("why", _) => &[Kind::OwnService, Kind::Service, Kind::Application, Kind::Node],
+        ("why", _) => &[Kind::OwnService, Kind::Service, Kind::Node],
         ("exec" | "logs" | "restart" | "start" | "stats" | "stop" | "top", _) | ("port-forward", "NAME") => {
             &[Kind::OwnService, Kind::Service, Kind::Container]
         }
-        ("export", _) => &[Kind::Application, Kind::Container],
-        ("app export" | "app update", _) | (_, "APPLICATION" | "STACK" | "STACKS") => &[Kind::Application],
+        ("export", _) => &[Kind::Container],
+        (_, "STACK" | "STACKS") => &[Kind::Application],
         (_, "CONTAINER" | "CONTAINERS") => &[Kind::Container],
         (_, "NODE" | "NODES") => &[Kind::Node],
         (_, "SERVICE" | "SERVICES") => &[Kind::OwnService, Kind::Service],

@@ -15,9 +15,15 @@ pub(crate) fn confirm(is_confirmed: bool, consequence: &str) -> anyhow::Result<(
         writeln!(std::io::stderr(), "{consequence}")?;
         anyhow::bail!("nothing was changed: add --yes to confirm, because standard input is not a terminal");
     }
-    write!(std::io::stderr(), "{} ", fit(&format!("{consequence} Continue? [y/N]"), &console::Term::stderr()))?;
+    let answer = ask(&fit(&format!("{consequence} Continue? [y/N]"), &console::Term::stderr()))?;
+    anyhow::ensure!(matches!(answer.to_lowercase().as_str(), "y" | "yes"), "cancelled: nothing was changed");
+    Ok(())
+}
+
+/// Reads one line from the terminal.
+pub(crate) fn ask(question: &str) -> anyhow::Result<String> {
+    write!(std::io::stderr(), "{question} ")?;
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer)?;
-    anyhow::ensure!(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"), "cancelled: nothing was changed");
-    Ok(())
+    Ok(answer.trim().to_owned())
 }

@@ -4,6 +4,9 @@ mod examples;
 #[cfg(test)]
 #[cfg(feature = "daemon")]
 mod reference;
+#[cfg(test)]
+#[cfg(feature = "daemon")]
+mod rules;
 
 use std::fmt::Write as _;
 
@@ -19,9 +22,9 @@ const MAIN_OPTIONS: [&str; 3] = ["host", "context", "version"];
 const MAIN_GROUPS: [(&str, &str); 6] = [
     ("Application", "up plan releases rollback down preview git route dns secret adopt"),
     ("Everyday", "status why operation history dashboard logs exec restart port-forward"),
-    ("Data", "volume backup restore"),
+    ("Data", "volume backup restore recover"),
     ("Team", "user app alert audit-log"),
-    ("Cluster", "init join node service rebalance upgrade context"),
+    ("Cluster", "init join node service settings rebalance upgrade context"),
     ("Setup", "demo setup check completion"),
 ];
 /// The further groups of `skep help all`. Nearly all of their commands are Docker's.
@@ -103,7 +106,7 @@ mod tests {
     fn main_help_is_short_and_says_where_the_rest_is() {
         let help = |extent| with_help(Cli::command(), extent).term_width(80).render_help().to_string();
         let main = help(Extent::Main);
-        assert!(main.lines().count() <= 64 && main.contains("skep help all") && !main.contains("unpause"), "{main}");
+        assert!(main.lines().count() <= 66 && main.contains("skep help all") && !main.contains("unpause"), "{main}");
         assert!(help(Extent::All).contains("unpause"));
     }
 }

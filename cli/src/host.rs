@@ -29,7 +29,9 @@ pub(crate) fn has_command(command: &Command) -> bool {
 pub(crate) fn run(command: Command, target: ConnectionArgs) -> anyhow::Result<ExitCode> {
     check_target(&command, &target)?;
     let done = match command {
-        Command::Check(_) => return Ok(if setup::check(&target)? { ExitCode::SUCCESS } else { ExitCode::FAILURE }),
+        Command::Check(args) => {
+            return Ok(if setup::check(&target, &args.format)? { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+        }
         Command::ClusterVersion => output::print_line(&skep_daemon::supported_version().to_string()),
         // With `daemon`, --host is the address to listen on.
         Command::Daemon(args) => return run_daemon(*args, target.host),

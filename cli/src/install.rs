@@ -39,11 +39,12 @@ impl<'a> StagedBinary<'a> {
         if !is_installed {
             // A lost connection truncates the input, so the script verifies the digest. A lost
             // connection can also send a signal to the shell. The script traps such signals so that
-            // its EXIT trap still runs and removes the incomplete file.
+            // its EXIT trap still runs and removes the incomplete file. An upgrade also needs the copy after a power cut.
             let script = format!(
                 "set -e; mkdir -p /usr/local/bin; trap 'rm -f {STAGED}.$$' EXIT; trap 'exit 1' HUP INT TERM PIPE; \
                  cat >{STAGED}.$$; [ \"$(sha256sum <{STAGED}.$$ | cut -d' ' -f1)\" = {digest} ] || \
-                 {{ echo 'the copy is incomplete' >&2; exit 1; }}; chmod 755 {STAGED}.$$; mv -f {STAGED}.$$ {STAGED}"
+                 {{ echo 'the copy is incomplete' >&2; exit 1; }}; chmod 755 {STAGED}.$$; mv -f {STAGED}.$$ {STAGED}; \
+                 sync {STAGED} /usr/local/bin"
             );
             shell.run(&script, Some(File::open(binary.path())?))?;
         }

@@ -39,6 +39,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use help::Extent;
 
+use crate::commands::selection::ApplicationArg;
 use crate::watcher::Interrupted;
 
 /// Run the applications of your Compose files on one host or on a cluster
@@ -58,6 +59,8 @@ struct Cli {
     version: Option<bool>,
     #[command(flatten)]
     target: client::ConnectionArgs,
+    #[command(flatten)]
+    application: ApplicationArg,
     #[command(subcommand)]
     command: Command,
 }
@@ -78,7 +81,7 @@ enum Command {
     /// Move tasks away from the nodes that have more than their share
     Rebalance(commands::rebalance::RebalanceArgs),
     /// Show nodes, services, domains and problems
-    Status,
+    Status(output::OutputArg),
     /// Explain what is wrong, and what to do about it
     Why(commands::why::WhyArgs),
     /// List releases, crashes, lost nodes and other events
@@ -144,8 +147,17 @@ enum Command {
     /// Back up volumes and the cluster's state
     #[command(subcommand)]
     Backup(commands::backup::BackupCommand),
-    /// Restore volumes or a whole cluster from backups
+    /// Get data back from a backup, a standby copy or the trash
+    ///
+    /// Without --from, lists every copy with its age. The other volumes of the same task come back, too. Data that
+    /// this replaces stays in the trash for 7 days.
     Restore(commands::restore::RestoreArgs),
+    /// Bring a whole cluster back from its backups
+    ///
+    /// Run this on a host that is in no cluster. To get the data of a volume back, use 'skep restore'.
+    Recover(commands::recover::RecoverArgs),
+    /// Show or change the settings of the cluster
+    Settings(Box<commands::settings::SettingsArgs>),
     /// Manage domains and their certificates
     #[command(subcommand)]
     Route(commands::route::RouteCommand),
@@ -163,7 +175,7 @@ enum Command {
     /// Manage configs
     #[command(subcommand)]
     Config(commands::payload::ConfigCommand),
-    /// Manage volumes: move them, and get removed data back
+    /// Manage volumes, and move them between nodes
     #[command(subcommand)]
     Volume(commands::volume::VolumeCommand),
     #[command(flatten)]
@@ -257,19 +269,40 @@ enum Command {
 
 impl Command {
     /// Returns the context that the project in this directory names for the command, if any.
-    fn project_context(&self) -> anyhow::Result<Option<String>> {
+    fn project_context(&self, application: &ApplicationArg) -> anyhow::Result<Option<String>> {
+        use commands::{app, backup, container, payload, preview};
         match self {
             Self::Up(args) => args.deploy.select.context(),
             Self::Plan(args) => args.deploy.select.context(),
-            Self::Down(args) if args.select.project_name.is_none() || args.select.env.is_some() => {
-                args.select.context()
+            Self::Preview(preview::PreviewCommand::Up(args)) => args.select.context(),
+            Self::Down(args) if application.env.is_some() => args.select.context(),
+            Self::Down(args) => args.select.context_of_named(),
+            // These commands are about the project in this directory by default.
+            Self::Preview(_)
+            | Self::Git(_)
+            | Self::Releases(_)
+            | Self::Rollback(_)
+            | Self::App(app::AppCommand::Update(_) | app::AppCommand::Export { .. })
+            | Self::Backup(backup::BackupCommand::Test(_))
+            | Self::Secret(payload::SecretCommand::Seal(_)) => application.context(),
+            Self::ContainerShorthand(container::ContainerCommand::Logs(args)) if args.names.is_empty() => {
+                application.context()
             }
-            Self::Preview(command) => command.context(),
-            Self::Git(command) => command.context(),
-            Self::Releases(args) => args.application.context(),
-            Self::Rollback(args) => args.application.context(),
-            Self::Secret(commands::payload::SecretCommand::Seal(args)) => args.application.context(),
+            _ if application.is_given() => application.context(),
             _ => Ok(None),
+        }
+    }
+
+    /// Returns whether the command accepts the short names of the project's services or volumes.
+    const fn uses_short_names(&self) -> bool {
+        use commands::container::ContainerCommand::{Cp, Exec, Logs, Restart, Start, Stop};
+        use commands::container::ContainerSubcommand::Shared;
+        match self {
+            Self::ContainerShorthand(command) | Self::Container(Shared(command)) => {
+                matches!(command, Cp(_) | Exec(_) | Logs(_) | Restart(_) | Start(_) | Stop(_))
+            }
+            Self::Secret(command) => matches!(command, commands::payload::SecretCommand::Rotate(_)),
+            _ => matches!(self, Self::PortForward(_) | Self::Restore(_) | Self::Service(_)),
         }
     }
 
@@ -325,7 +358,7 @@ fn main() -> ExitCode {
             output::FormatArg::default().print(&schema).map(|()| ExitCode::SUCCESS)
         }
         Command::Plugin(command) => commands::plugin::run(&cli.target, &command, &args),
-        command => run_client(&cli.target, command),
+        command => run_client(&cli.target, &cli.application, command),
     };
     match result {
         Ok(code) => code,
@@ -339,15 +372,33 @@ fn main() -> ExitCode {
 
 /// Parses the command line. A request for help is an error that contains the help.
 fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
+    let mut matches = find_matches(args, &ApplicationArg::default())?;
+    let leading = ApplicationArg::from_arg_matches(&matches)?;
+    if leading.is_given() {
+        matches = find_matches(args, &leading)?;
+    }
+    let application = ApplicationArg::of_command(&matches);
+    if !leading.is_part_of(&application) {
+        let message = "this command does not take -p or --env, or has other values for them\n";
+        return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
+    }
+    content_trust::refuse(&matches, &std::env::var("DOCKER_CONTENT_TRUST").unwrap_or_default())?;
+    output::apply_no_trunc(&matches);
+    Ok(Cli { application, ..Cli::from_arg_matches(&matches)? })
+}
+
+/// Matches the command line. `leading` has the options that select an application before the command.
+fn find_matches(args: &[OsString], leading: &ApplicationArg) -> Result<clap::ArgMatches, clap::Error> {
     let is_docker = Path::new(&args[0]).file_name().is_some_and(|name| name == "docker");
     let command = || match Cli::command() {
+        command if leading.is_given() => leading.pass_down(command),
         // Scripts parse the output of `docker --version`, so use its format.
         command if is_docker => {
             command.name("Docker").version(concat!("version ", env!("CARGO_PKG_VERSION"), ", build skep"))
         }
         command => command,
     };
-    let matches = command().try_get_matches_from(args).or_else(|error| match error.kind() {
+    command().try_get_matches_from(args).or_else(|error| match error.kind() {
         // As in Docker, a flag can have a value, such as `--rm=false`. The first attempt keeps that out of the help.
         ErrorKind::TooManyValues | ErrorKind::UnknownArgument | ErrorKind::InvalidValue => {
             allow_flag_values(command()).try_get_matches_from(args).map_err(|_| error)
@@ -360,10 +411,7 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
             help::with_help(command(), Extent::All).try_get_matches_from(&args[..args.len() - 1])
         }
         _ => Err(error),
-    })?;
-    content_trust::refuse(&matches, &std::env::var("DOCKER_CONTENT_TRUST").unwrap_or_default())?;
-    output::apply_no_trunc(&matches);
-    Cli::from_arg_matches(&matches)
+    })
 }
 
 fn allow_flag_values(command: clap::Command) -> clap::Command {
@@ -377,9 +425,32 @@ fn allow_flag_values(command: clap::Command) -> clap::Command {
     command.mut_args(allow).mut_subcommands(allow_flag_values)
 }
 
-fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Result<ExitCode> {
-    let client = match command.project_context()? {
-        Some(context) => client::Client::new(&target.for_project(&context)?)?,
+/// Creates a client for the cluster that a project names.
+fn client_for_project(target: &client::ConnectionArgs, context: &str) -> anyhow::Result<client::Client> {
+    let mut client = client::Client::new(&target.for_project(context)?)?;
+    if let Some(option) = target.option_for(context) {
+        output::print_note(format!("note: this uses the cluster of x-environments. Other commands may need {option}"));
+        client.invocation = format!("skep {option}");
+    }
+    Ok(client)
+}
+
+fn run_client(
+    target: &client::ConnectionArgs,
+    application: &ApplicationArg,
+    command: Command,
+) -> anyhow::Result<ExitCode> {
+    let client = match command.project_context(application)? {
+        Some(context) => client_for_project(target, &context)?,
+        None if command.uses_short_names()
+            && let Ok(Some(context)) = application.context()
+            && let Some(option) = target.option_for(&context) =>
+        {
+            anyhow::bail!(
+                "the cluster of this project is not your current one, so choose: put {option} before the command, or \
+                 name the current one with --context or --host"
+            )
+        }
         None => client::Client::new(target)?,
     };
     if matches!(
@@ -392,6 +463,7 @@ fn run_client(target: &client::ConnectionArgs, command: Command) -> anyhow::Resu
             | Command::Rollback(_)
             | Command::Down(_)
             | Command::Restore(_)
+            | Command::Recover(_)
     ) {
         output::continue_without_reader();
     }
@@ -424,7 +496,7 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::FirstReachable { addresses } => commands::node::add::print_first_reachable(&addresses).await,
         Command::Init(args) => commands::init::init(client, args).await,
         Command::Join(args) => commands::init::join(client, args).await,
-        Command::Status => commands::status::run(client).await,
+        Command::Status(format) => commands::status::run(client, &format).await,
         Command::Why(args) => commands::why::run(client, args).await,
         Command::Rebalance(args) => commands::rebalance::run(client, args).await,
         Command::Dashboard(args) => commands::dashboard::run(client, args).await,
@@ -450,6 +522,8 @@ async fn dispatch(client: &client::Client, command: Command) -> anyhow::Result<E
         Command::Down(args) => commands::up::down(client, args).await,
         Command::Backup(command) => commands::backup::run(client, command).await,
         Command::Restore(args) => commands::restore::run(client, args).await,
+        Command::Recover(args) => commands::recover::run(client, args).await,
+        Command::Settings(args) => commands::settings::run(client, &args).await,
         Command::Route(command) => commands::route::run(client, command).await,
         Command::Stack(command) => commands::stack::run(client, command).await,
         Command::Network(command) => commands::network::run(client, command).await,

@@ -29,20 +29,33 @@ pub(crate) struct Names<'a> {
     /// Whether a short name also works outside of a project's directory, if only one application has
     /// such a service. This is only safe for commands that change nothing.
     pub(crate) guesses: bool,
+    /// Whether the user has named the application. A name then only means one of its services.
+    is_explicit: bool,
 }
 
 impl<'a> Names<'a> {
     /// Creates a resolver for the application in the current directory.
     pub(crate) fn new(client: &'a Client) -> Self {
-        Self { client, application: current_application(), guesses: false }
+        Self { client, application: current_application(), guesses: false, is_explicit: false }
+    }
+
+    /// Creates a resolver that only finds the services of one application.
+    pub(crate) const fn within(client: &'a Client, application: String) -> Self {
+        Self { client, application: Some(application), guesses: false, is_explicit: true }
     }
 
     fn path(&self, name: &str) -> String {
         let application = self.application.as_deref().unwrap_or_default();
+        if self.is_explicit && !name.starts_with(&format!("{application}_")) {
+            return format!("/skep/v1/resolve?name={}", escape(&format!("{application}_{name}")));
+        }
         format!("/skep/v1/resolve?name={}&application={}", escape(name), escape(application))
     }
 
     pub(crate) async fn resolve(&self, name: &str) -> anyhow::Result<Target> {
+        if self.is_explicit {
+            return self.service(name).await.map(Target::Service);
+        }
         // Docker's daemon does not have this route.
         let Resolution { service, similar } = self.client.find(&self.path(name)).await?.unwrap_or_default();
         match (service, similar.as_slice(), &self.application) {
@@ -131,7 +144,12 @@ mod tests {
         ] {
             let dir = tempfile::tempdir().unwrap();
             let client = connect(dir.path(), response, "unused");
-            let names = Names { client: &client, application: application.map(str::to_owned), guesses: false };
+            let names = Names {
+                client: &client,
+                application: application.map(str::to_owned),
+                guesses: false,
+                is_explicit: false,
+            };
             let got = names.container("web").await.unwrap_or_else(|error| error.to_string());
             assert!(got.contains(want), "{response}: {got}");
         }

@@ -2,6 +2,7 @@
 
 pub(crate) mod log_text;
 pub(crate) mod problems;
+mod report;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use serde_json::Value;
 use skep_model::Timestamp;
 use table::Table;
 
+pub(crate) use self::report::{OutputArg, format_time};
 use crate::client::escape;
 
 /// Whether the command continues after its standard output was closed.
@@ -415,9 +417,34 @@ pub(crate) fn apply_no_trunc(mut matches: &clap::ArgMatches) {
     KEEPS_ALL_COLUMNS.store(matches!(matches.try_get_one("no_trunc"), Ok(Some(true))), Ordering::Relaxed);
 }
 
-/// Prints a table without titles, whose rows begin with a result such as `ok` or `warning`.
-pub(crate) fn print_findings(rows: &[Vec<String>]) -> anyhow::Result<()> {
-    lines(Table::of_states(rows).render(terminal_width()).into_iter())
+/// The result of one check.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct CheckRow {
+    /// `ok`, `warning` or `error`.
+    pub(crate) result: &'static str,
+    subject: String,
+    details: String,
+}
+
+impl CheckRow {
+    pub(crate) fn new(result: &'static str, subject: &str, details: &str) -> Self {
+        Self { result, subject: escape_controls(subject), details: escape_controls(details) }
+    }
+}
+
+/// Prints the results of checks. Their table has no titles.
+pub(crate) fn print_findings(rows: &[CheckRow], format: &OutputArg) -> anyhow::Result<()> {
+    if !format.is_for_people() {
+        return format.list().print(&[], rows);
+    }
+    let cells = rows.iter().map(|row| vec![row.result.to_owned(), row.subject.clone(), row.details.clone()]);
+    lines(Table::of_states(&Vec::from_iter(cells)).render(terminal_width()).into_iter())
+}
+
+/// Formats the time that has passed since `then`: "3 minutes".
+pub(crate) fn time_since(then: Timestamp) -> String {
+    ago(then).trim_end_matches(" ago").to_owned()
 }
 
 /// Formats a time relative to now: "3 minutes ago".

@@ -41,16 +41,16 @@ impl AlertSender for Inbox {
                 return Err("the receiver is down".to_owned());
             }
             let mut counts = self.0.lock().expect("no thread panics while holding the lock");
-            counts[0] += u64::from(message.begun.iter().any(|problem| is_the_problem(&problem.cause)));
-            counts[1] += u64::from(message.ended.values().any(|alert| is_the_problem(&alert.cause)));
+            counts[0] += u64::from(message.begun.iter().any(|problem| is_the_problem(&problem.title)));
+            counts[1] += u64::from(message.ended.values().any(|alert| is_the_problem(&alert.title)));
             Ok(())
         })
     }
 }
 
 /// Returns whether a cause says that [`MISPLACED_SERVICE`] lacks tasks. A receiver does not know the IDs of services.
-fn is_the_problem(cause: &str) -> bool {
-    cause.starts_with(&format!("service {MISPLACED_SERVICE} runs "))
+fn is_the_problem(title: &str) -> bool {
+    title.starts_with(&format!("service {MISPLACED_SERVICE} runs "))
 }
 
 /// Returns the number of faults.
@@ -112,7 +112,7 @@ async fn await_message(cluster: &Cluster, inbox: &Inbox, is_open: bool) -> Resul
         .tables()
         .alert_receivers
         .iter()
-        .any(|it| it.open.values().any(|alert| is_the_problem(&alert.cause)) != is_open)
+        .any(|it| it.open.values().any(|alert| is_the_problem(&alert.title)) != is_open)
     {
         if Instant::now() > deadline {
             return Err(format!("no alert was stored after {TIMEOUT:?}: {:?}", inbox.counts()));

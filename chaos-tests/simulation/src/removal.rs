@@ -58,7 +58,14 @@ async fn request(cluster: &Cluster, id: NodeId) -> Result<(), String> {
     let timeout = Nanos::from_secs(24 * 3600);
     let requested = manager.execute(
         Principal::Root,
-        Command::StartNodeRemoval { id, force: false, timeout, requested_on: manager.node(), move_volumes: false },
+        Command::StartNodeRemoval {
+            id,
+            force: false,
+            timeout,
+            requested_on: manager.node(),
+            move_volumes: false,
+            protects_data: false,
+        },
     );
     requested.await.map(drop).map_err(|error| format!("cannot start the removal of node {id}: {error}"))
 }

@@ -164,7 +164,7 @@ fn up_does_not_start_without_the_data_of_docker() {
     assert_eq!(docker.shell(read), "named\nunnamed\ndata\nhush\n");
     assert_eq!(docker.shell("cat wiki/data/file"), "data\n");
     assert_has(&docker.shell("cd wiki; skep up -f compose.adopted.yaml"), &["No changes"]);
-    assert_has(&docker.shell("skep export wiki"), &["KEY: hush", "- db:/named"]);
+    assert_has(&docker.shell("skep app export -p wiki"), &["KEY: hush", "- db:/named"]);
     docker.stop(Signal::SIGTERM);
     docker.start();
     assert_eq!(docker.shell("docker ps -q"), "", "Docker starts the containers again");
@@ -185,7 +185,7 @@ fn up_does_not_start_without_the_data_of_docker() {
 
     // Docker's volume is a new one now.
     docker.shell("docker volume rm blog_db; docker volume create blog_db");
-    assert_has(&docker.fails("skep adopt --undo --yes blog"), &["nothing was changed", "was deleted or replaced"]);
+    assert_has(&docker.fails("skep adopt --undo --yes -p blog"), &["nothing was changed", "was deleted or replaced"]);
 }
 
 /// Returns a stack whose service serves its volume, its secret and its config on a port of its node.
@@ -260,7 +260,7 @@ fn swarm_moves_one_stack_at_a_time_and_docker_is_uninstalled() {
     assert!(!manager.shell("cat shop/compose.yaml").contains("hush") && !plan.contains("hush"));
     sites.into_iter().for_each(check);
     assert_has(&manager.shell("docker service ls"), &["blog_web replicated 1/1", "shop_web replicated 0/0"]);
-    manager.shell("skep adopt --undo --yes shop");
+    manager.shell("skep adopt --undo --yes -p shop");
     check(sites[0]);
     manager.shell("skep adopt --yes shop; skep adopt --yes blog");
     assert_has(&manager.shell("cd blog; skep up"), &["No changes"]);
@@ -321,7 +321,7 @@ fn routes_replace_traefik_with_its_passwords_and_certificates() {
     let status = |user: &str| docker.run(&format!("{curl} -u {user} https://shop.example.com/group")).stdout;
     wait_until("the route answers", LIMIT, || (status("ann:hush") == "200", status("ann:hush")));
     assert_eq!(status("ann:wrong"), "401");
-    docker.shell("skep adopt --undo --yes shop");
+    docker.shell("skep adopt --undo --yes -p shop");
     assert_eq!(docker.shell("docker ps --format '{{.Names}}' | sort"), "proxy\nshop\n");
 }
 
@@ -393,7 +393,11 @@ fn exactly_one_side_runs_after_a_crash_in_any_phase() {
         }
         // The client is killed as soon as the phase has begun.
         let mut client = std::process::Command::new(program());
-        client.args(["-H", &host.socket(), "adopt", "--yes", "counter"]).args(is_undo.then_some("--undo"));
+        client.args(["-H", &host.socket(), "adopt", "--yes"]).args(if is_undo {
+            &["--undo", "-p", "counter"][..]
+        } else {
+            &["counter"]
+        });
         let mut client = client.stdout(std::process::Stdio::null()).spawn().unwrap();
         while counter.phase() != phase && client.try_wait().unwrap().is_none() {}
         let was_hit = client.try_wait().unwrap().is_none();
@@ -408,7 +412,7 @@ fn exactly_one_side_runs_after_a_crash_in_any_phase() {
         let is_adopted = counter.check();
         println!("{victim} killed while {phase} (hit: {was_hit}): adopted: {is_adopted}");
         assert_eq!(is_adopted, !is_undo, "{}", docker.shell("skep adopt"));
-        docker.shell("skep adopt --undo --yes counter");
+        docker.shell("skep adopt --undo --yes -p counter");
         assert!(!counter.check());
     }
 

@@ -76,7 +76,7 @@ fn application_is_built_deployed_updated_and_removed() {
     assert!(cluster.running().is_empty());
     let volumes = || host.ok(&["volume", "ls", "-q"]);
     assert!(volumes().contains("shop_data"), "{}", volumes());
-    assert!(down(&["--volumes", "--yes", "--now"]).contains("Removing volume shop_data"));
+    assert!(down(&["--volumes", "--yes", "--discard-data"]).contains("Removing volume shop_data"));
     assert!(!volumes().contains("shop_data"), "{}", volumes());
     assert!(down(&[]).contains("is not deployed"));
 }

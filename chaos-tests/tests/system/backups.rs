@@ -64,10 +64,10 @@ fn backup_of_a_worker_is_tested_in_a_copy_without_a_way_out() {
          ! timeout 2 wget -qO- http://{}:8080/orders",
         manager.addr()
     );
-    manager.ok(&["backup", "test", "shop", "--", "sh", "-c", &script]);
+    manager.ok(&["backup", "test", "-p", "shop", "--", "sh", "-c", &script]);
     assert!(status(manager).contains("the backups of shop last passed a test"), "{}", status(manager));
 
-    let error = manager.fails(&["backup", "test", "shop", "--", "sh", "-c", "echo no rows; exit 3"]);
+    let error = manager.fails(&["backup", "test", "-p", "shop", "--", "sh", "-c", "echo no rows; exit 3"]);
     assert!(error.contains("exited with code 3: no rows"), "{error}");
     assert!(status(manager).contains("the last test of the backups of shop has failed"), "{}", status(manager));
     assert_eq!(manager.ok(&["exec", "shop_db", "cat", "/data/orders"]), "later\n");
@@ -100,7 +100,7 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
     project(first).fails("skep service update --env-add A=$(cat word) shop_db", "only a deployment opens");
     first.ok(&["backup", "now"]);
     let restore = |host: &Host, options: &[&str]| {
-        let restore = ["restore", "--from", &target, "--key-file", &key, "--advertise-addr", host.addr()];
+        let restore = ["recover", &target, "--key-file", &key, "--advertise-addr", host.addr()];
         skep(host, &[&restore[..], options].concat())
     };
 
@@ -111,8 +111,8 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
     // The user makes a mistake: the drill takes over, while the first cluster goes on.
     write(first, "real");
     first.ok(&["backup", "now"]);
-    assert!(drill.fails(&["backup", "take-over"]).contains("whose data is not here"));
-    drill.ok(&["backup", "take-over", "--yes"]);
+    assert!(drill.fails(&["recover", "--take-over"]).contains("whose data is not here"));
+    drill.ok(&["recover", "--take-over", "--yes"]);
     drill.ok(&["backup", "now"]);
     assert!(status(drill).contains("another cluster writes"), "{}", status(drill));
 
@@ -151,8 +151,7 @@ fn backup_that_a_wrong_clock_has_dated_ahead_does_not_count_as_the_latest() {
     first.kill_daemon();
     first.power().off();
 
-    let restore =
-        format!("skep restore --from $PWD/backups --key-file key --take-over --advertise-addr {}", spare.addr());
+    let restore = format!("skep recover $PWD/backups --key-file key --take-over --advertise-addr {}", spare.addr());
     let refusal = shell(spare).run(&restore);
     assert!(!refusal.success && refusal.stdout.contains("in the future"), "{refusal:?}");
     let mut words =
@@ -178,7 +177,7 @@ fn backup_after_the_loss_of_a_pack_can_be_restored() {
 
     write(host, "second");
     host.ok(&["backup", "now"]);
-    host.ok(&["restore", "shop_data", "--as", "copy"]);
+    host.ok(&["restore", "shop_data", "--from", "backup", "--as", "copy"]);
     wait_until("the first backup is reported", LIMIT, || (status(host).contains("are damaged"), status(host)));
     assert_eq!(host.ok(&["backup", "ls", "--format", "{{.State}}", "shop_data"]), "damaged\nok\n");
     host.ok(&["backup", "prune", "--damaged", "--yes"]);

@@ -63,7 +63,6 @@ impl<'a> Pebble<'a> {
         let key_file = format!("{}.eab", self.files);
         fs::write(&key_file, format!("{EAB_KEY}\n")).unwrap();
         manager.ok(&[
-            "route",
             "settings",
             "--acme-directory",
             &directory,
@@ -73,7 +72,7 @@ impl<'a> Pebble<'a> {
             EAB_KEY_ID,
             "--eab-key-file",
             &key_file,
-            "--email",
+            "--acme-email",
             "ann@example.com",
         ]);
     }
@@ -144,7 +143,7 @@ fn kill_leader_during_order(cluster: &TestCluster, pebble: &Pebble<'_>) {
     let leader = cluster.leader(1);
     let (other, name) = (cluster.host(leader % 3 + 1), format!("late{}.example.com", leader % 3 + 1));
     let orders = pebble.orders();
-    other.ok(&["route", "settings", "--skip-dns-check=true"]);
+    other.ok(&["settings", "--skip-dns-check=true"]);
     let rules = "add table ip hold; add chain ip hold out { type filter hook output priority -300; }; \
                  add rule ip hold out tcp dport 80 drop";
     assert!(pebble.host.exec("nft", &[rules]).success);
@@ -156,7 +155,7 @@ fn kill_leader_during_order(cluster: &TestCluster, pebble: &Pebble<'_>) {
     assert_eq!(pebble.orders(), orders + 1, "the new leader continues the order");
     cluster.host(leader).start_daemon();
     pebble.await_served(cluster.host(leader), &name);
-    other.ok(&["route", "settings", "--skip-dns-check=false"]);
+    other.ok(&["settings", "--skip-dns-check=false"]);
 }
 
 #[test]

@@ -176,7 +176,6 @@ fn service_flags_add_and_remove_settings() {
     assert!(host.ok(&["service", "ls", "--format", "{{.Name}}"]).contains(&id[..12]));
     for (args, want) in [
         (&["swarm", "update", "--external-ca", "protocol=cfssl,url=https://ca"][..], "an external CA is not supported"),
-        (&["swarm", "update", "--overlay-encryption", "aes-gcm"][..], "always use WireGuard"),
         (&["swarm", "unlock-key"], "no unlock key is set"),
     ] {
         let stderr = host.fails(args);

@@ -278,7 +278,7 @@ fn online_check_tries_each_service_and_the_report_has_no_secret() {
     host.start_registry();
     let backups = host.dir().join("backups").display().to_string();
     shell.ok(&format!("skep tag busybox 10.77.0.1:5000/app; skep push 10.77.0.1:5000/app; skep backup init {backups}"));
-    shell.ok("skep route settings --acme-directory https://127.0.0.1:9/directory");
+    shell.ok("skep settings --acme-directory https://127.0.0.1:9/directory");
 
     let check = || shell.run("skep check --online --image 10.77.0.1:5000/app | tr -s ' '").stdout;
     let found = check();

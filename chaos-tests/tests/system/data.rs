@@ -86,7 +86,7 @@ fn database_moves_fails_over_and_is_restored_on_a_new_host() {
     cluster.hosts().for_each(Host::start_daemon);
     cluster.form_swarm(3);
     spare.ok(&["swarm", "leave"]);
-    first.ok(&["node", "rm", "--force", "n4"]);
+    first.ok(&["node", "rm", "--discard-data", "n4"]);
     first.import_postgres();
     let file = first.dir().join("compose.yaml");
     let up = |text: &str| {
@@ -171,7 +171,7 @@ fn restore(host: &Host, target: &str, key: &str) {
     let restore = |key| {
         skep_with_credentials(
             host,
-            &["restore", "--from", target, "--key-file", key, "--take-over", "--advertise-addr", host.addr()],
+            &["recover", target, "--key-file", key, "--take-over", "--advertise-addr", host.addr()],
         )
     };
     let wrong = host.dir().join("wrong").display().to_string();

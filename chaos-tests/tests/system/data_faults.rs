@@ -98,7 +98,7 @@ fn back_up_and_restore(cluster: &TestCluster, before: &str) {
     manager.ok(&["backup", "now", "data"]);
     manager.ok(&["backup", "verify"]);
     manager.ok(&["exec", "db", "sh", "-c", "echo mistake >/data/file; touch /data/extra"]);
-    manager.ok(&["restore", "--yes", "data"]);
+    manager.ok(&["restore", "--yes", "data", "--from", "backup"]);
     assert_eq!(checksum(manager), before);
 
     let (repository, away) = (format!("{disk}/backups"), format!("{disk}/away"));
@@ -113,7 +113,7 @@ fn back_up_and_restore(cluster: &TestCluster, before: &str) {
     assert_fails_with(manager, &["backup", "verify"], "damaged");
     manager.ok(&["exec", "db", "touch", "/data/latest"]);
     let latest = checksum(manager);
-    assert_fails_with(manager, &["restore", "--yes", "data"], "n3");
+    assert_fails_with(manager, &["restore", "--yes", "data", "--from", "backup"], "n3");
     assert_eq!(checksum(manager), latest);
 }
 
@@ -124,7 +124,7 @@ fn exclusive_replicas_never_run_twice() {
     let cluster = TestCluster::swarm(3, 1);
     let manager = cluster.host(1);
     manager.import_busybox();
-    manager.ok(&["swarm", "update", "--node-down-delay", "1s"]);
+    manager.ok(&["settings", "--node-down-delay", "1s"]);
     manager.ok(&["node", "update", "--availability", "pause", "n1"]);
     let shared = manager.dir().join("shared");
     fs::create_dir(&shared).unwrap();

@@ -66,9 +66,9 @@ fn wrong_restore_and_removed_volumes_are_undone() {
     assert!(!status(host).contains("no backup"));
     write(host, "new");
 
-    let question = host.fails(&["restore", "shop_data"]);
+    let question = host.fails(&["restore", "shop_data", "--from", "backup"]);
     assert!(["ago)", "replaces volume shop_wal on n1", "--yes"].iter().all(|it| question.contains(it)), "{question}");
-    run_and_undo(host, &["restore", "--yes", "shop_data"], || await_content(host, "old"));
+    run_and_undo(host, &["restore", "--yes", "shop_data", "--from", "backup"], || await_content(host, "old"));
     await_content(host, "new");
 
     assert!(host.fails(&["down", "-p", "shop", "--volumes"]).contains("--yes"));
@@ -91,11 +91,14 @@ fn wrong_restore_and_removed_volumes_are_undone() {
     wait_until("the volume is in the trash", LIMIT, || {
         (host.ok(&["volume", "trash"]).contains("shop_data"), host.log())
     });
-    host.ok(&["volume", "recover", "shop_data"]);
+    let kinds = host.ok(&["restore", "shop_data", "--format", "{{.Kind}}"]);
+    assert!(kinds.contains("trash"), "{kinds}");
+    assert!(host.fails(&["restore", "shop_data", "--yes"]).contains("nothing was restored"));
+    host.ok(&["restore", "shop_data", "--from", "trash"]);
     up(host, "");
     await_content(host, "new");
 
-    host.ok(&["down", "-p", "shop", "--volumes", "--now", "--yes"]);
+    host.ok(&["down", "-p", "shop", "--volumes", "--discard-data", "--yes"]);
     assert_eq!(host.ok(&["volume", "trash", "--format", "{{.ID}}"]), "");
     let volumes = host.data().join("volumes").display().to_string();
     wait_until("the space is free", LIMIT, || {
@@ -134,13 +137,16 @@ fn server_that_returns_from_a_snapshot_waits_for_a_choice() {
     wait_until("the problem names the choices", LIMIT, || {
         let status = status(manager);
         (
-            status.contains("'skep volume promote shop_data'") && status.contains("'skep volume accept shop_data'"),
+            status.contains("'skep restore shop_data --from standby'")
+                && status.contains("'skep restore shop_data --from disk'"),
             status,
         )
     });
     manager.await_replicas("shop_db", "0/1");
     assert_eq!(fs::read_to_string(format!("{volumes}/shop_data/_data/starts")).unwrap(), "start\n");
-    manager.ok(&["volume", "promote", "--yes", "shop_data"]);
+    let copies = manager.ok(&["restore", "-p", "shop", "data", "--format", "{{.Kind}} {{.ID}}"]);
+    assert!(copies.contains("disk ") && copies.contains("standby "), "{copies}");
+    manager.ok(&["restore", "shop_data", "--from", "standby", "--yes"]);
     await_content(manager, "new");
     assert_eq!(manager.ok(&["exec", "shop_db", "cat", "/data/starts"]), "start\nstart\n");
     assert!(manager.ok(&["volume", "trash"]).contains("replaced by another copy"));

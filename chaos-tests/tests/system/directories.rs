@@ -51,7 +51,7 @@ fn directory_of_a_project_protects_its_node_and_moves_without_being_deleted() {
     // Another application gets its own files, and a deployer keeps those of this one.
     assert!(ok("up -p staging").contains("starts empty"));
     assert_eq!(ok("exec staging_db ls /sub"), "");
-    let token = host.ok(&["user", "add", "ci", "--role", "deployer", "--app", "shop"]);
+    let token = host.ok(&["user", "add", "ci", "--role", "deployer", "-p", "shop"]);
     write_project(host, "shop", "'./data:/data'");
     ok_in(host, &dir, Some(token.trim()), "up --yes");
 
@@ -70,7 +70,7 @@ fn directory_of_a_project_protects_its_node_and_moves_without_being_deleted() {
     ok("up");
     assert_eq!(ok("exec shop_db cat /data/sub/rows"), "one\ntwo\n");
     ok("down");
-    ok("volume rm --now --yes shop_dir.data");
+    ok("volume rm --discard-data --yes shop_dir.data");
     assert_eq!(fs::read_to_string(dir.join("data/sub/rows")).unwrap(), "one\n");
 }
 
@@ -111,7 +111,7 @@ fn deleted_directory_waits_for_a_choice_and_does_not_overwrite_its_standby_copy(
     fs::remove_dir_all(dir.join("data")).unwrap();
     await_status("was deleted, moved or replaced");
     fs::create_dir(dir.join("data")).unwrap();
-    ok("volume accept --yes shop_dir.data");
+    ok("restore shop_dir.data --from disk --yes");
     await_rows("");
     assert!(ok("volume trash").contains("shop_dir.data"));
 
@@ -129,9 +129,9 @@ fn deleted_directory_waits_for_a_choice_and_does_not_overwrite_its_standby_copy(
     recreate();
     cluster.host(2).pause_daemon(false);
     let refused = run_in(host, &dir, None, "up");
-    assert!(!refused.success && refused.stdout.contains("'skep volume promote shop_dir.data'"), "{refused:?}");
+    assert!(!refused.success && refused.stdout.contains("'skep restore shop_dir.data --from standby'"), "{refused:?}");
     await_status("was deleted, moved or replaced");
-    ok("volume promote --yes shop_dir.data");
+    ok("restore shop_dir.data --from standby --yes");
     await_rows("one\n");
 }
 
@@ -142,7 +142,7 @@ fn directory_of_a_deployer_is_uploaded_once() {
     let host = cluster.host(1);
     host.import_busybox();
     host.ok(&["node", "drain", "n1"]);
-    let token = host.ok(&["user", "add", "ci", "--role", "deployer", "--app", "shop"]);
+    let token = host.ok(&["user", "add", "ci", "--role", "deployer", "-p", "shop"]);
     let dir = write_project(host, "shop", "'./data:/data'");
     let ok = |line: &str| ok_in(host, &dir, Some(token.trim()), line);
     let file = dir.join("data/rows");
@@ -198,7 +198,7 @@ fn deployer_can_share_an_existing_volume_but_not_double_its_database_by_accident
     )
     .unwrap();
     ok_in(host, &dir, None, "stack deploy --detach=false -c compose.yaml shop");
-    let token = host.ok(&["user", "add", "ci", "--role", "deployer", "--app", "shop"]);
+    let token = host.ok(&["user", "add", "ci", "--role", "deployer", "-p", "shop"]);
     ok_in(host, &dir, Some(token.trim()), "up");
     assert!(host.fails(&["service", "scale", "shop_db=2"]).contains("destroys a database"));
 }

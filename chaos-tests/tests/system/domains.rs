@@ -36,7 +36,7 @@ fn dns_records_follow_the_nodes_and_give_a_wildcard_its_certificate() {
     assert!(n1.fails(&wildcard).contains("skep dns connect"));
 
     let connected = knot.connect(n2, &[]);
-    assert!(connected.contains("skep dns adopt old.example.com"), "{connected}");
+    assert!(connected.contains("skep dns manage old.example.com"), "{connected}");
     n1.ok(&wildcard);
     for name in ["shop.example.com", "any.apps.example.com"] {
         knot.await_addresses(name, &[n1, n2, n3]);
@@ -62,7 +62,7 @@ fn dns_records_follow_the_nodes_and_give_a_wildcard_its_certificate() {
     knot.await_addresses("shop.example.com", &[n1, n2]);
     assert_eq!(knot.look_up("old.example.com", "A"), [n3.addr()]);
     await_response("DNS still sends visitors of old.example.com to it", || n1.run(&["why"]).stdout);
-    n1.ok(&["dns", "adopt", "--yes", "old.example.com"]);
+    n1.ok(&["dns", "manage", "--yes", "old.example.com"]);
     knot.await_addresses("old.example.com", &[n1, n2]);
 
     // A leader that has lost all other nodes cannot know whether it is the one that is cut off.
@@ -94,7 +94,7 @@ fn floating_address_moves_within_five_seconds_and_a_route_can_be_paused() {
     fs::write(file("compose.yaml"), compose).unwrap();
     fs::write(file("hook"), format!("#!/bin/sh\necho $SKEP_FLOATING_IP $SKEP_NODE_NAME >{}\n", file("told"))).unwrap();
     first.ok(&["up", "-f", &file("compose.yaml")]);
-    first.ok(&["route", "settings", "--floating-ip", FLOATING_IP, "--floating-ip-hook", &file("hook")]);
+    first.ok(&["settings", "--floating-ip", FLOATING_IP, "--floating-ip-hook", &file("hook")]);
     let get = |timeout: &str, path: &str| {
         let url = format!("http://{FLOATING_IP}{path}");
         visitor.exec("curl", &["-si", "-m", timeout, "-H", "Host: shop.test", "-H", "Accept: text/html", &url]).stdout
@@ -136,6 +136,6 @@ fn floating_address_moves_within_five_seconds_and_a_route_can_be_paused() {
     assert!(first.ok(&["status"]).contains("skep route resume shop.test"));
     first.ok(&["route", "resume", "shop.test"]);
     await_response("Hostname:", || get("3", "/"));
-    first.ok(&["route", "settings", "--floating-ip", ""]);
+    first.ok(&["settings", "--floating-ip", ""]);
     wait_until("no node has the address", LIMIT, || (holders(&cluster, &[1, 2, 3]).is_empty(), String::new()));
 }

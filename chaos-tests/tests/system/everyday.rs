@@ -101,19 +101,16 @@ fn team_works_with_an_application_by_name() {
     await_one_off(false);
 
     assert_eq!(shell(host, "$skep service trigger report; echo $?"), "reported\n3\n");
-    assert_eq!(
-        shell(host, "$skep service history report --format '{{.Run}} {{.State}} {{.ExitCode}}'"),
-        "1 failed 3\n"
-    );
+    assert_eq!(shell(host, "$skep service runs report --format '{{.Run}} {{.State}} {{.ExitCode}}'"), "1 failed 3\n");
     host.ok(&["service", "create", "--name", "tick", "--schedule", "* * * * * *", "busybox", "echo", "tock"]);
     wait_until("the job has run twice", LIMIT, || {
-        let history = host.ok(&["service", "history", "tick"]);
+        let history = host.ok(&["service", "runs", "tick"]);
         (history.matches("succeeded").count() >= 2, history)
     });
-    assert_eq!(host.ok(&["service", "history", "tick", "--logs", "2"]), "tock\n");
+    assert_eq!(host.ok(&["service", "runs", "tick", "--logs", "2"]), "tock\n");
     assert!(host.fails(&["service", "update", "--restart-condition", "any", "tick"]).contains("each run must end"));
     host.ok(&["service", "update", "--detach", "--schedule-rm", "tick"]);
-    assert!(host.fails(&["service", "history", "tick"]).contains("has no schedule"));
+    assert!(host.fails(&["service", "runs", "tick"]).contains("has no schedule"));
 }
 
 #[test]

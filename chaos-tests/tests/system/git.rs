@@ -298,11 +298,11 @@ fn revoked_key_and_https(shop: &Shop<'_>) {
 fn lost_build_node(shop: &Shop<'_>) {
     let leader = shop.cluster.leader(1);
     let (admin, builder) = (shop.on(leader), leader % 3 + 1);
-    admin.ok(&format!("skep builder settings --nodes n{builder}"));
+    admin.ok(&format!("skep settings --build-nodes n{builder}"));
     shop.push("moved", "echo 'echo linking; sleep 5' >build.sh");
     admin.awaits("skep git check; skep git logs", "linking");
     shop.cluster.host(builder).power().cut();
-    admin.ok("skep builder settings --nodes n4");
+    admin.ok("skep settings --build-nodes n4");
     admin.awaits("skep git ls", "at attempt 2");
     shop.serves("shop.test", "moved");
     shop.cluster.host(builder).reconnect();

@@ -31,7 +31,7 @@ fn shop<'a>(cluster: &'a TestCluster, options: &str) -> Terminal<'a> {
     shop.ok(
         "echo PRODUCTION >who; echo first >db_password.txt; skep up; skep preview settings --domain preview.shop.test",
     );
-    let token = shop.ok(&format!("skep user add ci --role deployer --app shop {options} 2>/dev/null"));
+    let token = shop.ok(&format!("skep user add ci --role deployer -p shop {options} 2>/dev/null"));
     let client = format!(
         "SKEP_TOKEN={} SKEP_HOST=unix://$PWD/../run/users.sock {} \"$@\"",
         token.trim(),
@@ -80,7 +80,7 @@ fn branch_sees_and_reaches_nothing_of_production_and_is_stopped_at_its_limits() 
     shop.ok("skep preview settings --address-add 10.77.0.0/24 --disk 5m");
     shop.awaits(&format!("{exec} {fetch}"), "PRODUCTION");
     shop.ok(&format!("{exec} dd if=/dev/zero of=/data/large bs=1M count=8 || true"));
-    shop.awaits("./ci why shop-preview-a", "was stopped: on node n1, it has used more than its 5");
+    shop.awaits("./ci why shop-preview-a", "was stopped\n  Cause: on node n1, it has used more than its 5");
     shop.awaits("skep volume ls | grep -c preview", "0");
     shop.awaits("echo \"[$(skep images -q | sort)]\"", &format!("[{}]", images.trim()));
 }
@@ -118,7 +118,7 @@ fn branch_cannot_fill_the_disk_through_the_daemon_or_with_a_file_without_a_name(
     host.start_daemon();
     let shop = shop(&cluster, "--previews-only");
     shop.ok("touch .env.staging");
-    shop.fails("skep down -p shop --env staging", "write -p shop-staging");
+    shop.prints("cd /; skep down -p shop --env staging", "shop-staging is not deployed");
 
     for (name, step) in [
         ("sparse", "truncate -s 200M /f"),

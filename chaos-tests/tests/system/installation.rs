@@ -2,42 +2,14 @@
 
 use std::fs;
 
-use skep_chaos_tests::{Host, LIMIT, TestCluster, program, require_root, serve_ssh, wait_until};
-
-/// Gives a host its own system directories, so that `skep setup` does not change this machine.
-fn isolate(host: &Host) {
-    host.isolate_etc();
-    let config = format!(
-        r#"{{"data-root": {:?}, "exec-root": {:?}, "cgroup-parent": {:?}, "pidfile": "/run/daemon.pid",
-            "hosts": ["unix:///run/skep/skep.sock"]}}"#,
-        host.data(),
-        host.dir().join("run"),
-        host.cgroup()
-    );
-    let script = format!(
-        "for dir in /usr/local /run /var/log; do mount -t tmpfs own $dir; done
-        mkdir -p /etc/skep; echo '{config}' >/etc/skep/daemon.json"
-    );
-    assert!(host.exec("sh", &["-ec", &script]).success);
-}
-
-/// Kills the installed daemon, which the cluster cannot find by its command line.
-struct InstalledDaemon<'a>(&'a Host);
-
-impl Drop for InstalledDaemon<'_> {
-    fn drop(&mut self) {
-        drop(self.0.exec("sh", &["-c", "kill -KILL $(cat /run/daemon.pid)"]));
-    }
-}
+use skep_chaos_tests::{Installation, LIMIT, TestCluster, program, require_root, serve_ssh, wait_until};
 
 #[test]
 fn init_installs_a_server_and_creates_a_context() {
     require_root!();
     let cluster = TestCluster::new(2);
     let (server, laptop) = (cluster.host(1), cluster.host(2));
-    isolate(server);
-    serve_ssh(server, laptop, "");
-    let _daemon = InstalledDaemon(server);
+    serve_ssh(server, laptop, &Installation::prepare(server).variable());
     let path = format!("PATH={}:/usr/bin:/bin", laptop.dir().join("bin").display());
     let config = format!("DOCKER_CONFIG={}", laptop.dir().join("config").display());
     // Without its symbols, the binary is copied much faster.

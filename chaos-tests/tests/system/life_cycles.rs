@@ -138,10 +138,11 @@ impl<'a, A: Application> Life<'a, A> {
         // Production has one entry more by now, so the command only passes on the backup.
         self.write_uploads_check(&saved);
         let (name, service) = (A::NAME, A::BACKGROUND_SERVICE);
-        self.project.ok(&format!("skep backup test {name} --service {service} -- sh -c \"$(cat ../check-uploads)\""));
+        self.project
+            .ok(&format!("skep backup test -p {name} --service {service} -- sh -c \"$(cat ../check-uploads)\""));
         self.visit("backup-test");
 
-        self.project.ok(&format!("skep restore --app {name} --yes"));
+        self.project.ok(&format!("skep restore -p {name} --from backup --yes"));
         self.entries = saved;
         self.visit("restore");
     }

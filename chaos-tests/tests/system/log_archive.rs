@@ -115,7 +115,7 @@ fn team_finds_out_what_has_happened_after_the_tasks_are_gone() {
     host.ok(&["node", "rm", "n3"]);
     await_output(host, "logs --since 1h", &["the lines of node n3 are missing: it was removed without them"]);
 
-    let history = skep(host, "history shop");
+    let history = skep(host, "history -p shop");
     let mut rest = history.as_str();
     for event in [
         "release 1 of shop by ",

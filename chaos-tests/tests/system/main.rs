@@ -93,6 +93,7 @@ mod tools;
 mod trust;
 mod udp_senders;
 mod uninstall;
+mod upgrade_proof;
 mod user_namespaces;
 mod versions;
 mod volume_disk;

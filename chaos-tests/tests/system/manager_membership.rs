@@ -234,7 +234,7 @@ fn manager_that_stays_down_is_replaced_by_a_node_that_may_be_promoted() {
     let cluster = TestCluster::swarm(4, 3);
     let (first, lost) = (cluster.host(1), cluster.host(3));
     assert!(!first.ok(&["status"]).contains("would not survive"));
-    first.ok(&["swarm", "update", "--manager-down-delay", "3s"]);
+    first.ok(&["settings", "--manager-down-delay", "3s"]);
     lost.kill_daemon();
     await_status(first, "n3", "Unreachable");
     assert!(first.ok(&["status"]).contains("would not survive the loss of n1 or n2"));

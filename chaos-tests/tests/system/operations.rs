@@ -26,7 +26,10 @@ fn restore_waits_for_a_deployment_and_the_next_one_migrates_again() {
     shop.ok("export WAIT=0; V=1 skep up; skep backup init $PWD/../backups; skep backup now; V=2 skep up");
 
     shop.ok("V=3 WAIT=999 skep up -d; skep operation ls --format '{{.ID}} {{.Title}}' | awk '/deployment/ {print $1}' >deployment");
-    shop.prints("skep restore shop_data --yes --detach 2>&1 >restore", "shop has had release 2, release 3");
+    shop.prints(
+        "skep restore shop_data --from backup --yes --detach 2>&1 >restore",
+        "shop has had release 2, release 3",
+    );
     shop.awaits("skep status", "waiting for the deployment of shop (release 3)");
     shop.ok("skep operation cancel $(cat deployment); skep operation watch $(cat restore)");
     shop.fails("skep operation watch $(cat deployment)", "was cancelled by root");
@@ -34,7 +37,7 @@ fn restore_waits_for_a_deployment_and_the_next_one_migrates_again() {
     shop.prints("skep ps | grep -c shop_report || true", "0");
 
     shop.awaits("skep operation ls | grep -c deployment", "0");
-    shop.ok("V=2 WAIT=0 skep up; skep restore shop_data --yes");
+    shop.ok("V=2 WAIT=0 skep up; skep restore shop_data --from backup --yes");
     shop.prints("skep exec db cat /data/schema", "1");
     shop.ok("V=2 WAIT=0 skep up");
     shop.prints("skep exec db cat /data/schema", "2");
@@ -80,7 +83,7 @@ fn test_of_backups_fails_if_the_database_exits_without_an_error() {
         &SHOP.replace("command: sleep 999", "command: sh -c 'test -e /data/broken || sleep 999'"),
     );
     shop.ok("V=1 WAIT=0 skep up; skep exec db touch /data/broken; skep backup init $PWD/../backups; skep backup now");
-    shop.fails("skep backup test shop", "has exited, although its original keeps running");
+    shop.fails("skep backup test -p shop", "has exited, although its original keeps running");
 
     // Everybody sees the error of a backup, so it must not quote a dump.
     shop.write(

@@ -30,7 +30,7 @@ fn services_share_a_volume_through_a_backup_and_a_restore() {
     shell.ok("skep up; skep exec web touch /m/web; skep exec worker touch /m/worker");
     shell.prints("skep exec worker ls /m | xargs", "web worker");
     shell.ok("mkdir ../backups; skep backup init n1:$(realpath ../backups); skep backup now shop_media");
-    shell.ok("skep exec web rm /m/web /m/worker; skep restore --yes shop_media");
+    shell.ok("skep exec web rm /m/web /m/worker; skep restore --yes shop_media --from backup");
     shell.prints("skep exec web ls /m | xargs", "web worker");
 
     shell.fails("skep up --scale db=2 </dev/null", "destroys a database");
@@ -112,7 +112,7 @@ fn slow_program_is_awaited_and_a_wrong_port_is_rolled_back() {
     let shell = project(&cluster, FORGE);
     shell.ok("skep up; curl -fsS -H Host:forge.test 127.0.0.1");
     shell.ok("mkdir ../backups; skep backup init n1:$(realpath ../backups); skep backup now");
-    shell.ok("skep backup test shop -- wget -qO- 127.0.0.1:3000");
+    shell.ok("skep backup test -p shop -- wget -qO- 127.0.0.1:3000");
     shell.fails("export PORT=3001; skep up", "runs release 1 again");
     shell.ok("curl -fsS -H Host:forge.test 127.0.0.1");
 }

@@ -212,7 +212,7 @@ fn included_database_is_updated_and_recovered_to_a_point_in_time() {
     let refused = shop.files.shell(&format!("! {recover} 2>&1"));
     assert!(refused.contains("still runs"), "{refused}");
     shop.files.shell("skep stop db");
-    shop.files.shell(&format!("skep restore --yes shop_db-data --backup {}", backup.expect(&backups)));
+    shop.files.shell(&format!("skep restore --yes shop_db-data --from {}", backup.expect(&backups)));
     shop.files.shell(&recover);
     shop.files.shell("skep start db");
 

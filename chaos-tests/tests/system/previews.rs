@@ -58,12 +58,28 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.ok("sed -i \"s|unix:///other/cluster.sock|$SKEP_HOST|\" compose.yaml; unset SKEP_HOST; skep up --env staging --yes");
     shop.prints("curl -s -H Host:staging.test 127.0.0.1/names", "404");
     shop.prints("skep plan --env staging --format json 2>/dev/null", r#""HasChanges": false"#);
+    shop.fails("skep --env staging exec web cat /data/names", "No such file");
+    shop.fails("skep exec --env stagign web true", "put the option first");
+    shop.ok("skep --env staging stop web; skep --env staging start web");
+    shop.ok("mkdir ../far; printf 'name: shop\\nx-environments: {default: {context: \"unix:///far\"}}' >../far/compose.yaml");
+    shop.fails("cd ..; skep down -f far/compose.yaml -p shop", "names the cluster unix:///far");
+    shop.fails("cd ../far; export DOCKER_HOST=$SKEP_HOST; unset SKEP_HOST; skep stop web", "is not your current one");
+    shop.ok("skep --env staging exec web sh -c 'echo of-staging >/proc/1/fd/1'");
+    shop.awaits("cd /; skep logs -p shop --env staging --format json", r#""Text":"of-staging"#);
+    shop.fails("skep run --pull never web", "skep service run web");
+    for report in
+        ["status", "settings", "releases", "history -p shop", "plan --lose n1", "preview settings", "backup plan"]
+    {
+        let output = shop.ok(&format!("skep {report} --format json"));
+        let is_json = |line: &str| serde_json::from_str::<serde_json::Value>(line).is_ok();
+        assert!(!output.is_empty() && output.lines().all(is_json), "{report}: {output}");
+    }
 
     // The job has only a token, and gets its client from the cluster.
     shop.ok(
         "skep backup init n1:$PWD/../backups; skep backup now; skep dashboard --route host=skep.test,http-only=true",
     );
-    shop.ok("skep user add pr --role deployer --app shop --previews-only >../token 2>/dev/null");
+    shop.ok("skep user add pr --role deployer -p shop --previews-only >../token 2>/dev/null");
     let download = "curl -fsS -H Host:skep.test -o ../client \"127.0.0.1/skep/v1/client?arch=$(uname -m)\"";
     shop.awaits(download, "401");
     shop.ok(&format!("{download} -H \"Authorization: Bearer $(cat ../token)\"; chmod +x ../client"));
@@ -139,8 +155,8 @@ fn builds_take_turns_on_their_node_and_are_killed_first() {
     let cluster = TestCluster::swarm(2, 1);
     let shop = shop(&cluster);
     let before = cluster.running();
-    shop.ok("skep builder settings --nodes n2 --memory 64m");
-    shop.ok("skep user add ci --role deployer --app shop >../token 2>/dev/null");
+    shop.ok("skep settings --build-nodes n2 --build-memory 64m");
+    shop.ok("skep user add ci --role deployer -p shop >../token 2>/dev/null");
     let ci = "SKEP_TOKEN=$(cat ../token) SKEP_HOST=unix://$PWD/../run/users.sock skep";
 
     shop.write("Dockerfile", "FROM busybox\nRUN grep -x 1000 /proc/self/oom_score_adj && tail /dev/zero\n");

@@ -127,8 +127,8 @@ fn login_of_the_cluster_serves_builds_and_tasks_and_a_missing_image_stops_nothin
     // The image on the nodes does not replace a login.
     shop.write("compose.yaml", "services: {web: {build: ., init: true, deploy: {update_config: {monitor: 100ms}}}}");
     shop.write("Dockerfile", &format!("FROM {IMAGE}\nRUN true\n"));
-    shop.ok("skep registry logout 10.77.0.1:5000; skep builder settings --nodes n2");
-    shop.ok("skep user add ci --role deployer --app shop >../token 2>/dev/null");
+    shop.ok("skep registry logout 10.77.0.1:5000; skep settings --build-nodes n2");
+    shop.ok("skep user add ci --role deployer -p shop >../token 2>/dev/null");
     let up = "SKEP_TOKEN=$(cat ../token) SKEP_HOST=unix://$PWD/../run/users.sock skep up";
     shop.fails(up, "an admin can run 'skep registry login'");
     shop.ok(&format!("echo secret | {login} --password-stdin -p shop; {up}"));

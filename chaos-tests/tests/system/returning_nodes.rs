@@ -33,7 +33,7 @@ fn returning_node_keeps_matching_tasks_and_stops_the_others_first() {
     require_root!();
     let cluster = two_nodes();
     let (manager, worker) = (cluster.host(1), cluster.host(2));
-    manager.ok(&["swarm", "update", "--node-down-delay", "1s"]);
+    manager.ok(&["settings", "--node-down-delay", "1s"]);
     create(manager, "kept", &["--mode", "global"]);
     create(manager, "changed", &["--mode", "global", "--publish", "mode=host,published=8080,target=80"]);
     create(manager, "pinned", &["--publish", "mode=host,published=8081,target=80"]);

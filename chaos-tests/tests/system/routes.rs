@@ -135,7 +135,7 @@ fn domain_is_served_on_every_node_through_updates_upgrades_and_reboots() {
     manager.start_daemon();
     wait_until("the manager leads again", LIMIT, || (manager.run(&["node", "ls"]).success, manager.log()));
 
-    manager.ok(&["route", "settings", "--constraint", "node.role==manager"]);
+    manager.ok(&["settings", "--route-constraint", "node.role==manager"]);
     await_no_proxy(worker);
     shop.check(manager, &["https://shop.test/"], "VERSION=four");
     manager.ok(&["down", "-p", "shop"]);

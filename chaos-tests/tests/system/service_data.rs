@@ -97,7 +97,7 @@ fn database_stays_with_its_latest_data_until_its_node_is_removed_by_force() {
     await_copies(2);
     let refused = up("node.hostname==n3");
     assert!(!refused.success && refused.stderr.contains("skep volume move"), "{refused:?}");
-    host.ok(&["volume", "rm", "--yes", "--now", "--on", "n3", "shop_data"]);
+    host.ok(&["volume", "rm", "--yes", "--discard-data", "--on", "n3", "shop_data"]);
     await_copies(1);
     host.ok(&["volume", "move", "shop_data", "n3"]);
     assert!(up("").success);
@@ -119,7 +119,8 @@ fn database_stays_with_its_latest_data_until_its_node_is_removed_by_force() {
     });
     assert_refused("rm");
 
-    host.ok(&["node", "rm", "--force", "n3"]);
+    assert!(host.fails(&["node", "rm", "--force", "n3"]).contains("--discard-data"));
+    host.ok(&["node", "rm", "--discard-data", "n3"]);
     assert!(up("").success);
     await_starts(host, 1);
     let status = host.ok(&["status"]);
@@ -132,7 +133,7 @@ fn host_that_leaves_and_joins_again_keeps_its_database() {
     let cluster = TestCluster::swarm(2, 1);
     let (manager, worker) = (cluster.host(1), cluster.host(2));
     manager.import_busybox();
-    manager.ok(&["swarm", "update", "--node-down-delay", "1s"]);
+    manager.ok(&["settings", "--node-down-delay", "1s"]);
     let deploy = "deploy: {placement: {constraints: [node.role==worker]}, update_config: {monitor: 100ms}}";
     let file = write_shop(manager, &format!("image: busybox, volumes: ['data:/data'], {deploy}"));
     manager.ok(&["up", "-p", "shop", "-f", &file]);

@@ -109,7 +109,7 @@ fn leader_whose_disk_hangs_gives_up_its_role_its_tasks_and_its_visitors() {
 
     let healthy = cluster.host(2).running();
     let frozen = FrozenDisk::new(cluster.host(1));
-    good.awaits("skep why", "n1 is out of service: its disk with");
+    good.awaits("skep why", "n1 is out of service\n  Cause: its disk with");
     assert_ne!(cluster.leader(2), 1);
     cluster.host(2).await_replicas("shop_web", "3/3");
     good.awaits(VISIT, "all work");
@@ -158,7 +158,7 @@ fn volume_that_cannot_leave_a_node_without_tunnels_can_be_promoted() {
 
     blocked.ok(&BLOCK_TUNNELS.replace("4789", "{ 4789, 7946 }"));
     good.awaits("skep why", "its tunnels get no answer");
-    good.awaits("skep volume promote --force --yes shop_data && echo accepted", "accepted");
+    good.awaits("skep restore shop_data --from standby --discard-data --yes && echo accepted", "accepted");
     good.awaits(VISIT, "all work");
     blocked.awaits("echo running: $(skep ps -q | wc -l)", "running: 0");
 }
@@ -263,7 +263,7 @@ fn volume_that_fills_the_disk_can_be_removed() {
     shell.ok(&format!("cd {data}/volumes/data/_data; fallocate -l 1G large || true; mkdir $(seq 2000) || true"));
     shell.ok("skep service scale -d db=0; skep service rm db");
     shell.awaits("skep ps -aq | wc -l", "0");
-    shell.awaits("skep volume rm --yes --now data && echo done", "done");
+    shell.awaits("skep volume rm --yes --discard-data data && echo done", "done");
     shell.awaits(&format!("test $(du -sxm {data} | cut -f1) -lt 100 && echo free"), "free");
 }
 
@@ -309,7 +309,7 @@ fn hung_helpers_are_replaced_and_a_node_without_tunnels_loses_its_visitors() {
     blocked.ok(BLOCK_TUNNELS);
     hung.awaits(VISIT, "all work");
     hung.awaits(via_forwarder, "forwarded");
-    good.awaits("skep why", "n3 is out of service: its tunnels get no answer");
+    good.awaits("skep why", "n3 is out of service\n  Cause: its tunnels get no answer");
     blocked.awaits(HEALTH, "503");
     blocked.ok(OPEN_TUNNELS);
     good.awaits("skep why", "No problems");
@@ -356,7 +356,7 @@ fn node_whose_dns_server_falls_silent_gets_no_new_tasks() {
     message[2] |= 0x80;
     server.send_to(&message[..len], client).unwrap();
 
-    good.awaits("skep why", "n2: its DNS servers have stopped answering");
+    good.awaits("skep why", "n2 cannot resolve names\n  Cause: its DNS servers have stopped answering");
     good.ok("skep service create --name first skep/whoami; skep service create --name web --replicas 2 skep/whoami");
     good.prints("skep ps -q --filter name=web | wc -l", "2");
 }
@@ -386,7 +386,7 @@ fn cluster_starts_again_after_a_year() {
         host.set_clock_offset_hours(365 * 24);
         host.start_daemon();
     }
-    manager.awaits("skep why", "n4 is down, and its certificate has expired");
+    manager.awaits("skep why", "n4 is down\n  Cause: its certificate has expired");
     worker.fails("skep why", "has expired");
 
     // The expired node also needs a valid join token.

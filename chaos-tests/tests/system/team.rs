@@ -135,7 +135,7 @@ fn each_role_only_passes_on_its_own_routes() {
     assert_passed(User { host, token: String::new() }, &[]);
     assert_passed(User { host, token: "skep_wrong".into() }, &[]);
     assert_passed(User::add(host, "support --role viewer"), &[FOR_VIEWERS]);
-    assert_passed(User::add(host, "ci --role deployer --app shop"), &[FOR_VIEWERS, FOR_DEPLOYERS]);
+    assert_passed(User::add(host, "ci --role deployer -p shop"), &[FOR_VIEWERS, FOR_DEPLOYERS]);
     let admin = User::add(host, "ops --role admin");
     let refused: Vec<_> = requests.iter().filter(|request| !admin.passes(request)).collect();
     assert!(refused.is_empty(), "{refused:?}");
@@ -152,7 +152,7 @@ fn team_shares_a_cluster_without_sharing_root() {
     write("key", "hunter2");
     write("key2", "hunter2b");
     let (admin, viewer) = (User::add(host, "ops --role admin"), User::add(host, "support --role viewer --expires 90d"));
-    let deployer = User::add(host, "ci --role deployer --app shop");
+    let deployer = User::add(host, "ci --role deployer -p shop");
     admin.ok("up -f blog.yaml");
 
     fs::create_dir(host.dir().join("web")).unwrap();
@@ -170,8 +170,8 @@ fn team_shares_a_cluster_without_sharing_root() {
         deployer.is_refused("up", reason);
     }
     shop("ports: ['8080:80'], x-routes: ['shop.test:80'], volumes: ['/data']");
-    deployer.is_refused("up", "skep app update shop --domain-add shop.test");
-    admin.ok("app update shop --domain-add shop.test --domain-add *.shop.test --port-add 8080");
+    deployer.is_refused("up", "skep app update -p shop --domain-add shop.test");
+    admin.ok("app update -p shop --domain-add shop.test --domain-add *.shop.test --port-add 8080");
     ["up", "rollback --yes", "service scale shop_web=2", "logs", "releases", "status"]
         .iter()
         .for_each(|line| drop(deployer.ok(line)));
@@ -229,7 +229,7 @@ fn application_on_one_host_stays_with_its_deployer_and_down_keeps_what_its_file_
     let cluster = TestCluster::swarm(1, 1);
     let host = cluster.host(1);
     host.import_busybox();
-    let (admin, deployer) = (User::add(host, "ops --role admin"), User::add(host, "ci --role deployer --app shop"));
+    let (admin, deployer) = (User::add(host, "ops --role admin"), User::add(host, "ci --role deployer -p shop"));
     fs::write(host.dir().join("site.conf"), "listen 80").unwrap();
     let shop = |volume: &str| {
         let base = "image: busybox, init: true, command: sleep 999, deploy: {update_config: {monitor: 100ms}}";
@@ -238,7 +238,7 @@ fn application_on_one_host_stays_with_its_deployer_and_down_keeps_what_its_file_
         let text = format!("name: shop\nservices: {{web: {{{base}, {mounts}}}}}\n{objects}");
         fs::write(host.dir().join("compose.yaml"), text).unwrap();
     };
-    admin.ok("secret create --app shop shop_key site.conf");
+    admin.ok("secret create -p shop shop_key site.conf");
     shop("old");
     admin.ok("up");
     shop("new");
@@ -274,7 +274,7 @@ fn refuse_indirect_attacks(host: &Host, deployer: &User<'_>) {
         deployer.is_refused("plan -f guess.yaml", "secret blog_key is reserved for blog");
     }
     deployer.is_refused("releases -p shop --diff 1 1 --show-values", "only admins may use --show-values");
-    host.ok(&["app", "update", "shop", "--domain-add", "skep.test"]);
+    host.ok(&["app", "update", "-p", "shop", "--domain-add", "skep.test"]);
     deployer.ok("service update -d --route skep.test/login:80 shop_web");
     assert!(host.fails(&["dashboard", "--route", "skep.test"]).contains("its own domain"));
 }
@@ -363,7 +363,7 @@ fn route_of_the_dashboard_works_on_a_worker_while_any_manager_is_down() {
     }
 
     wait_until("the route is removed", LIMIT, || {
-        let ran = first.run(&["dashboard", "--route-rm"]);
+        let ran = first.run(&["dashboard", "--no-route"]);
         (ran.success, format!("{ran:?}"))
     });
     await_status("none", "/login", "000");

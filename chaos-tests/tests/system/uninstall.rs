@@ -6,7 +6,7 @@ use skep_chaos_tests::{CommandOutput, Host, LIMIT, TestCluster, require_root, wa
 
 fn uninstall(host: &Host, flags: &[&str]) -> CommandOutput {
     let (data, run) = (host.data().display().to_string(), host.dir().join("run").display().to_string());
-    host.run(&[&["uninstall", "--force", "--data-root", &data, "--exec-root", &run], flags].concat())
+    host.run(&[&["uninstall", "--yes", "--data-root", &data, "--exec-root", &run], flags].concat())
 }
 
 /// Starts containers that create all kinds of objects on the host.
@@ -78,11 +78,11 @@ fn uninstall_removes_everything_but_the_data() {
         // The data directory is not deleted while it contains a mount, such as a volume's disk.
         let disk = host.data().join("volumes/kept").display().to_string();
         assert!(host.exec("mount", &["--bind", bound.to_str().unwrap(), &disk]).success);
-        let refused = uninstall(host, &["--delete-data"]);
+        let refused = uninstall(host, &["--discard-data"]);
         assert!(!refused.success && refused.stderr.contains(&format!("unmount {disk} first")), "{refused:?}");
         assert!(host.data().join("volumes/host-dir").exists(), "a rejected command must not delete any volume");
         assert!(host.exec("umount", &[&disk]).success);
-        let ran = uninstall(host, &["--delete-data"]);
+        let ran = uninstall(host, &["--discard-data"]);
         assert!(ran.success && !host.data().exists(), "{ran:?}");
         assert_eq!(std::fs::read_to_string(bound.join("mine")).unwrap(), "mine");
         std::fs::remove_file(bound.join("ended")).unwrap();
@@ -97,6 +97,6 @@ fn uninstall_refuses_to_delete_an_exec_root_that_contains_the_data() {
     let (exec, data) = (host.dir().join("outer"), host.dir().join("outer/data"));
     std::fs::create_dir_all(&data).unwrap();
     let roots = ["--data-root", data.to_str().unwrap(), "--exec-root", exec.to_str().unwrap()];
-    let error = host.fails(&[&["uninstall", "--force"], &roots[..]].concat());
+    let error = host.fails(&[&["uninstall", "--yes"], &roots[..]].concat());
     assert!(error.contains("contains the data") && data.exists(), "{error}");
 }

@@ -41,7 +41,7 @@ fn store_cluster(archive: &Path) {
     };
     host.start_daemon();
     skep(&format!("swarm init --advertise-addr {} --cert-expiry 87600h", host.addr()));
-    skep("swarm update --auto-rebalance 10m --manager-down-delay 1h --cleanup-threshold 99");
+    skep("settings --auto-rebalance 10m --manager-down-delay 1h --cleanup-threshold 99");
     skep("swarm join-token --expires 1h worker");
     skep("node update --label-add zone=garden n1");
 
@@ -70,14 +70,14 @@ fn store_cluster(archive: &Path) {
 
     // A route with a certificate, autoscaling, and the team.
     skep(&format!("secret create users {}", write("users", "ann:honey\n")));
-    skep("route settings --trusted-proxy 10.1.0.0/24");
+    skep("settings --trusted-proxy 10.1.0.0/24");
     skep(
         "service create --name web --route host=shop.test,port=8000,basic-auth=users \
          --label skep.autoscale=min=1,max=5,cpu=70% --label skep.prefer=zone skep/whoami",
     );
     await_route(host);
     skep("dashboard --no-open --route skep.test");
-    skep("user add ci --role deployer --app shop");
+    skep("user add ci --role deployer -p shop");
     skep("alert add --name hook http://127.0.0.1:9/hook");
 
     host.stop_daemon();

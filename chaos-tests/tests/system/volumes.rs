@@ -326,7 +326,7 @@ fn check_outage(cluster: &TestCluster, home: &str) {
     let (lost, others): (Vec<&Host>, Vec<&Host>) = cluster.hosts().partition(|host| host.name() == home);
     let refused = others[0].fails(&["node", "rm", home]);
     assert!(refused.contains("data (of db)"), "{refused}");
-    others[0].ok(&["swarm", "update", "--node-down-delay", "1s"]);
+    others[0].ok(&["settings", "--node-down-delay", "1s"]);
     let running = lost[0].running();
     lost[0].disconnect();
     wait_until("the task reports that its node is down", LIMIT, || {

@@ -77,7 +77,9 @@ fn why_and_the_first_page_name_the_cause_of_common_failures() {
         wait_until(&format!("the first page says {texts:?}"), LIMIT, || explains(first_page()));
     };
     CAUSES.iter().for_each(|(service, texts)| await_cause(&format!("broken_{service}"), texts));
-    assert!(skep(first, "status").contains("- service broken_constraint runs 0 of 1 tasks: no node satisfies"));
+    assert!(
+        skep(first, "status").contains("- service broken_constraint runs 0 of 1 tasks\n  Cause: no node satisfies")
+    );
     assert!(first.fails(&["why", "broken_prot"]).contains("broken_port"));
 
     assert!(!second.exec("dd", &["if=/dev/zero", &format!("of={disk}/junk"), "bs=1M"]).success);
@@ -113,8 +115,8 @@ fn mistakes_and_outages_get_true_causes_and_remedies_that_work() {
     let follow = |subject: &str, cause: &str| {
         let text = wait_for(&format!("'skep why' says {cause:?}"), LIMIT, || {
             let text = skep(manager, &format!("why {subject}"));
-            let problems = text.split("Notes:").next().unwrap().to_owned();
-            if problems.contains(cause) { Ok(problems) } else { Err(text) }
+            let mut problems = text.split("Notes:").next().unwrap().split("\n\n");
+            problems.find(|problem| problem.contains(cause)).map(str::to_owned).ok_or_else(|| text.clone())
         });
         let command = text.rsplit("'skep ").next().and_then(|rest| rest.split('\'').next()).unwrap();
         skep(manager, &command.replace("NODE", "n2"));
@@ -270,7 +272,7 @@ fn cleanup_removes_unused_images_and_keeps_releases_and_volumes() {
     skep(host, "volume create data");
     host.set_clock_offset_hours(0);
 
-    skep(host, "swarm update --cleanup-threshold 1");
+    skep(host, "settings --cleanup-threshold 1");
     wait_until("the node is cleaned up", LIMIT, || {
         let log = skep(host, "audit-log");
         (log.contains("cleanup of "), log)

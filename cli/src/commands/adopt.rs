@@ -29,7 +29,7 @@ use super::selection::{ComposeProjectArgs, check_name};
 use crate::client::Client;
 use crate::confirmation::confirm;
 use crate::converge::release;
-use crate::output::print_line;
+use crate::output::{OutputArg, print_line, print_warning};
 use crate::watcher::DetachArg;
 
 #[derive(clap::Args)]
@@ -37,8 +37,8 @@ pub(crate) struct AdoptArgs {
     /// Compose project, stack, service or container of Docker. Several become one application [default: list them]
     #[arg(value_name = "NAME[@NODE]")]
     names: Vec<String>,
-    /// Let Docker run the application again, on the data that it had. Also cancels a move
-    #[arg(long, requires = "names", conflicts_with_all = ["file", "routes", "output", "project_name"])]
+    /// Let Docker run the application of -p again, on the data that it had. Also cancels a move
+    #[arg(long, conflicts_with_all = ["file", "format", "routes", "output", "names"])]
     undo: bool,
     /// Name of the application in Skep [default: the name in Docker]
     #[arg(short, long, value_name = "NAME")]
@@ -66,19 +66,22 @@ pub(crate) struct AdoptArgs {
     yes: bool,
     #[command(flatten)]
     wait: DetachArg,
+    #[command(flatten)]
+    format: OutputArg,
 }
 
 pub(crate) async fn run(client: &Client, args: AdoptArgs) -> anyhow::Result<()> {
-    let Some(first) = args.names.first() else { return list::print(client).await };
+    if args.undo {
+        let name = args.project_name.as_ref().context("name the application with -p NAME")?;
+        return watch::undo(client, name, args.yes, args.dry_run, args.wait).await;
+    }
+    let Some(first) = args.names.first() else { return list::print(client, &args.format).await };
+    ensure!(args.format.is_for_people() || args.dry_run, "--format needs --dry-run, or no name");
     let name = match (&args.project_name, &args.names[..]) {
         (Some(name), _) => name.clone(),
         (None, [only]) => only.split('@').next().unwrap_or(only).to_owned(),
-        (None, _) if args.undo => bail!("--undo takes one application"),
         (None, _) => bail!("several things become one application: name it with --project-name"),
     };
-    if args.undo {
-        return watch::undo(client, &name, args.yes, args.dry_run, args.wait).await;
-    }
     check_name(&name).context("choose a name with --project-name")?;
     ensure_cluster(client).await?;
     if watch::resume(client, &name, args.wait).await? {
@@ -154,7 +157,12 @@ async fn adopt(
     let warnings = add_deployment(client, &plan, &files.project, &options, Action::Plan, &mut request).await?;
     warnings.into_iter().for_each(|warning| plan.remarks.warn(warning));
     let effect: AdoptionPlan = client.post_json(&format!("{path}/plan"), &request).await?;
-    report::print_plan(client, &mut plan, &files, &request, &effect).await?;
+    if args.format.is_for_people() {
+        report::print_plan(client, &mut plan, &files, &request, &effect).await?;
+    } else {
+        plan.remarks.warnings.iter().for_each(print_warning);
+        args.format.print(&effect)?;
+    }
     effect
         .problems
         .iter()

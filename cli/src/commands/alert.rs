@@ -11,7 +11,7 @@ use skep_model::units::describe_duration;
 
 use super::values::nanos;
 use crate::client::{Client, escape};
-use crate::output::{CollectedErrors, ListArgs, escape_controls, print_line, print_prose};
+use crate::output::{CollectedErrors, OutputArg, escape_controls, print_line, print_prose};
 
 const ALERTS_PATH: &str = "/skep/v1/alerts";
 const URL_LEN_MAX: u64 = 8192;
@@ -21,14 +21,11 @@ pub(crate) enum AlertCommand {
     /// Send a message to a webhook or by e-mail when a problem begins, and when it ends
     Add(AddArgs),
     /// List the receivers of alerts
-    #[command(visible_alias = "list")]
     Ls {
-        /// Format output: table, json, or a Go template such as '{{.Name}} {{.Open}}'
-        #[arg(long)]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
     /// Remove receivers of alerts
-    #[command(visible_alias = "remove")]
     Rm {
         /// Names of the receivers
         #[arg(required = true)]
@@ -43,11 +40,11 @@ pub(crate) enum AlertCommand {
 
 #[derive(clap::Args)]
 pub(crate) struct AddArgs {
-    /// Name of the receiver [default: its format]
+    /// Name of the receiver [default: its type]
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
     /// Format of the messages [default: chosen by the URL, or else json]
-    #[arg(long, value_parser = PossibleValuesParser::new(["json", "slack", "discord", "ntfy"]).try_map(parse_format))]
+    #[arg(long = "type", value_name = "TYPE", value_parser = PossibleValuesParser::new(["json", "slack", "discord", "ntfy"]).try_map(parse_format))]
     format: Option<AlertFormat>,
     /// Recipient of e-mails (repeatable)
     #[arg(long, value_name = "ADDRESS")]
@@ -73,6 +70,7 @@ fn parse_format(name: String) -> Result<AlertFormat, serde_json::Error> {
 #[serde(rename_all = "PascalCase")]
 struct ReceiverRow {
     name: String,
+    #[serde(rename = "Type")]
     format: AlertFormat,
     target: String,
     delay: String,
@@ -126,7 +124,7 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
     print_prose(&format!("Added {name}: {effect}. Try it with 'skep alert test {name}'."))
 }
 
-async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
+async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
     let row = |Receiver { name, format, target, delay, open, error }| ReceiverRow {
         name,
         format,
@@ -138,11 +136,11 @@ async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
     let rows: Vec<_> = client.get::<Vec<Receiver>>(ALERTS_PATH).await?.into_iter().map(row).collect();
     let columns = [
         ("Name", "NAME"),
-        ("Format", "FORMAT"),
+        ("Type", "TYPE"),
         ("Target", "TARGET"),
         ("Delay", "DELAY"),
         ("Open", "OPEN ALERTS"),
         ("Error", "ERROR"),
     ];
-    ListArgs::with_format(format).print_sorted("Name", &columns, &rows)
+    format.list().print_sorted("Name", &columns, &rows)
 }

@@ -3,18 +3,17 @@
 use serde::Serialize;
 use skep_api_types::application::{Access, AccessRequest};
 
+use super::selection::ApplicationArg;
 use crate::client::Client;
 use crate::converge::release::application_path;
-use crate::output::{ListArgs, print_line, print_note};
+use crate::output::{OutputArg, print_line, print_note};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum AppCommand {
     /// List applications with their deployers, and the domains and ports that they may use
-    #[command(visible_alias = "list")]
     Ls {
-        /// Format output: table, json, or a Go template such as '{{.Name}} {{.Trust}}'
-        #[arg(long)]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
     /// Grant domains and ports to an application, or make it trusted or confined
     Update(UpdateArgs),
@@ -23,8 +22,8 @@ pub(crate) enum AppCommand {
         /// Write to a file, instead of STDOUT
         #[arg(short, long, value_name = "FILE")]
         output: Option<std::path::PathBuf>,
-        /// Name of the application
-        name: String,
+        #[command(flatten)]
+        application: ApplicationArg,
     },
 }
 
@@ -49,8 +48,8 @@ pub(crate) struct UpdateArgs {
     /// Take a port back (repeatable)
     #[arg(long, value_name = "PORT", group = "change")]
     port_rm: Vec<String>,
-    /// Name of the application
-    name: String,
+    #[command(flatten)]
+    application: ApplicationArg,
 }
 
 #[derive(Serialize)]
@@ -89,10 +88,13 @@ pub(crate) async fn run(client: &Client, command: AppCommand) -> anyhow::Result<
                 ("Ports", "PORTS"),
                 ("Reason", "TRUSTED BECAUSE"),
             ];
-            ListArgs::with_format(format).print_sorted("Name", &columns, &rows)
+            format.list().print_sorted("Name", &columns, &rows)
         }
-        AppCommand::Export { output, name } => super::export::application(client, &name, output.as_deref()).await,
+        AppCommand::Export { output, application } => {
+            super::export::application(client, &application.name()?, output.as_deref()).await
+        }
         AppCommand::Update(args) => {
+            let name = args.application.name()?;
             let request = AccessRequest {
                 trust: (args.trust || args.confine).then_some(args.trust),
                 add_domains: args.domain_add,
@@ -100,11 +102,11 @@ pub(crate) async fn run(client: &Client, command: AppCommand) -> anyhow::Result<
                 add_ports: args.port_add,
                 remove_ports: args.port_rm,
             };
-            client.update(&format!("{}/access", application_path(&args.name)), &request).await?;
+            client.update(&format!("{}/access", application_path(&name)), &request).await?;
             if request.trust.is_some() {
                 print_note("Running containers keep their access until their services restart.");
             }
-            print_line(&args.name)
+            print_line(&name)
         }
     }
 }

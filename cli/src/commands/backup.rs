@@ -1,6 +1,5 @@
 //! `skep backup …`
 
-pub(crate) mod clusters;
 mod plan;
 pub(crate) mod repository;
 mod testing;
@@ -9,19 +8,18 @@ use hyper::Method;
 use repository::RepositoryArgs;
 use serde::Serialize;
 use skep_api_types::backup::{
-    AdoptionRequest, Backup, BackupKey, BackupList, BackupLocation, BackupRequest, PruneRequest, TargetRequest,
+    Backup, BackupKey, BackupList, BackupLocation, BackupRequest, PruneRequest, TargetRequest,
 };
 use skep_api_types::managed_volume::ManagedVolume;
 use skep_api_types::volume_operation::VolumeOperation;
 use skep_model::managed_volume::CopyState;
 
-use super::service::schedule::format_time;
 use super::volume::bind_mounts;
 use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
 use crate::confirmation::confirm;
 use crate::operations::{self, format_duration, print_escaped};
-use crate::output::{ListArgs, bytes, escape_controls, print_line, print_note, print_prose, print_warning};
+use crate::output::{OutputArg, bytes, escape_controls, format_time, print_line, print_note, print_warning};
 use crate::watcher::DetachArg;
 
 pub(super) const BACKUPS_PATH: &str = "/skep/v1/backups";
@@ -39,7 +37,7 @@ pub(crate) enum BackupCommand {
         repository: RepositoryArgs,
         /// Replace a target at another location
         #[arg(long)]
-        force: bool,
+        replace: bool,
         /// s3://BUCKET[/PREFIX], s3:https://HOST/BUCKET[/PREFIX], NODE:/PATH, or /PATH on this node
         target: String,
     },
@@ -57,9 +55,8 @@ pub(crate) enum BackupCommand {
         /// Only display IDs
         #[arg(short, long)]
         quiet: bool,
-        /// Format output: table, json, or a Go template such as '{{.ID}} {{.Volume}}'
-        #[arg(long, value_name = "FORMAT")]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
         /// Only list the backups of this volume
         volume: Option<String>,
     },
@@ -88,26 +85,12 @@ pub(crate) enum BackupCommand {
         #[command(flatten)]
         wait: DetachArg,
     },
-    /// End a drill, so that this cluster replaces the one from which it was restored
-    TakeOver {
-        /// Do not ask for confirmation
-        #[arg(short, long)]
-        yes: bool,
-    },
-    /// Treat the backups of another cluster in the target as this cluster's
-    Adopt {
-        /// Do not ask for confirmation
-        #[arg(short, long)]
-        yes: bool,
-        /// ID of the other cluster, from 'skep backup ls'
-        cluster: String,
-    },
 }
 
 pub(crate) async fn run(client: &Client, command: BackupCommand) -> anyhow::Result<()> {
     match command {
-        BackupCommand::Init { repository, force, target } => {
-            init(client, &TargetRequest { repository: repository.read(&target)?, force }).await
+        BackupCommand::Init { repository, replace, target } => {
+            init(client, &TargetRequest { repository: repository.read(&target)?, force: replace }).await
         }
         BackupCommand::Key => print_key(client).await,
         BackupCommand::Now { wait, volumes } => back_up(client, wait, BackupRequest { volumes }).await,
@@ -118,8 +101,6 @@ pub(crate) async fn run(client: &Client, command: BackupCommand) -> anyhow::Resu
             ended.iter().try_for_each(|it| print_line(&format!("The backups are intact: {} checked.", bytes(it.bytes))))
         }
         BackupCommand::Test(args) => testing::run(client, args).await,
-        BackupCommand::TakeOver { yes } => take_over(client, yes).await,
-        BackupCommand::Adopt { yes, cluster } => adopt(client, yes, cluster).await,
         BackupCommand::Prune { damaged: true, yes, wait } => prune_damaged(client, yes, wait).await,
         BackupCommand::Prune { wait, .. } => {
             maintain(client, wait, "prune").await?.iter().try_for_each(|_| print_line("Pruned the backups."))
@@ -150,51 +131,17 @@ async fn init(client: &Client, request: &TargetRequest) -> anyhow::Result<()> {
 }
 
 /// Says whether the cluster is a drill, and names the other clusters that have backups in the target.
-fn print_state(list: &BackupList) {
+pub(super) fn print_state(list: &BackupList) {
     if list.is_drill {
-        print_note("This cluster is a drill. It makes no backups until 'skep backup take-over'.");
+        print_note("This cluster is a drill. It makes no backups until 'skep recover --take-over'.");
     }
     for (id, &last) in &list.other_clusters {
         print_note(escape_controls(&format!(
             "The target also has backups of another cluster, up to {}. This one neither restores nor deletes them, \
-             unless you run 'skep backup adopt {id}'.",
+             unless you run 'skep recover --backups-of {id}'.",
             format_time(last)
         )));
     }
-}
-
-async fn take_over(client: &Client, is_confirmed: bool) -> anyhow::Result<()> {
-    let list: BackupList = client.get(BACKUPS_PATH).await?;
-    if !list.is_drill {
-        return print_line("This cluster is not a drill.");
-    }
-
-    // The original cluster has probably made more backups since the restore.
-    if let Err(error) = maintain(client, DetachArg { detach: false }, "refresh").await {
-        print_warning(format!("cannot look for newer backups: {error:#}"));
-    }
-    let list: BackupList = client.get(BACKUPS_PATH).await?;
-    for (id, &last) in &list.other_clusters {
-        print_warning(escape_controls(&format!(
-            "cluster {id} has made backups until {}, whose data is not here. To get it, run 'skep backup adopt {id}' \
-             and 'skep restore --all' before this cluster makes backups of its own",
-            format_time(last)
-        )));
-    }
-    let consequence = "This cluster then makes backups, runs scheduled jobs, orders certificates and sends alerts. The \
-                       original cluster must be gone for good, and what it has stored since the restore is not here.";
-    confirm(is_confirmed, consequence)?;
-    client.post(&format!("{BACKUPS_PATH}/take-over")).await?;
-    print_prose("This cluster has taken over, and is no longer a drill.")
-}
-
-async fn adopt(client: &Client, is_confirmed: bool, cluster: String) -> anyhow::Result<()> {
-    let consequence =
-        format!("This cluster then restores the backups of {cluster}, and deletes them when they expire.");
-    confirm(is_confirmed, &consequence)?;
-    let started = client.post_json(&format!("{BACKUPS_PATH}/adopt"), &AdoptionRequest { cluster }).await?;
-    operations::check(&DetachArg { detach: false }.watch(client, &started).await?)?;
-    print_line("Adopted the backups: 'skep backup ls' lists them.")
 }
 
 async fn prune_damaged(client: &Client, is_confirmed: bool, wait: DetachArg) -> anyhow::Result<()> {
@@ -203,10 +150,16 @@ async fn prune_damaged(client: &Client, is_confirmed: bool, wait: DetachArg) -> 
         return print_line("No backup is known to be damaged.");
     }
     for id in &damaged {
-        print_note(match backups.iter().find(|backup| backup.id == *id).map(BackupRow::from) {
-            Some(BackupRow { id, volume, time, .. }) => format!("{id}: {volume} of {time}"),
-            None => escape_controls(&format!("{id:.8}: not listed by this cluster")),
-        });
+        print_note(
+            match backups
+                .iter()
+                .find(|backup| backup.id == *id)
+                .map(|backup| BackupRow::new(backup, &OutputArg::default()))
+            {
+                Some(BackupRow { id, volume, time, .. }) => format!("{id}: {volume} of {time}"),
+                None => escape_controls(&format!("{id:.8}: not listed by this cluster")),
+            },
+        );
     }
     confirm(is_confirmed, "This deletes these backups, including their files that restic could still restore.")?;
     let started = client.post_json(&format!("{BACKUPS_PATH}/prune-damaged"), &PruneRequest { damaged }).await?;
@@ -221,7 +174,7 @@ async fn print_key(client: &Client) -> anyhow::Result<()> {
 }
 
 /// Starts `verify`, `prune` or `refresh`, and returns its operation once it has succeeded.
-async fn maintain(client: &Client, wait: DetachArg, action: &str) -> anyhow::Result<Vec<VolumeOperation>> {
+pub(super) async fn maintain(client: &Client, wait: DetachArg, action: &str) -> anyhow::Result<Vec<VolumeOperation>> {
     let started = read_json(client.send(Method::POST, &format!("{BACKUPS_PATH}/{action}")).await?).await?;
     let ended = wait.watch(client, &started).await?;
     operations::check(&ended).map(|()| ended)
@@ -243,7 +196,7 @@ async fn back_up(client: &Client, wait: DetachArg, request: BackupRequest) -> an
     }
     let ended = wait.watch(client, &started).await?;
     for backup in ended.iter().flat_map(|operation| &operation.backups) {
-        let BackupRow { id, volume, size, added, pause, .. } = BackupRow::from(backup);
+        let BackupRow { id, volume, size, added, pause, .. } = BackupRow::new(backup, &OutputArg::default());
         print_escaped(&match backup.volume.as_str() {
             "" => format!("Backed up the cluster's state as {id}: {size}, {added} added."),
             _ => format!("Backed up {volume} as {id}: {size}, {added} added, paused for {pause}."),
@@ -268,13 +221,13 @@ struct BackupRow {
     state: &'static str,
 }
 
-impl From<&Backup> for BackupRow {
-    fn from(backup: &Backup) -> Self {
+impl BackupRow {
+    fn new(backup: &Backup, format: &OutputArg) -> Self {
         Self {
             id: escape_controls(backup.short_id()),
             volume: escape_controls(if backup.volume.is_empty() { CLUSTER_STATE } else { &backup.volume }),
             replica: escape_controls(&backup.replica),
-            time: format_time(backup.time),
+            time: format.time(backup.time),
             size: bytes(backup.size),
             added: bytes(backup.added),
             pause: format_duration(backup.pause.duration()),
@@ -284,16 +237,19 @@ impl From<&Backup> for BackupRow {
     }
 }
 
-async fn list(client: &Client, quiet: bool, format: Option<String>, volume: Option<&str>) -> anyhow::Result<()> {
+async fn list(client: &Client, quiet: bool, format: OutputArg, volume: Option<&str>) -> anyhow::Result<()> {
     let list: BackupList = client.get(BACKUPS_PATH).await?;
     let selected = list.backups.iter().filter(|backup| volume.is_none_or(|name| name == backup.volume));
-    let rows: Vec<BackupRow> = selected.map(BackupRow::from).collect();
+    let rows: Vec<BackupRow> = selected.map(|backup| BackupRow::new(backup, &format)).collect();
+    if let Some(name) = volume.filter(|_| rows.is_empty() && !list.backups.is_empty() && !quiet) {
+        print_note(format!("No backup is of a volume with the full name {name}. 'skep backup ls' lists all."));
+    }
     if quiet {
         return rows.iter().try_for_each(|row| print_line(&row.id));
     }
     match &list.target {
         None => print_note("The cluster has no backup target. Choose one with 'skep backup init TARGET'."),
-        Some(target) if format.is_none() => {
+        Some(target) if format.is_for_people() => {
             print_note(escape_controls(&format!("Target: {target}")));
             print_state(&list);
         }
@@ -310,5 +266,5 @@ async fn list(client: &Client, quiet: bool, format: Option<String>, volume: Opti
         ("Cluster", "CLUSTER"),
         ("State", "STATE"),
     ];
-    ListArgs::with_format(format).print(&columns, &rows)
+    format.list().print(&columns, &rows)
 }

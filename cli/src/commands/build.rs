@@ -3,7 +3,6 @@
 mod agents;
 pub(super) mod compact_progress;
 pub(super) mod inputs;
-mod settings;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -390,8 +389,6 @@ fn read_standard_input() -> anyhow::Result<Body> {
 pub(crate) enum BuilderCommand {
     /// Build an image from a Dockerfile
     Build(Box<BuildArgs>),
-    /// Show or change the nodes and the limits for the builds of applications
-    Settings(settings::SettingsArgs),
     /// Remove build cache
     Prune {
         /// Accepted for compatibility with docker; all unused build cache is always removed
@@ -408,7 +405,6 @@ pub(crate) enum BuilderCommand {
 pub(crate) async fn run_builder(client: &Client, command: BuilderCommand) -> anyhow::Result<()> {
     match command {
         BuilderCommand::Build(args) => build(client, args).await,
-        BuilderCommand::Settings(args) => settings::run(client, args).await,
         BuilderCommand::Prune { keep_storage, prune, .. } => prune::run_builds(client, &prune, keep_storage).await,
     }
 }

@@ -9,7 +9,7 @@ use skep_api_types::system::Info;
 use skep_model::port::DATABASE_PORTS;
 
 use crate::client::{Client, escape, read_json};
-use crate::output::{escape_controls, print_findings};
+use crate::output::{CheckRow, OutputArg, print_findings};
 
 #[derive(clap::Args)]
 pub(crate) struct CheckArgs {
@@ -20,6 +20,8 @@ pub(crate) struct CheckArgs {
     /// Image whose pull is tried, with the cluster's login for its registry
     #[arg(long, requires = "online", default_value = "hello-world")]
     image: String,
+    #[command(flatten)]
+    pub(crate) format: OutputArg,
 }
 
 /// Runs `skep check --online`. Fails if something does not work.
@@ -31,15 +33,15 @@ pub(crate) async fn online(client: &Client, args: CheckArgs) -> anyhow::Result<(
     findings.extend(services);
 
     let mut rows = Vec::from_iter(findings.iter().map(|Finding { subject, problem }| match problem {
-        None => row("ok", subject, ""),
-        Some(problem) => row("error", subject, problem),
+        None => CheckRow::new("ok", subject, ""),
+        Some(problem) => CheckRow::new("error", subject, problem),
     }));
     if client.get::<BackupList>("/skep/v1/backups").await?.target.is_none() {
-        rows.push(row("warning", "backup target", "there is none: run 'skep backup init TARGET'"));
+        rows.push(CheckRow::new("warning", "backup target", "there is none: run 'skep backup init TARGET'"));
     }
     rows.extend(published_ports(client).await?);
-    print_findings(&rows)?;
-    let errors = rows.iter().filter(|row| row[0] == "error").count();
+    print_findings(&rows, &args.format)?;
+    let errors = rows.iter().filter(|row| row.result == "error").count();
     anyhow::ensure!(errors == 0, "checks that have failed: {errors}");
     Ok(())
 }
@@ -49,12 +51,8 @@ pub(crate) async fn node_ports(client: &Client) -> anyhow::Result<Vec<Finding>> 
     read_json(client.send(Method::POST, "/skep/v1/checks/ports").await?).await
 }
 
-fn row(mark: &str, subject: &str, text: &str) -> Vec<String> {
-    [mark, subject, text].map(|cell| escape_controls(cell).to_string()).into()
-}
-
 /// Returns table rows about the public ports of containers. On a manager, also covers the ports of services.
-pub(crate) async fn published_ports(client: &Client) -> anyhow::Result<Vec<Vec<String>>> {
+pub(crate) async fn published_ports(client: &Client) -> anyhow::Result<Vec<CheckRow>> {
     let mut warnings = Vec::new();
     let mut open = std::collections::BTreeSet::new();
     let swarm = client.get::<Info>("/info").await?.swarm;
@@ -86,5 +84,5 @@ pub(crate) async fn published_ports(client: &Client) -> anyhow::Result<Vec<Vec<S
     let scope = if swarm.nodes.unwrap_or(1) > 1 { "; for plain containers, run 'skep check' on each node" } else { "" };
     let mark = if warnings.is_empty() { "ok" } else { "warning" };
     warnings.push(format!("open to everybody: {list}{scope}"));
-    Ok(warnings.iter().map(|text| row(mark, "published ports", text)).collect())
+    Ok(warnings.iter().map(|text| CheckRow::new(mark, "published ports", text)).collect())
 }

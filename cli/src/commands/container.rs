@@ -16,10 +16,12 @@ use super::inspect::{InspectArgs, inspect};
 use super::logs::LogsArgs;
 use super::prune::{self, PruneArgs};
 use super::run::{ContainerCreateArgs, ResourceLimitArgs, create_request, restart_policy};
+use super::selection::ApplicationArg;
 use super::service::state;
 use super::stats::StatsArgs;
 use super::system::PsArgs;
 use crate::client::{Client, escape, is_not_found, read_json};
+use crate::local_files::open_sources;
 use crate::names::{Names, Target};
 use crate::output::{CollectedErrors, print_error, print_line, print_note, print_warning, socket};
 use crate::streams::{AttachedStreams, exit_code, forward_signals};
@@ -93,12 +95,12 @@ pub(crate) enum ContainerCommand {
         /// Name or ID of the container
         container: String,
     },
-    /// Export a container's files, or an application's Compose file
+    /// Export a container's filesystem as a tar archive
     Export {
         /// Write to a file, instead of STDOUT
         #[arg(short, long, value_name = "FILE")]
         output: Option<std::path::PathBuf>,
-        /// Name or ID of the container, or name of the application
+        /// Name or ID of the container
         name: String,
     },
     /// Create a new image from a container's changes
@@ -144,6 +146,8 @@ pub(crate) struct AttachOptions {
 #[derive(clap::Args)]
 #[command(mut_arg("containers", |arg| arg.help("Names or IDs of containers, or names of services")))]
 pub(crate) struct StartArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Attach STDOUT/STDERR and forward signals
     #[arg(short, long)]
     attach: bool,
@@ -190,6 +194,8 @@ pub(crate) struct ContainerNameArgs {
 #[derive(clap::Args)]
 #[command(mut_arg("containers", |arg| arg.help("Names or IDs of containers, or names of services")))]
 pub(crate) struct StopArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Seconds to wait before killing the container [default: 10]
     #[arg(short, long, alias = "time", allow_hyphen_values = true)]
     timeout: Option<i64>,
@@ -251,7 +257,7 @@ pub(crate) async fn run(client: &Client, command: ContainerCommand) -> anyhow::R
         ContainerCommand::Stats(args) => super::stats::stats(client, &args).await,
         ContainerCommand::Cp(args) => files::copy(client, &args).await,
         ContainerCommand::Diff { container } => files::diff(client, &container).await,
-        ContainerCommand::Export { output, name } => super::export::run(client, &name, output.as_deref()).await,
+        ContainerCommand::Export { output, name } => files::export(client, &name, output.as_deref()).await,
         ContainerCommand::Commit(args) => files::commit(client, &args).await,
     };
     done.map(|()| ExitCode::SUCCESS)
@@ -299,6 +305,12 @@ async fn create(client: &Client, args: ContainerCreateArgs) -> anyhow::Result<()
 }
 
 async fn run_container(client: &Client, args: RunArgs) -> anyhow::Result<ExitCode> {
+    let image = &args.create.line.name;
+    if !image.contains([':', '/']) && open_sources(&[], &[]).is_ok_and(|project| project.has_service(image)) {
+        print_note(format!(
+            "hint: this runs the image {image}. For the service of this project, use 'skep service run {image} COMMAND'"
+        ));
+    }
     let streams = args.create.streams(args.detach)?;
     if !args.detach {
         streams.check()?;
@@ -438,13 +450,14 @@ async fn for_each_name(
 
 async fn start(client: &Client, args: &StartArgs) -> anyhow::Result<ExitCode> {
     if !args.attach && !args.interactive {
-        let names = Names::new(client);
+        let names = args.application.resolver(client)?;
         return for_each_name(&args.names, async |name| match names.resolve(name).await? {
             Target::Container(name) => client.post(&format!("/containers/{}/start", escape(&name))).await,
             Target::Service(service) => state::start(client, &service).await,
         })
         .await;
     }
+    anyhow::ensure!(!args.application.is_given(), "cannot attach to a service: remove --attach and --interactive");
     let [name] = args.names.containers.as_slice() else {
         anyhow::bail!("cannot attach to several containers: specify only one, or remove --attach and --interactive")
     };
@@ -481,7 +494,7 @@ async fn update(client: &Client, args: &ContainerUpdateArgs) -> anyhow::Result<E
 async fn stop(client: &Client, args: &StopArgs, verb: &str) -> anyhow::Result<ExitCode> {
     let time = args.timeout.map(|time| format!("t={time}&")).unwrap_or_default();
     let signal = args.signal.as_ref().map(|signal| format!("signal={}", escape(signal))).unwrap_or_default();
-    let names = Names::new(client);
+    let names = args.application.resolver(client)?;
     let stop_one = async |name: &str| match names.resolve(name).await? {
         // A single replica restarts in its container.
         Target::Service(service) if verb == "stop" || service.replica.is_none() => {
@@ -491,7 +504,7 @@ async fn stop(client: &Client, args: &StopArgs, verb: &str) -> anyhow::Result<Ex
                 service.name
             );
             if verb == "stop" {
-                state::stop(client, &names, &service).await
+                state::stop(client, &Names::new(client), &service).await
             } else {
                 state::restart(client, &service).await
             }

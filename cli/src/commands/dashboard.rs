@@ -21,7 +21,7 @@ const ROUTE_PATH: &str = "/skep/v1/routes/dashboard";
 #[derive(clap::Args)]
 pub(crate) struct DashboardArgs {
     /// Local port to listen on [default: a free one]
-    #[arg(short, long, default_value_t = 0, hide_default_value = true)]
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
     port: u16,
     /// Only print the link, and do not open a browser
     #[arg(long)]
@@ -32,12 +32,12 @@ pub(crate) struct DashboardArgs {
     route: Option<String>,
     /// Remove the route of the dashboard
     #[arg(long, conflicts_with_all = ["port", "route"])]
-    route_rm: bool,
+    no_route: bool,
 }
 
 pub(crate) async fn run(client: &Client, args: DashboardArgs) -> anyhow::Result<()> {
     ensure!(!client.has_node(), "this command cannot be used with --node: the dashboard shows all nodes");
-    if args.route_rm {
+    if args.no_route {
         client.delete(ROUTE_PATH).await?;
         return print_line("The dashboard has no route now.");
     }

@@ -15,7 +15,7 @@ use skep_model::units::parse_duration;
 use crate::client::{Client, escape};
 use crate::confirmation::confirm;
 use crate::local_files::read_text;
-use crate::output::{ListArgs, escape_controls, print_line, print_prose, print_warning};
+use crate::output::{OutputArg, escape_controls, print_line, print_prose, print_warning};
 use crate::watcher::Watcher;
 
 const DNS_PATH: &str = "/skep/v1/dns";
@@ -26,7 +26,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) enum DnsCommand {
     /// Let the cluster create the records of its routes, and keep them pointing at working nodes
     ///
-    /// The managers store the credential. The cluster only changes records that it has created or that you let it adopt,
+    /// The managers store the credential. The cluster only changes records that it has created or that you let it manage,
     /// and also obtains certificates through DNS, so that wildcards and private servers get them.
     Connect {
         /// Time for which resolvers may keep a record [default: 20s, or the provider's minimum]
@@ -36,14 +36,12 @@ pub(crate) enum DnsCommand {
         provider: ProviderArgs,
     },
     /// List the domains of routes, with their addresses
-    #[command(visible_alias = "list")]
     Ls {
-        /// Format output: table, json, or a Go template such as '{{.Name}} {{.Addresses}}'
-        #[arg(long, value_name = "FORMAT")]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
     /// Let the cluster replace address records that it has not created
-    Adopt {
+    Manage {
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
@@ -109,7 +107,7 @@ pub(crate) async fn run(client: &Client, command: DnsCommand) -> anyhow::Result<
     match command {
         DnsCommand::Connect { ttl, provider } => connect(client, provider.read()?, ttl.as_deref()).await,
         DnsCommand::Ls { format } => print_names(&client.get(DNS_PATH).await?, format),
-        DnsCommand::Adopt { yes, hosts } => adopt(client, &hosts, yes).await,
+        DnsCommand::Manage { yes, hosts } => manage(client, &hosts, yes).await,
         DnsCommand::Disconnect => {
             client.post(&format!("{DNS_PATH}/disconnect")).await?;
             print_prose("Disconnected. The records stay as they are, and no longer follow the nodes.")
@@ -150,7 +148,7 @@ async fn connect(client: &Client, provider: DnsProvider, ttl: Option<&str>) -> a
     print_result(&status)
 }
 
-async fn adopt(client: &Client, hosts: &[String], is_confirmed: bool) -> anyhow::Result<()> {
+async fn manage(client: &Client, hosts: &[String], is_confirmed: bool) -> anyhow::Result<()> {
     let status: DnsStatus = client.get(DNS_PATH).await?;
     let new: BTreeSet<IpAddr> = status.node_addresses.values().flatten().copied().collect();
     let is_named = |name: &&DnsName| hosts.iter().any(|host| Route::at(host).host == name.host);
@@ -195,7 +193,7 @@ async fn settle(client: &Client) -> anyhow::Result<DnsStatus> {
 
 /// Prints the names after a change, and fails if the provider has refused one.
 fn print_result(status: &DnsStatus) -> anyhow::Result<()> {
-    print_names(status, None)?;
+    print_names(status, OutputArg::default())?;
     let has_failed = status.names.iter().any(|name| !name.problem.is_empty());
     anyhow::ensure!(!has_failed, "the provider has not accepted all records: the cluster keeps trying");
     Ok(())
@@ -211,7 +209,7 @@ struct NameRow {
     note: String,
 }
 
-fn print_names(status: &DnsStatus, format: Option<String>) -> anyhow::Result<()> {
+fn print_names(status: &DnsStatus, format: OutputArg) -> anyhow::Result<()> {
     let row = |name: &DnsName| {
         let note = match name.state {
             _ if !name.problem.is_empty() => name.problem.clone(),
@@ -228,9 +226,9 @@ fn print_names(status: &DnsStatus, format: Option<String>) -> anyhow::Result<()>
             note: escape_controls(&note),
         }
     };
-    let is_table = format.is_none();
+    let is_table = format.is_for_people();
     let columns = [("Name", "NAME"), ("State", "RECORDS"), ("Addresses", "ADDRESSES"), ("Note", "NOTE")];
-    ListArgs::with_format(format).print(&columns, &status.names.iter().map(row).collect::<Vec<_>>())?;
+    format.list().print(&columns, &status.names.iter().map(row).collect::<Vec<_>>())?;
 
     let foreign = status.names.iter().filter(|name| name.state == DnsNameState::Foreign);
     let foreign: Vec<String> = foreign.map(|name| name.host.replace('*', "\\*")).collect();
@@ -239,7 +237,7 @@ fn print_names(status: &DnsStatus, format: Option<String>) -> anyhow::Result<()>
     } else if is_table && !foreign.is_empty() {
         let hosts = foreign.join(" ");
         print_prose(&format!(
-            "\nForeign records do not follow the nodes. To change that, run 'skep dns adopt {hosts}'."
+            "\nForeign records do not follow the nodes. To change that, run 'skep dns manage {hosts}'."
         ))?;
     }
     Ok(())

@@ -6,16 +6,20 @@ use skep_api_types::Created;
 use skep_api_types::exec::{Exec, ExecConfig, ExecStart};
 
 use super::command_line::CommandLine;
+use super::selection::ApplicationArg;
 use super::values::{environment, file_lines};
 use crate::client::{Client, escape};
-use crate::names::{Names, Target};
+use crate::names::Target;
 use crate::streams::{AttachedStreams, exit_code, has_terminal};
 
 #[derive(clap::Args)]
 #[command(mut_arg("command_line", |arg| arg
     .value_name("NAME [COMMAND] [ARG]")
     .help("Name of a container, a service or a replica such as web.2, followed by the command and its arguments")))]
+#[command(mut_arg("environment", crate::commands::selection::only_before_command))]
 pub(crate) struct ExecArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Detached mode: run command in the background
     #[arg(short, long)]
     detach: bool,
@@ -52,7 +56,10 @@ pub(crate) struct ExecArgs {
 
 pub(super) async fn exec(client: &Client, mut args: ExecArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(!args.line.command.is_empty(), "specify the command to run in container {}", args.line.name);
-    let target = Names::new(client).resolve(&args.line.name).await?;
+    let target = args.application.resolver(client)?.resolve(&args.line.name).await?;
+    if matches!(target, Target::Service(_)) {
+        super::selection::check_variables(&args.env, "exec")?;
+    }
     if matches!(target, Target::Service(_)) && !(args.interactive || args.tty || args.detach) {
         // These are the defaults of `docker compose exec`.
         args.interactive = true;

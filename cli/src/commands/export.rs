@@ -1,4 +1,4 @@
-//! `skep export`: the files of a container, as in Docker, or the Compose file of an application.
+//! `skep app export`: writes the Compose file of an application.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -6,30 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
-use skep_api_types::application::Application;
-use skep_api_types::container::Container;
 use skep_api_types::image::Image;
 use skep_api_types::network::{Network, NetworkCreate};
 use skep_compose::export::Export;
 use skep_model::owner::NAMESPACE_LABEL;
 
-use super::{deployment, files};
-use crate::client::{Client, escape};
-use crate::converge::release::application_path;
-use crate::output::{print_note, print_text};
-
-pub(super) async fn run(client: &Client, name: &str, output: Option<&Path>) -> anyhow::Result<()> {
-    // A host that is no manager knows no applications.
-    if !matches!(client.find::<Application>(&application_path(name)).await, Ok(Some(_))) {
-        return files::export(client, name, output).await;
-    }
-    let container = client.find::<Container>(&format!("/containers/{}/json", escape(name))).await;
-    if !matches!(container, Ok(Some(found)) if found.name.strip_prefix('/') == Some(name)) {
-        return application(client, name, output).await;
-    }
-    print_note(format!("exporting the container {name}: for the application, use 'skep app export {name}'"));
-    files::export(client, name, output).await
-}
+use super::deployment;
+use crate::client::Client;
+use crate::output::print_text;
 
 pub(super) async fn application(client: &Client, name: &str, output: Option<&Path>) -> anyhow::Result<()> {
     let mut services = deployment::services(client, name).await?;

@@ -13,8 +13,8 @@ use hyper::{Method, Response};
 use skep_api_types::Created;
 use skep_api_types::container::{FilesystemChange, PathStat};
 
+use super::selection::ApplicationArg;
 use crate::client::{Client, escape, read_json};
-use crate::names::Names;
 use crate::output::{print_line, print_note};
 use crate::pipes::{Body, read_body_with, streamed_body};
 
@@ -23,6 +23,8 @@ const DIRECTORY: u32 = 1 << 31;
 
 #[derive(clap::Args)]
 pub(crate) struct CopyArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Archive mode (copy all uid/gid information)
     #[arg(short, long)]
     archive: bool,
@@ -78,10 +80,10 @@ impl<'a> CopyLocation<'a> {
 pub(crate) async fn copy(client: &Client, args: &CopyArgs) -> anyhow::Result<()> {
     match (CopyLocation::parse(&args.source), CopyLocation::parse(&args.target)) {
         (CopyLocation::Container { name, path }, CopyLocation::Local(target)) => {
-            copy_out(client, args, &Names::new(client).container(name).await?, path, target).await
+            copy_out(client, args, &args.application.resolver(client)?.container(name).await?, path, target).await
         }
         (CopyLocation::Local(source), CopyLocation::Container { name, path }) => {
-            copy_in(client, args, source, &Names::new(client).container(name).await?, path).await
+            copy_in(client, args, source, &args.application.resolver(client)?.container(name).await?, path).await
         }
         (CopyLocation::Container { .. }, CopyLocation::Container { .. }) => {
             anyhow::bail!("copying between containers is not supported")

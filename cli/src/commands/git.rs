@@ -12,11 +12,11 @@ use skep_api_types::preview::Settings;
 use skep_model::SecretBytes;
 use skep_model::git::GitSpec;
 
-use super::selection::{ApplicationArg, ProjectSelectionArgs};
+use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
 use crate::converge::release::application_path;
 use crate::local_files::read_text;
-use crate::output::{ListArgs, ago, escape_controls, print_line, print_note, print_prose, print_warning};
+use crate::output::{OutputArg, escape_controls, print_line, print_note, print_prose, print_warning};
 use crate::progress::for_each_object;
 use crate::watcher::Watcher;
 
@@ -29,11 +29,9 @@ pub(crate) enum GitCommand {
     /// Deploy each commit of a branch, and print the deploy key. Repeat it to change the settings
     Add(Box<AddArgs>),
     /// List the repositories with their last check, and the state of each branch
-    #[command(visible_alias = "list")]
     Ls {
-        /// Format output: table, json, or a Go template such as '{{.Branch}} {{.State}}'
-        #[arg(long)]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
     /// Show the log of the last build and deployment of a branch
     Logs {
@@ -58,17 +56,16 @@ pub(crate) enum GitCommand {
     /// Deploy new commits again, after a pause or a rollback
     Resume(ApplicationArg),
     /// Forget a repository and its keys. The application keeps running, and its previews expire
-    #[command(visible_alias = "remove")]
     Rm(ApplicationArg),
 }
 
 #[derive(clap::Args)]
+#[command(mut_arg("project_name", |name| name.help("Name of the application [default: that of the repository]")))]
 pub(crate) struct AddArgs {
     /// Address of the repository: git@HOST:PATH, ssh://USER@HOST:PORT/PATH or https://HOST/PATH
     url: String,
-    /// Name of the application [default: that of the repository, with the suffix of --env]
-    #[arg(short, long, value_name = "NAME")]
-    project_name: Option<String>,
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Branch whose commits become releases
     #[arg(long, default_value = "main")]
     branch: String,
@@ -87,9 +84,6 @@ pub(crate) struct AddArgs {
     /// Compose file in that directory (repeatable) [default: compose.yaml]
     #[arg(short, long, value_name = "FILE")]
     file: Vec<String>,
-    /// Environment, as for 'skep up --env'
-    #[arg(long, value_name = "NAME")]
-    env: Option<String>,
     /// File with a token or USER:PASSWORD for HTTPS, or - for standard input
     #[arg(long, value_name = "FILE")]
     token_file: Option<String>,
@@ -116,20 +110,6 @@ pub(crate) struct BranchArgs {
     branch: Option<String>,
 }
 
-impl GitCommand {
-    /// Returns the context that the project in this directory names.
-    pub(crate) fn context(&self) -> anyhow::Result<Option<String>> {
-        match self {
-            Self::Add(args) => ProjectSelectionArgs::of_environment(args.env.clone()).context(),
-            Self::Ls { .. } => ProjectSelectionArgs::default().context(),
-            Self::Logs { branch, .. } | Self::Retry { branch, .. } => branch.application.context(),
-            Self::Check(application) | Self::Pause(application) | Self::Resume(application) | Self::Rm(application) => {
-                application.context()
-            }
-        }
-    }
-}
-
 pub(crate) async fn run(client: &Client, command: GitCommand) -> anyhow::Result<()> {
     match command {
         GitCommand::Add(args) => add(client, *args).await,
@@ -138,7 +118,7 @@ pub(crate) async fn run(client: &Client, command: GitCommand) -> anyhow::Result<
         GitCommand::Check(application) => {
             let name = choose(client, &application).await?;
             client.post(&path(&name, "/check")).await?;
-            print_table(&[require_readable(await_check(client, &name).await?)?], None)
+            print_table(&[require_readable(await_check(client, &name).await?)?], OutputArg::default())
         }
         GitCommand::Retry { branch: BranchArgs { application, branch }, yes } => {
             let name = choose(client, &application).await?;
@@ -169,7 +149,7 @@ fn path(application: &str, operation: &str) -> String {
     format!("{GIT_PATH}/{}{operation}", escape(application))
 }
 
-async fn list(client: &Client) -> anyhow::Result<Vec<Repository>> {
+pub(super) async fn list(client: &Client) -> anyhow::Result<Vec<Repository>> {
     client.get(GIT_PATH).await
 }
 
@@ -223,10 +203,11 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
         directory: args.directory.unwrap_or_default(),
         files: args.file,
         skips_override: true,
-        environment: args.env.clone().unwrap_or_default(),
+        environment: args.application.env.clone().unwrap_or_default(),
     };
     spec.validate().map_err(anyhow::Error::msg)?;
-    let name = args.project_name.map_or_else(|| default_name(&spec), Ok)?;
+    let project = args.application.project_name.map_or_else(|| default_name(&spec), Ok)?;
+    let name = ApplicationArg { project_name: Some(project), env: args.application.env }.name()?;
     super::selection::check_name(&name)?;
     if let Some(before) = list(client).await?.iter().find(|it| it.application.eq_ignore_ascii_case(&name)) {
         confirm_change(&name, &before.spec, &spec, args.yes)?;
@@ -266,8 +247,7 @@ async fn add(client: &Client, args: AddArgs) -> anyhow::Result<()> {
     print_first_check(await_check(client, &name).await?)
 }
 
-/// Returns the name of the repository, with the suffix of the environment. Fails if the project in this directory has
-/// another name.
+/// Returns the name of the repository. Fails if the project in this directory has another name.
 fn default_name(spec: &GitSpec) -> anyhow::Result<String> {
     let last = spec.url.trim_end_matches('/').rsplit(['/', ':']).next().unwrap_or_default();
     let base = last.trim_end_matches(".git").to_lowercase().replace('.', "-");
@@ -276,7 +256,7 @@ fn default_name(spec: &GitSpec) -> anyhow::Result<String> {
             "the repository is called {base}, but the project here {local}: name the application with -p NAME"
         );
     }
-    Ok(if spec.environment.is_empty() { base } else { format!("{base}-{}", spec.environment) })
+    Ok(base)
 }
 
 /// Asks before the application gets other code, or loses previews.
@@ -333,7 +313,7 @@ struct BranchRow {
     details: String,
 }
 
-fn rows(repository: &Repository) -> Vec<BranchRow> {
+fn rows(repository: &Repository, format: &OutputArg) -> Vec<BranchRow> {
     let unread = [Branch {
         name: repository.spec.branch.clone(),
         application: repository.application.clone(),
@@ -351,16 +331,16 @@ fn rows(repository: &Repository) -> Vec<BranchRow> {
             commit: branch.commit.clone(),
             subject: escape_controls(&branch.subject),
             state,
-            since: ago(branch.since),
-            checked: repository.checked_at.map_or_else(|| "never".to_owned(), ago),
+            since: format.time(branch.since),
+            checked: repository.checked_at.map_or_else(|| "never".to_owned(), |time| format.time(time)),
             details: escape_controls(details.lines().next().unwrap_or_default()),
         }
     };
     branches.iter().map(row).collect()
 }
 
-fn print_table(repositories: &[Repository], format: Option<String>) -> anyhow::Result<()> {
-    if format.as_deref() == Some("json") {
+fn print_table(repositories: &[Repository], format: OutputArg) -> anyhow::Result<()> {
+    if format.is_json() {
         return repositories.iter().try_for_each(|repository| print_line(&serde_json::to_string(repository)?));
     }
     let columns = [
@@ -371,7 +351,9 @@ fn print_table(repositories: &[Repository], format: Option<String>) -> anyhow::R
         ("Checked", "CHECKED"),
         ("Details", "DETAILS"),
     ];
-    ListArgs::with_format(format).print(&columns, &repositories.iter().flat_map(rows).collect::<Vec<_>>())
+    format
+        .list()
+        .print(&columns, &repositories.iter().flat_map(|repository| rows(repository, &format)).collect::<Vec<_>>())
 }
 
 /// Prints the main branch of each repository, for `skep status`.
@@ -386,7 +368,7 @@ pub(super) async fn print_summary(client: &Client) -> anyhow::Result<()> {
         });
     }
     print_line("")?;
-    print_table(&repositories, None)
+    print_table(&repositories, OutputArg::default())
 }
 
 async fn logs(client: &Client, args: &BranchArgs, follows: bool) -> anyhow::Result<()> {

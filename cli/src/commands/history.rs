@@ -1,15 +1,17 @@
 //! `skep history`: lists what has happened, in order of time.
 
-use hyper::Method;
 use skep_api_types::monitoring::History;
 use skep_model::history::{EventKind, HistoryEvent};
 
 use super::logs::to_timestamp;
-use super::service::schedule::format_time;
+use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
-use crate::output::{ListArgs, Tone, escape_controls, hang, print_line, print_note, print_warning, terminal_width};
+use crate::output::{
+    OutputArg, Tone, escape_controls, format_time, hang, print_line, print_note, print_warning, terminal_width,
+};
 
 #[derive(clap::Args)]
+#[command(mut_arg("project_name", |name| name.help("Name of an application [default: the whole cluster]")))]
 pub(crate) struct HistoryArgs {
     /// Show the events since a time, such as 42m, 7d or '2026-05-01 23:00' [default: 24h, or a day before --until]
     #[arg(long, value_name = "TIME")]
@@ -17,31 +19,29 @@ pub(crate) struct HistoryArgs {
     /// Show the events before a time
     #[arg(long, value_name = "TIME", default_value = "", hide_default_value = true)]
     until: String,
-    /// Format output: table, json, or a Go template such as '{{.Time}} {{.Text}}'
-    #[arg(long, value_name = "FORMAT")]
-    format: Option<String>,
-    /// Name of an application [default: the whole cluster]
-    #[arg(default_value = "", hide_default_value = true)]
-    application: String,
+    #[command(flatten)]
+    format: OutputArg,
+    #[command(flatten)]
+    application: ApplicationArg,
+    /// The argument of `docker history`.
+    #[arg(hide = true)]
+    image: Option<String>,
 }
 
 pub(crate) async fn run(client: &Client, args: HistoryArgs) -> anyhow::Result<()> {
+    if let Some(name) = &args.image {
+        anyhow::bail!("use 'skep history -p {name}' for an application, or 'skep image history {name}' for an image");
+    }
+    let application = args.application.given()?.unwrap_or_default();
     let until = to_timestamp(&args.until);
     let day_before =
         skep_model::Timestamp::parse(&until).map(|time| (time.as_nanos() / 1_000_000_000 - 86_400).to_string());
     let since = to_timestamp(args.since.as_deref().or(day_before.as_deref()).unwrap_or("24h"));
     let [since, until] = [since, until].map(|time| escape(&time));
-    let path = format!("/skep/v1/history?application={}&since={since}&until={until}", escape(&args.application));
-    let history = client.get(&path).await;
-    if history.is_err()
-        && !args.application.is_empty()
-        && client.send(Method::GET, &format!("/images/{}/json", args.application)).await.is_ok()
-    {
-        print_note(format!("hint: for the layers of the image, use 'skep image history {}'", args.application));
-    }
-    let History { events, warnings } = history?;
-    if args.format.as_ref().is_some_and(|format| format != "table") {
-        ListArgs::with_format(args.format).print(&[("Time", "TIME"), ("Kind", "KIND"), ("Text", "TEXT")], &events)?;
+    let path = format!("/skep/v1/history?application={}&since={since}&until={until}", escape(&application));
+    let History { events, warnings } = client.get(&path).await?;
+    if !args.format.is_for_people() {
+        args.format.list().print(&[("Time", "TIME"), ("Kind", "KIND"), ("Text", "TEXT")], &events)?;
     } else if events.is_empty() {
         print_note("Nothing has happened in this time. To look further back, use --since 7d.");
     } else {

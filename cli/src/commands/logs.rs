@@ -6,11 +6,12 @@ use hyper::Method;
 use skep_api_types::commands::TaskLogLine;
 use skep_api_types::container::Container;
 
+use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
-use crate::names::{Names, Target, full_name};
+use crate::names::{Target, full_name};
 use crate::output::log_text::only_colours;
-use crate::output::print_note;
+use crate::output::{OutputArg, print_note};
 use crate::progress::for_each_object;
 use crate::streams::for_each_frame;
 
@@ -29,13 +30,14 @@ pub(crate) struct LogsArgs {
     /// Only show the lines of this release
     #[arg(long, value_name = "NUMBER")]
     release: Option<u64>,
-    /// Name of the application [default: that of the Compose file in this directory or a parent]
-    #[arg(short, long, value_name = "NAME")]
-    project_name: Option<String>,
+    #[command(flatten)]
+    application: ApplicationArg,
+    #[command(flatten)]
+    format: OutputArg,
     /// Name or ID of a container, or names of services or replicas such as web.2 [default: all
     /// services of the application]
     #[arg(value_name = "NAME")]
-    names: Vec<String>,
+    pub(crate) names: Vec<String>,
 }
 
 /// The options that make the nodes filter a log.
@@ -97,8 +99,7 @@ impl LogOptions {
 
 /// Prints the logs of a container, or the merged logs of services.
 pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> {
-    let mut names = Names::new(client);
-    names.application = args.project_name.or(names.application);
+    let mut names = args.application.resolver(client)?;
     names.guesses = true;
     let query = format!("details={}&{}", args.options.details, args.options.query());
     let is_search = args.filter != LineFilter::default() || args.context.is_some() || args.release.is_some();
@@ -112,6 +113,10 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
                     "{name} is not a service: the logs of containers are not merged"
                 );
                 anyhow::ensure!(!is_search, "{name} is a container, and only the logs of services can be searched");
+                anyhow::ensure!(
+                    args.format.is_for_people(),
+                    "{name} is a container, and --format is only for services"
+                );
                 return container_logs(client, &name, &query).await;
             }
             // The logs of a service outlive it.
@@ -144,6 +149,9 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
         if line.is_warning {
             print_note(crate::output::escape_controls(line.text.trim_end()));
             return Ok(());
+        }
+        if !args.format.is_for_people() {
+            return args.format.print(&line);
         }
         Ok(std::io::stdout().write_all(only_colours(&format.apply(&line)).as_bytes())?)
     });
@@ -275,7 +283,7 @@ mod tests {
     #[test]
     fn printed_times_can_be_pasted() {
         let time = skep_model::Timestamp::from_nanos(1_800_000_000_000_000_000);
-        for text in [crate::commands::service::schedule::format_time(time), "2027-01-15 08:00 UTC".to_owned()] {
+        for text in [crate::output::format_time(time), "2027-01-15 08:00 UTC".to_owned()] {
             assert_eq!(skep_model::Timestamp::parse(&to_timestamp(&text)), Some(time), "{text}");
         }
         for text in ["9:30", "2d12h", "2027-01-15", "1800000000", "2027-01-15T09:00:00+01:00"] {

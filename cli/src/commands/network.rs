@@ -10,7 +10,7 @@ use skep_api_types::network::{
 use super::prune::{self, PruneArgs};
 use super::values::to_map;
 use crate::client::{Client, escape, is_not_found};
-use crate::output::{CollectedErrors, FormatArg, ListArgs, print_line, short_id};
+use crate::output::{CollectedErrors, FormatArg, ListArgs, OutputArg, print_line, short_id};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NetworkCommand {
@@ -85,6 +85,8 @@ pub(crate) enum NetworkCommand {
     },
     /// Check the networks of this node for problems
     Diagnose {
+        #[command(flatten)]
+        format: OutputArg,
         /// Only check this network or service
         name: Option<String>,
     },
@@ -206,16 +208,17 @@ pub(crate) async fn run(client: &Client, command: NetworkCommand) -> anyhow::Res
             let request = DisconnectRequest { container, force };
             client.update(&format!("/networks/{}/disconnect", escape(&network)), &request).await
         }
-        NetworkCommand::Diagnose { name } => diagnose(client, &name.unwrap_or_default()).await,
+        NetworkCommand::Diagnose { format, name } => diagnose(client, &name.unwrap_or_default(), &format).await,
         NetworkCommand::Prune(args) => prune::run(client, prune::PruneKind::Networks, &args).await,
     }
 }
 
 /// Prints the result of each check. Fails if there is a problem.
-async fn diagnose(client: &Client, name: &str) -> anyhow::Result<()> {
+async fn diagnose(client: &Client, name: &str, format: &OutputArg) -> anyhow::Result<()> {
     let findings: Vec<Finding> = client.get(&format!("/skep/v1/networks/diagnose?name={}", escape(name))).await?;
-    for Finding { subject, problem } in &findings {
+    for finding @ Finding { subject, problem } in &findings {
         match problem {
+            _ if !format.is_for_people() => format.print(finding)?,
             None => print_line(&format!("ok       {subject}"))?,
             Some(problem) => print_line(&format!("problem  {subject}: {problem}"))?,
         }

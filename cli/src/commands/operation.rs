@@ -6,7 +6,7 @@ use skep_api_types::operation::{Operation, OperationState};
 
 use crate::client::{Client, escape};
 use crate::operations::print_escaped;
-use crate::output::{ListArgs, ago, escape_controls, print_line};
+use crate::output::{OutputArg, escape_controls, print_line};
 use crate::watcher::Watcher;
 
 const PATH: &str = "/skep/v1/all-operations";
@@ -14,14 +14,12 @@ const PATH: &str = "/skep/v1/all-operations";
 #[derive(clap::Subcommand)]
 pub(crate) enum OperationCommand {
     /// List the operations that run or wait
-    #[command(alias = "list")]
     Ls {
         /// Also show the last 200 that have ended
         #[arg(short, long)]
         all: bool,
-        /// Format the output with a Go template, or as json
-        #[arg(long)]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
     /// Show the progress of an operation until it ends, and fail unless it has succeeded
     Watch {
@@ -55,10 +53,10 @@ struct Row {
     details: String,
 }
 
-async fn list(client: &Client, all: bool, format: Option<String>) -> anyhow::Result<()> {
+async fn list(client: &Client, all: bool, format: OutputArg) -> anyhow::Result<()> {
     let mut operations: Vec<Operation> = client.get(PATH).await?;
     operations.retain(|operation| all || !operation.state.has_ended());
-    if format.as_deref() == Some("json") {
+    if format.is_json() {
         return operations.iter().try_for_each(|operation| print_line(&serde_json::to_string(operation)?));
     }
     let rows = operations.iter().map(|operation| Row {
@@ -66,7 +64,7 @@ async fn list(client: &Client, all: bool, format: Option<String>) -> anyhow::Res
         title: escape_controls(&operation.title),
         author: escape_controls(operation.author.as_deref().unwrap_or("(cluster)")),
         state: operation.state,
-        since: ago(operation.since),
+        since: format.time(operation.since),
         details: escape_controls(&operation.details),
     });
     let columns = [
@@ -77,7 +75,7 @@ async fn list(client: &Client, all: bool, format: Option<String>) -> anyhow::Res
         ("Since", "SINCE"),
         ("Details", "DETAILS"),
     ];
-    ListArgs::with_format(format).print(&columns, &Vec::from_iter(rows))
+    format.list().print(&columns, &Vec::from_iter(rows))
 }
 
 /// Returns the operation whose ID starts with `prefix`, and its parts.

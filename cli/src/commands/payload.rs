@@ -15,6 +15,7 @@ use skep_model::SecretBytes;
 use skep_model::container::Driver;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
 use crate::commands::values::to_map;
 use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, origin};
@@ -54,13 +55,13 @@ pub(crate) enum ConfigCommand {
 }
 
 #[derive(clap::Args)]
+#[command(mut_arg("project_name", |name| name.help("Application that owns it. Its deployers may then use and change it, and 'skep down' keeps it")))]
 pub(crate) struct CreateArgs {
     /// Set metadata, as key=value (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
-    /// Application that owns it. Its deployers may then use and change it, and 'skep down' keeps it
-    #[arg(long, value_name = "NAME")]
-    app: Option<String>,
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Template driver that expands the content for each task; only golang is supported
     #[arg(long, value_name = "DRIVER")]
     template_driver: Option<String>,
@@ -84,6 +85,8 @@ pub(crate) struct InspectArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct RotateArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Do not wait until the services use the new value
     #[arg(short, long)]
     detach: bool,
@@ -129,9 +132,14 @@ fn read_content(file: &str) -> anyhow::Result<SecretBytes> {
     Ok(SecretBytes::new(bytes))
 }
 
-async fn rotate(client: &Client, RotateArgs { detach, name, file }: RotateArgs) -> anyhow::Result<()> {
+async fn rotate(client: &Client, RotateArgs { application, detach, name, file }: RotateArgs) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
-    let secret: Payload = match (client.find(&format!("/secrets/{}", escape(&name))).await?, current_application()) {
+    let name = match application.given()? {
+        Some(owner) if !name.starts_with(&format!("{owner}_")) => format!("{owner}_{name}"),
+        Some(_) | None => name,
+    };
+    let local = current_application().filter(|_| !application.is_given());
+    let secret: Payload = match (client.find(&format!("/secrets/{}", escape(&name))).await?, local) {
         (Some(secret), _) => secret,
         (None, application) => {
             let full = application.map_or_else(|| name.clone(), |application| format!("{application}_{name}"));
@@ -175,7 +183,7 @@ async fn create(client: &Client, kind: &str, args: CreateArgs) -> anyhow::Result
     let labels = to_map(&args.labels);
     let request =
         PayloadSpec { name: args.name, labels, data, templating: args.template_driver.as_deref().map(Driver::named) };
-    let query = args.app.map(|name| format!("?application={}", escape(&name))).unwrap_or_default();
+    let query = args.application.given()?.map(|name| format!("?application={}", escape(&name))).unwrap_or_default();
     let created: CreatedObject = client.post_json(&format!("/{kind}/create{query}"), &request).await?;
     print_line(&created.id)
 }

@@ -3,6 +3,7 @@
 use skep_api_types::node::LossForecast;
 use skep_model::survival::{Consequence, Effect, Topic};
 
+use super::report::ReportFormat;
 use super::up::{self, DeployArgs};
 use crate::client::{Client, escape};
 use crate::output::problems::wrapped;
@@ -11,7 +12,7 @@ use crate::output::{Tone, escape_controls, print_line};
 #[derive(clap::Args)]
 pub(crate) struct PlanArgs {
     /// Show instead what would happen if this node were lost now
-    #[arg(long, value_name = "NODE", conflicts_with_all = ["services", "format"])]
+    #[arg(long, value_name = "NODE", conflicts_with = "services")]
     lose: Option<String>,
     #[command(flatten)]
     pub(crate) deploy: DeployArgs,
@@ -19,7 +20,13 @@ pub(crate) struct PlanArgs {
 
 pub(crate) async fn run(client: &Client, args: PlanArgs) -> anyhow::Result<()> {
     let Some(node) = args.lose else { return up::plan(client, args.deploy).await };
-    let LossForecast { node, consequences } = client.get(&format!("/skep/v1/nodes/{}/loss", escape(&node))).await?;
+    let forecast: LossForecast = client.get(&format!("/skep/v1/nodes/{}/loss", escape(&node))).await?;
+    match args.deploy.report.format {
+        Some(ReportFormat::Json) => return print_line(&serde_json::to_string(&forecast)?),
+        Some(ReportFormat::Markdown) => anyhow::bail!("with --lose, the only format is json"),
+        None => {}
+    }
+    let LossForecast { node, consequences } = forecast;
     print_line(&format!("If {} were lost now:", escape_controls(&node)))?;
     for (topic, title, otherwise) in [
         (Topic::Quorum, "Quorum", None),

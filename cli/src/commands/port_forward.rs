@@ -9,12 +9,15 @@ use hyper_util::rt::TokioIo;
 use skep_api_types::Empty;
 use tokio::net::{TcpListener, TcpStream};
 
+use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
 use crate::names::Names;
 use crate::output::{print_error, print_line};
 
 #[derive(clap::Args)]
 pub(crate) struct PortForwardArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Local address to listen on
     #[arg(long, value_name = "IP", default_value_t = Ipv4Addr::LOCALHOST.into())]
     address: IpAddr,
@@ -34,7 +37,7 @@ fn parse_ports(text: &str) -> Result<(u16, u16), &'static str> {
 
 /// Forwards connections until the user interrupts the command.
 pub(crate) async fn run(client: &Client, args: PortForwardArgs) -> anyhow::Result<()> {
-    let names = Names::new(client);
+    let names = args.application.resolver(client)?;
     let name = args.name.as_str();
     client.require_exists(&format!("/containers/{}/json", escape(&names.container(name).await?))).await?;
     let mut listeners = Vec::new();

@@ -16,13 +16,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::report::ReportArg;
 use super::selection::{ApplicationArg, ProjectSelectionArgs};
-use super::service::schedule::format_time;
 use super::up;
 use super::values::lifetime;
 use crate::client::{Client, escape, is_not_found};
 use crate::converge::release::{RolloutArgs, WaitOutcome, application_path, short_name};
 use crate::local_files::read_text;
-use crate::output::{ListArgs, escape_controls, print_line, print_note, print_prose, print_warning};
+use crate::output::{OutputArg, escape_controls, format_time, print_line, print_note, print_prose, print_warning};
 use crate::watcher::{DETACHED, DetachArg, Interrupted, Watcher};
 
 const PREVIEWS_PATH: &str = "/skep/v1/previews";
@@ -36,14 +35,11 @@ pub(crate) enum PreviewCommand {
     /// Deploy the Compose file as a preview, with its own volumes, secrets and domains
     Up(Box<UpArgs>),
     /// List the previews of all applications
-    #[command(visible_alias = "list")]
     Ls {
-        /// Format output: table, json, or a Go template such as '{{.Name}} {{.Host}}'
-        #[arg(long)]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
     /// Remove a preview, and delete its data
-    #[command(visible_alias = "rm")]
     Down {
         #[command(flatten)]
         application: ApplicationArg,
@@ -61,7 +57,7 @@ pub(crate) struct UpArgs {
     /// Name of the preview, such as pr-12 or that of a branch
     name: String,
     #[command(flatten)]
-    select: ProjectSelectionArgs,
+    pub(crate) select: ProjectSelectionArgs,
     /// Start a new preview on the last backup of this application. An admin must have allowed that
     #[arg(long, value_name = "APPLICATION")]
     data_from: Option<String>,
@@ -101,6 +97,8 @@ pub(crate) struct SettingsArgs {
     no_password: bool,
     #[command(flatten)]
     limits: limits::LimitArgs,
+    #[command(flatten)]
+    format: OutputArg,
     /// Let deployers start previews on the backups of this application
     #[arg(long, value_name = "APPLICATION")]
     allow_data_from: Option<String>,
@@ -116,18 +114,6 @@ pub(crate) struct SettingsArgs {
     /// Command that removes personal data. It runs in an isolated copy of that application, before the preview starts
     #[arg(last = true, requires = "allow_data_from")]
     command: Vec<String>,
-}
-
-impl PreviewCommand {
-    /// Returns the context that the project in this directory names.
-    pub(crate) fn context(&self) -> anyhow::Result<Option<String>> {
-        match self {
-            Self::Up(args) => args.select.context(),
-            Self::Ls { .. } => ProjectSelectionArgs::default().context(),
-            Self::Settings(args) => args.application.context(),
-            Self::Down { application, .. } => application.context(),
-        }
-    }
 }
 
 pub(crate) async fn run(client: &Client, command: PreviewCommand) -> anyhow::Result<()> {
@@ -337,7 +323,7 @@ struct PreviewRow {
     state: &'static str,
 }
 
-async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
+async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
     let row = |preview: Preview| PreviewRow {
         state: match preview {
             Preview { stop_reason: Some(_), .. } => "stopped",
@@ -348,10 +334,10 @@ async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
         data: match (preview.preparation, preview.backup_time) {
             _ if preview.data_error.is_some() => "failed".to_owned(),
             (Some(_), _) => "being prepared".to_owned(),
-            (None, Some(time)) => format!("backup of {}", format_time(time)),
+            (None, Some(time)) => format!("backup of {}", format.time(time)),
             (None, None) => "own".to_owned(),
         },
-        expires: if preview.is_removing { "being removed".to_owned() } else { format_time(preview.expires) },
+        expires: if preview.is_removing { "being removed".to_owned() } else { format.time(preview.expires) },
         name: preview.name,
         of: preview.original,
         application: preview.application,
@@ -374,7 +360,7 @@ async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
         ("Data", "DATA"),
         ("Expires", "EXPIRES"),
     ];
-    ListArgs::with_format(format).print(&columns, &rows)
+    format.list().print(&columns, &rows)
 }
 
 async fn remove(client: &Client, original: &str, name: String, wait: DetachArg) -> anyhow::Result<()> {
@@ -419,6 +405,9 @@ async fn settings(client: &Client, args: SettingsArgs) -> anyhow::Result<()> {
     }
 
     let settings: Settings = client.get(&path(&name, "settings")).await?;
+    if !args.format.is_for_people() {
+        return args.format.print(&settings);
+    }
     if settings.domain.is_empty() {
         return print_prose(&format!("{name} cannot have previews yet: choose their domain with --domain."));
     }

@@ -7,7 +7,7 @@ use skep_api_types::service::Service;
 use skep_model::service::UpdateObstacle;
 
 use crate::client::{Client, escape};
-use crate::output::{escape_controls, print_aligned, print_line, print_prose};
+use crate::output::{OutputArg, escape_controls, print_aligned, print_line, print_prose};
 use crate::watcher::Watcher;
 
 const PATH: &str = "/skep/v1/rebalancing";
@@ -15,7 +15,10 @@ const PATH: &str = "/skep/v1/rebalancing";
 const NAMES_MAX: usize = 10;
 
 #[derive(clap::Args)]
+#[command(mut_arg("format", |format| format.requires("dry_run")))]
 pub(crate) struct RebalanceArgs {
+    #[command(flatten)]
+    format: OutputArg,
     /// Only show which tasks would move
     #[arg(long)]
     dry_run: bool,
@@ -25,7 +28,11 @@ pub(crate) struct RebalanceArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: RebalanceArgs) -> anyhow::Result<()> {
-    let RebalancingPlan { mut moves, staying } = client.get(PATH).await?;
+    let plan: RebalancingPlan = client.get(PATH).await?;
+    if !args.format.is_for_people() {
+        return args.format.print(&plan);
+    }
+    let RebalancingPlan { mut moves, staying } = plan;
     for (reason, mut names) in staying {
         let more = names.split_off(names.len().min(NAMES_MAX)).len();
         if more > 0 {

@@ -6,10 +6,10 @@ use serde::Serialize;
 use skep_api_types::registry::{Login, LoginRequest};
 use skep_model::SecretBytes;
 
-use super::service::schedule::format_time;
+use super::selection::ApplicationArg;
 use crate::client::Client;
 use crate::local_files::read_text;
-use crate::output::{ListArgs, escape_controls, print_prose, print_warning};
+use crate::output::{OutputArg, escape_controls, print_prose, print_warning};
 
 const REGISTRIES_PATH: &str = "/skep/v1/registries";
 
@@ -20,19 +20,17 @@ pub(crate) enum RegistryCommand {
     /// Remove a stored login
     Logout(Selection),
     /// List the stored logins
-    #[command(visible_alias = "list")]
     Ls {
-        /// Format output: table, json, or a Go template such as '{{.Registry}}'
-        #[arg(long)]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
 }
 
 #[derive(clap::Args)]
+#[command(mut_arg("project_name", |name| name.help("Name of the only application that has the login [default: the whole cluster]")))]
 pub(crate) struct Selection {
-    /// Name of the only application that has the login [default: the whole cluster]
-    #[arg(short, long, value_name = "NAME")]
-    project_name: Option<String>,
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Host of the registry, such as ghcr.io
     #[arg(default_value = "docker.io")]
     registry: String,
@@ -59,8 +57,8 @@ pub(crate) struct LoginArgs {
 pub(crate) async fn run(client: &Client, command: RegistryCommand) -> anyhow::Result<()> {
     match command {
         RegistryCommand::Login(args) => log_in(client, args).await,
-        RegistryCommand::Logout(Selection { project_name, registry }) => {
-            let request = LoginRequest { registry, application: project_name, ..LoginRequest::default() };
+        RegistryCommand::Logout(Selection { application, registry }) => {
+            let request = LoginRequest { registry, application: application.given()?, ..LoginRequest::default() };
             client.update(&format!("{REGISTRIES_PATH}/logout"), &request).await?;
             print_prose(&format!("Removed the login for {}.", request.registry))
         }
@@ -84,7 +82,7 @@ async fn log_in(client: &Client, args: LoginArgs) -> anyhow::Result<()> {
     };
     let request = LoginRequest {
         registry: args.selection.registry,
-        application: args.selection.project_name,
+        application: args.selection.application.given()?,
         username: args.username,
         password: SecretBytes::new(password.trim_end_matches(['\r', '\n']).into()),
         command: args.password_command.unwrap_or_default(),
@@ -109,7 +107,7 @@ struct LoginRow {
     password: String,
 }
 
-async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
+async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     for login in client.get::<Vec<Login>>(REGISTRIES_PATH).await? {
         if let Some(error) = &login.error {
@@ -119,7 +117,7 @@ async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
             password: format!(
                 "{} at {}",
                 if login.has_command { "renewed" } else { "stored" },
-                format_time(login.renewed_at)
+                format.time(login.renewed_at)
             ),
             registry: login.registry,
             application: login.application.unwrap_or_else(|| "(all)".to_owned()),
@@ -134,5 +132,5 @@ async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
         ("Previews", "PREVIEWS"),
         ("Password", "PASSWORD"),
     ];
-    ListArgs::with_format(format).print(&columns, &rows)
+    format.list().print(&columns, &rows)
 }

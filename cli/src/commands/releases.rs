@@ -10,7 +10,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::selection::ApplicationArg;
 use crate::client::Client;
 use crate::converge::release::{self, RolloutArgs, WaitOutcome, application_path, short_name};
-use crate::output::{ListArgs, Tone, ago, print_line, print_prose, print_warning};
+use crate::output::{OutputArg, Tone, print_line, print_prose, print_warning};
 
 /// The option of commands that print changes.
 #[derive(Default, clap::Args)]
@@ -36,9 +36,8 @@ pub(crate) struct ReleasesArgs {
     diff: Vec<u64>,
     #[command(flatten)]
     values: ValuesArg,
-    /// Format output: table, json, or a Go template such as '{{.Number}} {{.Status}}'
-    #[arg(long, value_name = "FORMAT", conflicts_with = "diff")]
-    format: Option<String>,
+    #[command(flatten)]
+    format: OutputArg,
 }
 
 /// A table row of `skep releases`.
@@ -58,6 +57,9 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
     if let [from, to] = args.diff[..] {
         let path = format!("{}/diff?from={from}&to={to}&{}", application_path(&name), args.values.query());
         let changes: Changes = client.get(&path).await?;
+        if !args.format.is_for_people() {
+            return args.format.print(&changes);
+        }
         if !print_changes(&name, &changes)? {
             print_line(&format!("Releases {from} and {to} have the same services."))?;
         }
@@ -78,7 +80,7 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
             ReleaseState::Failed(_) => "failed",
             ReleaseState::Replaced => "replaced",
         },
-        created: ago(release.created_at),
+        created: args.format.time(release.created_at),
         user: release.origin.user.clone(),
         commit: release.origin.commit.clone(),
         description: match (&release.state, &release.reason) {
@@ -96,7 +98,7 @@ pub(crate) async fn list(client: &Client, args: ReleasesArgs) -> anyhow::Result<
         ("Commit", "COMMIT"),
         ("Description", "DESCRIPTION"),
     ];
-    ListArgs::with_format(args.format).print(&columns, &application.releases.iter().rev().map(row).collect::<Vec<_>>())
+    args.format.list().print(&columns, &application.releases.iter().rev().map(row).collect::<Vec<_>>())
 }
 
 #[derive(clap::Args)]
@@ -104,7 +106,7 @@ pub(crate) struct RollbackArgs {
     /// Number of the release [default: the last successful one before the current one]
     #[arg(value_name = "NUMBER")]
     release: Option<u64>,
-    /// Go on even if a service would no longer mount its data
+    /// Go on even if a service would no longer mount its data, or open a port to everybody
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]

@@ -16,11 +16,11 @@ use crate::output::{all_warnings, format_error};
 pub(crate) struct ReportArg {
     /// Print only the result on standard output, also after a failure. The progress goes to standard error
     #[arg(long, value_name = "FORMAT")]
-    format: Option<ReportFormat>,
+    pub(super) format: Option<ReportFormat>,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-enum ReportFormat {
+pub(super) enum ReportFormat {
     Json,
     Markdown,
 }

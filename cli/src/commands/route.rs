@@ -1,7 +1,5 @@
 //! `skep route …`
 
-mod settings;
-
 use std::collections::BTreeSet;
 
 use hyper::Method;
@@ -11,10 +9,9 @@ use skep_api_types::route::{
 };
 
 use super::logs::{LineFilter, to_timestamp};
-use super::service::schedule::format_time;
 use crate::client::{Client, escape};
 use crate::local_files::read_text;
-use crate::output::{ListArgs, escape_controls, print_line, print_note, print_prose, print_warning};
+use crate::output::{OutputArg, escape_controls, format_time, print_line, print_note, print_prose, print_warning};
 use crate::progress::for_each_object;
 
 pub(crate) const ROUTES_PATH: &str = "/skep/v1/routes";
@@ -22,11 +19,9 @@ pub(crate) const ROUTES_PATH: &str = "/skep/v1/routes";
 #[derive(clap::Subcommand)]
 pub(crate) enum RouteCommand {
     /// List routes, with their tasks and certificates
-    #[command(visible_alias = "list")]
     Ls {
-        /// Format output: table, json, or a Go template such as '{{.Route}} {{.Certificate}}'
-        #[arg(long, value_name = "FORMAT")]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
     /// Follow the requests that the nodes answer, or search the past ones
     Logs(RouteLogsArgs),
@@ -53,8 +48,6 @@ pub(crate) enum RouteCommand {
         /// HOST for all routes of a domain, or HOST/PATH for one
         route: String,
     },
-    /// Show or change the CA, the nodes that serve routes, the floating address and more
-    Settings(Box<settings::RouteSettingsArgs>),
 }
 
 #[derive(clap::Args)]
@@ -73,6 +66,8 @@ pub(crate) struct RouteLogsArgs {
     until: Option<String>,
     #[command(flatten)]
     filter: LineFilter,
+    #[command(flatten)]
+    format: OutputArg,
     /// Only show the requests for this host name
     host: Option<String>,
 }
@@ -100,7 +95,6 @@ pub(crate) async fn run(client: &Client, command: RouteCommand) -> anyhow::Resul
             client.update(&format!("{ROUTES_PATH}/resume"), &request).await?;
             print_prose(&format!("Visitors of {route} reach the service again."))
         }
-        RouteCommand::Settings(args) => settings::run(client, &args).await,
     }
 }
 
@@ -116,8 +110,8 @@ struct RouteRow {
     problem: String,
 }
 
-impl From<RouteStatus> for RouteRow {
-    fn from(route: RouteStatus) -> Self {
+impl RouteRow {
+    fn new(route: RouteStatus, format: &OutputArg) -> Self {
         Self {
             route: format!("{}{}", route.host, route.path),
             service: route.service.unwrap_or_else(|| "(dashboard)".to_owned()),
@@ -128,13 +122,13 @@ impl From<RouteStatus> for RouteRow {
                 if route.is_paused { " (paused)" } else { "" }
             ),
             certificate: route.certificate,
-            expires: route.expires.map(format_time).unwrap_or_default(),
+            expires: route.expires.map(|time| format.time(time)).unwrap_or_default(),
             problem: escape_controls(if route.problem.is_empty() { &route.port_problem } else { &route.problem }),
         }
     }
 }
 
-async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
+async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
     let RouteList { routes, proxy_problems } = client.get(ROUTES_PATH).await?;
     let columns = [
         ("Route", "ROUTE"),
@@ -144,7 +138,9 @@ async fn list(client: &Client, format: Option<String>) -> anyhow::Result<()> {
         ("Expires", "EXPIRES"),
         ("Problem", "PROBLEM"),
     ];
-    ListArgs::with_format(format).print(&columns, &routes.into_iter().map(RouteRow::from).collect::<Vec<_>>())?;
+    format
+        .list()
+        .print(&columns, &routes.into_iter().map(|route| RouteRow::new(route, &format)).collect::<Vec<_>>())?;
     proxy_problems.iter().for_each(|problem| print_warning(escape_controls(problem)));
     Ok(())
 }
@@ -158,7 +154,7 @@ pub(crate) fn problems(list: &RouteList) -> Vec<String> {
 }
 
 async fn logs(client: &Client, args: RouteLogsArgs) -> anyhow::Result<()> {
-    let RouteLogsArgs { follow, tail, since, until, filter, host } = args;
+    let RouteLogsArgs { follow, tail, since, until, filter, format, host } = args;
     let is_search = tail.is_some() || since.is_some() || until.is_some() || filter != LineFilter::default();
     let follows = follow || !is_search;
     let tail = if is_search { tail.map(|count| count.to_string()).unwrap_or_default() } else { "0".to_owned() };
@@ -167,6 +163,7 @@ async fn logs(client: &Client, args: RouteLogsArgs) -> anyhow::Result<()> {
     let query = format!("host={host}&follow={follows}&tail={tail}&since={since}&until={until}&{}", filter.query());
     let response = client.send(Method::GET, &format!("{ROUTES_PATH}/logs?{query}")).await?;
     for_each_object(response, |line| match line {
+        RouteLogLine::Request(request) if !format.is_for_people() => format.print(&request),
         RouteLogLine::Request(request) => print_line(&format_request(&request)),
         RouteLogLine::Warning(text) => {
             // Unlike `print_warning`, repeat the text if a node is lost again.

@@ -4,17 +4,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use clap::builder::NonEmptyStringValueParser;
 use skep_api_types::application::RolloutOptions;
 use skep_compose::environment::COMMIT_VARIABLE;
-use skep_compose::files::{ComposeSources, MergedComposeFiles};
+use skep_compose::files::{ComposeSources, MergedComposeFiles, name_in_environment};
 use skep_compose::project::ComposeProject;
 use skep_compose::scope::{ComposeConversionSettings, DefaultRestartCondition};
 use skep_compose::variant::SecretCommands;
 
 use super::build::compact_progress;
+use crate::client::Client;
 use crate::converge::release::RolloutArgs;
 use crate::local_files::{ask_git, local_host, repository_of};
-use crate::names::current_application;
+use crate::names::{Names, current_application};
 use crate::output::{print_note, print_warning};
 
 /// Options of all commands that read Compose files.
@@ -56,16 +58,6 @@ pub(super) fn check_name(stack: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails for `-p shop --env staging`, which could mean `shop-staging`, but would act on `shop`.
-fn check_environment(application: &str, env: &str) -> anyhow::Result<()> {
-    anyhow::ensure!(
-        application.split(['-', '_']).any(|word| word == env) || application.ends_with(&format!("-{env}")),
-        "-p names the whole application: write -p {application}-{env}. If {application} itself is the environment {env}, \
-         set x-environments.{env}.name in the Compose file instead of -p"
-    );
-    Ok(())
-}
-
 /// Options that select the Compose files and the project name.
 #[derive(Default, clap::Args)]
 pub(crate) struct ProjectSelectionArgs {
@@ -73,12 +65,8 @@ pub(crate) struct ProjectSelectionArgs {
     /// directory or a parent]
     #[arg(short, long, value_name = "FILE")]
     file: Vec<PathBuf>,
-    /// Name of the application [default: 'name' in the Compose file, or the name of its directory]
-    #[arg(short, long, value_name = "NAME")]
-    pub(crate) project_name: Option<String>,
-    /// Environment, such as staging: adds compose.NAME.yaml and .env.NAME, and is the separate application PROJECT-NAME
-    #[arg(long, value_name = "NAME")]
-    pub(crate) env: Option<String>,
+    #[command(flatten)]
+    pub(crate) names: ApplicationArg,
     #[command(flatten)]
     pub(super) project: ComposeProjectArgs,
     /// The commit, if the cluster runs this command on a checkout. It has no `git` there, and nobody reads warnings.
@@ -91,11 +79,6 @@ pub(crate) struct ProjectSelectionArgs {
 }
 
 impl ProjectSelectionArgs {
-    /// Selects the project in this directory.
-    pub(super) fn of_environment(env: Option<String>) -> Self {
-        Self { env, ..Self::default() }
-    }
-
     /// Returns the sources of the project's main application.
     fn main_sources(&self, env_files: &[PathBuf]) -> anyhow::Result<ComposeSources> {
         let mut host = local_host()?;
@@ -121,31 +104,48 @@ impl ProjectSelectionArgs {
     /// Returns the sources without the files of `--env-file`, which may be pipes that can only be read once.
     fn outline(&self) -> anyhow::Result<ComposeSources> {
         let sources = self.main_sources(&[])?;
-        if let Some(name) = &self.env { sources.with_environment(name, &[]) } else { Ok(sources) }
+        if let Some(name) = &self.names.env { sources.with_environment(name, &[]) } else { Ok(sources) }
     }
 
     /// Returns the context that the project names for the environment.
     pub(crate) fn context(&self) -> anyhow::Result<Option<String>> {
         // The command itself reports the files that it cannot find.
         let Some(sources) = self.outline().ok().filter(|_| self.git_commit.is_none()) else { return Ok(None) };
-        Ok(sources.environment_entry(self.env.as_deref())?.and_then(|entry| entry.context))
+        Ok(sources.environment_entry(self.names.env.as_deref())?.and_then(|entry| entry.context))
+    }
+
+    /// Like [`context`](Self::context), but returns `None` if `-p` names an application of another project.
+    pub(crate) fn context_of_named(&self) -> anyhow::Result<Option<String>> {
+        let Some(given) = &self.names.project_name else { return self.context() };
+        let Ok(sources) = self.main_sources(&[]) else { return Ok(None) };
+        let Ok(project) = sources.application_name(None) else { return Ok(None) };
+        if *given == project {
+            return self.context();
+        }
+        // Messages of the cluster use full names, such as `-p shop-staging`.
+        match given.strip_prefix(&format!("{project}-")) {
+            Some(env) => Ok(sources.environment_entry(Some(env))?.and_then(|entry| entry.context)),
+            None => Ok(None),
+        }
     }
 
     /// Returns the name of the application, without converting the files.
     pub(super) fn application(&self) -> anyhow::Result<String> {
-        let Some(given) = &self.project_name else { return self.outline()?.application_name(self.env.as_deref()) };
-        if let Some(env) = &self.env
-            && self.git_commit.is_none()
-        {
-            check_environment(given, env)?;
+        let env = self.names.env.as_deref();
+        let Some(given) = &self.names.project_name else { return self.outline()?.application_name(env) };
+        // The cluster passes the full name.
+        let Some(env) = env.filter(|_| self.git_commit.is_none()) else { return Ok(given.clone()) };
+        let is_named = |sources: &ComposeSources| sources.application_name(None).is_ok_and(|name| name == *given);
+        if self.main_sources(&[]).as_ref().is_ok_and(is_named) {
+            return self.outline()?.application_name(Some(env));
         }
-        Ok(given.clone())
+        Ok(name_in_environment(given, env))
     }
 
     pub(super) fn open(&self) -> anyhow::Result<ComposeSources> {
         let env_files = &self.project.env_file;
-        let sources = match &self.env {
-            None => self.main_sources(env_files)?.with_project_name(self.project_name.clone()),
+        let sources = match &self.names.env {
+            None => self.main_sources(env_files)?.with_project_name(self.names.project_name.clone()),
             Some(name) => {
                 let sources = self.main_sources(&[])?.with_environment(name, env_files)?;
                 sources.with_project_name(Some(self.application()?))
@@ -224,37 +224,116 @@ impl ProjectSelectionArgs {
     }
 }
 
-/// The options that select an application, for commands that need no files.
-#[derive(clap::Args)]
+/// The options that select an application. An empty value is an error, so that an unset variable selects no other one.
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub(crate) struct ApplicationArg {
-    /// Name of the application [default: that of the Compose file in this directory]
-    #[arg(short, long, value_name = "NAME")]
-    project_name: Option<String>,
-    /// Environment of the project in this directory, such as staging
-    #[arg(long, value_name = "NAME", conflicts_with = "project_name")]
-    env: Option<String>,
+    /// Name of the application [default: that of the Compose file]
+    #[arg(short, long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) project_name: Option<String>,
+    /// Environment, such as staging: the separate application PROJECT-NAME
+    #[arg(long = "env", id = "environment", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) env: Option<String>,
 }
 
 impl ApplicationArg {
+    /// Returns the values of the innermost command.
+    pub(crate) fn of_command(mut matches: &clap::ArgMatches) -> Self {
+        while let Some((_, inner)) = matches.subcommand() {
+            matches = inner;
+        }
+        let value = |id| matches.try_get_one::<String>(id).ok().flatten().cloned();
+        Self { project_name: value("project_name"), env: value("environment") }
+    }
+
+    /// Makes these values the defaults of all subcommands, so that the options may come first, as in Compose.
+    pub(crate) fn pass_down(&self, command: clap::Command) -> clap::Command {
+        let inherit = |arg: clap::Arg| match (arg.get_id().as_str(), self) {
+            ("project_name", Self { project_name: Some(value), .. })
+            | ("environment", Self { env: Some(value), .. }) => {
+                // clap needs a static text.
+                arg.default_value(&*value.clone().leak())
+            }
+            _ => arg,
+        };
+        command.mut_args(inherit).mut_subcommands(|child| self.pass_down(child))
+    }
+
+    /// Returns whether `other` has all values that are set here.
+    pub(crate) fn is_part_of(&self, other: &Self) -> bool {
+        (self.project_name.is_none() || self.project_name == other.project_name)
+            && (self.env.is_none() || self.env == other.env)
+    }
+
+    pub(crate) const fn is_given(&self) -> bool {
+        self.project_name.is_some() || self.env.is_some()
+    }
+
     fn selection(&self) -> ProjectSelectionArgs {
-        ProjectSelectionArgs::of_environment(self.env.clone())
+        ProjectSelectionArgs { names: self.clone(), ..ProjectSelectionArgs::default() }
     }
 
     /// Returns the context that the project in this directory names, if it is the one that the command means.
     pub(crate) fn context(&self) -> anyhow::Result<Option<String>> {
-        let is_other = self.project_name.is_some() && self.project_name != current_application();
-        if is_other { Ok(None) } else { self.selection().context() }
+        self.selection().context_of_named()
+    }
+
+    /// Returns the application that the options name, for commands whose default is the whole cluster.
+    pub(super) fn given(&self) -> anyhow::Result<Option<String>> {
+        self.is_given().then(|| self.selection().application()).transpose()
     }
 
     /// Returns `None` if there is neither an option nor a Compose file.
     pub(super) fn find(&self) -> anyhow::Result<Option<String>> {
-        match &self.env {
-            Some(_) => self.selection().application().map(Some),
-            None => Ok(self.project_name.clone().or_else(current_application)),
-        }
+        Ok(self.given()?.or_else(current_application))
     }
 
     pub(super) fn name(&self) -> anyhow::Result<String> {
         self.find()?.context("there is no Compose file in this directory: name the application with -p NAME")
+    }
+
+    /// Returns the resolver for the short names of services.
+    pub(super) fn resolver<'a>(&self, client: &'a Client) -> anyhow::Result<Names<'a>> {
+        Ok(self.given()?.map_or_else(|| Names::new(client), |application| Names::within(client, application)))
+    }
+}
+
+/// Fails for `exec --env staging`, which would pass a variable, and run in production.
+pub(super) fn check_variables(variables: &[String], command: &str) -> anyhow::Result<()> {
+    for name in variables {
+        let may_be_environment = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+        anyhow::ensure!(
+            !may_be_environment || std::env::var_os(name).is_some(),
+            "variable {name} is not set. To select an environment, put the option first: skep --env {name} {command}"
+        );
+    }
+    Ok(())
+}
+
+/// Hides the option for the environment in a command whose `--env` sets a variable. It can still precede the command.
+pub(super) fn only_before_command(environment: clap::Arg) -> clap::Arg {
+    environment.long("project-env").hide(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::fake::parse_args;
+
+    #[test]
+    fn environment_has_one_name_with_and_without_its_project() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("compose.yaml");
+        std::fs::write(&file, "name: shop\nx-environments: {staging: {}, live: {name: store}}").unwrap();
+        for (options, want) in [
+            ("--env staging", Some("shop-staging")),
+            ("-p shop --env staging", Some("shop-staging")),
+            ("-p shop --env live", Some("store")),
+            ("-p blog --env live", Some("blog-live")),
+            ("-p shop --env stagign", None),
+        ] {
+            let words = ["up", "-f", file.to_str().unwrap()].into_iter().chain(options.split(' '));
+            let args: ProjectSelectionArgs = parse_args(&Vec::from_iter(words));
+            assert_eq!(args.application().ok().as_deref(), want, "{options}");
+        }
     }
 }

@@ -72,7 +72,7 @@ pub(crate) enum ServiceCommand {
     /// Run a scheduled job now
     Trigger(schedule::TriggerArgs),
     /// List the latest runs of a scheduled job, or show the output of one
-    History(schedule::HistoryArgs),
+    Runs(schedule::RunsArgs),
     /// Update a service
     Update(Box<ServiceUpdateArgs>),
     /// Scale one or multiple replicated services
@@ -125,7 +125,7 @@ impl ServiceCommand {
             Self::Update(args) => std::slice::from_mut(&mut args.service),
             Self::Scale { targets, .. } => &mut targets[..],
             // These commands take no existing service, or resolve it themselves.
-            Self::Create(_) | Self::Ls(_) | Self::Run(_) | Self::Trigger(_) | Self::History(_) => &mut [],
+            Self::Create(_) | Self::Ls(_) | Self::Run(_) | Self::Trigger(_) | Self::Runs(_) => &mut [],
         };
         for argument in arguments {
             let replicas = argument.split_off(argument.find('=').unwrap_or(argument.len()));
@@ -141,7 +141,7 @@ pub(crate) async fn run(client: &Client, mut command: ServiceCommand) -> anyhow:
     let done = match command {
         ServiceCommand::Run(args) => return one_off::run(client, args).await,
         ServiceCommand::Trigger(args) => return schedule::trigger(client, args).await,
-        ServiceCommand::History(args) => schedule::history(client, args).await,
+        ServiceCommand::Runs(args) => schedule::list_runs(client, args).await,
         ServiceCommand::Create(args) => create(client, *args).await,
         ServiceCommand::Ls(args) => list(client, &args.filters()?, &args).await,
         ServiceCommand::Ps { services, tasks } => {

@@ -12,10 +12,9 @@ use skep_model::managed_volume::CopyState;
 use skep_model::route::Route;
 use skep_model::{Availability, TaskState};
 
-use super::service::schedule::format_time;
 use super::volume::copies::{VOLUMES_PATH, node_names};
 use crate::client::Client;
-use crate::output::{ago, escape_controls, print_aligned, print_line, print_prose};
+use crate::output::{OutputArg, escape_controls, format_time, print_aligned, print_line, print_prose, time_since};
 
 /// A cluster with more of any of these only gets a summary.
 const NODES_MAX: u64 = 40;
@@ -24,7 +23,51 @@ const TASKS_MAX: u64 = 2000;
 /// Maximum number of problems that are shown.
 const PROBLEMS_MAX: usize = 25;
 
-pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
+/// The output for programs.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Status {
+    #[serde(flatten)]
+    explanation: Explanation,
+    nodes: Vec<Node>,
+    services: Vec<ServiceSummary>,
+    volumes: Vec<ManagedVolume>,
+    repositories: Vec<skep_api_types::git::Repository>,
+}
+
+/// A service without its spec, which may contain passwords.
+#[derive(serde::Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ServiceSummary {
+    name: String,
+    #[serde(flatten)]
+    tasks: Option<skep_api_types::service::ServiceStatus>,
+    is_stopped: bool,
+    routes: Vec<String>,
+}
+
+impl Status {
+    async fn fetch(client: &Client) -> anyhow::Result<Self> {
+        let summarize = |service: Service| ServiceSummary {
+            routes: service.spec.routes.iter().map(Route::url).collect(),
+            name: service.spec.name,
+            tasks: service.service_status,
+            is_stopped: service.stopped,
+        };
+        Ok(Self {
+            explanation: client.get("/skep/v1/problems?survival=1").await?,
+            nodes: client.get("/nodes").await?,
+            services: client.get::<Vec<Service>>("/services?status=true").await?.into_iter().map(summarize).collect(),
+            volumes: client.get::<ManagedVolumeList>(VOLUMES_PATH).await?.volumes,
+            repositories: super::git::list(client).await?,
+        })
+    }
+}
+
+pub(crate) async fn run(client: &Client, format: &OutputArg) -> anyhow::Result<()> {
+    if !format.is_for_people() {
+        return format.print(&Status::fetch(client).await?);
+    }
     let info: Info = client.get("/info").await?;
     match info.swarm.local_node_state.as_str() {
         "active" if info.swarm.control_available => {}
@@ -182,7 +225,7 @@ fn describe_serving(service: &Service, nodes: &[Node], tasks: &[Task]) -> Option
 
 /// Prints the age of each standby copy. Prints nothing if no volume has or needs one.
 fn print_standby_copies(volumes: &[ManagedVolume]) -> anyhow::Result<()> {
-    let mut table = vec![["VOLUME", "NODE", "STANDBY ON", "COPIED"].map(str::to_owned).to_vec()];
+    let mut table = vec![["VOLUME", "NODE", "STANDBY ON", "AGE"].map(str::to_owned).to_vec()];
     for volume in volumes {
         let time = volume.copies_in(CopyState::Standby).find_map(|copy| copy.data_time);
         if time.is_some() || volume.policies.values().any(|policy| policy.standby.is_some()) {
@@ -192,7 +235,7 @@ fn print_standby_copies(volumes: &[ManagedVolume]) -> anyhow::Result<()> {
                 escape_controls(&volume.name),
                 current,
                 standby,
-                time.map_or_else(|| "not yet".into(), ago),
+                time.map_or_else(|| "no copy yet".into(), time_since),
             ]);
         }
     }

@@ -9,7 +9,6 @@ use skep_api_types::node::{Node, ReconnectRequest};
 use skep_api_types::swarm::{ExternalCa, InitRequest, JoinRequest, JoinTokens, Swarm, SwarmSpec, UnlockKey};
 use skep_api_types::system::Info;
 use skep_api_types::team::{Credential, JoinTokenRequest};
-use skep_model::cluster::AES_GCM_REMOVED;
 use skep_model::units::Nanos;
 
 use super::values::{fields, lifetime, nanos};
@@ -79,7 +78,7 @@ pub(crate) enum SwarmCommand {
         #[arg(short, long)]
         force: bool,
     },
-    /// Update the cluster
+    /// Update the settings that Docker has, too. 'skep settings' has all
     Update(SwarmSettingsArgs),
     /// Repair the cluster after the addresses of its managers have changed
     Reconnect {
@@ -129,7 +128,7 @@ pub(crate) struct DataPathAddrArg {
     data_path_addr: Option<String>,
 }
 
-#[derive(Clone, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, PartialEq, clap::Args)]
 pub(crate) struct SwarmSettingsArgs {
     /// Validity period for node certificates, such as 2160h
     #[arg(long, value_name = "TIME")]
@@ -137,27 +136,9 @@ pub(crate) struct SwarmSettingsArgs {
     /// Dispatcher heartbeat period, such as 5s
     #[arg(long, value_name = "TIME")]
     dispatcher_heartbeat: Option<String>,
-    /// Time before the tasks of a node that is down are rescheduled, such as 10s
-    #[arg(long, value_name = "TIME")]
-    node_down_delay: Option<String>,
-    /// Time before another node replaces a manager that is down; 0 turns this off [default: 30m]
-    #[arg(long, value_name = "TIME")]
-    manager_down_delay: Option<String>,
-    /// Rebalance tasks once no node has come or gone for this time, such as 10m; 0 turns this off [default: 0]
-    #[arg(long, value_name = "TIME")]
-    auto_rebalance: Option<String>,
     /// Task history retention limit per slot
     #[arg(long, value_name = "N")]
     task_history_limit: Option<i64>,
-    /// Disk usage above which a node removes unused images and build cache; 100 turns this off [default: 85]
-    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
-    cleanup_threshold: Option<u8>,
-    /// Time for which the logs of services and routes are kept, such as 30d [default: 14d]
-    #[arg(long, value_name = "TIME", value_parser = lifetime)]
-    log_retention: Option<Duration>,
-    /// Share of each node's disk that these logs may use [default: 5]
-    #[arg(long, value_name = "PERCENT")]
-    log_disk_share: Option<u8>,
     /// Number of log entries between Raft snapshots
     #[arg(long, value_name = "N")]
     snapshot_interval: Option<u64>,
@@ -167,36 +148,25 @@ pub(crate) struct SwarmSettingsArgs {
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", hide_possible_values = true)]
     autolock: Option<bool>,
-    /// Obsolete: encrypted networks always use WireGuard
-    #[arg(long, hide = true, value_name = "PROTOCOL", value_parser = ["wireguard", "aes-gcm"])]
-    overlay_encryption: Option<String>,
     /// Specification of an external certificate signing endpoint (not supported) (repeatable)
     #[arg(long = "external-ca", value_name = "protocol=cfssl,url=URL")]
     external_ca: Vec<String>,
 }
 
+/// Changes a setting if the user has given a value.
+pub(super) fn set<T>(setting: &mut Option<T>, given: Option<T>) {
+    if given.is_some() {
+        *setting = given;
+    }
+}
+
 impl SwarmSettingsArgs {
-    fn apply(&self, spec: &mut SwarmSpec) -> anyhow::Result<()> {
-        fn set<T>(setting: &mut Option<T>, given: Option<T>) {
-            if given.is_some() {
-                *setting = given;
-            }
-        }
+    pub(super) fn apply(&self, spec: &mut SwarmSpec) -> anyhow::Result<()> {
         set(&mut spec.ca_config.node_cert_expiry, nanos(self.cert_expiry.as_ref())?);
         set(&mut spec.dispatcher.heartbeat_period, nanos(self.dispatcher_heartbeat.as_ref())?);
-        set(&mut spec.orchestration.node_down_delay, nanos(self.node_down_delay.as_ref())?);
         set(&mut spec.orchestration.task_history_retention_limit, self.task_history_limit);
-        set(&mut spec.orchestration.cleanup_threshold, self.cleanup_threshold);
-        let retention = self.log_retention.map(|time| Nanos(time.as_nanos().try_into().unwrap_or(i64::MAX)));
-        set(&mut spec.orchestration.log_retention, retention);
-        set(&mut spec.orchestration.log_disk_share, self.log_disk_share);
-        set(&mut spec.orchestration.manager_down_delay, nanos(self.manager_down_delay.as_ref())?);
-        set(&mut spec.orchestration.auto_rebalance, nanos(self.auto_rebalance.as_ref())?);
         set(&mut spec.raft.snapshot_interval, self.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.max_snapshots);
-        if self.overlay_encryption.as_deref() == Some("aes-gcm") {
-            anyhow::bail!("{AES_GCM_REMOVED}");
-        }
         if let Some(locked) = self.autolock {
             spec.encryption_config.auto_lock_managers = locked;
         }
@@ -372,7 +342,7 @@ async fn unlock_key(client: &Client, rotate: bool, quiet: bool) -> anyhow::Resul
         let Swarm { spec, version, .. } = client.get("/swarm").await?;
         anyhow::ensure!(
             spec.encryption_config.auto_lock_managers,
-            "cannot rotate the unlock key: autolock is not enabled (see 'skep swarm update --autolock')"
+            "cannot rotate the unlock key: autolock is not enabled (see 'skep settings --autolock')"
         );
         client.update(&format!("/swarm/update?version={}&rotateManagerUnlockKey=true", version.index), &spec).await?;
         if !quiet {
@@ -382,7 +352,7 @@ async fn unlock_key(client: &Client, rotate: bool, quiet: bool) -> anyhow::Resul
     show_unlock_key(client, quiet).await
 }
 
-async fn show_unlock_key(client: &Client, quiet: bool) -> anyhow::Result<()> {
+pub(super) async fn show_unlock_key(client: &Client, quiet: bool) -> anyhow::Result<()> {
     let UnlockKey { unlock_key: key } = client.get("/swarm/unlockkey").await?;
     anyhow::ensure!(!key.is_empty(), "no unlock key is set: autolock is not enabled");
     if quiet {

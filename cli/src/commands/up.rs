@@ -70,7 +70,7 @@ pub(crate) struct DeployArgs {
     #[command(flatten)]
     values: ValuesArg,
     #[command(flatten)]
-    report: ReportArg,
+    pub(super) report: ReportArg,
 }
 
 impl DeployArgs {
@@ -98,7 +98,7 @@ pub(crate) struct UpArgs {
     pub(crate) deploy: DeployArgs,
     /// Replace a release that is still being deployed
     #[arg(long)]
-    force: bool,
+    replace: bool,
     /// Build and deploy again whenever files of the project change
     #[arg(short, long, conflicts_with_all = ["detach", "format"])]
     watch: bool,
@@ -134,7 +134,7 @@ pub(crate) struct DownArgs {
     volumes: bool,
     /// Delete the data of the volumes for good, also its copies in the trash, and free the space
     #[arg(long, requires = "volumes", conflicts_with = "detach")]
-    now: bool,
+    discard_data: bool,
     /// Do not ask for confirmation before removing volumes
     #[arg(short, long)]
     yes: bool,
@@ -200,7 +200,7 @@ async fn run(
 ) -> anyhow::Result<WaitOutcome> {
     apply_options(&mut project, &args.deploy)?;
     let rollout = args.deploy.select.rollout_options(&args.rollout, &project)?;
-    let options = args.deploy.options(project_id, args.force, rollout);
+    let options = args.deploy.options(project_id, args.replace, rollout);
     ensure_cluster(client).await?;
     submit(client, &project, &options, interrupts, report).await?;
     await_release(client, &args.rollout, interrupts, report).await
@@ -350,7 +350,7 @@ fn removal_question(removed: &BTreeSet<String>, with_copies: &BTreeSet<String>, 
 
 pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<()> {
     args.select.project.profile = vec!["*".to_owned()];
-    let (name, project) = match &args.select.project_name {
+    let (name, project) = match &args.select.names.project_name {
         Some(_) => (args.select.application()?, None),
         None => {
             let read = args.select.open().and_then(|mut sources| {
@@ -384,7 +384,7 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     let known = if args.volumes { managed_volumes(client).await? } else { Vec::new() };
     let own = known.iter().filter(|volume| volume.application == name && is_selected(&volume.name));
     let with_copies: BTreeSet<String> = own.filter(|it| !it.copies.is_empty()).map(|it| it.name.clone()).collect();
-    let purged = if args.now { with_copies.clone() } else { BTreeSet::new() };
+    let purged = if args.discard_data { with_copies.clone() } else { BTreeSet::new() };
     if deleted.is_empty() && purged.is_empty() && !removal::is_deployed(&application) {
         return print_prose(&format!("Application {name} is not deployed: there is nothing to remove."));
     }
@@ -399,6 +399,7 @@ pub(crate) async fn down(client: &Client, mut args: DownArgs) -> anyhow::Result<
     if !purged.is_empty() {
         let request = RemoveRequest { volumes: Vec::from_iter(purged), trash: true, ..RemoveRequest::default() };
         remove_copies(client, &request).await?;
+        print_escaped(&format!("Deleted the data of {} for good.", request.volumes.join(", ")))?;
     } else if args.volumes {
         watch.report(client, &deleted).await;
     }

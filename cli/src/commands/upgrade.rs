@@ -32,7 +32,7 @@ pub(crate) struct UpgradeArgs {
     #[arg(long, default_value = "root")]
     user: String,
     /// SSH port [default: as in your SSH configuration, or 22]
-    #[arg(short, long)]
+    #[arg(long)]
     port: Option<u16>,
     #[command(flatten)]
     wait: DetachArg,

@@ -9,10 +9,10 @@ use skep_model::Timestamp;
 use skep_model::user::{Role, UserSpec};
 
 use super::logs::to_timestamp;
-use super::service::schedule::format_time;
+use super::selection::ApplicationArg;
 use super::values::lifetime;
 use crate::client::{Client, escape};
-use crate::output::{CollectedErrors, ListArgs, ago, escape_controls, print_line, print_note, print_warning};
+use crate::output::{CollectedErrors, OutputArg, escape_controls, print_line, print_note, print_warning};
 
 const USERS_PATH: &str = "/skep/v1/users";
 
@@ -24,8 +24,11 @@ pub(crate) enum UserCommand {
         #[arg(long, value_parser = PossibleValuesParser::new(["viewer", "deployer", "admin"]).try_map(parse_role))]
         role: Role,
         /// Application that a deployer may change (repeatable)
-        #[arg(long, value_name = "NAME")]
-        app: Vec<String>,
+        #[arg(short, long, value_name = "NAME")]
+        project_name: Vec<String>,
+        /// Environment of these applications, such as staging
+        #[arg(long = "env", value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        environment: Option<String>,
         /// Let a deployer change only the previews of these applications
         #[arg(long)]
         previews_only: bool,
@@ -36,14 +39,11 @@ pub(crate) enum UserCommand {
         name: String,
     },
     /// List users
-    #[command(visible_alias = "list")]
     Ls {
-        /// Format output: table, json, or a Go template such as '{{.Name}} {{.Role}}'
-        #[arg(long)]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
     /// Remove users, which ends their tokens, sessions and terminals at once
-    #[command(visible_alias = "remove")]
     Rm {
         /// Names of the users
         #[arg(required = true)]
@@ -68,11 +68,13 @@ struct UserRow {
 pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result<()> {
     let now = Timestamp::from_system(SystemTime::now());
     match command {
-        UserCommand::Add { role, app, previews_only, expires, name } => {
+        UserCommand::Add { role, project_name, environment, previews_only, expires, name } => {
+            anyhow::ensure!(environment.is_none() || !project_name.is_empty(), "--env needs -p NAME");
+            let select = |project| ApplicationArg { project_name: Some(project), env: environment.clone() }.name();
             let spec = UserSpec {
                 name,
                 role,
-                applications: app.into_iter().collect(),
+                applications: project_name.into_iter().map(select).collect::<anyhow::Result<_>>()?,
                 expires: expires.map(|time| now.plus(time)),
                 previews_only,
             };
@@ -83,7 +85,7 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result
                     print_warning(format!("{} can only look at {}, which is trusted: {reason}", spec.name, app.name));
                     print_note(format!(
                         "If it only mounts files of its project read-only, run 'skep up' again, and then \
-                         'skep app update {} --confine'.",
+                         'skep app update -p {} --confine'.",
                         app.name
                     ));
                 }
@@ -98,13 +100,13 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result
             let row = |User { spec, created_at }| UserRow {
                 expires: match spec.expires {
                     _ if spec.has_expired(now) => "expired".to_owned(),
-                    time => time.map_or_else(|| "never".to_owned(), format_time),
+                    time => time.map_or_else(|| "never".to_owned(), |time| format.time(time)),
                 },
                 name: spec.name,
                 role: spec.role,
                 applications: Vec::from_iter(spec.applications).join(", ")
                     + if spec.previews_only { " (previews)" } else { "" },
-                created: ago(created_at),
+                created: format.time(created_at),
             };
             let rows: Vec<_> = client.get::<Vec<User>>(USERS_PATH).await?.into_iter().map(row).collect();
             let columns = [
@@ -114,7 +116,7 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result
                 ("Created", "CREATED"),
                 ("Expires", "EXPIRES"),
             ];
-            ListArgs::with_format(format).print_sorted("Name", &columns, &rows)
+            format.list().print_sorted("Name", &columns, &rows)
         }
         UserCommand::Rm { names } => {
             let mut errors = CollectedErrors::default();
@@ -138,9 +140,8 @@ pub(crate) struct AuditLogArgs {
     /// Only show the entries of this user
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     user: String,
-    /// Format output: table, json, or a Go template such as '{{.User}} {{.Action}}'
-    #[arg(long)]
-    format: Option<String>,
+    #[command(flatten)]
+    format: OutputArg,
 }
 
 #[derive(Serialize)]
@@ -157,13 +158,8 @@ struct AuditRow {
 pub(crate) async fn print_audit_log(client: &Client, args: AuditLogArgs) -> anyhow::Result<()> {
     let query = format!("count={}&since={}&user={}", args.tail, escape(&to_timestamp(&args.since)), escape(&args.user));
     let AuditLog { entries, missing_nodes } = client.get(&format!("/skep/v1/audit-log?{query}")).await?;
-    let is_table = args.format.as_deref().is_none_or(|format| format == "table");
     let row = |entry: AuditEntry| AuditRow {
-        time: if is_table {
-            entry.time.to_string().chars().take(19).chain(['Z']).collect()
-        } else {
-            entry.time.to_string()
-        },
+        time: args.format.time(entry.time),
         result: entry.result(),
         user: escape_controls(&entry.user),
         origin: escape_controls(&entry.origin),
@@ -178,7 +174,7 @@ pub(crate) async fn print_audit_log(client: &Client, args: AuditLogArgs) -> anyh
         ("Result", "RESULT"),
         ("Action", "ACTION"),
     ];
-    ListArgs::with_format(args.format).print(&columns, &entries.into_iter().map(row).collect::<Vec<_>>())?;
+    args.format.list().print(&columns, &entries.into_iter().map(row).collect::<Vec<_>>())?;
     for node in missing_nodes {
         print_warning(format!("node {} does not answer: its entries are missing", escape_controls(&node)));
     }

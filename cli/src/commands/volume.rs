@@ -17,7 +17,7 @@ use skep_model::node::Topology;
 use crate::client::{Client, escape};
 use crate::commands::prune::{self, PruneAllArgs};
 use crate::commands::values::{fields, optional_size, parse_enum, to_map};
-use crate::output::{FormatArg, ListArgs, print_line};
+use crate::output::{FormatArg, ListArgs, OutputArg, print_line};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -71,30 +71,17 @@ pub(crate) enum VolumeCommand {
     /// nodes. Its backups stay. Any other volume is deleted at once, as with Docker.
     Rm(removal::VolumeRemoveArgs),
     /// List the data that was removed or replaced in the last 7 days
+    ///
+    /// 'skep restore' brings it back.
     Trash {
-        /// Format output: table, json, or a Go template such as '{{.ID}} {{.Volume}}'
-        #[arg(long, value_name = "FORMAT")]
-        format: Option<String>,
+        #[command(flatten)]
+        format: OutputArg,
     },
-    /// Bring back data from the trash
-    ///
-    /// Undoes 'skep down --volumes', 'skep volume rm' or 'skep restore'. The other volumes of the same task come back,
-    /// too. Data that this replaces goes into the trash.
-    Recover(trash::RecoverArgs),
-    /// Continue with volumes whose disk has returned to an earlier state
-    ///
-    /// If a server is restored from a snapshot, its services wait, because their volumes lack the later writes.
-    /// 'skep why' shows whether a standby copy or a backup has more of them.
-    Accept(relocation::AcceptArgs),
     /// Move a volume and its service to another node
     ///
     /// Copies the files while the service runs, then stops it briefly to copy the last changes. The
     /// other volumes of its tasks move too.
     Move(relocation::MoveArgs),
-    /// Continue with the standby copy of a volume, or with an outdated copy
-    ///
-    /// Use this if the node with the volume is lost. All writes since the copy was made are lost too.
-    Promote(relocation::PromoteArgs),
     /// Rename a volume, with its standby copy and its backups
     ///
     /// The services that use it restart. Change the name in their Compose file, too. To give the volume to
@@ -251,10 +238,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> anyhow::Resu
         VolumeCommand::Inspect { volumes, format } => copies::inspect(client, &volumes, &format).await,
         VolumeCommand::Rm(args) => removal::remove(client, &args).await,
         VolumeCommand::Trash { format } => trash::list(client, format).await,
-        VolumeCommand::Recover(args) => trash::recover(client, args).await,
-        VolumeCommand::Accept(args) => relocation::accept(client, args).await,
         VolumeCommand::Move(args) => relocation::move_volume(client, args).await,
-        VolumeCommand::Promote(args) => relocation::promote(client, args).await,
         VolumeCommand::Rename { volume, new_name } => {
             let path = format!("{}/{}/rename", copies::VOLUMES_PATH, escape(&volume));
             client.update(&path, &RenameRequest { name: new_name.clone() }).await?;

@@ -3,25 +3,29 @@
 use skep_api_types::monitoring::Explanation;
 use skep_model::problem::Problem;
 
+use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
-use crate::names::current_application;
-use crate::output::problems::{details, wrapped};
-use crate::output::{FormatArg, Tone, capitalize, escape_controls, print_line};
+use crate::output::problems::{body, wrapped};
+use crate::output::{OutputArg, Tone, capitalize, escape_controls, print_line};
 
 #[derive(clap::Args)]
+#[command(mut_arg("project_name", |name| name.help("Name of an application")))]
 pub(crate) struct WhyArgs {
     #[command(flatten)]
-    format: FormatArg,
-    /// Name of a service, a node or an application [default: the whole cluster]
+    format: OutputArg,
+    #[command(flatten)]
+    application: ApplicationArg,
+    /// Name of a service or a node [default: the application of -p, or the whole cluster]
     #[arg(default_value = "", hide_default_value = true)]
     name: String,
 }
 
 pub(crate) async fn run(client: &Client, args: WhyArgs) -> anyhow::Result<()> {
-    let (subject, application) = (escape(&args.name), escape(&current_application().unwrap_or_default()));
+    let subject = escape(&args.application.given()?.filter(|_| args.name.is_empty()).unwrap_or(args.name));
+    let application = escape(&args.application.find()?.unwrap_or_default());
     let path = format!("/skep/v1/problems?subject={subject}&application={application}&logs=1");
     let explanation: Explanation = client.get(&path).await?;
-    if args.format.format.is_some() {
+    if !args.format.is_for_people() {
         return args.format.print(&explanation);
     } else if explanation.problems.is_empty() {
         print_line(&format!("{} {}.", Tone::Good.paint("No problems:"), escape_controls(&explanation.summary)))?;
@@ -29,9 +33,9 @@ pub(crate) async fn run(client: &Client, args: WhyArgs) -> anyhow::Result<()> {
     }
     let mut texts = Vec::new();
     for problem in &explanation.problems {
-        let cause = wrapped("", &format!("{}.", capitalize(&problem.cause)));
-        let cause = cause.map(|line| Tone::Bad.paint(line).bold().to_string());
-        texts.push(cause.chain(details(problem)).collect::<Vec<_>>().join("\n"));
+        let title = wrapped("", &capitalize(problem.heading()));
+        let title = title.map(|line| Tone::Bad.paint(line).bold().to_string());
+        texts.push(title.chain(body(problem)).collect::<Vec<_>>().join("\n"));
     }
     print_line(&texts.join("\n\n"))?;
     print_notes(&explanation.notes)

@@ -159,8 +159,8 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
     };
     let mut lines = vec![format!("release {number} of {name} failed: {}", escape_controls(&failure.cause))];
     if let Some(problem) = &failure.problem {
-        if problem.cause != failure.cause {
-            lines.push(format!("At that time: {}.", escape_controls(&problem.cause)));
+        if problem.to_string() != failure.cause {
+            lines.push(format!("At that time: {}.", escape_controls(&problem.to_string())));
         }
         lines.extend(crate::output::problems::details(problem));
     }

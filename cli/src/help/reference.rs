@@ -13,6 +13,8 @@ use crate::Cli;
 const NOTICE: &str = "<!-- Generated from --help by: SKEP_UPDATE_DOCS=1 cargo test -p skep reference -->\n\n";
 const INTRODUCTION: &str = "# Commands
 
+All commands follow [a few rules](../command-rules.md).
+
 `skep COMMAND --help` shows the same texts in a terminal. There, lists leave out their least important columns if the
 window is too narrow. With `--no-trunc`, and in a pipe or a file, they keep all columns.
 

@@ -13,7 +13,7 @@ use self::files::InstallLayout;
 use crate::client::{Client, ConnectionArgs};
 use crate::commands::check::published_ports;
 use crate::confirmation::confirm;
-use crate::output::{print_findings, print_line, print_note};
+use crate::output::{CheckRow, OutputArg, print_findings, print_line, print_note};
 
 const DAEMON_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
@@ -41,7 +41,7 @@ pub(crate) struct SetupArgs {
 }
 
 /// Checks this host's requirements and prints the results. Returns whether Skep can run here.
-pub(crate) fn check(target: &ConnectionArgs) -> anyhow::Result<bool> {
+pub(crate) fn check(target: &ConnectionArgs, format: &OutputArg) -> anyhow::Result<bool> {
     require_root("checking this host")?;
     let findings = run_host_checks()?;
     let row = |finding: &Finding| {
@@ -50,7 +50,7 @@ pub(crate) fn check(target: &ConnectionArgs) -> anyhow::Result<bool> {
             Severity::Warning => "warning",
             Severity::Error => "error",
         };
-        vec![mark.to_owned(), finding.subject.to_owned(), finding.text.clone()]
+        CheckRow::new(mark, finding.subject, &finding.text)
     };
     let mut rows = Vec::from_iter(findings.iter().map(row));
 
@@ -59,12 +59,11 @@ pub(crate) fn check(target: &ConnectionArgs) -> anyhow::Result<bool> {
     if let Some(socket) = client.socket().filter(|socket| socket.exists()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let ports = runtime.block_on(async { tokio::time::timeout(DAEMON_TIMEOUT, published_ports(&client)).await });
-        let unknown = || {
-            vec![vec!["warning".into(), "published ports".into(), format!("cannot get them from {}", socket.display())]]
-        };
+        let unknown =
+            || vec![CheckRow::new("warning", "published ports", &format!("cannot get them from {}", socket.display()))];
         rows.extend(ports.ok().and_then(Result::ok).unwrap_or_else(unknown));
     }
-    print_findings(&rows)?;
+    print_findings(&rows, format)?;
     Ok(findings.iter().all(|finding| finding.severity != Severity::Error))
 }
 

@@ -3,20 +3,20 @@
 use anyhow::Context as _;
 
 use super::shutdown::RootsArgs;
-use crate::commands::prune::confirm;
+use crate::confirmation::confirm;
 use crate::output::{print_line, print_prose};
 
 #[derive(clap::Args)]
 pub(crate) struct UninstallArgs {
     /// Also delete all data: images, volumes, containers and the node's keys
     #[arg(long)]
-    delete_data: bool,
+    discard_data: bool,
     /// Also delete the binary, its systemd unit, shell completions and manual pages
     #[arg(long)]
     delete_program: bool,
-    /// Do not prompt for confirmation
+    /// Do not ask for confirmation
     #[arg(short, long)]
-    force: bool,
+    yes: bool,
     #[command(flatten)]
     roots: RootsArgs,
 }
@@ -26,25 +26,23 @@ pub(crate) fn run(args: UninstallArgs) -> anyhow::Result<()> {
     if roots.has_cluster_data() {
         print_prose(
             "This host is a node of a cluster. If the cluster has other managers, remove the node there with 'skep node \
-             remove'. If this is the only manager, the workers keep running but can no longer be managed.",
+             rm'. If this is the only manager, the workers keep running but can no longer be managed.",
         )?;
     }
     let what = "the daemon and all containers and networks of this host";
     let data = format!("all data in {}", roots.data.display());
     let mut what = vec![what];
-    if args.delete_data {
+    if args.discard_data {
         what.push(data.as_str());
     }
     if args.delete_program {
         what.push("the program");
     }
-    if !confirm(args.force, &what)? {
-        return Ok(());
-    }
+    confirm(args.yes, &format!("This removes {}.", what.join(", ")))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // Uninstalling continues even if standard output is closed.
     let report = |text: &str| drop(print_line(text));
-    runtime.block_on(skep_daemon::uninstall(&roots, args.delete_data, &report)).context("uninstall is incomplete")?;
+    runtime.block_on(skep_daemon::uninstall(&roots, args.discard_data, &report)).context("uninstall is incomplete")?;
     if args.delete_program {
         super::setup::remove_files()?;
         let has_config = std::path::Path::new("/etc/skep").exists();

@@ -8,7 +8,13 @@ pub(crate) fn print_list(problems: &[Problem]) -> anyhow::Result<()> {
     if !problems.is_empty() {
         print_line(&format!("\n{}", Tone::Bad.paint("Problems:").bold()))?;
     }
-    problems.iter().flat_map(|it| wrapped("- ", &it.cause).chain(details(it))).try_for_each(|line| print_line(&line))
+    let mut lines = problems.iter().flat_map(|problem| wrapped("- ", problem.heading()).chain(body(problem)));
+    lines.try_for_each(|line| print_line(&line))
+}
+
+/// Returns the indented lines that follow the title.
+pub(crate) fn body(problem: &Problem) -> impl Iterator<Item = String> {
+    wrapped("  Cause: ", &problem.cause).chain(details(problem))
 }
 
 /// Returns the indented lines that follow the cause: the evidence, the log and the remedy.
@@ -18,7 +24,7 @@ pub(crate) fn details(problem: &Problem) -> Vec<String> {
         lines.push("    the log ends with:".to_owned());
     }
     lines.extend(problem.log.iter().map(|line| format!("    | {}", escape_controls(&line.replace('\t', " ")))));
-    lines.extend(wrapped("  ", &problem.remedy).filter(|_| !problem.remedy.is_empty()));
+    lines.extend(wrapped("  Remedy: ", &problem.remedy).filter(|_| !problem.remedy.is_empty()));
     lines
 }
 

@@ -29,7 +29,7 @@ const OPTIONAL_TITLES: [(&str, &[&str]); 7] = [
     ),
     ("NAMES", &["CONTAINER ID", "IMAGE", "CREATED", "COMMAND"]),
     ("REPOSITORY", &["IMAGE ID", "CREATED"]),
-    ("VOLUME", &["CLUSTER", "ADDED", "PAUSE"]),
+    ("VOLUME", &["CLUSTER", "ADDED", "PAUSE", "DATA OF"]),
     ("VOLUME NAME", &["SERVICES", "DRIVER"]),
 ];
 

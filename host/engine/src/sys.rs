@@ -266,7 +266,9 @@ pub fn release_code_pages() -> io::Result<()> {
         unsafe { libc::madvise(address, end - start, libc::MADV_RANDOM) };
         // SAFETY: the range is an unmodified, read-only mapping of the program's file. Released
         // pages are read again from the file when they are used.
-        if unsafe { libc::madvise(address, end - start, libc::MADV_DONTNEED) } != 0 {
+        let release = |advice| unsafe { libc::madvise(address, end - start, advice) } == 0;
+        // Only the first advice works on locked code, which is locked again when it next runs. It needs Linux 5.18.
+        if !release(libc::MADV_DONTNEED_LOCKED) && !release(libc::MADV_DONTNEED) {
             return Err(io::Error::last_os_error());
         }
     }
@@ -425,5 +427,13 @@ mod tests {
         assert_eq!(unmodified_mappings(smaps, " /bin/skep"), [(0x0040_0000, 0x0050_0000), (0x0050_0000, 0x0060_0000)]);
         release_code_pages().unwrap();
         release_code_pages().unwrap();
+    }
+
+    #[test]
+    fn locked_code_is_released_too() {
+        if skep_test_requirements::is_root() {
+            skep_helper_process::keep_code_in_memory().unwrap();
+            release_code_pages().unwrap();
+        }
     }
 }

@@ -204,7 +204,7 @@ pub fn check_change(tables: &Tables, user: &User, owner: Owner, subject: &str) -
         return Ok(());
     }
     let reason = confinement::reason_for_trust(tables, application);
-    let reason = reason.unwrap_or_else(|| format!("an admin can run 'skep app update {name} --confine'"));
+    let reason = reason.unwrap_or_else(|| format!("an admin can run 'skep app update -p {name} --confine'"));
     Err(format!("only admins may change application {name}, which is trusted: {reason}"))
 }
 

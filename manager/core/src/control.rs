@@ -158,6 +158,8 @@ pub enum Command {
         requested_on: NodeId,
         /// Whether to move the node's volumes first. The outcome is then the batch of the moves.
         move_volumes: bool,
+        #[added]
+        protects_data: bool,
     },
     /// Promotes or demotes nodes, so that the cluster has one, three or five managers.
     BalanceManagers {
@@ -630,9 +632,9 @@ fn fill(
         Command::RenewOneOff { id, is_attached } => one_off::renew(tables, tx, id, is_attached),
         Command::UpdateNode { id, version, spec } => node::update(tables, quorum, tx, id, version, spec),
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
-        Command::StartNodeRemoval { id, force, timeout, requested_on, move_volumes } => {
+        Command::StartNodeRemoval { id, force, timeout, requested_on, move_volumes, protects_data } => {
             let log_handover = node::first_log_handover(tables, id);
-            let request = RemovalRequest { force, started: now, timeout, requested_on, log_handover };
+            let request = RemovalRequest { force, started: now, timeout, requested_on, log_handover, protects_data };
             node::start_removal(tables, tx, id, request, move_volumes.then_some(new))
         }
         Command::BalanceManagers { requested_on } => {

@@ -21,7 +21,7 @@ mod services;
 mod sockets;
 pub mod survival;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod undecided;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,8 @@ use skep_model::{NodeState, Timestamp};
 use skep_tables::{Key, Tables};
 
 use crate::managed_volumes;
-use crate::routes::{self, certificates, dns, floating_ip};
+use crate::routes::certificates::{self, CertificateSource};
+use crate::routes::{self, dns, floating_ip};
 
 pub use backups::backup_notes;
 pub use conditions::of_condition;
@@ -57,17 +58,17 @@ pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<P
 /// reboot, which fails if it takes too long.
 pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = current(tables, reachable, now);
-    // The store keeps the kinds of open alerts, and the managers of an earlier version could not read these.
+    // The store keeps the kinds of open alerts, and the managers of version 1 can only read those before `Split`.
     if tables.cluster().is_some_and(|cluster| cluster.version < skep_model::ClusterVersion::CONDITIONS) {
-        problems.retain(|problem| {
-            !matches!(problem.key.kind, ProblemKind::Condition(_) | ProblemKind::Loop(_) | ProblemKind::Operation(_))
-        });
+        problems.retain(|problem| problem.key.kind < ProblemKind::Split);
     }
     for node in
         tables.nodes.find(Key::Reboot).filter(|node| node.is_rebooting() && node.status.state == NodeState::Down)
     {
         problems.retain(|problem| problem.node != node.display_name());
     }
+    // The first problem gives a message its title.
+    problems.sort_by_cached_key(|problem| effect::is_of_preview(tables, problem));
     problems
 }
 
@@ -87,11 +88,14 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
     );
     problems.extend(managed_volumes::problems(tables, now));
     problems.extend(backups::find(tables, now));
-    problems.extend(git::find(tables));
+    problems.extend(git::find(tables, now));
     problems.extend(crate::operations::problems(tables, now));
     for (name, reason) in tables.cluster().into_iter().flat_map(|cluster| &cluster.failing_loops) {
-        let problem = Problem::new(format!("the leader's work on {name} is stuck: {reason}"))
-            .about(ProblemSubject::Cluster, ProblemKind::Loop(name.clone()));
+        let problem = Problem::new(reason).about(
+            ProblemSubject::Cluster,
+            ProblemKind::Loop(name.clone()),
+            format!("the leader's work on {name} is stuck"),
+        );
         problems.push(
             problem
                 .with_remedy("Read the log of the leader's daemon. Restart that daemon to let another manager lead."),
@@ -104,14 +108,20 @@ fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Pr
     for receiver in tables.alert_receivers.iter() {
         let Some(error) = &receiver.error else { continue };
         let name = &receiver.spec.name;
-        let problem = Problem::new(format!("cannot send alerts to {name}: {error}"))
-            .about(ProblemSubject::AlertReceiver(receiver.id), ProblemKind::Delivery);
+        let problem = Problem::new(error).about(
+            ProblemSubject::AlertReceiver(receiver.id),
+            ProblemKind::Delivery,
+            format!("cannot send alerts to {name}"),
+        );
         problems.push(problem.with_remedy(format!("Check the receiver with 'skep alert test {name}'.")));
     }
     for adoption in tables.adoptions.iter().filter(|adoption| !adoption.obstacle.is_empty()) {
         let name = &adoption.application;
-        let problem = Problem::new(format!("the move of {name} between Docker and Skep waits: {}", adoption.obstacle))
-            .about(ProblemSubject::Cluster, ProblemKind::Adoption(name.clone()));
+        let problem = Problem::new(&adoption.obstacle).about(
+            ProblemSubject::Cluster,
+            ProblemKind::Adoption(name.clone()),
+            format!("the move of {name} between Docker and Skep waits"),
+        );
         problems.push(problem.with_remedy("It goes on once Skep and Docker run on that node.".to_owned()));
     }
     problems
@@ -122,12 +132,17 @@ fn of_certificates(tables: &Tables, now: Timestamp) -> impl Iterator<Item = Prob
     let of_services = routes::all(tables).map(|(service, route)| (Some(service), route));
     for (service, route) in of_services.chain(routes::dashboard(tables).map(|route| (None, route))) {
         let host = route.host.as_str();
-        let reason = certificates::status(tables, route, now).problem;
-        if !reason.is_empty() {
-            let new = || {
-                Problem::new(format!("certificate of {host}: {reason}"))
-                    .about(ProblemSubject::Host(host.to_owned()), ProblemKind::Certificate)
+        let status = certificates::status(tables, route, now);
+        if !status.problem.is_empty() {
+            let remedy = match status.source {
+                CertificateSource::Acme => "Check the DNS records of the host, and its ports 80 and 443.",
+                CertificateSource::ClusterCa => "Read the log of the leader's daemon.",
+                CertificateSource::Secret => "Put a valid certificate into the secret, and deploy it.",
             };
+            let title = format!("{host} needs a new certificate");
+            let subject = ProblemSubject::Host(host.to_owned());
+            let new =
+                || Problem::new(status.problem).about(subject, ProblemKind::Certificate, title).with_remedy(remedy);
             by_host.entry(host).or_insert_with(new).services.extend(service.map(|service| service.spec.name.clone()));
         }
     }

@@ -96,7 +96,7 @@ pub fn is_proxy(tables: &Tables, attachment: &NetworkAttachment) -> bool {
 #[must_use]
 pub fn proxy_problems(tables: &Tables) -> BTreeMap<NodeId, String> {
     let nodes = selected_nodes(tables).into_iter();
-    let full = "the ingress network has no free address for the proxy: select fewer nodes with 'skep route settings'";
+    let full = "the ingress network has no free address for the proxy: select fewer nodes with 'skep settings'";
     let mut problems: BTreeMap<_, _> = nodes.map(|node| (node.id, full.to_owned())).collect();
     for node in proxies(tables).filter_map(|attachment| tables.nodes.get(attachment.node)) {
         match node.description.conditions.get(&ConditionKind::Proxy) {
@@ -146,7 +146,7 @@ pub(crate) fn update_settings(
     if let Some(stored) = tables.route_settings.iter().next()
         && (version != 0 || stored.spec != RouteSettingsSpec::default())
     {
-        ControlError::check_version("route settings", version, &stored.meta)?;
+        ControlError::check_version("settings", version, &stored.meta)?;
     }
     edit_settings(tables, tx, |settings| {
         // A new hook has not announced the holder yet.

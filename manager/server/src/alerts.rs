@@ -106,11 +106,14 @@ impl Watcher<'_> {
             }
         }
         let name = node.display_name();
-        let cause = format!("manager {name} has no quorum, so it cannot change or repair anything");
+        let title = format!("manager {name} has no quorum");
+        let problem =
+            Problem::new("it does not reach a majority of the managers, so it cannot change or repair anything")
+                .with_remedy(format!("Bring the other managers back. 'skep status' on {name} shows the details."));
         Some(Problem {
             evidence: vec![error?],
             node: name,
-            ..Problem::new(cause).about(ProblemSubject::Node(node.id), ProblemKind::Quorum)
+            ..problem.about(ProblemSubject::Node(node.id), ProblemKind::Quorum, title)
         })
     }
 

@@ -64,9 +64,12 @@ pub enum Removal {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct RemovalRequest {
-    /// Whether to remove the node even if its volumes have data, or its tasks do not stop.
+    /// Whether to remove the node even if its tasks do not stop.
     #[serde(default)]
     pub force: bool,
+    /// Whether to give up its data. Implies `Force`.
+    #[serde(default)]
+    pub discard_data: bool,
     /// How long to wait for the node's tasks to stop.
     pub timeout: Nanos,
     /// Whether to move the node's volumes to other nodes first.

@@ -60,7 +60,7 @@ pub enum AlertFormat {
 /// A problem as it was when its alert was sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
 pub struct OpenAlert {
-    pub cause: String,
+    pub title: String,
     /// See [`Problem::node`](crate::problem::Problem::node).
     pub node: String,
 }

@@ -6,7 +6,7 @@ use std::num::NonZeroU32;
 use crate::units::ByteSize;
 use crate::{Extensible, NodeId};
 
-/// The settings that `skep builder settings` changes.
+/// The settings that `skep settings` changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Extensible)]
 pub struct BuildSettings {
     /// The nodes that build. If empty, the manager that receives a build runs it.

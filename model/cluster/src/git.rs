@@ -115,6 +115,9 @@ pub struct GitRun {
     /// The time of the next attempt, if the run has failed through no fault of the commit.
     #[added]
     pub retry_at: Option<Timestamp>,
+    /// Whether the branch had a preview when the run ended. A run can fail before it creates the preview.
+    #[added]
+    pub had_preview: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]

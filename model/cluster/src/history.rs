@@ -35,6 +35,14 @@ impl HistoryEvent {
     pub fn new(time: Timestamp, kind: EventKind, text: String) -> Self {
         Self { time, last_time: time, count: 1, kind, text, ..Self::default() }
     }
+
+    /// Returns whether the event belongs in the history of every application, as the loss of a node does.
+    #[must_use]
+    pub const fn concerns_all(&self) -> bool {
+        self.application.is_empty()
+            && self.service.is_empty()
+            && !matches!(self.kind, EventKind::Command | EventKind::Alert)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

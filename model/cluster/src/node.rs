@@ -357,6 +357,17 @@ pub struct RemovalRequest {
     pub requested_on: NodeId,
     #[added]
     pub log_handover: LogHandover,
+    /// Whether the data on the node prevents the removal, even with `force`.
+    #[added]
+    pub protects_data: bool,
+}
+
+impl RemovalRequest {
+    /// Returns whether the cluster may lose the node's volumes, bind mounts, trash and backups.
+    #[must_use]
+    pub const fn discards_data(&self) -> bool {
+        self.force && !self.protects_data
+    }
 }
 
 /// The state of the transfer of a leaving node's logs to the leader.

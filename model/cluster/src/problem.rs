@@ -13,11 +13,11 @@ use crate::{ApplicationId, CopyId, ManagedVolumeId, NetworkId, NodeId, ServiceId
 #[serde(rename_all = "PascalCase", default)]
 pub struct Problem {
     pub key: ProblemKey,
-    /// The cause, in one sentence without a full stop.
+    /// One sentence that explains the title.
     pub cause: String,
     /// The facts from which the cause follows.
     pub evidence: Vec<String>,
-    /// The next step for the user. Empty if `cause` already names it.
+    /// The next step for the user.
     pub remedy: String,
     /// The names of the services that are affected.
     pub services: Vec<String>,
@@ -27,6 +27,9 @@ pub struct Problem {
     pub task: String,
     /// The last lines of that log. Only present on request.
     pub log: Vec<String>,
+    /// A few words, such as "node n2 is down".
+    #[added]
+    pub title: String,
 }
 
 /// The identity of a problem. It stays the same while the problem lasts, even if the texts change.
@@ -141,15 +144,22 @@ impl ProblemKey {
 }
 
 impl Problem {
-    /// Creates a problem. Unless it only explains another one, [`about`](Self::about) must give it a key.
+    /// Creates a problem. Unless it only explains another one, [`about`](Self::about) must give it a key and a title.
     #[must_use]
     pub fn new(cause: impl Into<String>) -> Self {
         Self { cause: cause.into(), ..Self::default() }
     }
 
+    /// Sets the key and the title. A title names the subject and its state, without IDs, hashes or error messages.
     #[must_use]
-    pub fn about(self, subject: ProblemSubject, kind: ProblemKind) -> Self {
-        Self { key: ProblemKey { subject, kind }, ..self }
+    pub fn about(self, subject: ProblemSubject, kind: ProblemKind, title: impl Into<String>) -> Self {
+        Self { key: ProblemKey { subject, kind }, title: title.into(), ..self }
+    }
+
+    /// Returns the title, or the cause if the problem comes from a version without titles.
+    #[must_use]
+    pub fn heading(&self) -> &str {
+        if self.title.is_empty() { &self.cause } else { &self.title }
     }
 
     #[must_use]
@@ -160,5 +170,15 @@ impl Problem {
     #[must_use]
     pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
         Self { remedy: remedy.into(), ..self }
+    }
+}
+
+/// Joins the title and the cause into one sentence.
+impl std::fmt::Display for Problem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if !self.title.is_empty() {
+            write!(f, "{}: ", self.title)?;
+        }
+        f.write_str(&self.cause)
     }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 
 pub use self::environments::EnvironmentEntry;
+pub use self::environments::name_in_environment;
 use crate::document::{YamlField, YamlNode, YamlValue, clean, interpolate};
 use crate::environment::{ComposeEnvironment, EnvFile};
 use crate::extensions;

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use crate::extensions::shape::{Key, Keys as _, Shape};
-use crate::extensions::syntax::{PolicyExtensions, PortExtensions, ServiceExtensions, VolumeExtensions};
+use crate::extensions::syntax::{
+    PolicyExtensions, PortExtensions, ServiceExtensions, VolumeExtensions, command_key, environments_key,
+};
 
 /// The schema of Compose's own keys.
 const COMPOSE_SCHEMA: &str =
@@ -72,12 +74,20 @@ impl Schema {
         service.properties.insert("ports", Self { items: Some(port.into()), ..Self::default() });
         let volume = Self::with_extensions(of_volume(), ServiceExtensions::keys());
 
-        let section = |object| Self { pattern_properties: [(".".to_owned(), object)].into(), ..Self::default() };
+        let payloads = || Self::section(Self::with_extensions(vec![command_key()], Vec::new()));
+        let environments = environments_key();
         let compose = includes_compose.then(|| Self { reference: Some(COMPOSE_SCHEMA), ..Self::default() });
         Self {
             dialect: Some("http://json-schema.org/draft-07/schema#"),
             title: Some("Compose file for Skep"),
-            properties: [("services", section(service)), ("volumes", section(volume))].into(),
+            properties: [
+                ("services", Self::section(service)),
+                ("volumes", Self::section(volume)),
+                ("secrets", payloads()),
+                ("configs", payloads()),
+                (environments.name, Self::of_key(&environments)),
+            ]
+            .into(),
             all_of: compose.into_iter().collect(),
             ..Self::default()
         }
@@ -92,6 +102,11 @@ impl Schema {
             pattern_properties: foreign.into_iter().map(|key| (format!("^{}$", key.name), never())).collect(),
             ..Self::default()
         }
+    }
+
+    /// Returns a map whose keys the user chooses.
+    fn section(entry: Self) -> Self {
+        Self { pattern_properties: [(".".to_owned(), entry)].into(), ..Self::default() }
     }
 
     fn of_key(key: &Key) -> Self {
@@ -128,6 +143,7 @@ impl Schema {
             }
             Shape::List(item) => Self { items: Some(Self::of_shape(item).into()), ..Self::of_types(&["array"]) },
             Shape::Names => Self::of_types(&["object", "array"]),
+            Shape::Section(entry) => Self { types: vec!["object"], ..Self::section(Self::of_shape(entry)) },
             Shape::Map(keys) => Self::of_map(keys),
             Shape::Either(short, long) => {
                 Self { any_of: vec![Self::of_shape(long), Self::of_shape(short)], ..Self::default() }

@@ -55,7 +55,7 @@ pub async fn uninstall(roots: &Roots, delete_data: bool, report_progress: &dyn F
         cleanup.delete_data()?;
         report_progress(&format!("Deleted {data}."));
     } else if roots.data.exists() {
-        report_progress(&format!("Kept {data} with images, volumes and the node's keys: --delete-data deletes it."));
+        report_progress(&format!("Kept {data} with images, volumes and the node's keys: --discard-data deletes it."));
     }
     Ok(())
 }

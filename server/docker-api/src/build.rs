@@ -541,7 +541,7 @@ fn failure(error: &BuildError, options: &BuildOptions, recipient: Recipient) -> 
     if let BuildError::OutOfMemory { .. } = error {
         return Progress::failure(format!(
             "{error}. To protect the services on node {}, this build could use {} MiB. An admin can raise that, or \
-             choose other nodes, with 'skep builder settings'",
+             choose other nodes, with 'skep settings'",
             skep_engine::host_name(),
             options.limits.memory_bytes >> 20
         ));

@@ -150,7 +150,7 @@ impl Swarm {
     async fn open_repository(&self, source: &RestoreSource, key: &SecretBytes) -> Result<Reader, SwarmError> {
         self.require_not_member().await.map_err(|error| match error {
             SwarmError::AlreadyMember => SwarmError::Invalid(
-                "--from needs a host that is in no cluster: to restore this cluster's volumes, use --all. If the \
+                "this needs a host that is in no cluster: for this cluster's volumes, use 'skep restore'. If the \
                  cluster is new and empty, run 'skep swarm leave --force' first"
                     .to_owned(),
             ),

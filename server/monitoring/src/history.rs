@@ -140,8 +140,7 @@ pub fn read_local(state: &DaemonState, query: &HistoryQuery) -> Result<Vec<Histo
 }
 
 fn concerns(event: &HistoryEvent, application: &str) -> bool {
-    let is_of_cluster = event.application.is_empty() && event.service.is_empty() && event.kind != EventKind::Command;
-    application.is_empty() || event.application == application || is_of_cluster
+    application.is_empty() || event.application == application || event.concerns_all()
 }
 
 pub async fn ask_nodes(state: &DaemonState, tables: &Tables, query: &HistoryQuery) -> History {
@@ -201,8 +200,27 @@ pub async fn periods(
     }
     if periods.is_empty() || number == 0 {
         return Err(ApiError::not_found(format!(
-            "application {application} has had no release {number}: see 'skep history {application}'"
+            "application {application} has had no release {number}: see 'skep history -p {application}'"
         )));
     }
     Ok(periods)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn history_of_an_application_has_only_its_own_alerts() {
+        for (kind, application, is_listed) in [
+            (EventKind::Alert, "shop", true),
+            (EventKind::Alert, "blog", false),
+            (EventKind::Alert, "", false),
+            (EventKind::Node, "", true),
+        ] {
+            let event = HistoryEvent { kind, application: application.into(), ..HistoryEvent::default() };
+            assert_eq!(concerns(&event, "shop"), is_listed, "{event:?}");
+            assert!(concerns(&event, ""));
+        }
+    }
 }

@@ -49,6 +49,7 @@ pub async fn explanation(state: &DaemonState, query: ProblemQuery) -> Result<Exp
     let reachable = manager.reachable().await;
     let mut explanation = compute(|| select(&tables, problems::find(&tables, &reachable, now()), &query))?;
     if query.subject.is_empty() {
+        compute(|| explanation.problems.sort_by_cached_key(|problem| problems::effect(&tables, problem)));
         explanation.notes.extend(problems::single_point_of_failure(&tables, &reachable));
         explanation.notes.extend(skep_manager_core::managed_volumes::backup_note(&tables));
         explanation.notes.extend(skep_manager_core::operations::notes(&tables, now()));
@@ -148,7 +149,7 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
         it.current > 0 || services_of(tables, it).next().is_some() || has_repository(it) || it.preview.is_some()
     });
     if let Some(service) = names::find(tables, &query.application, name).filter(|_| application.is_none()) {
-        let problems = of_services(&all, |name| name == service.spec.name);
+        let problems = of_service(tables, &all, service);
         return Ok(Explanation {
             summary: describe_service(tables, service),
             problems,
@@ -161,7 +162,7 @@ fn select(tables: &Tables, all: Vec<Problem>, query: &ProblemQuery) -> Result<Ex
             ..Explanation::default()
         });
     } else if let Some(application) = application {
-        return Ok(of_application(tables, &all, application));
+        return Ok(explain_application(tables, &all, application));
     } else if let Ok(node) = skep_http::lookup::find_node(tables, &query.subject) {
         let problems = all.into_iter().filter(|problem| problem.node == node.display_name()).collect();
         return Ok(Explanation { summary: describe_node(tables, node), problems, ..Explanation::default() });
@@ -202,8 +203,19 @@ fn describe_node(tables: &Tables, node: &Node) -> String {
     format!("node {name} is {state}, has the availability {availability}, and has {tasks}")
 }
 
-fn of_application(tables: &Tables, all: &[Problem], application: &skep_model::Application) -> Explanation {
-    let name = &application.name;
+/// Returns the problems of a service. `all` are those of the cluster, which leave out the tasks of previews.
+#[must_use]
+pub fn of_service(tables: &Tables, all: &[Problem], service: &Service) -> Vec<Problem> {
+    let mut problems = of_services(all, |name| name == service.spec.name);
+    if tables.is_temporary(service.owner) {
+        problems.extend(problems::of_service(tables, service, now()));
+    }
+    problems
+}
+
+/// Returns the problems of an application, its services and its repository.
+#[must_use]
+pub fn of_application(tables: &Tables, all: &[Problem], application: &skep_model::Application) -> Vec<Problem> {
     let is_own = |service: &str| tables.service_of(application.owner(), service).is_some();
     let mut problems = of_services(all, is_own);
     let is_about_it = |problem: &&Problem| problem.key.subject == ProblemSubject::Application(application.id);
@@ -211,12 +223,20 @@ fn of_application(tables: &Tables, all: &[Problem], application: &skep_model::Ap
     // The problems of a preview are not those of the cluster.
     if let Some(preview) = &application.preview {
         problems.extend(preview.stop_reason.iter().map(|reason| {
-            Problem::new(format!("preview {} was stopped: {reason}", preview.name))
-                .about(ProblemSubject::Application(application.id), ProblemKind::PreviewStopped)
+            let title = format!("preview {} was stopped", preview.name);
+            Problem::new(reason)
+                .about(ProblemSubject::Application(application.id), ProblemKind::PreviewStopped, title)
                 .with_remedy("The next push or 'skep preview up' starts it again.".to_owned())
         }));
         problems.extend(services_of(tables, application).flat_map(|it| problems::of_service(tables, it, now())));
     }
+    problems.sort_by_cached_key(|problem| problems::effect(tables, problem));
+    problems
+}
+
+fn explain_application(tables: &Tables, all: &[Problem], application: &skep_model::Application) -> Explanation {
+    let name = &application.name;
+    let mut problems = of_application(tables, all, application);
     let mut summary =
         format!("application {name} has {}", counted(services_of(tables, application).count(), "service"));
     if application.current > 0 {
@@ -226,8 +246,13 @@ fn of_application(tables: &Tables, all: &[Problem], application: &skep_model::Ap
             // `all` has late rollbacks.
             && failure.late_rollback_to.is_none()
         {
-            let then = failure.problem.as_deref().cloned().unwrap_or_else(|| Problem::new(&failure.cause));
-            problems.push(Problem { cause: format!("release {number} was rolled back: {}", then.cause), ..then });
+            let plain = || Problem::new(&failure.cause).with_remedy("Fix the cause, and run 'skep up' again.");
+            let then = failure.problem.as_deref().cloned().unwrap_or_else(plain);
+            problems.push(Problem {
+                title: format!("release {number} was rolled back"),
+                cause: then.to_string(),
+                ..then
+            });
         }
     }
     let mut notes = service_notes(tables, services_of(tables, application));

@@ -154,7 +154,7 @@ fn describe(release: &Release) -> api::Release {
 }
 
 fn options(api::RolloutOptions { origin, timeout, no_rollback }: api::RolloutOptions) -> RolloutOptions {
-    RolloutOptions { origin, timeout, no_rollback, drops_mounts: false }
+    RolloutOptions { origin, timeout, no_rollback, accepts_risks: false }
 }
 
 /// Returns the image that a deployment would keep for a tag.
@@ -485,7 +485,7 @@ pub(super) async fn roll_back(
     let tables = manager.read().await?;
     let application = find(&tables, &name)?;
     let before = applications::release(&tables, application, application.current).map(|found| found.spec.clone());
-    let mut options = RolloutOptions { drops_mounts: request.accepts_risks, ..options(request.options) };
+    let mut options = RolloutOptions { accepts_risks: request.accepts_risks, ..options(request.options) };
     sign(&mut options.origin, &caller);
     let command = Command::RollBackApplication { name: name.clone(), to: request.to, options };
     let outcome = manager.execute(caller.principal(), command).await?;

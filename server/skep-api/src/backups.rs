@@ -91,11 +91,11 @@ pub(super) async fn set_target(state: State, caller: Caller, body: JsonBody) -> 
             Location::Directory { node: skep_http::lookup::find_node(&tables, &node)?.id, path }
         }
     };
-    // The text has neither the credentials nor the region, which can change without --force.
+    // The text has neither the credentials nor the region, which can change without --replace.
     let text = |location: &Location| describe(&tables, location).to_string();
     if let Some(old) = target(&tables).map(|it| text(&it.location)).filter(|old| !force && *old != text(&location)) {
         return Err(ApiError::conflict(format!(
-            "the cluster already has the backup target {old}: use --force to replace it. Its backups then stay there, \
+            "the cluster already has the backup target {old}: use --replace to change it. Its backups then stay there, \
              but are no longer listed"
         )));
     }

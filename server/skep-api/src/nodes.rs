@@ -21,10 +21,17 @@ pub(super) async fn start_removal(
     Path(id): Path<String>,
     body: JsonBody,
 ) -> Result<Json<Started>, ApiError> {
-    let api::RemovalRequest { force, timeout, move_volumes } = parse(&body)?;
+    let api::RemovalRequest { force, discard_data, timeout, move_volumes } = parse(&body)?;
     let manager = state.swarm.manager().await?;
     let id = find_node(&*manager.read().await?, &id)?.id;
-    let command = Command::StartNodeRemoval { id, force, timeout, requested_on: manager.node(), move_volumes };
+    let command = Command::StartNodeRemoval {
+        id,
+        force: force || discard_data,
+        timeout,
+        requested_on: manager.node(),
+        move_volumes,
+        protects_data: force && !discard_data,
+    };
     Ok(volume_operations::started(manager.execute(caller.principal(), command).await?))
 }
 

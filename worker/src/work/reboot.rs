@@ -181,12 +181,14 @@ mod tests {
 
     #[tokio::test]
     async fn binary_that_does_not_start_leaves_the_node_on_the_one_that_ran() {
-        const INSTALL: &str = "[ $1 = setup ] || exit 124; cp $0 next; mv installed previous; mv next installed";
+        const INSTALL: &str =
+            "echo active; [ $1 = setup ] || exit 124; cp $0 next; mv installed previous; mv next installed";
         for (setup, expected) in [
             (INSTALL, "0 staged installed"),
             (&format!("{INSTALL}; false"), "1 installed previous"),
             ("false", "1 installed previous"),
             (&INSTALL.replace("124", "1"), "1 installed previous"),
+            (&INSTALL.replace("active", "error"), "1 installed previous"),
         ] {
             let dir = tempfile::tempdir().unwrap();
             let script = r#"for name in installed previous; do printf '#!/bin/sh\n%s\n#%s' "$1" $name >$name; done

@@ -161,6 +161,7 @@ pub(super) fn random(tables: &Tables, project: Project) -> Option<(&'static str,
                 timeout: TIMEOUT,
                 requested_on: NodeId::from_u128(1),
                 move_volumes: rand::random(),
+                protects_data: false,
             },
         ),
         21 if rand::random_ratio(1, 3) => {

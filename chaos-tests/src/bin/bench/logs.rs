@@ -19,7 +19,7 @@ pub(crate) fn logs() {
     let cluster = TestCluster::swarm(1, 1);
     let host = cluster.host(1);
     let archive = Archive::new(host.data().join("logs"));
-    host.ok(&["swarm", "update", "--log-disk-share", "50"]);
+    host.ok(&["settings", "--log-disk-share", "50"]);
     let lines = record_real_log(host, &archive);
     measure_size(host, &archive, &lines);
     fill(host, &lines);

@@ -1,5 +1,5 @@
 //! Compares the proxy with nginx, Caddy and Traefik. All of them end TLS with an ECDSA P-256
-//! certificate, and reach the same task from the same network namespace.
+//! certificate, log each request to a file, and reach the same task from the same network namespace.
 //!
 //! h2load and nginx run without the host's `openssl.cnf`, which may prefer other curves than browsers do.
 
@@ -9,8 +9,8 @@ use std::time::Duration;
 use skep_chaos_tests::{Host, LIMIT, TestCluster, wait_until};
 
 use crate::daemon::measures_baselines;
-use crate::kilobytes;
 use crate::results::{SKEP, Unit, record};
+use crate::{cpu_seconds, kilobytes};
 
 /// The name, number of requests, number of connections and further options of each load.
 const LOADS: [(&str, u32, u32, &[&str]); 3] = [
@@ -19,12 +19,10 @@ const LOADS: [(&str, u32, u32, &[&str]); 3] = [
     ("new connections", 3000, 3000, &["--h1", "-r", "4", "--rate-period", "20ms"]),
 ];
 const IDLE_CONNECTIONS: u32 = 900;
-/// The unit of the times in `/proc/PID/stat`, per second.
-const CLOCK_TICKS: f64 = 100.0;
 
 const NGINX: &str = "daemon off; master_process off; pid @DIR/nginx.pid; error_log @DIR/nginx.log;
 events { worker_connections 4096; }
-http { access_log off; keepalive_requests 1000000;
+http { access_log @DIR/access.log; keepalive_requests 1000000;
   client_body_temp_path @DIR/nginx; proxy_temp_path @DIR/nginx; fastcgi_temp_path @DIR/nginx;
   uwsgi_temp_path @DIR/nginx; scgi_temp_path @DIR/nginx;
   upstream task { server @TASK; keepalive 64; keepalive_requests 1000000; }
@@ -32,8 +30,7 @@ http { access_log off; keepalive_requests 1000000;
     location / { proxy_pass http://task; proxy_http_version 1.1; proxy_set_header Connection '';
       proxy_set_header Host $host; proxy_set_header X-Forwarded-Host $host;
       proxy_set_header X-Forwarded-For $remote_addr; proxy_set_header X-Forwarded-Proto $scheme; } } }";
-const CADDY: &str =
-    "{\nadmin off\nauto_https off\n}\nbench.test:8442 {\ntls @DIR/cert.pem @DIR/key.pem\nreverse_proxy @TASK\n}";
+const CADDY: &str = "{\nadmin off\nauto_https off\n}\nbench.test:8442 {\ntls @DIR/cert.pem @DIR/key.pem\nlog {\noutput file @DIR/caddy.log\n}\nreverse_proxy @TASK\n}";
 const TRAEFIK: &str = r#"
 http:
   routers: {bench: {rule: "Host(`bench.test`)", service: task, tls: {}}}
@@ -44,7 +41,12 @@ tls: {certificates: [{certFile: "@DIR/cert.pem", keyFile: "@DIR/key.pem"}]}
 const PEERS: [(&str, u16, &str, &str); 3] = [
     ("nginx", 8441, NGINX, "-c @FILE"),
     ("caddy", 8442, CADDY, "run --adapter caddyfile --config @FILE"),
-    ("traefik", 8443, TRAEFIK, "--entrypoints.web.address=:8443 --providers.file.filename=@FILE"),
+    (
+        "traefik",
+        8443,
+        TRAEFIK,
+        "--accesslog.filepath=@FILE.log --entrypoints.web.address=:8443 --providers.file.filename=@FILE",
+    ),
 ];
 
 /// A running proxy.
@@ -107,12 +109,6 @@ impl<'a> Candidate<'a> {
             .stdout
     }
 
-    fn cpu_seconds(&self) -> f64 {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).expect("the proxy runs");
-        let times = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
-        times.filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / CLOCK_TICKS
-    }
-
     /// Prints the memory use, and records the requests per CPU second for each of [`LOADS`].
     fn measure(&self, name: &str) {
         let resident = || kilobytes(std::slice::from_ref(&self.pid), "Rss:");
@@ -124,10 +120,16 @@ impl<'a> Candidate<'a> {
             (resident() - idle) / f64::from(IDLE_CONNECTIONS)
         });
         println!("{name}: {:.1} MB when idle, {per_connection:.1} kB per idle connection", idle / 1000.0);
+        // Skep's daemon writes the log of its proxy.
+        let daemon = (name == SKEP).then(|| self.host.daemon_pid().to_string());
+        let cpu_times = || [cpu_seconds(&self.pid), daemon.as_deref().map_or(0.0, cpu_seconds)];
         for (load, requests, connections, options) in LOADS {
-            let before = self.cpu_seconds();
+            let before = cpu_times();
             let report = self.h2load(requests, connections, options);
-            let rate = f64::from(requests) / (self.cpu_seconds() - before);
+            let after = cpu_times();
+            let [of_proxy, of_log] = [0, 1].map(|index| after[index] - before[index]);
+            println!("{name}, {load}: {of_proxy:.2} s in the proxy, {of_log:.2} s in a daemon");
+            let rate = f64::from(requests) / (of_proxy + of_log);
             assert!(report.contains(&format!(" {requests} 2xx")), "{name}, {load}: some requests failed\n{report}");
             record(&format!("requests to a route per CPU second, {load}"), name, rate, Unit::PerSecond);
         }

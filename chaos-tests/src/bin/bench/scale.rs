@@ -266,6 +266,9 @@ impl LargeCluster {
             start.elapsed() - due,
         );
         show("", format!("{moved} tasks, and a delay of {due:.0?}"));
+        let asked = Instant::now();
+        down();
+        show("one request for the problems, with which this is observed", format!("{:.1?}", asked.elapsed()));
     }
 }
 

@@ -178,7 +178,10 @@ impl Bench {
     /// Compares the standby copy and a new backup with the volume.
     fn compare_all(&self) {
         self.compare_standby(|| drop(shell(self.manager(), "$SKEP backup now bench_data")));
-        shell(self.manager(), "$SKEP backup now bench_data && $SKEP restore bench_data --as restored --on n2");
+        shell(
+            self.manager(),
+            "$SKEP backup now bench_data && $SKEP restore bench_data --from backup --as restored --on n2",
+        );
         assert_eq!(self.digest_of("restored"), self.digest_of("bench_data"), "the backup differs");
         println!("the backup has the content of the volume");
     }

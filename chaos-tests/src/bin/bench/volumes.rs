@@ -57,7 +57,10 @@ pub(crate) fn volumes() {
         record_time(&what, "restic", peer);
     }
     record_transactions(manager, "the same");
-    shell(manager, "$SKEP restore --yes bench_data && $SKEP exec bench_db pg_amcheck --install-missing postgres");
+    shell(
+        manager,
+        "$SKEP restore --yes bench_data --from backup && $SKEP exec bench_db pg_amcheck --install-missing postgres",
+    );
     println!("the second backup was restored, and has passed pg_amcheck");
 }
 

@@ -108,7 +108,7 @@ impl<'a> Deployment<'a> {
     pub(super) fn remove(&self) -> anyhow::Result<()> {
         let arguments = match self.engine {
             Engine::Docker(_) => "down --volumes",
-            Engine::Skep => "down --volumes --now --yes",
+            Engine::Skep => "down --volumes --discard-data --yes",
         };
         self.run(arguments).map(drop)
     }

@@ -220,7 +220,7 @@ impl Files {
             None => format!("skep up -p {name}{}", files.map(|file| format!(" -f {file}")).collect::<String>()),
         };
         format!(
-            "To deploy changes, run '{command}' in {}.\nTo go back to Docker, run 'skep adopt --undo {name}'.",
+            "To deploy changes, run '{command}' in {}.\nTo go back to Docker, run 'skep adopt --undo -p {name}'.",
             dir.display()
         )
     }

@@ -9,15 +9,26 @@ use super::docker::Survey;
 use super::report::print_section;
 use super::watch;
 use crate::client::Client;
-use crate::output::{print_aligned, print_prose, print_warning};
+use crate::output::{OutputArg, print_prose, print_warning};
 
-pub(super) async fn print(client: &Client) -> anyhow::Result<()> {
+#[derive(serde::Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct WorkloadRow {
+    name: String,
+    kind: &'static str,
+    nodes: String,
+    state: String,
+    brings: String,
+    obstacles: Vec<String>,
+}
+
+pub(super) async fn print(client: &Client, format: &OutputArg) -> anyhow::Result<()> {
     let survey = Survey::take(client).await?;
     let has_cluster = client.get::<Info>("/info").await?.swarm.local_node_state != "inactive";
     let adoptions = if has_cluster { watch::all(client).await? } else { Vec::new() };
     survey.unknown.iter().for_each(print_warning);
 
-    let mut rows = vec![["NAME", "KIND", "NODES", "STATE", "BRINGS"].map(str::to_owned).to_vec()];
+    let mut rows = Vec::new();
     let mut obstacles = Vec::new();
     for workload in survey.fleet.workloads() {
         let members: Vec<&Member<'_>> = workload.members.iter().collect();
@@ -38,14 +49,25 @@ pub(super) async fn print(client: &Client) -> anyhow::Result<()> {
         };
         let (needs, blockers) =
             if adoption.is_some() { Default::default() } else { needs(&survey.fleet, &workload, &members) };
-        obstacles.extend(blockers.into_iter().map(|text| format!("{}: {text}", workload.name)));
+        obstacles.extend(blockers.iter().map(|text| format!("{}: {text}", workload.name)));
         let hosts: Vec<&str> = workload.hosts().iter().map(|host| host.name.as_str()).collect();
-        rows.push(vec![workload.name.clone(), workload.kind.as_str().to_owned(), hosts.join(", "), state, needs]);
+        rows.push(WorkloadRow {
+            name: workload.name.clone(),
+            kind: workload.kind.as_str(),
+            nodes: hosts.join(", "),
+            state,
+            brings: needs,
+            obstacles: blockers,
+        });
     }
-    if rows.len() == 1 {
+    let columns = [("Name", "NAME"), ("Kind", "KIND"), ("Nodes", "NODES"), ("State", "STATE"), ("Brings", "BRINGS")];
+    if !format.is_for_people() {
+        return format.list().print(&columns, &rows);
+    }
+    if rows.is_empty() {
         print_prose("Docker has no containers or services on the nodes of this cluster.")?;
     } else {
-        print_aligned(&rows)?;
+        format.list().print(&columns, &rows)?;
     }
     print_section("Before these can move:", obstacles)?;
 
@@ -55,7 +77,7 @@ pub(super) async fn print(client: &Client) -> anyhow::Result<()> {
         Some(format!("{} ({}): {text}", adoption.application, watch::state(adoption.phase)))
     };
     print_section("Problems of earlier moves:", adoptions.iter().filter_map(describe))?;
-    if rows.len() > 1 {
+    if !rows.is_empty() {
         print_prose("\n'skep adopt NAME' shows the plan, and asks before it changes anything.")
     } else {
         Ok(())

@@ -99,7 +99,7 @@ pub(super) async fn resume(client: &Client, name: &str, wait: DetachArg) -> anyh
     match find(client, name).await? {
         Some(adoption) if !adoption.phase.has_ended() => until_adopted(client, name, wait).await?,
         Some(adoption) if adoption.phase == AdoptionPhase::Adopted && adoption.has_services => {
-            print_prose(&format!("Skep already runs {name}. 'skep adopt --undo {name}' gives it back to Docker."))?;
+            print_prose(&format!("Skep already runs {name}. 'skep adopt --undo -p {name}' gives it back to Docker."))?;
         }
         Some(_) | None => return Ok(false),
     }
@@ -115,7 +115,7 @@ pub(super) async fn require_not_adopted(client: &Client, name: &str, workloads: 
     if ids.any(|id| adoption.parts.contains(id)) {
         bail!(
             "{name} was adopted, and then removed from Skep. 'skep up' starts it on Skep's data, and 'skep adopt --undo \
-             {name}' on Docker's older data"
+             -p {name}' on Docker's older data"
         );
     }
     Ok(())

@@ -6,11 +6,14 @@ use crate::client::{Client, escape};
 use crate::commands::volume::copies::VOLUMES_PATH;
 use crate::confirmation::confirm;
 use crate::operations::print_escaped;
+use crate::output::OutputArg;
 
 #[derive(clap::Args)]
 pub(crate) struct PlanArgs {
+    #[command(flatten)]
+    format: OutputArg,
     /// Change to the shorter plan that the deployed x-backup asks for
-    #[arg(long, requires = "volumes")]
+    #[arg(long, requires = "volumes", conflicts_with = "format")]
     shorten: bool,
     /// Do not ask for confirmation
     #[arg(short, long, requires = "shorten")]
@@ -29,7 +32,13 @@ pub(super) async fn run(client: &Client, args: PlanArgs) -> anyhow::Result<()> {
         volumes.retain(ManagedVolume::is_recorded);
     }
     for volume in &volumes {
-        if args.shorten { shorten(client, volume, args.yes).await? } else { print(volume)? }
+        if args.shorten {
+            shorten(client, volume, args.yes).await?
+        } else if args.format.is_for_people() {
+            print(volume)?
+        } else {
+            args.format.print(volume)?
+        }
     }
     Ok(())
 }

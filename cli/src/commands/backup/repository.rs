@@ -10,7 +10,7 @@ use crate::endpoint::from_environment;
 
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// The options that `skep backup init` and `skep restore --from` share.
+/// The options that `skep backup init` and `skep recover` share.
 #[derive(clap::Args)]
 pub(crate) struct RepositoryArgs {
     /// File with the key of the backups

@@ -9,9 +9,9 @@ use skep_model::backup_test::{TestPhase, TestSpec};
 use skep_model::units::Nanos;
 
 use crate::client::{Client, escape};
-use crate::commands::service::schedule::format_time;
+use crate::commands::selection::ApplicationArg;
 use crate::commands::values::duration;
-use crate::output::{escape_controls, print_line, print_prose, print_warning};
+use crate::output::{escape_controls, format_time, print_line, print_prose, print_warning};
 use crate::watcher::{DetachArg, Watcher};
 
 const TESTS_PATH: &str = "/skep/v1/backups/tests";
@@ -37,15 +37,15 @@ pub(crate) struct TestArgs {
     no_schedule: bool,
     #[command(flatten)]
     wait: DetachArg,
-    /// Name of the application
-    application: String,
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Command that must succeed in the copy
     #[arg(last = true)]
     command: Vec<String>,
 }
 
 pub(super) async fn run(client: &Client, args: TestArgs) -> anyhow::Result<()> {
-    let name = &args.application;
+    let name = &args.application.name()?;
     let path = format!("{TESTS_PATH}/{}", escape(name));
     if args.no_schedule {
         client.send(Method::DELETE, &format!("{path}/schedule")).await?;

@@ -30,7 +30,7 @@ pub(super) struct ServerArgs {
     #[arg(long, requires = "server")]
     name: Option<String>,
     /// SSH port [default: as in your SSH configuration, or 22]
-    #[arg(short, long, requires = "server")]
+    #[arg(long, requires = "server")]
     port: Option<u16>,
     #[command(flatten)]
     binary: BinaryArgs,

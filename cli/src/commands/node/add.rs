@@ -33,7 +33,7 @@ pub(crate) struct NodeAddArgs {
     #[arg(long)]
     worker: bool,
     /// SSH port [default: as in your SSH configuration, or 22]
-    #[arg(short, long)]
+    #[arg(long)]
     port: Option<u16>,
     #[command(flatten)]
     binary: BinaryArgs,

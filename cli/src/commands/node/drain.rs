@@ -22,7 +22,7 @@ pub(crate) struct NodeDrainArgs {
     #[arg(long)]
     move_volumes: bool,
     /// Leave the volumes and bind mounts that are not moved; their services stop until the node is active again
-    #[arg(short, long)]
+    #[arg(long)]
     force: bool,
     /// Maximum time to wait until the tasks have stopped, after the volumes have moved
     #[arg(long, value_name = "TIME", default_value = "5m")]

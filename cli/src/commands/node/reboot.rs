@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::commands::values::duration;
 use crate::confirmation::confirm;
 use crate::output::problems::wrapped;
-use crate::output::{Tone, escape_controls, print_line, print_prose, print_warning};
+use crate::output::{OutputArg, Tone, escape_controls, print_line, print_prose, print_warning};
 use crate::watcher::{DetachArg, Watcher};
 
 pub(crate) const REBOOTS_PATH: &str = "/skep/v1/reboots";
@@ -47,6 +47,8 @@ pub(crate) struct NodeRebootArgs {
     yes: bool,
     #[command(flatten)]
     wait: DetachArg,
+    #[command(flatten)]
+    format: OutputArg,
     /// Names or IDs of the nodes, in their order
     nodes: Vec<String>,
 }
@@ -54,6 +56,9 @@ pub(crate) struct NodeRebootArgs {
 pub(super) async fn run(client: &Client, args: NodeRebootArgs) -> anyhow::Result<()> {
     if !args.all && args.nodes.is_empty() {
         let series: Vec<RebootStatus> = client.get(REBOOTS_PATH).await?;
+        if !args.format.is_for_people() {
+            return args.format.list().print(&[], &series);
+        }
         let first = series.first().context("no node has been rebooted yet: name the nodes, or use --all")?;
         return watch(client, &first.batch).await;
     }
@@ -70,6 +75,10 @@ pub(super) async fn run(client: &Client, args: NodeRebootArgs) -> anyhow::Result
     };
     let request = RebootRequest { nodes, all: args.all, options };
     let plan: RebootPlan = client.post_json(&format!("{REBOOTS_PATH}/plan"), &request).await?;
+    if !args.format.is_for_people() {
+        anyhow::ensure!(args.dry_run, "--format needs --dry-run, or no nodes");
+        return args.format.print(&plan);
+    }
     print_plan(client, &plan)?;
     if args.dry_run {
         return Ok(());

@@ -24,9 +24,12 @@ pub(crate) struct NodeRemoveArgs {
     /// Maximum time to wait until the tasks of a node have stopped [default: 5m, or 0s with --force]
     #[arg(long, value_name = "TIME")]
     timeout: Option<String>,
-    /// Give up the data that services have in the node's volumes and bind mounts, and do not wait for its tasks
+    /// Do not wait for the node's tasks, and go on if it cannot hand its logs over
     #[arg(short, long)]
     force: bool,
+    /// Give up the data in the node's volumes, bind mounts, trash and backups. Implies --force
+    #[arg(long)]
+    discard_data: bool,
     /// Move the volumes of services to other nodes first
     #[arg(long)]
     move_volumes: bool,
@@ -40,9 +43,10 @@ pub(crate) struct NodeRemoveArgs {
 /// Removes the nodes one after the other, so that each removal sees the managers that are left.
 pub(super) async fn run(client: &Client, args: &NodeRemoveArgs) -> anyhow::Result<()> {
     anyhow::ensure!(!args.wait.detach || args.nodes.len() == 1, "--detach takes one node");
-    let default_timeout = if args.force { "0s" } else { "5m" };
+    let force = args.force || args.discard_data;
+    let default_timeout = if force { "0s" } else { "5m" };
     let timeout = Nanos(duration(args.timeout.as_deref().unwrap_or(default_timeout))?);
-    let request = RemovalRequest { force: args.force, timeout, move_volumes: args.move_volumes };
+    let request = RemovalRequest { force, discard_data: args.discard_data, timeout, move_volumes: args.move_volumes };
     let mut failures = CollectedErrors::default();
     for node in &args.nodes {
         match remove(client, node, &request, args.wait).await {
@@ -71,7 +75,7 @@ async fn remove(client: &Client, node: &str, request: &RemovalRequest, wait: Det
     let is_here = |copy: &VolumeCopy| copy.node_id == node.id;
     let left = volumes.iter().filter(|it| !it.services.is_empty() && it.copies_in(CopyState::Current).any(is_here));
     let left: Vec<&str> = left.map(|volume| volume.name.as_str()).collect();
-    if request.force && !request.move_volumes && !left.is_empty() {
+    if request.discard_data && !request.move_volumes && !left.is_empty() {
         let names = escape_controls(&left.join(", "));
         print_warning(format!("these volumes have left the cluster with {name}: {names}. See 'skep status'"));
     }

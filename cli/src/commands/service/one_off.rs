@@ -12,8 +12,8 @@ use skep_model::one_off::OneOffSpec;
 
 use crate::client::{Client, escape, read_json};
 use crate::commands::command_line::CommandLine;
+use crate::commands::selection::ApplicationArg;
 use crate::commands::values::{environment, words};
-use crate::names::Names;
 use crate::output::print_error;
 use crate::progress::for_each_object;
 use crate::streams::{AttachedStreams, exit_code, forward_signals, has_terminal};
@@ -25,7 +25,10 @@ const NOT_STARTED_EXIT_CODE: u8 = 125;
 #[command(mut_arg("command_line", |arg| arg
     .value_name("SERVICE [COMMAND] [ARG]")
     .help("Name of a service or a replica such as db.2, followed by the command [default: that of the service]")))]
+#[command(mut_arg("environment", crate::commands::selection::only_before_command))]
 pub(crate) struct ServiceRunArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Set an environment variable; without a value, the client's value is used (repeatable)
     #[arg(short, long = "env", value_name = "NAME[=VALUE]")]
     env: Vec<String>,
@@ -57,7 +60,8 @@ pub(crate) struct ServiceRunArgs {
 pub(super) async fn run(client: &Client, args: ServiceRunArgs) -> anyhow::Result<ExitCode> {
     let streams = AttachedStreams::new(args.tty || (!args.no_tty && has_terminal()), true);
     streams.check()?;
-    let service = Names::new(client).service(&args.line.name).await?;
+    crate::commands::selection::check_variables(&args.env, "service run")?;
+    let service = args.application.resolver(client)?.service(&args.line.name).await?;
     let spec = OneOffSpec {
         args: args.line.command,
         entrypoint: args.entrypoint.as_deref().map(words).transpose()?.unwrap_or_default(),

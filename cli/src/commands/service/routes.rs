@@ -1,4 +1,4 @@
-//! The options `--route` and `--route-rm`.
+//! The options `--route` and `--no-route`.
 
 use anyhow::Context as _;
 use skep_compose::routes::DEFAULT_STICKY_COOKIE;
@@ -15,7 +15,7 @@ pub(super) fn add(spec: &mut ServiceSpec, texts: &[String]) -> anyhow::Result<()
         let address = route.address();
         anyhow::ensure!(
             spec.routes.iter().all(|known| known.address() != address),
-            "the service already has the route {address}: to replace it, also use --route-rm {address}"
+            "the service already has the route {address}: to replace it, also use --no-route {address}"
         );
         spec.routes.push(route);
     }
@@ -91,7 +91,7 @@ mod tests {
         let mut spec = ServiceSpec::default();
         add(&mut spec, &["host=A.test,path=/b/,port=80,basic-auth=users,compress".into()]).unwrap();
         assert!(spec.routes[0].compress && spec.routes[0].basic_auth.is_some());
-        assert!(add(&mut spec, &["a.test/b:81".into()]).unwrap_err().to_string().contains("--route-rm a.test/b"));
+        assert!(add(&mut spec, &["a.test/b:81".into()]).unwrap_err().to_string().contains("--no-route a.test/b"));
         assert!(add(&mut spec, &["host=c.test,port=80,basic_auth=users".into()]).is_err());
         assert!(remove(&mut spec, &["a.test".into()]).is_err());
         remove(&mut spec, &["a.test/b:80".into()]).unwrap();

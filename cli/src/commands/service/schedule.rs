@@ -1,4 +1,4 @@
-//! Scheduled jobs: the options `--schedule…`, `skep service history` and `skep service trigger`.
+//! Scheduled jobs: the options `--schedule…`, `skep service runs` and `skep service trigger`.
 
 use std::process::ExitCode;
 
@@ -13,9 +13,9 @@ use skep_model::{ServiceSpec, Timestamp};
 
 use crate::client::{Client, read_json};
 use crate::commands::logs::print_frames;
+use crate::commands::selection::ApplicationArg;
 use crate::commands::values::{duration, replace};
-use crate::names::Names;
-use crate::output::{ListArgs, print_error, print_line, print_note};
+use crate::output::{OutputArg, format_time, print_error, print_line, print_note};
 use crate::streams::exit_code;
 use crate::watcher::Watcher;
 
@@ -54,19 +54,22 @@ impl ScheduleArgs {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct HistoryArgs {
+pub(crate) struct RunsArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Show the output of the run with this number
     #[arg(long, value_name = "RUN")]
     logs: Option<u64>,
-    /// Format output using a Go template, or 'json'
-    #[arg(long)]
-    format: Option<String>,
+    #[command(flatten)]
+    format: OutputArg,
     /// Name or ID of the scheduled job
     service: String,
 }
 
 #[derive(clap::Args)]
 pub(crate) struct TriggerArgs {
+    #[command(flatten)]
+    application: ApplicationArg,
     /// Print the number of the run and exit, instead of waiting for its end
     #[arg(short, long)]
     detach: bool,
@@ -74,7 +77,7 @@ pub(crate) struct TriggerArgs {
     service: String,
 }
 
-/// A table row of `skep service history`.
+/// A table row of `skep service runs`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct RunRow {
@@ -87,12 +90,12 @@ struct RunRow {
     error: String,
 }
 
-impl From<JobRun> for RunRow {
-    fn from(run: JobRun) -> Self {
+impl RunRow {
+    fn new(run: JobRun, format: &OutputArg) -> Self {
         let seconds = |end: Timestamp| format!("{:.1}s", end.since(run.started_at).as_secs_f64());
         Self {
             run: run.number,
-            started: format_time(run.started_at),
+            started: format.time(run.started_at),
             started_by: if run.due.is_some() { "schedule" } else { "user" },
             duration: run.ended_at.map(seconds).unwrap_or_default(),
             state: run.state,
@@ -102,15 +105,8 @@ impl From<JobRun> for RunRow {
     }
 }
 
-/// Formats a time in the client's time zone: `2026-03-01 03:00:00 CET`.
-pub(crate) fn format_time(time: Timestamp) -> String {
-    let local = jiff::Timestamp::from_nanosecond(time.as_nanos().into())
-        .map(|time| time.to_zoned_datetime(jiff::tz::TimeZone::system()));
-    local.map_or_else(|_| time.to_string(), |local| local.strftime("%F %T %Z").to_string())
-}
-
-pub(super) async fn history(client: &Client, args: HistoryArgs) -> anyhow::Result<()> {
-    let id = Names::new(client).service(&args.service).await?.id;
+pub(super) async fn list_runs(client: &Client, args: RunsArgs) -> anyhow::Result<()> {
+    let id = args.application.resolver(client)?.service(&args.service).await?.id;
     if let Some(number) = args.logs {
         return print_logs(client, &find_run(client, &id, number).await?).await;
     }
@@ -124,9 +120,10 @@ pub(super) async fn history(client: &Client, args: HistoryArgs) -> anyhow::Resul
         ("ExitCode", "EXIT CODE"),
         ("Error", "ERROR"),
     ];
-    let is_table = args.format.is_none();
-    ListArgs::with_format(args.format)
-        .print(&columns, &runs.into_iter().rev().map(RunRow::from).collect::<Vec<_>>())?;
+    let is_table = args.format.is_for_people();
+    args.format
+        .list()
+        .print(&columns, &runs.into_iter().rev().map(|run| RunRow::new(run, &args.format)).collect::<Vec<_>>())?;
     match client.get::<Service>(&format!("/services/{id}")).await?.next_run {
         Some(time) if is_table => print_line(&format!("\nNext run: {}", format_time(time))),
         Some(_) | None => Ok(()),
@@ -135,7 +132,7 @@ pub(super) async fn history(client: &Client, args: HistoryArgs) -> anyhow::Resul
 
 /// Starts a run, and waits for its end. Then prints its output and returns its exit code.
 pub(super) async fn trigger(client: &Client, args: TriggerArgs) -> anyhow::Result<ExitCode> {
-    let service = Names::new(client).service(&args.service).await?;
+    let service = args.application.resolver(client)?.service(&args.service).await?;
     let response = client.send(Method::POST, &format!("/skep/v1/services/{}/runs", service.id)).await?;
     let JobRun { number, .. } = read_json(response).await?;
     if args.detach {

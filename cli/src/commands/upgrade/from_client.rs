@@ -39,7 +39,7 @@ pub(super) async fn run(
         let script = format!("read -r SKEP_UNLOCK_KEY\n{}", install_command(&binaries[&node.id]));
         let stopped = || format!("the upgrade has stopped at {name}, after {index} of {total} nodes");
         shell.run(&script, Some(key)).with_context(stopped)?;
-        wait_until_healthy(client, node, missing_before).await.with_context(stopped)?;
+        wait_until_healthy(client, missing_before).await.with_context(stopped)?;
         print_line(&format!("{name}: runs the binary, and is healthy"))?;
     }
     Ok(())
@@ -51,21 +51,20 @@ async fn missing_tasks(client: &Client) -> anyhow::Result<u64> {
     Ok(services.iter().map(Service::missing_tasks).sum())
 }
 
-/// Waits until a node is ready and the number of tasks that are not running is at most
-/// `missing_before`.
-async fn wait_until_healthy(client: &Client, node: &Node, missing_before: u64) -> anyhow::Result<()> {
+/// Waits until all nodes are ready, and at most `missing_before` tasks are not running. While any manager is away, the
+/// restart of the next one could cost the quorum.
+async fn wait_until_healthy(client: &Client, missing_before: u64) -> anyhow::Result<()> {
     let start = Instant::now();
     let mut last_trouble = start;
     let watcher = Watcher::with_farewell("Run 'skep upgrade' again for the other nodes.".to_owned());
     watcher
         .poll(async |_| {
-            let now: Node = client.get(&format!("/nodes/{}", node.id)).await?;
-            let trouble = if !now.is_ready() {
-                "it is not ready"
-            } else if now.is_manager() && !now.is_reachable_manager() {
-                "it is not reachable as a manager"
+            let nodes: Vec<Node> = client.get("/nodes").await?;
+            let is_away = |node: &&Node| !node.is_ready() || (node.is_manager() && !node.is_reachable_manager());
+            let trouble = if let Some(node) = nodes.iter().find(is_away) {
+                format!("node {} is not ready", node.description.hostname)
             } else if missing_tasks(client).await? > missing_before {
-                "some tasks of services are not running"
+                "some tasks of services are not running".to_owned()
             } else {
                 return Ok((last_trouble.elapsed() >= STABLE_TIME).then_some(()));
             };

@@ -26,7 +26,7 @@ pub(crate) struct VolumeRemoveArgs {
     yes: bool,
     /// Delete the data for good, also its copies in the trash, and free the space
     #[arg(long)]
-    now: bool,
+    discard_data: bool,
     /// Only remove the copies on this node
     #[arg(long, value_name = "NODE")]
     on: Option<String>,
@@ -71,7 +71,7 @@ async fn remove_one(
 ) -> anyhow::Result<()> {
     let trashed = || named.into_iter().flat_map(|volume| volume.copies_in(CopyState::Trashed));
     let mut copies: Vec<&VolumeCopy> = named.into_iter().flat_map(ManagedVolume::kept_copies).collect();
-    copies.extend(trashed().filter(|_| args.now || args.trash));
+    copies.extend(trashed().filter(|_| args.discard_data || args.trash));
     if let Some(node) = &args.on {
         copies.retain(|copy| copy.node == *node || copy.node_id == *node);
     } else if args.outdated {
@@ -96,7 +96,7 @@ async fn remove_one(
         (_, true) => "copies in the trash",
         _ => "data",
     };
-    let is_for_good = args.now || args.trash;
+    let is_for_good = args.discard_data || args.trash;
     let question = match is_for_good {
         true => format!("This deletes the {kind} of volume {name} on {nodes} for good."),
         false => format!("This puts the {kind} of volume {name} on {nodes} into the trash, for 7 days."),
@@ -104,8 +104,13 @@ async fn remove_one(
     // Without copies, the daemon refuses the request and says why.
     confirm(args.yes || args.force && !is_for_good || copies.is_empty(), &question)?;
     let volumes = vec![name.to_owned()];
-    let request =
-        RemoveRequest { volumes, node: args.on.clone(), outdated: args.outdated, trash: args.trash, now: args.now };
+    let request = RemoveRequest {
+        volumes,
+        node: args.on.clone(),
+        outdated: args.outdated,
+        trash: args.trash,
+        now: args.discard_data,
+    };
     remove_copies(client, &request).await
 }
 

@@ -320,7 +320,7 @@ impl DemoHost {
     fn uninstall(self, namespaces: &NamespaceThread) -> anyhow::Result<()> {
         // This path also works after a new build has replaced the program's file.
         let mut command = Command::new("/proc/self/exe");
-        command.args(["uninstall", "--force", "--delete-data"]).args(self.roots());
+        command.args(["uninstall", "--yes", "--discard-data"]).args(self.roots());
         let output = namespaces.run(move || command.output())??;
         ensure!(
             output.status.success(),

@@ -18,6 +18,7 @@ const UNITS: [(&str, &str); 2] = [
 ];
 /// The path of the binary as written in the [`UNITS`].
 const SERVICE_PROGRAM: &str = "/usr/local/bin/skep";
+const PACKAGED_PROGRAM: &str = "/usr/bin/skep";
 /// The file in which `skep upgrade` records the binaries of the last upgrade.
 const UPGRADE_RECORD: &str = "/usr/local/lib/skep/upgrade";
 const CONFIG: &str = "/etc/skep/daemon.json";
@@ -60,7 +61,7 @@ impl InstallLayout {
         Self {
             root: root.to_owned(),
             prefix: "/usr",
-            program: "/usr/bin/skep".into(),
+            program: PACKAGED_PROGRAM.into(),
             units_dir: "/usr/lib/systemd/system",
         }
     }
@@ -96,7 +97,8 @@ impl InstallLayout {
         let installed = self.path(&self.program.display().to_string());
         let is_new = fs::read(&installed).ok().is_none_or(|before| before != running);
         if is_new {
-            if let Ok(before) = fs::read(&installed) {
+            // Until its first upgrade, a host may have run the binary of a package.
+            if let Ok(before) = fs::read(&installed).or_else(|_| fs::read(self.path(PACKAGED_PROGRAM))) {
                 write(Path::new(PREVIOUS), &before, 0o755)?;
             }
             write(&installed, &running, 0o755)?;

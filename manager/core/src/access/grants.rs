@@ -80,7 +80,7 @@ pub(super) fn grant_and_trust(draft: &mut Draft<'_>) -> Result<(), ControlError>
                 if changed_owners.contains(&owner) { ControlErrorKind::NeedsTrust } else { ControlErrorKind::Conflict };
             let message = format!(
                 "application {name} would become trusted, because {reason}. Its deployers could then only look at it. \
-                 To confirm that, deploy it with 'skep up --trust', or run 'skep app update {name} --trust' first"
+                 To confirm that, deploy it with 'skep up --trust', or run 'skep app update -p {name} --trust' first"
             );
             return Err(ControlError::new(kind, message));
         }

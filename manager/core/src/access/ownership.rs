@@ -42,6 +42,11 @@ pub fn previews_of(tables: &Tables, original: ApplicationId) -> impl Iterator<It
     copies.filter_map(|copy| Some((copy, copy.preview.as_ref()?)))
 }
 
+/// Returns whether an application has a preview with this name that is not being removed.
+pub(crate) fn has_preview(tables: &Tables, original: ApplicationId, name: &str) -> bool {
+    previews_of(tables, original).any(|(_, preview)| preview.name == name && !preview.is_removing())
+}
+
 /// Sets the label that tells Docker's clients the stack of an object.
 pub(crate) fn set_label(tables: &Tables, owner: Owner, labels: &mut BTreeMap<String, String>) {
     match tables.application(owner) {

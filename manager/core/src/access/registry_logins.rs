@@ -94,8 +94,9 @@ fn apply(logins: &mut Vec<RegistryLogin>, command: LoginCommand) -> Result<(), C
 pub(crate) fn problems(tables: &Tables) -> impl Iterator<Item = Problem> {
     all(tables).filter(|(_, login)| login.error.is_some()).map(|(application, login)| {
         let subject = application.map_or(ProblemSubject::Cluster, |owner| ProblemSubject::Application(owner.id));
-        Problem::new(format!("cannot renew the password for registry {}", login.registry))
-            .about(subject, ProblemKind::RegistryLogin(login.registry.clone()))
+        let title = format!("cannot renew the password for registry {}", login.registry);
+        Problem::new("the command that prints the password has failed")
+            .about(subject, ProblemKind::RegistryLogin(login.registry.clone()), title)
             .with_remedy(
                 "Pulls fail once it has expired. 'skep registry ls' shows the error of its command.".to_owned(),
             )

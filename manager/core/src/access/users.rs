@@ -70,8 +70,8 @@ fn check_spec(spec: &UserSpec, now: Timestamp) -> Result<(), String> {
         }
         _ if spec.has_expired(now) => "the user would already have expired",
         (Role::Viewer | Role::Admin, _) if spec.previews_only => "only a deployer can be limited to previews",
-        (Role::Deployer, true) => "a deployer needs at least one application: add --app NAME",
-        (Role::Viewer | Role::Admin, false) => "only a deployer can be limited to applications: remove --app",
+        (Role::Deployer, true) => "a deployer needs at least one application: add -p NAME",
+        (Role::Viewer | Role::Admin, false) => "only a deployer can be limited to applications: remove -p",
         _ => return Ok(()),
     };
     Err(problem.to_owned())

@@ -147,7 +147,7 @@ fn release_changes(
     }
 
     if !deployment.force {
-        check_no_rollout(tables, application, "wait until it has ended, or add --force to replace it")?;
+        check_no_rollout(tables, application, "wait until it has ended, or add --replace")?;
         check_no_newer_release(tables, application, deployment.based_on)?;
         if deployment.follows_compose {
             check_no_interrupted_job(draft, application)?;
@@ -335,7 +335,7 @@ pub(crate) fn roll_back(
         )));
     };
     let services = return_to(draft, application, &target.spec)?;
-    if !options.drops_mounts {
+    if !options.accepts_risks {
         risks::check_rollback(tables, application, target)?;
     }
     let spec = services::snapshot(draft.tables(), application, &[&target.spec]);

@@ -173,9 +173,9 @@ impl DirectoryPlan<'_> {
         if self.volume.copies_in(CopyState::Trashed).next().is_some() {
             self.notes
                 .warnings
-                .push(format!("volume {name} is new, but is in the trash: see 'skep volume recover {name}'"));
+                .push(format!("volume {name} is new, but is in the trash: see 'skep restore {name} --from trash'"));
         } else if let Some(backup) = self.volume.backups.last() {
-            let command = format!("skep restore {name} --backup {}", backup.short_id());
+            let command = format!("skep restore {name} --from {}", backup.short_id());
             self.notes.warnings.push(format!("volume {name} is new, but has backups: see '{command}'"));
         }
         Ok(())

@@ -90,7 +90,7 @@ pub(crate) fn report(draft: &mut Draft<'_>, id: GitSourceId, report: GitReport) 
             commands::ensure_users(draft, &source)?;
             runs::start(draft.base(), &mut source, &branch, run, draft.now());
         }
-        GitReport::End { run, state, facts } => runs::end(&mut source, run, state, facts, draft.now()),
+        GitReport::End { run, state, facts } => runs::end(draft.base(), &mut source, run, state, facts, draft.now()),
     }
     draft.put(source).map(|()| Outcome::Done)
 }

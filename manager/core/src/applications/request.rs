@@ -113,9 +113,9 @@ pub struct RolloutOptions {
     pub timeout: Option<Nanos>,
     /// Whether the services stay as they are if the release fails.
     pub no_rollback: bool,
-    /// Whether a rollback may take a volume with data from a service.
+    /// Whether a rollback may take a volume with data from a service, or open a port to everybody.
     #[added]
-    pub drops_mounts: bool,
+    pub accepts_risks: bool,
 }
 
 /// The leader's messages to the user about a deployment.

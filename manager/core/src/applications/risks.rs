@@ -43,11 +43,14 @@ pub(super) fn find(
     risks
 }
 
-/// Fails if a service would lose the mount of its data by the return to a release.
+/// Fails if a service would lose the mount of its data by the return to a release, or open a port to everybody.
 pub(super) fn check_rollback(tables: &Tables, application: &Application, target: &Release) -> Result<(), ControlError> {
     let services = target.spec.services.iter();
-    let risks: Vec<String> =
-        services.flat_map(|service| dropped_mounts(tables, tables, application, &service.spec, &|_| false)).collect();
+    let mut risks = Vec::new();
+    for service in services {
+        risks.extend(dropped_mounts(tables, tables, application, &service.spec, &|_| false));
+        risks.extend(opened_ports(tables, &service.spec));
+    }
     if risks.is_empty() {
         return Ok(());
     }
@@ -57,6 +60,22 @@ pub(super) fn check_rollback(tables: &Tables, application: &Application, target:
         application.name,
         target.number
     )))
+}
+
+/// Describes each port that the new spec opens to everybody, if it is restricted now or belongs to a database.
+fn opened_ports(tables: &Tables, new: &ServiceSpec) -> Vec<String> {
+    let name = &new.name;
+    let old = tables.services.by_name(name);
+    let mut risks = Vec::new();
+    for port in new.ports().filter(|port| port.is_public()) {
+        let mut present = Vec::from_iter(old.iter().flat_map(|service| service.spec.ports()));
+        present.retain(|other| other.target_port == port.target_port && other.protocol == port.protocol);
+        let is_sensitive = !present.is_empty() || port.exposure(name).is_some();
+        if is_sensitive && !present.iter().any(|other| other.is_public()) {
+            risks.push(format!("Port {} of service {name} would be open to the internet again.", port.target_port));
+        }
+    }
+    risks
 }
 
 /// Describes each mount with data that the new spec of a service lacks.

@@ -159,7 +159,7 @@ fn result(
     let mut failure = ReleaseFailure { service_error, ..failure(tables, &service, cause, task.as_ref(), now) };
     // The service's problem describes a state that the rollback ends. What happened to the task stays true.
     if let Some(problem) = task.and_then(|task| problems::of_failed_task(tables, &service, &task)) {
-        failure.cause.clone_from(&problem.cause);
+        failure.cause = problem.to_string();
         failure.problem = Some(Box::new(problem));
     }
     Some(RolloutResult::Failed(failure))

@@ -92,7 +92,7 @@ pub(super) fn settle(
             if volume.is_split() {
                 sharing = VolumeSharing::Undecided;
                 let problem = split::problem(tables, &ManagedVolume { sharing, ..ManagedVolume::clone(volume) });
-                notes.warnings.extend(problem.map(|problem| format!("{}. {}", problem.cause, problem.remedy)));
+                notes.warnings.extend(problem.map(|problem| format!("{problem}. {}", problem.remedy)));
             } else {
                 check_services(tables, name, &Neighbours::of(&catalog, application.owner(), name))?;
             }

@@ -548,12 +548,12 @@ fn deployed() -> World {
     world
 }
 
-fn events(world: &World) -> Vec<&str> {
-    world.tables.alert_receivers.iter().flat_map(|receiver| &receiver.events).map(|event| &*event.cause).collect()
+fn events(world: &World) -> Vec<String> {
+    world.tables.alert_receivers.iter().flat_map(|receiver| &receiver.events).map(ToString::to_string).collect()
 }
 
 fn problems(world: &World) -> Vec<String> {
-    crate::problems::find(&world.tables, &[].into(), world.now).into_iter().map(|problem| problem.cause).collect()
+    crate::problems::find(&world.tables, &[].into(), world.now).into_iter().map(|problem| problem.to_string()).collect()
 }
 
 #[test]
@@ -574,7 +574,7 @@ fn service_that_keeps_crashing_after_its_release_has_succeeded_fails_it() {
         watch(&mut world, 310);
         assert_eq!(state(&world), format!("at 1; Succeeded ({cause}); api:1 worker:1"));
         let text = format!("release 2 of shop was rolled back to release 1: {cause}");
-        assert_eq!(events(&world), [&text]);
+        assert_eq!(events(&world), [text.as_str()]);
         assert_eq!(problems(&world), [text]);
         up(&mut world, vec![service("api", "3")]);
         assert_eq!(problems(&world), [""; 0]);
@@ -662,7 +662,8 @@ fn each_automatic_rollback_is_one_event_for_the_receivers() {
     let change = crate::services::service::ServiceChange::Spec(Box::new(rolls_back));
     execute(&mut world, Command::UpdateService { id: api.id, version: api.meta.version, change }).unwrap();
     world.pass(Duration::from_secs(60));
-    let starts: Vec<_> = events(&world).into_iter().map(|cause| cause.split(':').next().unwrap()).collect();
+    let events = events(&world);
+    let starts: Vec<_> = events.iter().map(|text| text.split(':').next().unwrap()).collect();
     assert_eq!(
         starts,
         [

@@ -104,8 +104,8 @@ pub fn in_use(tables: &Tables) -> BTreeSet<BoundPath> {
     paths
 }
 
-/// Fails if services cannot do without the bind mounts of a node. `force` completes the sentence "Use --force to".
-pub(crate) fn check_node_is_free(tables: &Tables, node: &Node, force: &str) -> Result<(), ControlError> {
+/// Fails if services cannot do without the bind mounts of a node. `way_out` completes the sentence "Or use".
+pub(crate) fn check_node_is_free(tables: &Tables, node: &Node, way_out: &str) -> Result<(), ControlError> {
     let needed = in_use(tables).into_iter().filter(|path| path.node == node.id && path.is_needed);
     let needed: Vec<String> = needed.map(|path| format!("{} (of {})", path.source, path.service)).collect();
     if needed.is_empty() {
@@ -114,7 +114,7 @@ pub(crate) fn check_node_is_free(tables: &Tables, node: &Node, force: &str) -> R
     Err(ControlError::invalid(format!(
         "node {} has bind mounts, which cannot be moved and have no backups: {}. Replace them with volumes, run \
          'skep up' again to upload a project's read-only files, or name other nodes with the files in deploy.placement. \
-         Or use --force to {force}",
+         Or use {way_out}",
         node.display_name(),
         needed.join(", ")
     )))

@@ -16,9 +16,6 @@ use skep_tables::Tables;
 
 use super::catalog::{Catalog, is_recoverable, older_copies, rejoined_host};
 
-/// Number of characters of a backup's ID in messages.
-const BACKUP_ID_LEN: usize = 12;
-
 /// The nodes on which a replica may use a volume.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CopyChoice {
@@ -135,16 +132,22 @@ pub(super) fn remedy(tables: &Tables, volume: &ManagedVolume, lost: Option<&Volu
     let copy = older_copies(volume).max_by_key(|copy| copy.data_time).filter(|_| is_single);
     if let Some(copy) = copy.filter(|copy| backup.is_none_or(|backup| backup.time <= copy.data_time)) {
         let condition = if is_on_ready_node(tables, copy) { "" } else { ", once that is up," };
-        let force = if lost.is_some_and(|lost| is_on_ready_node(tables, lost)) { " --force" } else { "" };
+        let consent = if lost.is_some_and(|lost| is_on_ready_node(tables, lost)) { " --discard-data" } else { "" };
         return Some(format!(
-            "use the copy on node {}{condition} with 'skep volume promote{force} {name}'",
-            copy.node_name
+            "use the copy on node {}{condition} with 'skep restore {name} --from {}{consent}'",
+            copy.node_name,
+            source_argument(copy)
         ));
     }
     // Without an ID, the command would also replace the data of the other replicas.
     let backup = backup?;
-    let selection = if is_single { String::new() } else { format!(" --backup {:.BACKUP_ID_LEN$}", backup.snapshot) };
-    Some(format!("restore the backup from {} with 'skep restore {name}{selection}'", minute(backup.time)))
+    let source = if is_single { "backup" } else { backup.short_id() };
+    Some(format!("restore the backup from {} with 'skep restore {name} --from {source}'", minute(backup.time)))
+}
+
+/// Returns the value of `skep restore --from` that selects a standby or outdated copy.
+pub(super) fn source_argument(copy: &VolumeCopy) -> String {
+    if copy.state == CopyState::Standby { "standby".to_owned() } else { format!("{:.12}", copy.id.to_string()) }
 }
 
 fn has_one_replica(volume: &ManagedVolume) -> bool {
@@ -185,7 +188,7 @@ pub(crate) fn minute(time: Timestamp) -> String {
 }
 
 /// Explains how to recover the data of a lost copy.
-pub(super) fn explain_loss(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCopy) -> String {
+fn explain_loss(tables: &Tables, volume: &ManagedVolume, lost: &VolumeCopy) -> String {
     let name = &volume.name;
     let node = &lost.node_name;
     let ways = ways_out(tables, volume, lost);

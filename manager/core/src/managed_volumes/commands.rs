@@ -235,13 +235,13 @@ fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Re
         Some(copy) => copy,
         None if id.is_none() && trash::entries_of(volume).next().is_some() => {
             return Err(ControlError::invalid(format!(
-                "the earlier data of volume {name} is in the trash: see 'skep volume recover {name}'"
+                "the earlier data of volume {name} is in the trash: see 'skep restore {name} --from trash'"
             )));
         }
         None => {
             let place = if id.is_some() { " with that ID" } else { "" };
             return Err(ControlError::invalid(format!(
-                "volume {name} has no standby or outdated copy{place}: see 'skep backup ls'"
+                "volume {name} has no standby or outdated copy{place}: see 'skep restore {name}'"
             )));
         }
     };
@@ -252,7 +252,7 @@ fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Re
     match only_copy(volume).filter(is_ready) {
         Some(current) if !force => Err(ControlError::invalid(format!(
             "the current copy of volume {name} is on node {}, which is up: 'skep volume move' loses no data. To give \
-             up the latest writes, use --force",
+             up the latest writes, add --discard-data",
             current.node_name
         ))),
         Some(_) | None => Ok(Request::Promote { volume: name.to_owned(), copy: copy.id }),
@@ -512,7 +512,7 @@ fn one_volume<'a>(tables: &'a Tables, name: &str, id: &str, new_name: &str) -> R
     if backups.len() > 1 && !(id.is_empty() && new_name.is_empty()) || backups.is_empty() && !id.is_empty() {
         let count = if backups.is_empty() { "no" } else { "more than one" };
         return Err(ControlError::invalid(format!(
-            "volume {name} has {count} matching backup: choose one from 'skep backup ls {name}' with --backup"
+            "volume {name} has {count} matching backup: give --from an ID that 'skep restore {name}' lists"
         )));
     }
     if new_name.is_empty() {

@@ -93,7 +93,7 @@ pub(super) fn drain(tables: &Tables, id: NodeId, mode: DrainMode, batch: u128) -
         crate::managed_volumes::bind_mounts::check_node_is_free(
             tables,
             node,
-            "stop these services until the node is active again",
+            "--force to stop these services until the node is active again",
         )?;
     }
     // A repeated command only has to wait for the tasks.

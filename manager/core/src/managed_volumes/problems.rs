@@ -10,12 +10,12 @@ use skep_model::node::Evacuation;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::units::describe_duration;
 use skep_model::volume_operation::{Phase, Request};
-use skep_model::{CopyId, ManagedVolume, ManagedVolumeId, NodeState, ServiceSpec, Timestamp, VolumeOperation};
+use skep_model::{ManagedVolume, ManagedVolumeId, NodeState, ServiceSpec, Timestamp, VolumeOperation};
 use skep_tables::Tables;
 
 use super::backup_plans::{backup_plan, backup_policy};
 use super::catalog::{is_recoverable, is_temporary, stored, target};
-use super::choice::{explain_loss, minute, ways_out};
+use super::choice::{minute, ways_out};
 use super::group::{only_copy, standby_policy};
 use super::mounts::names_in_spec;
 use super::schedule::{BACKUP_RETRY_DELAY, DAY, failover, scheduled_after, standby_owner};
@@ -33,29 +33,27 @@ const LOSS_REPORT_TIME: Duration = Duration::from_secs(7 * 24 * 3600);
 pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut volumes: Vec<&ManagedVolume> = tables.managed_volumes.iter().map(AsRef::as_ref).collect();
     volumes.retain(|volume| !is_temporary(tables, volume));
+    // The record of a removed volume stays for its backups and for the trash.
+    volumes.retain(|volume| has_copy(volume));
     volumes.sort_by_key(|volume| &volume.name);
     let mut problems = Vec::new();
     for volume in volumes {
         problems.extend(split::problem(tables, volume));
         problems.extend(split::returned_copies(tables, volume));
-        let copies = copy_problems(tables, volume).into_iter().map(|(id, cause)| (ProblemKind::Copy(id), cause));
-        let backup = backup_problem(tables, volume, now).map(|cause| (ProblemKind::Backup, cause));
-        let standby = standby_problem(tables, volume, now).map(|cause| (ProblemKind::Standby, cause));
-        let failovers = failovers(tables, volume).map(|(id, cause)| (ProblemKind::Copy(id), cause));
-        problems.extend(copies.chain(backup).chain(standby).chain(failovers).map(|(kind, cause)| Problem {
-            services: volume.copies.iter().flat_map(VolumeCopy::services).collect(),
-            ..Problem::new(cause).about(ProblemSubject::Volume(volume.id), kind)
-        }));
+        problems.extend(copy_problems(tables, volume));
+        problems.extend(backup_problem(tables, volume, now));
+        problems.extend(standby_problem(tables, volume, now));
+        problems.extend(failovers(tables, volume));
+        problems.extend(super::readings::difference_problem(volume, now));
     }
     for (volume, copy) in reverted::held_copies(tables) {
         let (evidence, remedy) = reverted::choices(tables, volume, copy);
         let problem = Problem::new(reverted::describe(tables, &volume.name, copy)).with_remedy(remedy);
-        let problem = problem.about(ProblemSubject::Volume(volume.id), ProblemKind::Copy(copy.id));
+        let title = format!("volume {:?} has lost data", volume.name);
+        let problem = problem.about(ProblemSubject::Volume(volume.id), ProblemKind::Copy(copy.id), title);
         let services = copy.services().into_iter().collect();
         problems.insert(0, Problem { evidence, services, node: copy.node_name.clone(), ..problem });
     }
-    problems
-        .extend(tables.managed_volumes.iter().filter_map(|volume| super::readings::difference_problem(volume, now)));
     if let Some(target) = target(tables) {
         let attempts = [
             (ProblemKind::Backup, "the last backup of the cluster's state", &target.cluster_attempt),
@@ -64,33 +62,53 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
         ];
         for (kind, what, attempt) in attempts {
             let Some(error) = &attempt.error else { continue };
-            problems
-                .push(Problem::new(format!("{what} has failed: {error}")).about(ProblemSubject::BackupTarget, kind));
+            let problem =
+                Problem::new(error).with_remedy("Check the backup target. The cluster tries again by itself.");
+            problems.push(problem.about(ProblemSubject::BackupTarget, kind, format!("{what} has failed")));
         }
     }
     for node in tables.nodes.iter().filter(|node| node.removal.is_none()) {
         if let Some(Evacuation::Failed(reason)) = &node.evacuation {
             let name = node.display_name();
-            let problem = Problem::new(format!("node {name} was not drained: {reason}"));
-            problems.push(Problem { node: name, ..problem.about(ProblemSubject::Node(node.id), ProblemKind::Drain) });
+            let problem = Problem::new(reason)
+                .about(ProblemSubject::Node(node.id), ProblemKind::Drain, format!("node {name} was not drained"))
+                .with_remedy("Fix the cause, and drain the node again.");
+            problems.push(Problem { node: name, ..problem });
         }
     }
-    let lost = tables.cluster().into_iter().flat_map(|cluster| &cluster.lost_volumes);
-    problems.extend(lost.filter(|lost| now.since(lost.removed_at) < LOSS_REPORT_TIME).map(describe_loss));
+    let exists = |name: &String| tables.services.by_name(name).is_some_and(|service| !service.removed);
+    for lost in tables.cluster().into_iter().flat_map(|cluster| &cluster.lost_volumes) {
+        if now.since(lost.removed_at) < LOSS_REPORT_TIME && lost.services.iter().any(exists) {
+            problems.push(describe_loss(lost));
+        }
+    }
     problems
 }
 
+fn has_copy(volume: &ManagedVolume) -> bool {
+    volume.copies.iter().any(|copy| !matches!(copy.state, CopyState::Deleted | CopyState::Trashed))
+}
+
+fn of_volume(volume: &ManagedVolume, kind: ProblemKind, title: String, cause: &str) -> Problem {
+    Problem {
+        services: volume.copies.iter().flat_map(VolumeCopy::services).collect(),
+        ..Problem::new(cause).about(ProblemSubject::Volume(volume.id), kind, title)
+    }
+}
+
 fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume) -> Problem {
+    let title = format!("volume {volume:?} has lost its data");
     let cause = format!(
         "volume {} was lost when node {node} was removed, at {}: unless you have restored it, its tasks start with \
-         an empty volume. The removal has not deleted it from that host",
+         an empty volume",
         describe_volume(volume, services),
         minute(*removed_at)
     );
     Problem {
         services: services.iter().cloned().collect(),
         ..Problem::new(cause)
-            .about(ProblemSubject::Volume(ManagedVolumeId::of(volume)), ProblemKind::Lost(node.clone()))
+            .about(ProblemSubject::Volume(ManagedVolumeId::of(volume)), ProblemKind::Lost(node.clone()), title)
+            .with_remedy("If that host still exists, copy the files from it. The removal has not deleted them.")
     }
 }
 
@@ -99,7 +117,7 @@ fn describe_loss(LostVolume { volume, services, node, removed_at }: &LostVolume)
 pub fn empty_start_warnings(tables: &Tables, spec: &ServiceSpec) -> Vec<String> {
     let warn = |name: String| {
         let volume = stored(tables, &name)?;
-        let has_data = volume.copies.iter().any(|copy| !matches!(copy.state, CopyState::Deleted | CopyState::Trashed))
+        let has_data = has_copy(volume)
             || tables
                 .nodes
                 .iter()
@@ -108,11 +126,13 @@ pub fn empty_start_warnings(tables: &Tables, spec: &ServiceSpec) -> Vec<String> 
             return None;
         }
         if trash::entries_of(volume).next().is_some() {
-            return Some(format!("volume {name} starts empty, but is in the trash: see 'skep volume recover {name}'"));
+            return Some(format!(
+                "volume {name} starts empty, but is in the trash: see 'skep restore {name} --from trash'"
+            ));
         }
         // Without the ID, the command would soon restore a backup of the empty volume.
         let backup = volume.backups.last()?;
-        let command = format!("skep restore {name} --backup {}", backup.short_id());
+        let command = format!("skep restore {name} --from {}", backup.short_id());
         Some(format!("volume {name} starts empty, but has a backup from {}: see '{command}'", minute(backup.time)))
     };
     names_in_spec(spec).into_iter().filter_map(warn).collect()
@@ -145,35 +165,43 @@ pub fn backup_note(tables: &Tables) -> Option<String> {
     }
 }
 
-fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<(CopyId, String)> {
+fn copy_problems(tables: &Tables, volume: &ManagedVolume) -> Vec<Problem> {
     let name = &volume.name;
     let is_busy = unfinished(tables).any(|operation| operation.volumes().contains(volume.name.as_str()));
     let problem = |copy: &VolumeCopy| {
         if reverted::reverted_to(tables, copy).is_some() {
             return None;
         }
+        let of_copy = |title, cause: &str| of_volume(volume, ProblemKind::Copy(copy.id), title, cause);
         let Some(node) = tables.nodes.get(copy.node) else {
-            return is_recoverable(volume, copy).then(|| explain_loss(tables, volume, copy));
+            return is_recoverable(volume, copy).then(|| {
+                let cause = format!("it was on node {}, which is no longer in the cluster", copy.node_name);
+                of_copy(format!("volume {name:?} has lost its node"), &cause)
+                    .with_remedy(format!("You can {}.", ways_out(tables, volume, copy)))
+            });
         };
         if let Some(restore) = failed_restore::of_copy(tables, copy.id) {
             let has_service = copy.services().iter().any(|service| tables.services.by_name(service).is_some());
-            return has_service.then(|| format!("the restore of volume {name:?} has failed: {}", restore.message));
+            return has_service.then(|| {
+                of_copy(format!("the restore of volume {name:?} has failed"), &restore.message)
+                    .with_remedy("Repair the service, or restore other data.")
+            });
         }
         let is_reported = node.description.copies.iter().any(|report| report.id == copy.id);
         (node.status.state == NodeState::Ready && !copy.is_unconfirmed && !is_reported).then(|| {
-            let node = node.display_name();
-            let ways = ways_out(tables, volume, copy);
-            format!("volume {name:?} is missing on node {node}: check its disks, or {ways}")
+            let title = format!("volume {name:?} is missing on node {}", node.display_name());
+            of_copy(title, "the node is up, but does not find the volume's files")
+                .with_remedy(format!("Check its disks, or {}.", ways_out(tables, volume, copy)))
         })
     };
-    volume
-        .copies_in(CopyState::Current)
-        .filter(|_| !is_busy)
-        .filter_map(|copy| Some((copy.id, problem(copy)?)))
-        .collect()
+    volume.copies_in(CopyState::Current).filter(|_| !is_busy).filter_map(problem).collect()
 }
 
-fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<String> {
+fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<Problem> {
+    let problem = |title, cause: &str| {
+        of_volume(volume, ProblemKind::Backup, title, cause)
+            .with_remedy("Check the volume's node and the backup target. 'skep backup now' tries again.")
+    };
     let (name, Attempt { at, error }) = (&volume.name, &volume.backup_attempt);
     let is_retrying = |operation: &&VolumeOperation| {
         matches!(operation.request, Request::BackUp { .. })
@@ -181,9 +209,12 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
             && operation.volumes().contains(name.as_str())
     };
     if let Some(backup) = unfinished(tables).find(is_retrying) {
-        return Some(format!("the backup of volume {name:?} has failed, and is being retried: {}", backup.message));
+        return Some(problem(
+            format!("the backup of volume {name:?} has failed, and is being retried"),
+            &backup.message,
+        ));
     }
-    let failure = error.as_ref().map(|error| format!("the last backup of volume {name:?} has failed: {error}"));
+    let failure = error.as_ref().map(|error| problem(format!("the last backup of volume {name:?} has failed"), error));
     // Without a target, a volume whose services have asked for nothing only gets a note.
     let has_target = target(tables).is_some_and(|target| !target.is_drill);
     let is_expected = backup_plan(volume).schedule.is_some()
@@ -195,7 +226,8 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
     }
     match target(tables) {
         None => {
-            return Some(format!("volume {name:?} is not backed up: choose a target with 'skep backup init TARGET'"));
+            let problem = problem(format!("volume {name:?} is not backed up"), "the cluster has no backup target");
+            return Some(problem.with_remedy("Choose a target with 'skep backup init TARGET'."));
         }
         // The drill is a problem of its own.
         Some(target) if target.is_drill => return None,
@@ -212,36 +244,39 @@ fn backup_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Op
     };
     let grace = if unfinished(tables).any(is_running) { BACKUP_DURATION_MAX } else { BACKUP_RETRY_DELAY };
     let delay = now.since(scheduled_after(tables, volume, last)?);
-    (delay > grace).then(|| format!("the backup of volume {name:?} is overdue by {}", describe_duration(delay)))
+    let cause = format!("it is overdue by {}", describe_duration(delay));
+    (delay > grace).then(|| problem(format!("the backup of volume {name:?} is late"), &cause))
 }
 
-fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<String> {
+fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> Option<Problem> {
     let name = &volume.name;
+    let problem =
+        |state: &str, cause: &str| of_volume(volume, ProblemKind::Standby, format!("volume {name:?} {state}"), cause);
     let policy = standby_policy(tables, volume)?;
     if volume.copies_in(CopyState::Current).count() > 1 {
-        return Some(format!("volume {name:?} has no standby copy: its replicas are on several nodes"));
+        let problem = problem("has no standby copy", "its replicas are on several nodes");
+        return Some(problem.with_remedy("Run one replica, or remove x-standby from the volume."));
     }
     standby_owner(tables, name).filter(|owner| owner.name == *name)?;
     if let Err(reason) = failover(tables, volume, now) {
-        return Some(format!("volume {name:?} does not fail over: {reason}. See 'skep volume promote --help'"));
+        return Some(problem("does not fail over", &reason).with_remedy("See 'skep restore {name}'."));
     }
     only_copy(volume).filter(|copy| reverted::is_up(tables, copy))?;
     let age = volume.copies_in(CopyState::Standby).next().map(|copy| now.since(copy.data_time));
     let is_too_old = |age: &Duration| *age > policy.every.duration().saturating_mul(3).saturating_add(STANDBY_GRACE);
-    match (&volume.standby_attempt.error, age) {
-        (None, age) => age
-            .filter(is_too_old)
-            .map(|age| format!("the standby copy of volume {name:?} is {} old", describe_duration(age))),
-        (Some(error), None) => Some(format!("volume {name:?} has no standby copy: {error}")),
-        (Some(error), Some(age)) => Some(format!(
-            "the standby copy of volume {name:?} is {} old, and its update fails: {error}",
-            describe_duration(age)
-        )),
-    }
+    let old = |age| format!("the copy is {} old", describe_duration(age));
+    let problem = match (&volume.standby_attempt.error, age) {
+        (None, age) => problem("has an old standby copy", &old(age.filter(is_too_old)?)),
+        (Some(error), None) => problem("has no standby copy", error),
+        (Some(error), Some(age)) => {
+            problem("has an old standby copy", &format!("{}, and its update fails: {error}", old(age)))
+        }
+    };
+    Some(problem.with_remedy("Check that a second node is up and has enough space. The cluster tries again by itself."))
 }
 
 /// Reports the failovers of the last day, until the user has removed the outdated copy.
-fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = (CopyId, String)> {
+fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = Problem> {
     let done = tables
         .volume_operations
         .iter()
@@ -251,14 +286,10 @@ fn failovers(tables: &Tables, volume: &ManagedVolume) -> impl Iterator<Item = (C
         let part = operation.parts.first().filter(|part| part.volume == volume.name)?;
         let old = volume.copy(part.old?).filter(|old| old.state == CopyState::Outdated)?;
         let new = volume.copy(part.new?)?;
-        let cause = format!(
-            "volume {name:?} has failed over from node {} to {}, and lacks the writes after {}. The old copy is kept \
-             until 'skep volume rm --outdated {name}'",
-            old.node_name,
-            new.node_name,
-            minute(new.data_time)
-        );
-        let left = super::directories::left_directories(tables, operation);
-        Some((old.id, left.iter().fold(cause, |cause, sentence| format!("{cause}. {sentence}"))))
+        let title = format!("volume {name:?} has failed over from node {} to {}", old.node_name, new.node_name);
+        let cause = format!("the standby copy lacks the writes after {}", minute(new.data_time));
+        let mut problem = of_volume(volume, ProblemKind::Copy(old.id), title, &cause);
+        problem.evidence.extend(super::directories::left_directories(tables, operation));
+        Some(problem.with_remedy(format!("The old copy is kept until 'skep volume rm --outdated {name}'.")))
     })
 }

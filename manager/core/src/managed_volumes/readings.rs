@@ -63,11 +63,14 @@ pub(super) fn difference_problem(volume: &ManagedVolume, now: Timestamp) -> Opti
         minute(*found_at),
         volume.name
     );
+    let title = format!("a file of volume {:?} may be damaged", volume.name);
     let remedy = "Skep has copied the file again. Check the disks of the nodes for errors, and check the file: if \
                   the volume's disk has damaged it, restore an earlier backup.";
     Some(Problem {
         services: volume.copies.iter().flat_map(|copy| copy.services()).collect(),
-        ..Problem::new(cause).about(ProblemSubject::Volume(volume.id), ProblemKind::Difference).with_remedy(remedy)
+        ..Problem::new(cause)
+            .about(ProblemSubject::Volume(volume.id), ProblemKind::Difference, title)
+            .with_remedy(remedy)
     })
 }
 

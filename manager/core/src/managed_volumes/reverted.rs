@@ -11,7 +11,7 @@ use skep_model::{ManagedVolume, Node, NodeState, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::catalog::{derive_id, edit, older_copies, stored};
-use super::choice::minute;
+use super::choice::{minute, source_argument};
 use super::group::Group;
 use super::mounts::stop_tasks;
 use crate::outcome::{ControlError, ControlErrorKind};
@@ -190,11 +190,11 @@ pub(crate) fn other_data(volume: &ManagedVolume, copy: &VolumeCopy) -> (Vec<Stri
     let mut commands = Vec::new();
     if let Some(other) = older_copies(volume).max_by_key(|other| other.data_time) {
         evidence.push(format!("the copy on node {} has the data of {}", other.node_name, minute(other.data_time)));
-        commands.push(format!("use the other copy with 'skep volume promote {name}'"));
+        commands.push(format!("use the other copy with 'skep restore {name} --from {}'", source_argument(other)));
     }
     if let Some(backup) = volume.backups.iter().rfind(|backup| backup.replica == copy.replica() && !backup.is_damaged) {
         evidence.push(format!("backup {} has the data of {}", backup.short_id(), minute(backup.time)));
-        commands.push(format!("use the backup with 'skep restore {name} --backup {}'", backup.short_id()));
+        commands.push(format!("use the backup with 'skep restore {name} --from {}'", backup.short_id()));
     }
     (evidence, commands)
 }
@@ -206,13 +206,13 @@ pub(super) fn choices(tables: &Tables, volume: &ManagedVolume, copy: &VolumeCopy
     if lost_directory(tables, volume, copy).is_some() {
         commands.insert(0, "put it back (a bind mount works, a link does not)".to_owned());
         commands.insert(1, "run 'skep up' in the project's new place".to_owned());
-        commands.push(format!("go on with what is there now with 'skep volume accept {name}'"));
+        commands.push(format!("go on with what is there now with 'skep restore {name} --from disk'"));
     } else {
         let found = reverted_to(tables, copy).unwrap_or_default().0;
         let age = if found == Timestamp::NEVER { "an unknown time".to_owned() } else { minute(found) };
         evidence.insert(0, format!("the service has run at least until {}", minute(copy.generation.0)));
         evidence.insert(1, format!("the disk has the data of {age}"));
-        commands.push(format!("go on with this disk with 'skep volume accept {name}'"));
+        commands.push(format!("go on with this disk with 'skep restore {name} --from disk'"));
     }
     (evidence, format!("Its tasks wait until you {}.", commands.join(", or ")))
 }

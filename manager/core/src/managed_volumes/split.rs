@@ -30,7 +30,7 @@ pub(crate) fn problem(tables: &Tables, volume: &ManagedVolume) -> Option<Problem
     let name = &volume.name;
     let nodes: Vec<&str> = volume.copies_of_replicas().map(|copy| copy.node_name.as_str()).collect();
     let services: Vec<String> = services.iter().map(|service| service.spec.name.clone()).collect();
-    let cause = format!("volume {name:?} is split: nodes {} each have their own files", nodes.join(" and "));
+    let cause = format!("nodes {} each have their own files", nodes.join(" and "));
     let mut remedy = format!(
         "To join the copies, bring all files into one of them with 'skep cp -a'. Then run 'skep stop {}', \
          'skep volume rm --on NODE {name}' for each other node, and 'skep up'. The removed copies stay in the trash \
@@ -40,7 +40,11 @@ pub(crate) fn problem(tables: &Tables, volume: &ManagedVolume) -> Option<Problem
     if services.len() == 1 {
         remedy += " If each replica should keep its own files, set 'x-per-replica: true' on the volume instead.";
     }
-    let problem = Problem::new(cause).about(ProblemSubject::Volume(volume.id), ProblemKind::Split);
+    let problem = Problem::new(cause).about(
+        ProblemSubject::Volume(volume.id),
+        ProblemKind::Split,
+        format!("volume {name:?} is split"),
+    );
     Some(Problem { evidence: volume.copies_of_replicas().map(describe).collect(), services, remedy, ..problem })
 }
 
@@ -84,7 +88,11 @@ pub(super) fn returned_copies(tables: &Tables, volume: &ManagedVolume) -> Vec<Pr
                 current.node_name
             );
         }
-        let problem = Problem::new(cause).about(ProblemSubject::Volume(volume.id), ProblemKind::Copy(id));
+        let problem = Problem::new(cause).about(
+            ProblemSubject::Volume(volume.id),
+            ProblemKind::Copy(id),
+            format!("volume {name:?} has an unused copy"),
+        );
         problems.push(Problem { services: services.clone(), node: host, remedy, ..problem });
     }
     problems

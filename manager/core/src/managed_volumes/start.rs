@@ -65,7 +65,7 @@ pub(super) fn location<'a>(tables: &'a Tables, request: &'a Request) -> Result<O
     match target(tables) {
         None => Err(ControlError::invalid("the cluster has no backup target: run 'skep backup init TARGET'")),
         Some(target) if target.is_drill && writes => Err(ControlError::invalid(
-            "this cluster is a drill, and writes no backups: 'skep backup take-over' makes it the real one",
+            "this cluster is a drill, and writes no backups: 'skep recover --take-over' makes it the real one",
         )),
         Some(target) => Ok(Some(&target.location)),
     }

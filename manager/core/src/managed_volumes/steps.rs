@@ -340,7 +340,7 @@ impl Step<'_, '_> {
             // The error quotes the command's output, and the deployers of the preview would see it.
             Some(Err(_)) if self.cleans_preview() => {
                 return Err(ControlError::invalid(
-                    "its output may have personal data. An admin sees it with 'skep backup test APPLICATION -- COMMAND'",
+                    "its output may have personal data. An admin sees it with 'skep backup test -p APPLICATION -- COMMAND'",
                 ));
             }
             Some(Err(error)) => {
@@ -545,8 +545,7 @@ impl Step<'_, '_> {
                 let old = self.operation.parts.first().and_then(|part| part.old);
                 let entry = stored(self.tables, name)
                     .and_then(|volume| trash::entries_of(volume).find(|entry| Some(entry.copy.id) == old));
-                let command =
-                    entry.map_or_else(|| format!("'skep volume promote --force {name}'"), trash::recovery_command);
+                let command = entry.map_or_else(|| format!("'skep restore {name}'"), trash::recovery_command);
                 format!("The earlier data is kept: return to it with {command}")
             }
         };

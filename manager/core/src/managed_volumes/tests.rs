@@ -193,7 +193,8 @@ impl Lab {
         let tables = &self.world.tables;
         let waiting = tables.tasks.iter().filter(|task| task.is_runnable()).map(|task| task.status.error.clone());
         let failed = tables.volume_operations.iter().map(|operation| operation.message.clone());
-        let all = waiting.chain(failed).chain(super::problems(tables, self.world.now).into_iter().map(|it| it.cause));
+        let problems = super::problems(tables, self.world.now);
+        let all = waiting.chain(failed).chain(problems.iter().map(crate::problems::tests::checked_text));
         all.filter(|message| !message.is_empty()).collect::<Vec<_>>().join("\n")
     }
 

@@ -188,10 +188,10 @@ fn check_one_id(entries: &[Entry<'_>], problem: &str) -> Result<(), ControlError
         format!("{:.TRASH_ID_LEN$} ({}, {})", id.to_string(), reason.as_str(), super::choice::minute(*since))
     };
     let list = all.into_iter().map(describe).collect::<Vec<_>>().join(", ");
-    Err(ControlError::invalid(format!("{problem}: choose one with --id: {list}")))
+    Err(ControlError::invalid(format!("{problem}: choose one with --from: {list}")))
 }
 
 /// Returns the command that brings a copy back.
 pub(super) fn recovery_command(entry: Entry<'_>) -> String {
-    format!("'skep volume recover --id {:.TRASH_ID_LEN$} {}'", entry.trash.id.to_string(), entry.volume.name)
+    format!("'skep restore {} --from {:.TRASH_ID_LEN$}'", entry.volume.name, entry.trash.id.to_string())
 }

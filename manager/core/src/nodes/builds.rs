@@ -60,6 +60,6 @@ pub fn choose_node<'a>(tables: &'a Tables, own: NodeId, application: &str) -> Re
     let rank = |node: &&Arc<Node>| Sha256::new().chain_update(node.id.to_bytes()).chain_update(name).finalize();
     match available.into_iter().max_by_key(rank) {
         Some(node) => Ok(Some(node).filter(|node| node.id != own)),
-        None => Err(format!("no node can build ({}): choose others with 'skep builder settings'", refusals.join("; "))),
+        None => Err(format!("no node can build ({}): choose others with 'skep settings'", refusals.join("; "))),
     }
 }

@@ -12,6 +12,10 @@ pub fn plan(tables: &Tables, now: Timestamp) -> Transaction {
     if tables.cluster().is_none_or(|cluster| versions().any(|version| version <= cluster.version)) {
         return transaction;
     }
+    // The last node may still return to its previous binary, which a higher version would lock out.
+    if super::reboots::current(tables).is_some_and(|(_, reboot)| reboot.is_upgrade() && reboot.is_restarting()) {
+        return transaction;
+    }
     let common = versions().min();
     if let Some((cluster, version)) = tables.cluster().zip(common) {
         transaction.update(Cluster { version, ..Cluster::clone(cluster) });

@@ -93,12 +93,13 @@ pub(crate) fn start_removal(
     }
     if let Some(NodeRemoval::InProgress(running)) = &node.removal
         && running.force == request.force
+        && running.protects_data == request.protects_data
         && running.timeout == request.timeout
     {
         return Ok(Outcome::Done);
     }
     let trash = Vec::from_iter(trash::on_node(tables, id).into_keys());
-    if !trash.is_empty() && !request.force && node.status.state == NodeState::Ready {
+    if !trash.is_empty() && !request.discards_data() && node.status.state == NodeState::Ready {
         return Err(ControlError::invalid(format!(
             "node {} has copies in the trash, which could no longer be recovered: see 'skep volume trash', and delete \
              them with 'skep volume rm --trash {}'",
@@ -108,22 +109,22 @@ pub(crate) fn start_removal(
     }
     if let Some(Location::Directory { node: holder, path }) = target(tables).map(|target| &target.location)
         && *holder == id
-        && !request.force
+        && !request.discards_data()
     {
         return Err(ControlError::invalid(format!(
             "node {} has the backups, in {path}: copy that directory elsewhere, and choose the copy with \
-             'skep backup init --force --key-file FILE TARGET'. With --force, the cluster loses them",
+             'skep backup init --replace --key-file FILE TARGET'. With --discard-data, the cluster loses them",
             node.display_name()
         )));
     }
     if let Some(batch) = moves {
-        check_bind_mounts(tables, &node, request.force)?;
+        check_bind_mounts(tables, &node, request.discards_data())?;
         let node = evacuation::begin(tables, &node, batch, Some(request))?;
         let outcome = evacuation::outcome(&node, batch);
         tx.update(node);
         return Ok(outcome);
     }
-    check_volumes(tables, &node, request.force)?;
+    check_volumes(tables, &node, request.discards_data())?;
     node.evacuation = None;
     node.spec.availability = Availability::Drain;
     node.removal = Some(NodeRemoval::InProgress(request));
@@ -172,19 +173,19 @@ pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
     Ok(Outcome::Done)
 }
 
-fn check_bind_mounts(tables: &Tables, node: &Node, force: bool) -> Result<(), ControlError> {
-    if force {
+fn check_bind_mounts(tables: &Tables, node: &Node, discards_data: bool) -> Result<(), ControlError> {
+    if discards_data {
         Ok(())
     } else {
-        bind_mounts::check_node_is_free(tables, node, "let these services go on without the files")
+        bind_mounts::check_node_is_free(tables, node, "--discard-data to let these services go on without the files")
     }
 }
 
-/// Fails if the node's volumes or bind mounts have the data of services, unless `force` is set.
-pub(crate) fn check_volumes(tables: &Tables, node: &Node, force: bool) -> Result<(), ControlError> {
-    let lost = if force { Vec::new() } else { volumes_of_services(tables, node, Timestamp::NEVER) };
+/// Fails if the node's volumes or bind mounts have the data of services, unless `discards_data` is set.
+pub(crate) fn check_volumes(tables: &Tables, node: &Node, discards_data: bool) -> Result<(), ControlError> {
+    let lost = if discards_data { Vec::new() } else { volumes_of_services(tables, node, Timestamp::NEVER) };
     if lost.is_empty() {
-        return check_bind_mounts(tables, node, force);
+        return check_bind_mounts(tables, node, discards_data);
     }
     let volumes: Vec<String> = lost.iter().map(|lost| describe_volume(&lost.volume, &lost.services)).collect();
     let name = node.display_name();
@@ -194,7 +195,7 @@ pub(crate) fn check_volumes(tables: &Tables, node: &Node, force: bool) -> Result
         NodeState::Down | NodeState::Unknown => "They cannot be moved while it is down".to_owned(),
     };
     Err(ControlError::invalid(format!(
-        "node {name} has volumes with the data of services: {}. {safe_way}. 'skep node rm --force {argument}' \
+        "node {name} has volumes with the data of services: {}. {safe_way}. 'skep node rm --discard-data {argument}' \
          gives them up: {}",
         volumes.join(", "),
         choice::removal_consequences(&Catalog::new(tables), node).join("; ")

@@ -71,7 +71,7 @@ fn step(
         }
     }
     // A task may have created a volume just before the drain.
-    node::check_volumes(tables, node, request.force)?;
+    node::check_volumes(tables, node, request.discards_data())?;
     let is_down = node.status.state == NodeState::Down;
     if is_down && request.log_handover == LogHandover::Pending && !request.force {
         let name = node.display_name();
@@ -191,6 +191,7 @@ mod tests {
                 timeout: Nanos::from_secs(60),
                 requested_on,
                 move_volumes: false,
+                protects_data: false,
             })
         }
 

@@ -171,7 +171,11 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let problem = |header: &Operation| {
         let age = describe_duration(header.stalled_for(now)?);
         let cause = format!("the {} has not got further for {age}: {}", header.title, describe_progress(header, &all));
-        let problem = Problem::new(cause).about(ProblemSubject::Cluster, ProblemKind::Operation(header.id.to_string()));
+        let problem = Problem::new(cause).about(
+            ProblemSubject::Cluster,
+            ProblemKind::Operation(header.id.to_string()),
+            "an operation is stuck",
+        );
         Some(problem.with_remedy(format!("Check its nodes, or run 'skep operation cancel {}'.", short_id(header.id))))
     };
     all.iter().filter(|header| !tables.is_temporary(header.owner)).filter_map(problem).collect()

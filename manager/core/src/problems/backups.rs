@@ -21,34 +21,51 @@ pub(super) fn find(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let Some(target) = target(tables) else { return Vec::new() };
     let mut problems = Vec::new();
     if target.is_drill {
-        let cause = "this cluster is a drill: it makes no backups, runs no scheduled jobs, orders no certificates and \
-                     sends no alerts";
-        let remedy = "If the original cluster is gone for good, run 'skep backup take-over'.";
-        problems.push(Problem::new(cause).with_remedy(remedy).about(ProblemSubject::Cluster, ProblemKind::Drill));
+        let cause = "it makes no backups, runs no scheduled jobs, orders no certificates and sends no alerts";
+        let remedy = "If the original cluster is gone for good, run 'skep recover --take-over'.";
+        problems.push(Problem::new(cause).with_remedy(remedy).about(
+            ProblemSubject::Cluster,
+            ProblemKind::Drill,
+            "this cluster is a drill",
+        ));
     }
 
     if let Some(backups) = damaged_backups(tables) {
         let problem = Problem::new(format!("these backups are damaged, and cannot be restored: {backups}"));
         let problem = problem.with_remedy(format!("{DAMAGE_REMEDY}."));
-        problems.push(problem.about(ProblemSubject::BackupTarget, ProblemKind::Damage));
+        problems.push(problem.about(
+            ProblemSubject::BackupTarget,
+            ProblemKind::Damage,
+            "the backup target has lost data",
+        ));
     }
 
     let writers = target.other_clusters.iter().filter(|&(_, &last)| is_writer(target, last, now));
-    let evidence: Vec<String> = writers.map(|(&cluster, &last)| describe_cluster(cluster, last)).collect();
-    if !evidence.is_empty() {
-        let problem = Problem::new("another cluster writes backups to the same target").with_remedy(
-            "Turn off the cluster that you no longer need, or give it another target with 'skep backup init --force'. \
+    let writers: Vec<String> = writers.map(|(&cluster, &last)| describe_cluster(cluster, last)).collect();
+    if !writers.is_empty() {
+        let problem = Problem::new(writers.join("; ")).with_remedy(
+            "Turn off the cluster that you no longer need, or give it another target with 'skep backup init --replace'. \
              This one neither restores nor deletes the backups of the other.",
         );
-        problems.push(Problem { evidence, ..problem.about(ProblemSubject::BackupTarget, ProblemKind::OtherCluster) });
+        problems.push(problem.about(
+            ProblemSubject::BackupTarget,
+            ProblemKind::OtherCluster,
+            "another cluster writes backups to the same target",
+        ));
     }
 
     for application in deployed(tables) {
         let name = &application.name;
         let Some(error) = application.backup_tests.last.as_ref().and_then(|last| last.error.as_ref()) else { continue };
-        let problem = Problem::new(format!("the last test of the backups of {name} has failed: {error}"))
-            .with_remedy(format!("'skep backup test {name}' runs a test now, and shows the log of a failed service."))
-            .about(ProblemSubject::Application(application.id), ProblemKind::BackupTest);
+        let problem = Problem::new(error)
+            .with_remedy(format!(
+                "'skep backup test -p {name}' runs a test now, and shows the log of a failed service."
+            ))
+            .about(
+                ProblemSubject::Application(application.id),
+                ProblemKind::BackupTest,
+                format!("the last test of the backups of {name} has failed"),
+            );
         problems.push(problem);
     }
     problems
@@ -80,7 +97,7 @@ pub fn backup_notes(tables: &Tables, now: Timestamp) -> Vec<String> {
     for (&cluster, &last) in &target.other_clusters {
         if !target.is_drill && !is_writer(target, last, now) {
             let backups = describe_cluster(cluster, last);
-            notes.push(format!("{backups}. They stay untouched, unless you run 'skep backup adopt {cluster}'"));
+            notes.push(format!("{backups}. They stay untouched, unless you run 'skep recover --backups-of {cluster}'"));
         }
     }
     notes

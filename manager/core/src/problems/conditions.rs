@@ -16,7 +16,7 @@ pub fn of_condition(node: &Node, kind: ConditionKind, condition: &Condition) -> 
     let name = node.display_name();
     let restrictions = &node.restrictions;
     let is_reason = restrictions.is_out_of_service && (kind.is_disk_fault() || kind == ConditionKind::Tunnels);
-    let state = if is_reason { " is out of service" } else { "" };
+    let state = if is_reason { "is out of service" } else { summary(kind) };
 
     let mut evidence = condition.evidence.clone();
     if is_reason && !restrictions.kept_tasks.is_empty() {
@@ -25,8 +25,8 @@ pub fn of_condition(node: &Node, kind: ConditionKind, condition: &Condition) -> 
     if condition.is_recovering {
         evidence.push("the node passes this test again, and waits to see whether that lasts".to_owned());
     }
-    let problem = Problem::new(format!("node {name}{state}: {}", condition.cause))
-        .about(ProblemSubject::Node(node.id), ProblemKind::Condition(kind))
+    let problem = Problem::new(&condition.cause)
+        .about(ProblemSubject::Node(node.id), ProblemKind::Condition(kind), format!("node {name} {state}"))
         .with_remedy(remedy(kind, &name));
     Problem { evidence, node: name, ..problem }
 }
@@ -50,6 +50,19 @@ pub(super) fn of_recent_kill(tables: &Tables, node: &Node, now: Timestamp) -> Op
     let cause = format!("it ran out of memory, so its kernel has killed task {}", task.slot_name());
     let condition = Condition { evidence: vec![format!("the largest user was {largest}")], ..Condition::new(cause) };
     Some(of_condition(node, ConditionKind::Memory, &condition))
+}
+
+/// Returns the words that follow the node's name in the title.
+const fn summary(kind: ConditionKind) -> &'static str {
+    match kind {
+        ConditionKind::DiskHangs | ConditionKind::DiskErrors => "has a faulty disk",
+        ConditionKind::Tunnels => "cannot reach other nodes",
+        ConditionKind::Proxy => "cannot serve routes",
+        ConditionKind::DiskFull | ConditionKind::DiskFilling | ConditionKind::Eviction => "is low on disk space",
+        ConditionKind::Memory => "is low on memory",
+        ConditionKind::Dns => "cannot resolve names",
+        ConditionKind::Clock => "has the wrong time",
+    }
 }
 
 fn remedy(kind: ConditionKind, node: &str) -> String {

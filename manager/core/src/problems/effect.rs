@@ -1,7 +1,8 @@
 //! Ranks problems by what they do to visitors and to data.
 
+use skep_model::Owner;
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
-use skep_tables::Tables;
+use skep_tables::{Key, Tables};
 
 use super::services::task_counts;
 
@@ -18,13 +19,19 @@ pub enum Effect {
     Infrastructure,
     DataAtRisk,
     ServiceDown,
+    /// An application does not run its latest commit or release.
+    NotUpdated,
     Other,
+    /// Only a preview is affected.
+    Preview,
 }
 
 #[must_use]
 pub fn effect(tables: &Tables, problem: &Problem) -> Effect {
     use ProblemKind as Kind;
     match (&problem.key.subject, &problem.key.kind) {
+        _ if is_of_preview(tables, problem) => Effect::Preview,
+        (_, Kind::GitCheck | Kind::GitCommit(..) | Kind::Rollback(_)) => Effect::NotUpdated,
         (_, Kind::RouteErrors(_) | Kind::Ports) => Effect::FailingRequests,
         (&ProblemSubject::Service(id), Kind::Tasks | Kind::Update) => {
             let is_down = |service: &&std::sync::Arc<skep_model::Service>| {
@@ -38,11 +45,41 @@ pub fn effect(tables: &Tables, problem: &Problem) -> Effect {
                 _ => Effect::ServiceDown,
             }
         }
-        (_, Kind::Down | Kind::Quorum | Kind::Manager | Kind::Network | Kind::Proxy)
+        (_, Kind::Down | Kind::Quorum | Kind::Manager | Kind::Network | Kind::Proxy | Kind::Condition(_))
         | (_, Kind::Certificate | Kind::Dns | Kind::FloatingIp) => Effect::Infrastructure,
         (ProblemSubject::Volume(_) | ProblemSubject::BackupTarget, _) | (_, Kind::Disk | Kind::Lost(_)) => {
             Effect::DataAtRisk
         }
         _ => Effect::Other,
+    }
+}
+
+pub(super) fn is_of_preview(tables: &Tables, problem: &Problem) -> bool {
+    match (&problem.key.subject, &problem.key.kind) {
+        (&ProblemSubject::Application(id), ProblemKind::GitCommit(_, name)) => {
+            let source = tables.git_sources.find(Key::Owner(Owner::Application(id))).next();
+            let branch = source.and_then(|source| source.branches.get(name));
+            branch.is_some_and(|branch| branch.preview.is_some())
+        }
+        // The problem stands for all hosts with the same error.
+        (_, ProblemKind::Dns) => false,
+        (subject, _) => owner_of(tables, subject).is_some_and(|owner| tables.is_temporary(owner)),
+    }
+}
+
+/// Returns `None` if the subject no longer exists, or if it serves the whole cluster.
+pub(super) fn owner_of(tables: &Tables, subject: &ProblemSubject) -> Option<Owner> {
+    match subject {
+        ProblemSubject::Application(id) => Some(Owner::Application(*id)),
+        ProblemSubject::Service(id) => Some(tables.services.get(*id)?.owner),
+        ProblemSubject::Network(id) => Some(tables.networks.get(*id)?.owner),
+        ProblemSubject::Volume(id) => tables.managed_volumes.get(*id)?.owner,
+        ProblemSubject::Host(host) => {
+            crate::routes::all(tables).find(|(_, route)| route.host == *host).map(|(service, _)| service.owner)
+        }
+        ProblemSubject::Cluster
+        | ProblemSubject::Node(_)
+        | ProblemSubject::BackupTarget
+        | ProblemSubject::AlertReceiver(_) => None,
     }
 }

@@ -60,7 +60,7 @@ pub(crate) fn of_failed_task(tables: &Tables, service: &Service, task: &Task) ->
         return None;
     }
     let name = &service.spec.name;
-    Some(Problem { cause: format!("service {name} failed: {}", reason.cause), services: vec![name.clone()], ..reason })
+    Some(Problem { title: format!("service {name} failed"), services: vec![name.clone()], ..reason })
 }
 
 /// Explains the failure of `task`. `tasks` are all tasks of its service.
@@ -76,7 +76,7 @@ pub(super) fn explain(tables: &Tables, service: &Service, task: &Task, tasks: &[
     let mut reason = match of_disk
         .filter(|_| !matches!(task.status.failure, FailureKind::OutOfMemory | FailureKind::DiskShortage))
     {
-        Some(full) => Problem { node: node_name.clone(), ..full },
+        Some(full) => Problem { cause: full.to_string(), node: node_name.clone(), ..full },
         None => by_kind(tables, service, task, &node_name),
     };
     if !task.status.error.is_empty() && !reason.cause.contains(&task.status.error) {

@@ -43,10 +43,11 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
             NodeState::Down | NodeState::Unknown => vec![outage(tables, &catalog, node, is_alone)],
         };
         if let Some(NodeRemoval::Failed(reason)) = &node.removal {
-            found.push(of_node(node, ProblemKind::Removal, format!("the removal of node {name} has failed: {reason}")));
+            let problem = of_node(node, ProblemKind::Removal, format!("the removal of node {name} has failed"), reason);
+            found.push(problem.with_remedy("Fix the cause, and remove the node again."));
         }
         if let Some(reboot) = node.reboot.as_ref().filter(|reboot| reboot.phase == RebootPhase::Failed) {
-            let cause = format!("the {} of node {name} has failed: {}", reboot.noun(), reboot.message);
+            let title = format!("the {} of node {name} has failed", reboot.noun());
             let next = if reboot.is_upgrade() {
                 "No further node was changed. Run 'skep upgrade' again, or with --rollback"
             } else {
@@ -54,7 +55,7 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
             };
             let id = skep_model::operation::short_id(reboot.batch);
             found.push(
-                of_node(node, ProblemKind::Reboot, cause)
+                of_node(node, ProblemKind::Reboot, title, &reboot.message)
                     .with_remedy(format!("{next}, or 'skep operation cancel {id}' to forget this.")),
             );
         }
@@ -62,7 +63,8 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
             let problem = of_node(
                 node,
                 ProblemKind::Loop(work.clone()),
-                format!("the work of node {name} on {work} is stuck: {reason}"),
+                format!("the work of node {name} on {work} is stuck"),
+                reason,
             );
             found.push(problem.with_remedy(
                 "Read the log of its daemon with 'journalctl -u skep'. Its containers outlast a restart.",
@@ -70,7 +72,8 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
         }
         let proxy = proxies.get(&node.id).filter(|_| node.status.state == NodeState::Ready);
         found.extend(proxy.map(|reason| {
-            of_node(node, ProblemKind::Proxy, format!("node {name} cannot serve routes: {reason:.500}"))
+            of_node(node, ProblemKind::Proxy, format!("node {name} cannot serve routes"), format!("{reason:.500}"))
+                .with_remedy(format!("Fix the cause. 'journalctl -u skep' on {name} shows the details."))
         }));
         problems.append(&mut found);
     }
@@ -79,8 +82,8 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
     problems
 }
 
-fn of_node(node: &Node, kind: ProblemKind, cause: String) -> Problem {
-    Problem { node: node.display_name(), ..Problem::new(cause).about(ProblemSubject::Node(node.id), kind) }
+fn of_node(node: &Node, kind: ProblemKind, title: String, cause: impl Into<String>) -> Problem {
+    Problem { node: node.display_name(), ..Problem::new(cause).about(ProblemSubject::Node(node.id), kind, title) }
 }
 
 fn of_conditions(tables: &Tables, node: &Node, now: Timestamp) -> Vec<Problem> {
@@ -115,21 +118,19 @@ fn expired(tables: &Tables, node: &Node) -> Problem {
         "Run 'skep swarm join --token TOKEN {addr}' there, with the token of 'skep swarm join-token worker'. \
          It keeps its data."
     );
-    of_node(node, ProblemKind::Down, format!("node {name} is down, and its certificate has expired"))
-        .with_remedy(remedy)
+    of_node(node, ProblemKind::Down, format!("node {name} is down"), "its certificate has expired").with_remedy(remedy)
 }
 
 /// Returns the problem for a node that is down. `is_alone` is true if only one node of the cluster is ready.
 fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -> Problem {
     let name = node.display_name();
     if node.is_rebooting() {
-        let problem = of_node(node, ProblemKind::Down, format!("node {name} is rebooting"));
+        let problem = of_node(node, ProblemKind::Down, format!("node {name} is rebooting"), "the reboot was planned");
         return problem.with_remedy("'skep node reboot' shows the progress.");
     }
     let message = &node.status.message;
-    let message = if message.is_empty() { String::new() } else { format!(": {message}") };
-    let mut problem =
-        of_node(node, ProblemKind::Down, format!("node {name} is {}{message}", node.status.state.as_str()));
+    let cause = if message.is_empty() { "it has no connection to the leader" } else { message };
+    let mut problem = of_node(node, ProblemKind::Down, format!("node {name} is {}", node.status.state.as_str()), cause);
     if node.has_connected() {
         problem.evidence.push(format!("its last address was {}", node.status.addr));
     }
@@ -151,7 +152,9 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
     let consequences = choice::removal_consequences(catalog, node);
     let removal = match consequences.is_empty() {
         true => format!("'skep node rm {argument}'"),
-        false => format!("'skep node rm --force {argument}': {}", shortened(consequences.into_iter()).join("; ")),
+        false => {
+            format!("'skep node rm --discard-data {argument}': {}", shortened(consequences.into_iter()).join("; "))
+        }
     };
     problem.with_remedy(format!(
         "{redirect}Check the host, its network and 'journalctl -u skep' there.{moved} If it is gone for good, run {removal}."
@@ -165,13 +168,20 @@ fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec
     if node.raft.as_ref().is_some_and(|member| !reachable.contains(&member.raft_id))
         && super::conditions::of_unusable_disk(node).is_none()
     {
-        let problem = of_node(node, ProblemKind::Manager, format!("the managers cannot reach {name}"));
+        let problem = of_node(
+            node,
+            ProblemKind::Manager,
+            format!("the managers cannot reach {name}"),
+            "the node is up, but its manager does not answer the leader",
+        );
         problems.push(problem.with_remedy("Run 'skep status' on that node for the reason."));
     }
     let network = network_problems(tables, node);
     let messages = if network.is_empty() { node.status.message.clone() } else { network.join("; ") };
     if !messages.is_empty() {
-        problems.push(of_node(node, ProblemKind::Network, format!("node {name} is ready: {messages}")));
+        let state = if network.is_empty() { "has a warning" } else { "has a network problem" };
+        let problem = of_node(node, ProblemKind::Network, format!("node {name} {state}"), messages);
+        problems.push(problem.with_remedy(format!("Run 'skep check' on {name}, and read 'journalctl -u skep' there.")));
     }
     for copy in unknown_copies(tables, node) {
         let size = copy.size.map(|size| format!(" ({size})")).unwrap_or_default();
@@ -180,7 +190,10 @@ fn of_ready_node(tables: &Tables, node: &Node, reachable: &BTreeSet<u64>) -> Vec
             "Look at volumes/.copies/{} in the node's data directory: after a restore of the cluster, it may have your latest data. Then move it elsewhere, and restart the daemon.",
             copy.id
         );
-        problems.push(of_node(node, ProblemKind::Copy(copy.id), cause).with_remedy(remedy));
+        problems.push(
+            of_node(node, ProblemKind::Copy(copy.id), format!("node {name} has unknown data"), cause)
+                .with_remedy(remedy),
+        );
     }
     problems.extend(description.port_conflicts.iter().filter_map(|conflict| port_conflict(tables, node, conflict)));
     problems
@@ -218,9 +231,9 @@ pub(super) fn full_disk(tables: &Tables, node: &Node) -> Option<Problem> {
         return None;
     }
     let state = if is_full(disk) { "full" } else { "almost full" };
-    let mut problem = of_node(node, ProblemKind::Disk, format!("the disk of node {name} is {state}"));
     let total = ByteSize(disk.used.0.saturating_add(disk.free.0));
-    problem.evidence.push(format!("{} % of {total} are in use", disk.percent()));
+    let cause = format!("{} % of {total} are in use", disk.percent());
+    let mut problem = of_node(node, ProblemKind::Disk, format!("the disk of node {name} is {state}"), cause);
     let trash = trash::on_node(tables, node.id);
     let mut empty_trash = String::new();
     if !trash.is_empty() {
@@ -243,7 +256,8 @@ fn port_conflict(
     let publishes = |ports: &[skep_model::port::PortConfig]| {
         ports.iter().any(|other| (other.protocol, other.published_port) == (*protocol, *port))
     };
-    let service = tables.services.find(Key::Ports).find(|service| publishes(&service.endpoint.ports))?;
+    let service =
+        tables.services.find(Key::Ports).find(|service| !service.removed && publishes(&service.endpoint.ports))?;
     let name = &service.spec.name;
     let host = node.display_name();
     let cause = format!(
@@ -254,7 +268,12 @@ fn port_conflict(
         evidence: vec![format!("clients of {host} reach the service on this port, and not the program")],
         services: vec![name.clone()],
         remedy: "Stop that program, or publish another port.".to_owned(),
-        ..of_node(node, ProblemKind::PortConflict(*protocol, *port), cause)
+        ..of_node(
+            node,
+            ProblemKind::PortConflict(*protocol, *port),
+            format!("port {port} is used twice on node {host}"),
+            cause,
+        )
     })
 }
 
@@ -279,7 +298,13 @@ fn overlapping_networks(tables: &Tables) -> Vec<Problem> {
         };
         Some(Problem {
             evidence: vec!["containers and hosts with addresses in both subnets cannot reach each other".to_owned()],
-            ..Problem::new(cause).about(ProblemSubject::Network(network.id), ProblemKind::Subnet).with_remedy(remedy)
+            ..Problem::new(cause)
+                .about(
+                    ProblemSubject::Network(network.id),
+                    ProblemKind::Subnet,
+                    format!("network {name} has an address conflict"),
+                )
+                .with_remedy(remedy)
         })
     };
     tables.networks.iter().filter_map(|network| problem(network)).collect()
@@ -291,8 +316,11 @@ fn blocked_rotation(tables: &Tables) -> Option<Problem> {
     let down = shortened(pending.filter(|node| node.status.state != NodeState::Ready).map(|node| node.display_name()));
     let cause = format!("the rotation of the root CA is waiting for nodes that are down: {}", down.join(", "));
     let remedy = "Start them, or remove them as the problem of each node says.";
-    (!down.is_empty())
-        .then(|| Problem::new(cause).about(ProblemSubject::Cluster, ProblemKind::CaRotation).with_remedy(remedy))
+    (!down.is_empty()).then(|| {
+        Problem::new(cause)
+            .about(ProblemSubject::Cluster, ProblemKind::CaRotation, "the CA rotation is stuck")
+            .with_remedy(remedy)
+    })
 }
 
 /// Explains that the cluster would lose its quorum with one more host, and what helps. Returns `None` if it

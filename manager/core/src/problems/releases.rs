@@ -14,15 +14,18 @@ const VISIBLE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure: &ReleaseFailure) -> Problem {
     let name = &application.name;
     let reason = failure.problem.as_deref().cloned().unwrap_or_default();
-    let further_cause = Some(reason.cause).filter(|cause| !cause.is_empty() && *cause != failure.cause);
-    let outcome = match &failure.rollback_error {
-        None => format!("was rolled back to release {to}"),
-        Some(error) => format!("has failed, and so has its rollback ({error})"),
+    let further_cause = Some(reason.to_string()).filter(|cause| !cause.is_empty() && *cause != failure.cause);
+    let mut evidence: Vec<String> = further_cause.into_iter().chain(reason.evidence).collect();
+    evidence.extend(failure.rollback_error.iter().map(|error| format!("during the rollback: {error}")));
+    let title = match failure.rollback_error {
+        None => format!("release {number} of {name} was rolled back to release {to}"),
+        Some(_) => format!("release {number} of {name} has failed, and so has its rollback"),
     };
     Problem {
         key: ProblemKey::new(ProblemSubject::Application(application.id), ProblemKind::Rollback(number)),
-        cause: format!("release {number} of {name} {outcome}: {}", failure.cause),
-        evidence: further_cause.into_iter().chain(reason.evidence).collect(),
+        title,
+        cause: failure.cause.clone(),
+        evidence,
         remedy: "Fix the cause, and run 'skep up' again.".to_owned(),
         services: reason.services,
         task: failure.task.map(|task| task.to_string()).unwrap_or_default(),

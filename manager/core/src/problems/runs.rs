@@ -19,7 +19,7 @@ pub(super) fn overdue(service: &Service, now: Timestamp) -> Option<Problem> {
     let number = blocking.number;
     let age = describe_duration(now.since(blocking.started_at));
     let remedy = format!(
-        "Read its output with 'skep service history {name} --logs {number}'. To end it, run 'skep stop {name}' and \
+        "Read its output with 'skep service runs {name} --logs {number}'. To end it, run 'skep stop {name}' and \
          then 'skep start {name}'. A timeout in x-schedule ends such runs automatically."
     );
     let evidence = vec![format!("the next run was due {} ago", describe_duration(delay))];
@@ -31,8 +31,7 @@ pub(super) fn timed_out(service: &Service) -> Option<Problem> {
     let ended = service.schedule_status.runs.iter().max_by_key(|run| run.ended_at);
     let name = &service.spec.name;
     let number = ended.filter(|run| run.timed_out)?.number;
-    let remedy = format!(
-        "Read its output with 'skep service history {name} --logs {number}', or raise the timeout in x-schedule."
-    );
+    let remedy =
+        format!("Read its output with 'skep service runs {name} --logs {number}', or raise the timeout in x-schedule.");
     Some(Problem::new(format!("run {number} was stopped at its timeout")).with_remedy(remedy))
 }

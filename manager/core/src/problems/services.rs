@@ -1,7 +1,6 @@
 //! The problems of a service: missing tasks, crashes, stalled updates and wrong ports.
 //!
-//! The other modules return *reasons*: problems without a key, whose cause completes a sentence about
-//! the service.
+//! The other modules return *reasons*: problems without a key and a title.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -101,9 +100,15 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
     if service.stopped {
         return problems;
     }
-    let mut add = |kind: ProblemKind, start: String, reason: Problem| {
-        let problem = Problem { cause: format!("{start}: {}", reason.cause), services: vec![name.clone()], ..reason };
-        problems.push(problem.about(ProblemSubject::Service(service.id), kind));
+    let mut add = |kind: ProblemKind, title: String, reason: Problem| {
+        let mut problem = Problem { services: vec![name.clone()], ..reason };
+        if problem.remedy.is_empty() {
+            problem.remedy = match problem.node.as_str() {
+                "" => format!("If this lasts, look at its tasks with 'skep service ps {name}'."),
+                node => format!("Bring node {node} back. 'skep why {node}' shows the other choices."),
+            };
+        }
+        problems.push(problem.about(ProblemSubject::Service(service.id), kind, title));
     };
     let (tasks, TaskCounts { running, desired, completed }) =
         (current_run(tables, service), task_counts(tables, service));

@@ -55,12 +55,18 @@ fn fail(world: &mut World, kind: FailureKind) {
     world.settle();
 }
 
+/// Checks that a problem has a short title, a cause and a remedy, and returns all its texts as a line.
+pub(crate) fn checked_text(problem: &Problem) -> String {
+    assert!((1..=70).contains(&problem.title.len()) && !problem.title.contains(": "), "{problem:?}");
+    assert!(!problem.cause.is_empty() && !problem.remedy.is_empty(), "{problem:?}");
+    format!("{problem} | {} | {}\n", problem.evidence.join(" | "), problem.remedy)
+}
+
 /// Checks that the problems contain each of `expected`, or that there are none if it is empty.
 #[track_caller]
 fn check(world: &World, expected: &[&str]) {
     let problems = find(&world.tables, &BTreeSet::new(), world.now).into_iter();
-    let text: String =
-        problems.map(|it| format!("{} | {} | {}\n", it.cause, it.evidence.join(" | "), it.remedy)).collect();
+    let text: String = problems.map(|problem| checked_text(&problem)).collect();
     assert!(expected.iter().all(|part| text.contains(part)) && text.is_empty() == expected.is_empty(), "{text}");
 }
 
@@ -183,7 +189,7 @@ fn small_disk_is_a_problem_before_it_is_full_and_then_explains_failures() {
     set(&mut lab, 950, 50);
     check(&lab, &[]);
     set(&mut lab, 37, 3);
-    check(&lab, &["the disk of node n1 is almost full | 92 % of 40 GiB"]);
+    check(&lab, &["the disk of node n1 is almost full: 92 % of 40 GiB"]);
     set(&mut lab, 40, 0);
     fail(&mut lab, FailureKind::Other);
     check(&lab, &["web runs 0 of 1 tasks: the disk of node n1 is full"]);

@@ -352,11 +352,11 @@ pub(crate) fn leading_to<'a>(tables: &'a Tables, node: &Node) -> Vec<(&'a str, &
 pub(crate) fn remedy(tables: &Tables, name: &DnsName) -> String {
     match name.control {
         _ if routes::dns_connection(tables).is_none() => {
-            "Let Skep change the records with 'skep dns connect', or point them at an address of 'skep route settings \
+            "Let Skep change the records with 'skep dns connect', or point them at an address of 'skep settings \
              --floating-ip'."
                 .to_owned()
         }
-        DnsControl::Foreign => "Let Skep change the records with 'skep dns adopt'.".to_owned(),
+        DnsControl::Foreign => "Let Skep change the records with 'skep dns manage'.".to_owned(),
         DnsControl::Alias(_) | DnsControl::NoZone => {
             "Make the name a CNAME for the host of a route that Skep manages: see 'skep dns ls'.".to_owned()
         }
@@ -367,14 +367,15 @@ pub(crate) fn remedy(tables: &Tables, name: &DnsName) -> String {
 /// Returns one problem for each error of the provider.
 pub(crate) fn problems(tables: &Tables) -> Vec<Problem> {
     let mut by_error: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for name in tables.dns_names.iter().filter(|_| routes::dns_connection(tables).is_some()) {
+    let used = tables.dns_names.iter().filter(|name| name.unused_since.is_none());
+    for name in used.filter(|_| routes::dns_connection(tables).is_some()) {
         name.error.iter().for_each(|error| _ = by_error.entry(error).or_default().insert(&name.host));
     }
     let problem = |(error, hosts): (&str, BTreeSet<&str>)| {
         let subject = ProblemSubject::Host((*hosts.first()?).to_owned());
         let hosts = skep_model::list::shortened(hosts.into_iter().map(str::to_owned)).join(", ");
         let problem = Problem::new(format!("cannot update the DNS records of {hosts}: {error}"));
-        Some(problem.about(subject, ProblemKind::Dns).with_remedy(
+        Some(problem.about(subject, ProblemKind::Dns, "DNS updates fail").with_remedy(
             "Until this works, the records do not follow the nodes. To replace the credential, run 'skep dns connect' again.",
         ))
     };

@@ -173,9 +173,7 @@ pub(crate) fn problem(tables: &Tables) -> Option<Problem> {
             "the hook cannot move the floating address {address} to {}: {error}",
             node.display_name()
         ))
-        .with_remedy(
-            "The leader tries again. To replace the script, run 'skep route settings --floating-ip-hook FILE'.",
-        ),
+        .with_remedy("The leader tries again. To replace the script, run 'skep settings --floating-ip-hook FILE'."),
         Some((_, node)) if public_addresses::can_serve(node) && node.description.floating_ip_problem.is_none() => {
             return None;
         }
@@ -185,7 +183,7 @@ pub(crate) fn problem(tables: &Tables) -> Option<Problem> {
                 .with_remedy("It needs a node that serves routes, and that is in the LAN of the address.")
         },
     };
-    Some(problem.about(ProblemSubject::Cluster, ProblemKind::FloatingIp))
+    Some(problem.about(ProblemSubject::Cluster, ProblemKind::FloatingIp, "the floating address does not work"))
 }
 
 #[cfg(test)]

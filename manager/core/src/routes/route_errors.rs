@@ -127,7 +127,8 @@ pub(crate) fn problems(tables: &Tables) -> Vec<Problem> {
             problem.cause += &format!(" since release {number} of {application}");
             problem.remedy = format!("To undo the release, run 'skep rollback -p {application}'. {}", problem.remedy);
         }
-        problems.push(problem.about(ProblemSubject::Service(service.id), ProblemKind::RouteErrors(address)));
+        let title = format!("requests to {address} fail");
+        problems.push(problem.about(ProblemSubject::Service(service.id), ProblemKind::RouteErrors(address), title));
     }
     problems
 }

@@ -74,7 +74,7 @@ pub(crate) fn trigger(
         return conflict(format!("job {name} is stopped: use 'skep start {name}' first"));
     }
     if !service.schedule_status.has_room(schedule) {
-        return conflict(format!("job {name} is still running: see 'skep service history {name}'"));
+        return conflict(format!("job {name} is still running: see 'skep service runs {name}'"));
     }
     if job.iteration + 1 != number {
         return conflict(format!("job {name} has just started another run: try again"));

@@ -4,6 +4,8 @@ digest=$1 installed=$2 staged=$3 previous=$4
 # The new daemon must not inherit the key.
 key=${SKEP_UNLOCK_KEY:-}
 unset SKEP_UNLOCK_KEY
+# A lost SSH connection must not keep the node from returning to its previous binary.
+trap : HUP PIPE
 
 digest_of() { sha256sum 2>/dev/null <"$1" | cut -d' ' -f1; }
 
@@ -15,6 +17,13 @@ if [ -z "$new" ]; then
     echo "the host does not have the new binary: run 'skep upgrade' again" >&2
     exit 1
 fi
+
+# systemd would wait forever for a daemon that hangs while it starts.
+starts() {
+    timeout 180 "$new" setup >/dev/null && return
+    [ $? != 124 ] || echo "The new daemon has not started within 3 minutes." >&2
+    false
+}
 
 unlock() {
     if [ -n "$key" ] && "$installed" --context default info | grep -q 'Swarm: locked'; then
@@ -28,13 +37,19 @@ keeps_running() {
     [ $? = 124 ] || { echo "The new daemon has not kept running." >&2; false; }
 }
 
+# A daemon also runs if it cannot read the state of its cluster, or if the managers refuse it.
+is_in_cluster() {
+    state=$(timeout 30 "$installed" --context default info --format '{{.Swarm.LocalNodeState}}: {{.Swarm.Error}}')
+    [ "${state%%:*}" = active ] || { echo "The new daemon has not returned to its cluster (${state:-no answer})." >&2; false; }
+}
+
 # A binary that fails must not become the one to which a rollback returns.
 kept=$previous.kept
 rm -f "$kept"
 [ ! -e "$previous" ] || ln "$previous" "$kept"
 
 code=0
-if ! { "$new" setup >/dev/null && unlock && keeps_running; }; then
+if ! { starts && unlock && keeps_running && is_in_cluster; }; then
     code=1
     # The previous binary is only the one that has run until now if this attempt has replaced it.
     if [ "$new" != "$installed" ] && [ "$(digest_of "$installed")" = "$digest" ]; then

@@ -20,6 +20,8 @@ pub(crate) enum Shape {
     List(Box<Self>),
     /// A map of texts, whose keys the user chooses.
     Names,
+    /// A map whose keys the user chooses, with values of this shape.
+    Section(Box<Self>),
     Map(Vec<Key>),
     Either(Box<Self>, Box<Self>),
 }

@@ -428,3 +428,42 @@ impl Parse for Sharing {
         field.with_location(parse_enum("sharing", &field.text()?))
     }
 }
+
+keys! {
+    /// An entry of `x-environments`.
+    struct EnvironmentKeys {
+        /// The name of a context, or the address of a cluster.
+        context: Option<String>,
+        /// The name of the application. Default: `PROJECT-ENVIRONMENT`. The entry `default` cannot have one.
+        name: Option<String>,
+    }
+}
+
+/// Describes `x-environments`. A command only parses the entry of its own environment.
+pub(crate) fn environments_key() -> Key {
+    let doc = &[
+        "The cluster and the name of each environment. The entry `default` is for commands without `--env`.",
+        "",
+        "```yaml",
+        "x-environments:",
+        "   default: { context: production }",
+        "   staging: { context: test, name: shop-next }",
+        "```",
+    ];
+    Key { name: "x-environments", doc, shape: Shape::Section(EnvironmentKeys::shape().into()), is_required: false }
+}
+
+/// Describes `x-command`, which is parsed together with Compose's own sources of a value.
+pub(crate) fn command_key() -> Key {
+    let doc = &[
+        "A command that prints the value. It runs on your computer, without a shell.",
+        "",
+        "```yaml",
+        "secrets:",
+        "   db_password: { x-command: [pass, show, shop/db] }",
+        "```",
+        "",
+        "See [Secrets](../guide/secrets.md).",
+    ];
+    Key::of::<Texts>("x-command", doc)
+}

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use super::{ComposeSources, FILE_NAMES};
 use crate::document::{YamlField, YamlNode, YamlValue, clean, interpolate};
 use crate::environment::{ComposeEnvironment, EnvFile, is_setting};
+use crate::extensions::shape::Parse as _;
+use crate::extensions::syntax::EnvironmentKeys;
 use crate::host::ComposeHost;
 use crate::value_files::{DEFAULT, PREVIEW, ValueFiles};
 use crate::variant::{Variant, VariantKind};
@@ -19,6 +21,13 @@ pub struct EnvironmentEntry {
     pub context: Option<String>,
     /// The name of the application.
     pub name: Option<String>,
+}
+
+/// Returns the default name of a project's application in an environment: `shop-staging` for `shop`.
+#[must_use]
+pub fn name_in_environment(project: &str, environment: &str) -> String {
+    let has_suffix = project.strip_suffix(environment).is_some_and(|rest| rest.ends_with(['-', '_']));
+    if has_suffix { project.to_owned() } else { format!("{project}-{environment}") }
 }
 
 impl ComposeSources {
@@ -42,10 +51,18 @@ impl ComposeSources {
     pub fn environment_entry(&self, environment: Option<&str>) -> anyhow::Result<Option<EnvironmentEntry>> {
         let key = environment.unwrap_or(DEFAULT);
         let Some(node) = self.find(&[SECTION, key])? else { return Ok(None) };
-        let mut keys = YamlField { path: format!("{SECTION}.{key}"), node: &node }.keys()?;
-        let context = keys.text("context")?;
-        let name = if environment.is_some() { keys.text("name")? } else { None };
-        keys.finish().map(|()| Some(EnvironmentEntry { context, name }))
+        let field = YamlField { path: format!("{SECTION}.{key}"), node: &node };
+        let EnvironmentKeys { context, name } = EnvironmentKeys::parse(&field)?;
+        if environment.is_none() && name.is_some() {
+            return Err(field.error_here("this entry cannot have a name: use the top-level key name"));
+        }
+        Ok(Some(EnvironmentEntry { context, name }))
+    }
+
+    /// Returns whether the files declare a service. Does not look into included files.
+    #[must_use]
+    pub fn has_service(&self, name: &str) -> bool {
+        self.find(&["services", name]).is_ok_and(|service| service.is_some())
     }
 
     /// Returns the name of the project's application, or of the one for an environment: `shop-staging` for `shop`.
@@ -59,8 +76,7 @@ impl ComposeSources {
         );
 
         let Some(environment) = environment else { return Ok(name) };
-        let has_suffix = name.strip_suffix(environment).is_some_and(|rest| rest.ends_with(['-', '_']));
-        let default = if has_suffix { name } else { format!("{name}-{environment}") };
+        let default = name_in_environment(&name, environment);
         Ok(self.environment_entry(Some(environment))?.and_then(|entry| entry.name).unwrap_or(default))
     }
 

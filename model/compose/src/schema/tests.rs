@@ -42,6 +42,8 @@ fn extensions() -> Vec<(Key, &'static str)> {
         (PortExtensions::keys(), "an entry of `ports`"),
         (PolicyExtensions::keys(), "a top-level volume, or the mount of a project's directory"),
         (VolumeExtensions::keys(), "a top-level volume"),
+        (vec![command_key()], "a top-level secret or config"),
+        (vec![environments_key()], "no other key"),
     ];
     groups.into_iter().flat_map(|(keys, place)| keys.into_iter().map(move |key| (key, place))).collect()
 }
@@ -55,7 +57,7 @@ fn describe(shape: &Shape) -> String {
         Shape::Size => "size".to_owned(),
         Shape::Choice(words) => format!("`{}`", words.join("`, `")),
         Shape::List(_) => "list".to_owned(),
-        Shape::Names | Shape::Map(_) => "map".to_owned(),
+        Shape::Names | Shape::Section(_) | Shape::Map(_) => "map".to_owned(),
         Shape::Either(short, long) => format!("{} or {}", describe(short), describe(long)),
     }
 }
@@ -63,7 +65,7 @@ fn describe(shape: &Shape) -> String {
 /// Appends a table with the keys of the value at `path`, and then those of its maps.
 fn append_tables(page: &mut String, path: &str, shape: &Shape) {
     match shape {
-        Shape::List(inner) | Shape::Either(_, inner) => append_tables(page, path, inner),
+        Shape::List(inner) | Shape::Section(inner) | Shape::Either(_, inner) => append_tables(page, path, inner),
         Shape::Map(keys) if !keys.is_empty() => {
             writeln!(page, "\n| key of `{path}` | value | meaning |\n| --- | --- | --- |").unwrap();
             for key in keys {
@@ -97,8 +99,10 @@ fn reference_and_schema_in_the_docs_are_up_to_date() {
 #[track_caller]
 fn check(text: &str, is_valid: bool) {
     let settings = ComposeConversionSettings { default_restart: DefaultRestartCondition::OnFailure, profiles: vec![] };
-    let sources = ComposeSources::open(ComposeHost::with_files(&[("compose.yaml", text)]), &[], &[]).unwrap();
-    let project = sources.load(true).and_then(|loaded| ComposeProject::read("shop", &sources, &settings, &loaded));
+    let mut sources = ComposeSources::open(ComposeHost::with_files(&[("compose.yaml", text)]), &[], &[]).unwrap();
+    sources.variant.secret_commands = crate::variant::SecretCommands::Skip;
+    let loaded = sources.environment_entry(Some("staging")).and_then(|_| sources.load(true));
+    let project = loaded.and_then(|loaded| ComposeProject::read("shop", &sources, &settings, &loaded));
     assert_eq!(project.is_ok(), is_valid, "the parser: {text}\n{:?}", project.err());
 
     #[cfg(feature = "validation")]
@@ -143,5 +147,19 @@ fn schema_and_parser_agree() {
     ] {
         let services = format!("services: {{db: {{image: a, volumes: ['d:/d'], {service}}}}}");
         check(&format!("{services}\nvolumes: {{d: {{{volume}}}}}"), is_valid);
+    }
+}
+
+#[test]
+fn schema_and_parser_agree_on_environments_and_commands() {
+    for (environment, command, is_valid) in [
+        ("{context: test, name: a}", "[cat, key]", true),
+        ("{}", "cat key", true),
+        ("{contex: test}", "cat key", false),
+        ("test", "cat key", false),
+        ("{}", "{cat: key}", false),
+    ] {
+        let rest = format!("x-environments: {{staging: {environment}}}\nsecrets: {{key: {{x-command: {command}}}}}");
+        check(&format!("services: {{db: {{image: a, secrets: [key]}}}}\n{rest}"), is_valid);
     }
 }

@@ -15,6 +15,7 @@ use crate::snapshot::Snapshot;
 #[template(path = "application.html")]
 pub(super) struct ApplicationPage<'a> {
     name: &'a str,
+    origin: Option<Origin>,
     problems: Problems,
     services: ServiceTable,
     rollout: Option<Rollout>,
@@ -22,6 +23,28 @@ pub(super) struct ApplicationPage<'a> {
     previews: Vec<Preview>,
     /// The latest first.
     releases: Vec<ReleaseRow>,
+}
+
+/// The application of which a preview or a backup test is a temporary copy.
+pub(super) struct Origin {
+    pub(super) application: String,
+    /// The name under which the copy is listed below that application.
+    pub(super) short_name: String,
+    pub(super) tag: &'static str,
+}
+
+impl Origin {
+    pub(super) fn of(tables: &Tables, copy: &Application) -> Option<Self> {
+        let original = tables.applications.get(copy.copy_of?)?;
+        let application = original.name.clone();
+        // An application without services has no row that could explain a short name.
+        let has_row = services_of(tables, original).next().is_some();
+        Some(match &copy.preview {
+            Some(_) if !has_row => Self { application, short_name: copy.name.clone(), tag: "preview" },
+            Some(preview) => Self { application, short_name: preview.name.clone(), tag: "preview" },
+            None => Self { application, short_name: "backups".to_owned(), tag: "test" },
+        })
+    }
 }
 
 struct Rollout {
@@ -88,7 +111,7 @@ impl<'a> ApplicationPage<'a> {
                 may_return: may_change && !is_current && release.state == ReleaseState::Succeeded,
                 note: match (release.state, release.reason) {
                     (ReleaseState::Failed(failure), _) => {
-                        failure.problem.map_or(failure.cause, |problem| problem.cause)
+                        failure.problem.map_or(failure.cause, |problem| problem.to_string())
                     }
                     (_, ReleaseReason::Deployment) => String::new(),
                     (_, ReleaseReason::Rollback(number)) => format!("rollback to release {number}"),
@@ -101,12 +124,20 @@ impl<'a> ApplicationPage<'a> {
         stored.services.retain(|service| matches!(service.state, ServiceState::Starting | ServiceState::Failed));
         let rollout =
             stored.is_rolling_out.then_some(Rollout { release: stored.current, waiting: stored.services, total });
-        let problems = skep_monitoring::problems::of_services(&snapshot.problems, |name| {
-            services.rows.iter().any(|row| row.name == name)
-        });
+        let problems = skep_monitoring::problems::of_application(tables, &snapshot.problems, application);
         let mut previews = skep_api::previews::describe_previews(tables);
         previews.retain(|preview| preview.original == application.name && !preview.is_removing);
-        Some(Self { name, problems: Problems::new(problems), services, rollout, repository, previews, releases })
+        let origin = Origin::of(tables, application);
+        Some(Self {
+            name,
+            origin,
+            problems: Problems::new(snapshot, problems),
+            services,
+            rollout,
+            repository,
+            previews,
+            releases,
+        })
     }
 
     const fn branch_state(branch: &Branch) -> Badge {

@@ -97,7 +97,7 @@ impl<'a> JobList<'a> {
         let problems = skep_monitoring::problems::of_services(&snapshot.problems, |name| {
             jobs.iter().any(|job| job.0.spec.name == name)
         });
-        Self { problems: Problems::new(problems), jobs }
+        Self { problems: Problems::new(snapshot, problems), jobs }
     }
 
     const fn state(run: &skep_model::schedule::JobRun) -> Badge {

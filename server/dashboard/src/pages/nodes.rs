@@ -122,7 +122,10 @@ impl<'a> NodePage<'a> {
         let node = snapshot.tables.nodes.get(id.parse().ok()?)?;
         Some(Self {
             node,
-            problems: Problems::new(snapshot.problems.iter().filter(|it| it.node == node.display_name()).cloned()),
+            problems: Problems::new(
+                snapshot,
+                snapshot.problems.iter().filter(|it| it.node == node.display_name()).cloned(),
+            ),
             load: NodeTable { rows: vec![NodeRow::new(snapshot, node)] },
             tasks: TaskTable::new(&snapshot.tables, snapshot.tables.tasks_of_node(node.id), false),
         })

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use askama::Template;
+use skep_manager_core::applications::git;
 use skep_manager_core::problems::{Effect, effect};
 use skep_manager_core::routes::route_errors::Responses;
 use skep_model::application::{Release, ReleaseReason};
 use skep_model::history::EventKind;
-use skep_model::problem::Problem;
-use skep_model::{NodeState, Service};
+use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
+use skep_model::{NodeState, Owner, Service};
 
-use super::application::release_state;
+use super::application::{Origin, release_state};
 use super::nodes::NodeTable;
 use super::parts::{Address, BAD, BUSY, Badge, GOOD, IDLE, Problems, Prose, ServiceTable, Time, WARN};
 use crate::snapshot::Snapshot;
@@ -38,6 +39,7 @@ struct Row<'a> {
     name: &'a str,
     /// `application` or `service`.
     kind: &'static str,
+    origin: Option<Origin>,
     state: Badge,
     /// The names of the services, for the filter.
     services: String,
@@ -72,11 +74,14 @@ impl<'a> Row<'a> {
         let is_unreachable = rows.iter().any(|row| row.state.0 == BAD && !row.addresses.is_empty());
         let mostly_fails = services.iter().flat_map(|it| it.failing_routes.values()).any(|errors| errors.percent >= 50);
         let has = |tone| rows.iter().any(|row| row.state.0 == tone);
+        let all_run = has(GOOD) && ![BAD, WARN, BUSY].into_iter().any(has);
         Self {
             name,
             kind: if application.is_some() { "application" } else { "service" },
+            origin: application.and_then(|application| Origin::of(tables, application)),
             state: match rows.as_slice() {
                 _ if mostly_fails && !is_unreachable => Badge(BAD, "failing"),
+                _ if all_run && let Some(warning) = warning(snapshot, services) => warning,
                 [only] => only.state,
                 _ if is_unreachable || has(BAD) && !has(GOOD) && !has(WARN) => Badge(BAD, "down"),
                 _ if has(BUSY) => Badge(BUSY, "updating"),
@@ -99,6 +104,26 @@ impl<'a> Row<'a> {
     }
 }
 
+/// Returns the state for the worst problem of a row whose services run. A failed preview does not count for its original.
+fn warning(snapshot: &Snapshot, services: &[&Arc<Service>]) -> Option<Badge> {
+    let tables = &snapshot.tables;
+    let owner = services[0].owner;
+    let is_own = |problem: &&Problem| match (&problem.key.subject, &problem.key.kind) {
+        (&ProblemSubject::Application(id), ProblemKind::GitCommit(_, branch)) => git::source_of(tables, id)
+            .and_then(|source| git::target(tables, source, source.branches.get(branch)?))
+            .is_some_and(|target| target.owner() == owner),
+        (&ProblemSubject::Application(id), _) => owner == Owner::Application(id),
+        _ => services.iter().any(|service| problem.services.contains(&service.spec.name)),
+    };
+    let worst = snapshot.problems.iter().find(is_own)?;
+    match effect(tables, worst) {
+        Effect::Preview if matches!(worst.key.kind, ProblemKind::GitCommit(..)) => Some(Badge(IDLE, "not updated")),
+        Effect::NotUpdated => Some(Badge(WARN, "not updated")),
+        Effect::DataAtRisk => Some(Badge(WARN, "data at risk")),
+        _ => Some(Badge(WARN, "degraded")),
+    }
+}
+
 fn subject(release: &Release) -> &str {
     match release.reason {
         ReleaseReason::Deployment => &release.origin.subject,
@@ -114,11 +139,9 @@ fn rounded(number: f64) -> String {
 
 /// Lets a problem begin with what visitors notice.
 fn with_effect(snapshot: &Snapshot, problem: &Problem) -> Problem {
-    let cause = match effect(&snapshot.tables, problem) {
-        Effect::DomainsDown(addresses) => format!("No task answers {}: {}", addresses.join(", "), problem.cause),
-        _ => problem.cause.clone(),
-    };
-    Problem { cause, ..problem.clone() }
+    let Effect::DomainsDown(addresses) = effect(&snapshot.tables, problem) else { return problem.clone() };
+    let more = if addresses.len() > 1 { format!(" and {} more", addresses.len() - 1) } else { String::new() };
+    Problem { title: format!("No task answers {}{more}", addresses[0]), cause: problem.to_string(), ..problem.clone() }
 }
 
 impl<'a> Overview<'a> {
@@ -127,10 +150,15 @@ impl<'a> Overview<'a> {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for service in tables.services.iter().filter(|service| !service.removed && service.one_off.is_none()) {
             let application = tables.application_name(service.owner);
-            groups.entry((application.is_none(), application.unwrap_or(&service.spec.name))).or_default().push(service);
+            let name = application.unwrap_or(&service.spec.name);
+            // Previews follow their original.
+            let original = tables.application(service.owner).and_then(|copy| tables.applications.get(copy.copy_of?));
+            let place = (application.is_none(), original.map_or(name, |original| &original.name), original.is_some());
+            groups.entry((place, name)).or_default().push(service);
         }
         let rows: Vec<_> = groups.iter().map(|((_, name), services)| Row::new(snapshot, name, services)).collect();
-        let mut problems = Problems::new(snapshot.problems.iter().map(|problem| with_effect(snapshot, problem)));
+        let mut problems =
+            Problems::new(snapshot, snapshot.problems.iter().map(|problem| with_effect(snapshot, problem)));
         if rows.len() > ROOMY_ROWS_MAX {
             problems.expanded = 0;
         }

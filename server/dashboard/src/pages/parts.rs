@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use askama::Template;
 use askama::filters::HtmlSafe;
-use skep_manager_core::problems::{TaskCounts, task_counts};
+use skep_manager_core::problems::{Effect, TaskCounts, effect, task_counts};
 use skep_model::port::Protocol;
 use skep_model::problem::{Problem, ProblemKey};
 use skep_model::task::Slot;
@@ -50,6 +50,16 @@ pub(super) struct Meter {
     pub(super) percent: Option<u8>,
     /// The capacity, with its unit.
     pub(super) total: String,
+}
+
+impl Meter {
+    const fn tone(&self) -> Tone {
+        match self.percent {
+            Some(90..) => BAD,
+            Some(75..) => WARN,
+            Some(_) | None => IDLE,
+        }
+    }
 }
 
 #[derive(Template)]
@@ -97,21 +107,30 @@ impl Charts {
 #[derive(Template)]
 #[template(path = "problems.html")]
 pub(super) struct Problems {
-    shown: Vec<Problem>,
+    shown: Vec<(Tone, Problem)>,
     hidden: usize,
     /// The number of problems whose details are visible without a click.
     pub(super) expanded: usize,
 }
 
 impl Problems {
-    pub(super) fn new(all: impl IntoIterator<Item = Problem>) -> Self {
+    pub(super) fn new(snapshot: &Snapshot, all: impl IntoIterator<Item = Problem>) -> Self {
+        let with_tone = |problem| match effect(&snapshot.tables, &problem) {
+            Effect::Preview => (IDLE, problem),
+            Effect::NotUpdated | Effect::Other => (WARN, problem),
+            _ => (BAD, problem),
+        };
         let mut all = all.into_iter();
-        Self { shown: all.by_ref().take(PROBLEMS_MAX).collect(), hidden: all.count(), expanded: EXPANDED_PROBLEMS }
+        Self {
+            shown: all.by_ref().take(PROBLEMS_MAX).map(with_tone).collect(),
+            hidden: all.count(),
+            expanded: EXPANDED_PROBLEMS,
+        }
     }
 
     /// Returns the problems whose keys are selected.
     pub(super) fn with_keys(snapshot: &Snapshot, is_shown: fn(&ProblemKey) -> bool) -> Self {
-        Self::new(snapshot.problems.iter().filter(|problem| is_shown(&problem.key)).cloned())
+        Self::new(snapshot, snapshot.problems.iter().filter(|problem| is_shown(&problem.key)).cloned())
     }
 
     /// Returns a number for the ID of a problem's HTML element, which keeps its state when the page changes.
@@ -173,7 +192,13 @@ impl ServiceRow {
         let spec = &service.spec;
         let TaskCounts { running, desired, .. } = task_counts(tables, service);
         let is_updating = service.update_status.as_ref().is_some_and(|update| update.state.is_in_progress());
-        let has_problem = snapshot.problems.iter().any(|it| it.is_of_service() && it.services.contains(&spec.name));
+        let has_problem = if tables.is_temporary(service.owner) {
+            skep_monitoring::problems::of_service(tables, &snapshot.problems, service)
+                .iter()
+                .any(Problem::is_of_service)
+        } else {
+            snapshot.problems.iter().any(|problem| problem.is_of_service() && problem.services.contains(&spec.name))
+        };
         let has_completed = |task: &Arc<Task>| task.status.state == TaskState::Complete;
         let state = match (spec.mode.is_job(), running) {
             _ if service.stopped => Badge(IDLE, "stopped"),
@@ -319,6 +344,14 @@ impl HtmlSafe for TaskTable<'_> {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn whole_meter_has_the_colour_of_its_load() {
+        for (percent, tone) in [(9, IDLE), (80, WARN), (99, BAD)] {
+            let html = Meter { percent: Some(percent), total: String::new() }.to_string();
+            assert!(html.starts_with(&format!(r#"<span class="meter {tone}">"#)), "{html}");
+        }
+    }
 
     #[test]
     fn commands_in_a_sentence_become_code_and_markup_stays_text() {

@@ -179,7 +179,7 @@ impl Timeline {
         let path = format!("/skep/v1/history?since={}&until={}", view.since, view.until);
         let History { mut events, warnings } = read(visitor.get(&path).await?).await?;
         events.retain(|event| match (event.application.as_str(), view.application.as_str()) {
-            ("", _) if event.service.is_empty() => event.kind != EventKind::Command || view.title().is_empty(),
+            ("", _) if event.service.is_empty() => event.concerns_all() || view.title().is_empty(),
             (_, "") => view.service.is_empty() || event.service == view.service,
             (own, wanted) => own == wanted,
         });

@@ -22,7 +22,10 @@ impl<'a> ServicePage<'a> {
         Some(Self {
             application: snapshot.tables.application_name(service.owner),
             service: ServiceRow::new(snapshot, service),
-            problems: Problems::new(skep_monitoring::problems::of_services(&snapshot.problems, |other| other == name)),
+            problems: Problems::new(
+                snapshot,
+                skep_monitoring::problems::of_service(&snapshot.tables, &snapshot.problems, service),
+            ),
             tasks: TaskTable::new(&snapshot.tables, snapshot.tables.tasks_of_service(service.id), may_change),
         })
     }

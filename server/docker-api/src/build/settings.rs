@@ -1,4 +1,4 @@
-//! The limits and the node for the build of an application, and the endpoints of `skep builder settings` (ADR 75).
+//! The limits and the node for the build of an application, and the endpoints of `skep settings` (ADR 75).
 
 use std::sync::Arc;
 

@@ -61,17 +61,19 @@ impl Text {
                 .iter()
                 .filter(|it| is_effect(it) && it.node == problem.node && problem.services.is_empty());
             let services: Vec<&str> = effects.flat_map(|effect| &effect.services).map(String::as_str).collect();
-            let mut lines = vec![format!("Problem: {}", problem.cause)];
+            let mut lines = vec![format!("Problem: {}", problem.heading()), format!("Cause: {}", problem.cause)];
             lines.extend(problem.evidence.iter().map(|fact| format!("- {fact}")));
             if !services.is_empty() {
                 lines.push(format!("- affected services: {:.500}", services.join(", ")));
             }
             if !problem.remedy.is_empty() {
-                lines.push(problem.remedy.clone());
+                lines.push(format!("Remedy: {}", problem.remedy));
             }
             paragraphs.push(lines.join("\n"));
         }
-        paragraphs.extend(message.ended.values().map(|alert| format!("Resolved: {}", alert.cause)));
+        paragraphs.extend(message.ended.values().map(|alert| format!("Resolved: {}", alert.title)));
+        // The failed commits of one branch have the same title.
+        paragraphs.dedup();
         let count = paragraphs.len();
         let first =
             paragraphs.first().and_then(|text| text.lines().next()).unwrap_or("Test: alerts reach this receiver");
@@ -91,7 +93,8 @@ impl Text {
         let ended = message.ended.iter().map(|(key, it)| Problem {
             key: key.clone(),
             node: it.node.clone(),
-            ..Problem::new(&it.cause)
+            title: it.title.clone(),
+            ..Problem::default()
         });
         JsonAlert {
             cluster,
@@ -132,10 +135,10 @@ mod tests {
 
     #[test]
     fn services_of_a_lost_node_are_only_named() {
-        let on_node = |subject, cause: &str, services: &[&str]| Problem {
+        let on_node = |subject, title: &str, services: &[&str]| Problem {
             node: "n2".into(),
             services: services.iter().map(|name| (*name).to_owned()).collect(),
-            ..Problem::new(cause).about(subject, ProblemKind::Other)
+            ..Problem::new("no heartbeat").about(subject, ProblemKind::Other, title).with_remedy("Start it.")
         };
         let begun = vec![
             on_node(ProblemSubject::Node(NodeId::from_u128(2)), "node n2 is down <!channel>", &[]),
@@ -146,7 +149,8 @@ mod tests {
         assert_eq!(text.title, "[Skep shop] Problem: node n2 is down <!channel>");
         assert_eq!(
             text.slack().text,
-            "[Skep shop]\nProblem: node n2 is down &lt;!channel&gt;\n- affected services: db, web"
+            "[Skep shop]\nProblem: node n2 is down &lt;!channel&gt;\nCause: no heartbeat\n- affected services: db, web\n\
+             Remedy: Start it."
         );
     }
 }

@@ -284,11 +284,11 @@ impl NodeReader {
         let cause = match reason {
             GapReason::Age => {
                 let age = describe_duration(limits.retention);
-                return format!("lines older than {age} were deleted: see 'skep swarm update --log-retention'");
+                return format!("lines older than {age} were deleted: see 'skep settings --log-retention'");
             }
             GapReason::Space => {
                 return format!(
-                    "{subject} before {} were deleted, because logs may only use {} % of a disk: see 'skep swarm update \
+                    "{subject} before {} were deleted, because logs may only use {} % of a disk: see 'skep settings \
                      --log-disk-share'",
                     utc(last),
                     limits.disk_percent

@@ -31,7 +31,7 @@ fn refuse_if(condition: bool, reason: impl ToString) -> Result<(), String> {
 fn require_own(own: Owner, kind: &str, found: Option<(Owner, &String)>) -> Result<(), String> {
     match found {
         Some((Owner::Cluster, name)) if matches!(kind, "secret" | "config") => Err(format!(
-            "uses {kind} {name}, which is not part of the application (see the option --app of 'skep {kind} create')"
+            "uses {kind} {name}, which is not part of the application (see the option -p of 'skep {kind} create')"
         )),
         Some((owner, name)) if owner != own => Err(format!("uses {kind} {name}, which is not part of the application")),
         Some(_) | None => Ok(()),
@@ -71,7 +71,7 @@ pub(super) fn check_service(tables: &Tables, application: &Application, spec: &S
         if !application.grants.ports.iter().any(|granted| granted.covers(wanted)) {
             let name = &application.name;
             return Err(format!(
-                "publishes a port that was not granted: an admin can run 'skep app update {name} --port-add {wanted}'"
+                "publishes a port that was not granted: an admin can run 'skep app update -p {name} --port-add {wanted}'"
             ));
         }
     }
@@ -177,7 +177,7 @@ fn check_route(tables: &Tables, application: &Application, route: &Route) -> Res
     if !application.grants.domains.iter().any(|granted| domain_covers(granted, host)) {
         let name = &application.name;
         return Err(format!(
-            "has a domain that was not granted: an admin can run 'skep app update {name} --domain-add {host}'"
+            "has a domain that was not granted: an admin can run 'skep app update -p {name} --domain-add {host}'"
         ));
     }
 

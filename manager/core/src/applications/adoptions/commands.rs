@@ -144,7 +144,7 @@ fn check_start(tables: &Tables, request: &AdoptionRequest) -> Result<(), Control
     {
         if parts(&other.docker).iter().any(|id| wanted.contains(id)) {
             let other = &other.application;
-            return Err(conflict(format!("a part of it was adopted as {other}: see 'skep adopt --undo {other}'")));
+            return Err(conflict(format!("a part of it was adopted as {other}: see 'skep adopt --undo -p {other}'")));
         }
     }
     Ok(())

@@ -91,7 +91,7 @@ fn add(
         let reason = confinement::reason_for_trust(draft.tables(), &application).map(|reason| format!(": {reason}"));
         return Err(ControlError::invalid(format!(
             "commits are deployed with the rights of a deployer, but application {name} is trusted{}. Once it uses \
-             nothing of the hosts, run 'skep app update {name} --confine'",
+             nothing of the hosts, run 'skep app update -p {name} --confine'",
             reason.unwrap_or_default()
         )));
     }

@@ -10,6 +10,7 @@ use skep_model::{GitSource, Release, Timestamp};
 use skep_tables::Tables;
 
 use super::target;
+use crate::access::ownership::has_preview;
 use crate::applications::previews;
 use crate::operations::{self, Admission};
 use crate::queries::releases::{releases, services_of};
@@ -147,7 +148,7 @@ pub(super) fn start(tables: &Tables, source: &mut GitSource, name: &str, id: Git
         if let Some(state) = state {
             let subject = release.map(|release| release.origin.subject.clone()).unwrap_or_default();
             let earlier_id = run.id;
-            return end(source, earlier_id, state, CommitFacts { subject, replaces: None }, now);
+            return end(tables, source, earlier_id, state, CommitFacts { subject, replaces: None }, now);
         }
     }
 
@@ -159,6 +160,7 @@ pub(super) fn start(tables: &Tables, source: &mut GitSource, name: &str, id: Git
         since: now,
         base_release: newest_release(tables, source, branch),
         retry_at: None,
+        had_preview: false,
         state: GitRunState::Running,
         facts: CommitFacts::default(),
     };
@@ -166,8 +168,15 @@ pub(super) fn start(tables: &Tables, source: &mut GitSource, name: &str, id: Git
 }
 
 /// Stores the result of the run `id`, unless that has been withdrawn.
-pub(super) fn end(source: &mut GitSource, id: GitRunId, state: GitRunState, facts: CommitFacts, now: Timestamp) {
-    for GitBranch { run, deployed, .. } in source.branches.values_mut() {
+pub(super) fn end(
+    tables: &Tables,
+    source: &mut GitSource,
+    id: GitRunId,
+    state: GitRunState,
+    facts: CommitFacts,
+    now: Timestamp,
+) {
+    for GitBranch { run, deployed, preview, .. } in source.branches.values_mut() {
         let Some(run) = run.as_mut().filter(|run| run.id == id && run.state == GitRunState::Running) else { continue };
         // A forced push can interrupt a fetch, so check the repository at once after the first attempt.
         source.check.requested += u64::from(matches!(state, GitRunState::Interrupted(_)) && run.attempt == 1);
@@ -193,6 +202,7 @@ pub(super) fn end(source: &mut GitSource, id: GitRunId, state: GitRunState, fact
         }
         run.since = now;
         run.facts = facts;
+        run.had_preview = preview.as_ref().is_some_and(|name| has_preview(tables, source.application, name));
         return;
     }
 }

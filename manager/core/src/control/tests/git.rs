@@ -93,7 +93,12 @@ impl Repository {
 
     fn problems(&self) -> String {
         let problems = crate::problems::lasting(&self.0.0.tables, &BTreeSet::new(), self.0.0.now);
-        problems.into_iter().map(|problem| problem.cause + "\n").collect()
+        problems.iter().map(crate::problems::tests::checked_text).collect()
+    }
+
+    fn fail_next(&mut self, lane: Lane) {
+        let (run, _) = self.start(lane).unwrap();
+        self.end(run, GitRunState::Failed("no Dockerfile".into()));
     }
 }
 
@@ -106,12 +111,65 @@ fn failed_commit_is_a_problem_and_is_only_tried_again_on_request() {
     lab.end(run, GitRunState::Failed("no Dockerfile".into()));
     lab.check("main=a");
     assert_eq!(lab.start(Lane::Main), None);
-    assert!(lab.problems().contains("commit a of branch main of shop was not deployed: no Dockerfile"));
+    assert!(lab.problems().contains("the latest commit of shop has failed: no Dockerfile | commit a of branch main"));
 
     assert!(lab.git("eu", GitCommand::Retry(None)).contains("may only change"));
     assert_eq!(lab.git("ci", GitCommand::Retry(None)), "");
     lab.deploy_head();
     assert!(!lab.problems().contains("not deployed"));
+}
+
+#[test]
+fn failed_preview_ranks_below_the_failed_commit_of_its_application() {
+    let mut lab = Repository::new();
+    allow_previews(&mut lab, ROOT, 1);
+    lab.check("main=a f/x=b");
+    lab.fail_next(Lane::Previews);
+    lab.fail_next(Lane::Main);
+    let tables = &lab.0.0.tables;
+    let mut problems = crate::problems::find(tables, &BTreeSet::new(), lab.0.0.now);
+    problems.sort_by_key(|problem| crate::problems::effect(tables, problem));
+    let titles: Vec<&str> = problems.iter().map(|problem| problem.heading()).collect();
+    assert!(
+        titles.ends_with(&["the latest commit of shop has failed", "preview f-x of shop has failed"]),
+        "{titles:?}"
+    );
+}
+
+#[test]
+fn problem_of_a_branch_ends_with_the_branch_or_its_preview() {
+    type Ending = fn(&mut Repository);
+    let cases: [(bool, Ending); 4] = [
+        (true, |lab| assert_eq!(preview(lab, ROOT, PreviewCommand::Down("f-x".into())), "")),
+        (true, |lab| lab.check("main=a")),
+        (true, |lab| lab.pass(110)),
+        (false, |lab| lab.pass(110)),
+    ];
+    for (has_preview, end) in cases {
+        let mut lab = Repository::new();
+        allow_previews(&mut lab, ROOT, 1);
+        lab.check("main=a f/x=b");
+        if has_preview {
+            assert_eq!(preview(&mut lab, ROOT, up("f-x")), "");
+        }
+        lab.fail_next(Lane::Previews);
+        assert!(lab.problems().contains("not deployed"));
+        end(&mut lab);
+        assert!(!lab.problems().contains("not deployed"));
+    }
+}
+
+#[test]
+fn problems_of_a_repository_end_with_the_application() {
+    let mut lab = Repository::new();
+    lab.check("main=a");
+    lab.deploy_head();
+    lab.check("main=b");
+    lab.fail_next(Lane::Main);
+    lab.check("permission denied");
+    assert!(lab.problems().contains("not deployed") && lab.problems().contains("cannot read"));
+    lab.run("ci", Command::RemoveApplication { name: "shop".into(), volumes: BTreeSet::new() }).unwrap();
+    assert!(!lab.problems().contains("shop"), "{}", lab.problems());
 }
 
 #[test]

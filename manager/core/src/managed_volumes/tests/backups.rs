@@ -54,6 +54,7 @@ fn node_with_the_backups_is_only_removed_by_force() {
         timeout: skep_model::units::Nanos::from_secs(1),
         requested_on: node(1),
         move_volumes: false,
+        protects_data: false,
     };
     assert!(lab.execute(remove(false)).unwrap_err().contains("has the backups, in /backups"));
     lab.execute(remove(true)).unwrap();
@@ -121,7 +122,7 @@ fn original_data_stays_within_reach_after_several_failed_restores() {
     }
     lab.pass_in(240 * HOUR, 12 * HOUR);
     lab.check(&[], "n2:Current n2:Trashed n2:Trashed", "the restore of volume \"data\" has failed");
-    assert!(lab.messages().contains("skep volume recover --id"));
+    assert!(lab.messages().contains("skep restore data --from"));
     assert_eq!(lab.backups(), 1, "broken data is not backed up");
     let broken = lab.current();
     lab.run(VolumeCommand::Promote { volume: "data".into(), copy: Some(original), force: true }).unwrap();
@@ -145,7 +146,9 @@ fn failed_restore_is_no_longer_a_problem_once_the_service_runs() {
 
 #[test]
 fn remedy_for_a_lost_node_is_the_one_with_the_latest_data() {
-    for (has_newer_backup, remedy) in [(false, "'skep volume promote data'"), (true, "'skep restore data'")] {
+    for (has_newer_backup, remedy) in
+        [(false, "use the copy on node n2 with"), (true, "'skep restore data --from backup'")]
+    {
         let mut lab = with_backups();
         lab.pass(60);
         lab.set_state(2, NodeState::Down);
@@ -181,7 +184,7 @@ fn service_of_a_removed_node_waits_for_its_backup_unless_the_user_gives_it_up() 
         let mut lab = with_backups();
         lab.remove_node(2, true).unwrap();
         lab.pass(30);
-        lab.check(&[], "n2:Current", "UTC with 'skep restore data'");
+        lab.check(&[], "n2:Current", "UTC with 'skep restore data --from backup'");
         remedy(&mut lab).unwrap();
         lab.pass(3);
         lab.check(&[1], "n1:Current", "");

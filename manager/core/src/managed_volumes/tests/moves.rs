@@ -96,7 +96,8 @@ fn activating_a_node_cancels_the_removal_that_waits_for_its_volumes() {
         force: false,
         timeout,
         requested_on: node(1),
-        move_volumes: true
+        move_volumes: true,
+        protects_data: false
     }));
     assert!(!execute(&|it| Command::UpdateNode { id: it.id, version: it.meta.version, spec: it.spec.clone() }));
 }
@@ -157,7 +158,7 @@ fn standby_copy_is_only_used_after_a_promotion() {
     assert!(lab.promote().unwrap_err().contains("which is up"));
     lab.remove_node(2, true).unwrap();
     lab.pass(100);
-    lab.check(&[], "n1:Incomplete n1:Standby n2:Current", "skep volume promote data");
+    lab.check(&[], "n1:Incomplete n1:Standby n2:Current", "skep restore data --from standby");
     lab.promote().unwrap();
     lab.check(&[1], "n1:Current n3:Standby", "");
 }

@@ -17,7 +17,7 @@ impl Lab {
         let all = crate::problems::find(&self.world.tables, &BTreeSet::from([1]), self.world.now);
         let problem =
             all.iter().find(|it| it.key.subject == *subject).unwrap_or_else(|| panic!("no {subject:?} in {all:?}"));
-        format!("{}. {}", problem.cause, problem.remedy)
+        format!("{problem}. {}", problem.remedy)
     }
 
     /// Runs all commands in `text`, as the command line would.
@@ -33,7 +33,7 @@ impl Lab {
     }
 
     fn parse(&self, words: &[&str]) -> Command {
-        let (force, last) = (words.contains(&"--force"), words[words.len() - 1]);
+        let (force, last) = (words.contains(&"--discard-data"), words[words.len() - 1]);
         let service = |name: &str| self.world.tables.services.by_name(name).unwrap();
         let remove = |copies| VolumeCommand::Remove { volumes: vec![last.into()], copies, now: false };
         let restore = |name: &str, backup: &str| VolumeCommand::Restore {
@@ -46,10 +46,17 @@ impl Lab {
             ["start", name] => {
                 return Command::StartService { id: service(name).id, version: service(name).meta.version };
             }
-            ["restore", name] => restore(name, ""),
-            ["restore", name, "--backup", id] => restore(name, id),
-            ["volume", "promote", ..] => VolumeCommand::Promote { volume: last.into(), copy: None, force },
-            ["volume", "accept", _] => VolumeCommand::Accept { volumes: vec![last.into()] },
+            ["restore", name, "--from", "backup"] => restore(name, ""),
+            ["restore", name, "--from", "disk"] => VolumeCommand::Accept { volumes: vec![(*name).into()] },
+            ["restore", name, "--from", id, ..] => {
+                let copies = &self.volume(name).copies;
+                match copies.iter().find(|copy| copy.id.to_string().starts_with(id) && copy.state != CopyState::Current)
+                {
+                    Some(copy) => VolumeCommand::Promote { volume: (*name).into(), copy: Some(copy.id), force },
+                    None if *id == "standby" => VolumeCommand::Promote { volume: (*name).into(), copy: None, force },
+                    None => restore(name, id),
+                }
+            }
             ["volume", "rm", "--trash", _] => remove(CopySelection::Trashed),
             ["volume", "rm", _] => remove(CopySelection::All),
             ["volume", "rm", "--on", node, _] => remove(CopySelection::On((*node).into())),
@@ -69,7 +76,7 @@ impl Lab {
 
 fn removal(name: &str, force: bool, move_volumes: bool) -> Command {
     let (id, timeout) = (node(name[1..].parse().unwrap()), Nanos::from_secs(60));
-    Command::StartNodeRemoval { id, force, timeout, requested_on: node(1), move_volumes }
+    Command::StartNodeRemoval { id, force, timeout, requested_on: node(1), move_volumes, protects_data: false }
 }
 
 fn unprotected() -> Lab {
@@ -118,6 +125,28 @@ fn remedy_for_the_removal_of_a_live_node_keeps_the_data() {
 }
 
 #[test]
+fn loss_of_a_volume_is_no_problem_once_its_service_is_removed() {
+    let mut lab = unprotected();
+    lab.remove_node(2, true).unwrap();
+    assert!(lab.messages().contains("was lost"));
+    lab.down("db");
+    assert!(!lab.messages().contains("was lost"));
+}
+
+#[test]
+fn failed_backup_is_no_problem_once_its_volume_is_removed() {
+    let mut lab = with_backups();
+    let mut volume = lab.volume("data").clone();
+    volume.backup_attempt.at = lab.world.now;
+    volume.backup_attempt.error = Some("the target is full".into());
+    lab.world.write(vec![Action::Update(volume.into())]);
+    lab.down("db");
+    assert!(lab.messages().contains("the target is full"));
+    lab.remove_volume(CopySelection::All).unwrap();
+    assert!(!lab.messages().contains("the target is full"));
+}
+
+#[test]
 fn each_remedy_for_a_volume_of_a_removed_node_works() {
     for (situation, choice) in SITUATIONS[1..].iter().flat_map(|it| [(it, 0), (it, 1)]) {
         let mut lab = situation();
@@ -158,10 +187,19 @@ fn remedy_for_one_replica_leaves_the_data_of_the_others_alone() {
             lab.follow(restore);
             lab.check_recovered(2);
         } else {
-            lab.follow("'skep node rm --force n2'");
+            lab.follow("'skep node rm --discard-data n2'");
             lab.follow(start_empty);
             assert_eq!(lab.slots().len(), 2);
         }
         assert!(healthy.len() == 1 && healthy.is_subset(&copies(&lab)));
     }
+}
+
+#[test]
+fn forced_removal_gives_up_no_data() {
+    let mut lab = unprotected();
+    let mut forced = removal("n2", true, false);
+    let Command::StartNodeRemoval { protects_data, .. } = &mut forced else { unreachable!() };
+    *protects_data = true;
+    assert!(lab.execute(forced).unwrap_err().contains("'skep node rm --discard-data n2'"));
 }

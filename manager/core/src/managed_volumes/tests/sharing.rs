@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_model::backup::Location;
 use skep_model::managed_volume::VolumeSharing;
+use skep_model::port::{PortConfig, PublishMode};
 use skep_model::service::Dependency;
 use skep_model::task::{NetworkAttachmentConfig, StartSign};
 
@@ -243,13 +244,37 @@ fn renamed_service_keeps_the_host_name_of_its_data() {
 }
 
 #[test]
+fn rollback_that_opens_a_port_needs_an_answer() {
+    let with_clients = |allow: &str| {
+        let allow = allow.parse().into_iter().collect();
+        let port = PortConfig {
+            target_port: 9000,
+            published_port: 9000,
+            publish_mode: PublishMode::Host,
+            allow,
+            ..PortConfig::default()
+        };
+        let mut spec = service("admin", &[]);
+        spec.endpoint_spec.get_or_insert_default().ports.push(port);
+        compose(&[spec])
+    };
+    let mut lab = deployed(with_clients(""));
+    lab.deploy(with_clients("10.0.0.0/8")).unwrap();
+    for accepts_risks in [false, true] {
+        let options = crate::applications::RolloutOptions { accepts_risks, ..Default::default() };
+        let outcome = lab.execute(Command::RollBackApplication { name: "shop".into(), to: Some(1), options });
+        assert_eq!(outcome.is_ok(), accepts_risks, "{outcome:?}");
+    }
+}
+
+#[test]
 fn rollback_that_drops_a_mount_needs_an_answer() {
     let mut lab = deployed(compose(&[service("db", &[])]));
     lab.deploy(compose(&[writer("db", 1)])).unwrap();
-    for drops_mounts in [false, true] {
-        let options = crate::applications::RolloutOptions { drops_mounts, ..Default::default() };
+    for accepts_risks in [false, true] {
+        let options = crate::applications::RolloutOptions { accepts_risks, ..Default::default() };
         let outcome = lab.execute(Command::RollBackApplication { name: "shop".into(), to: Some(1), options });
-        assert_eq!(outcome.is_ok(), drops_mounts);
+        assert_eq!(outcome.is_ok(), accepts_risks);
     }
 }
 

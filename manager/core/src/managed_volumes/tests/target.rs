@@ -35,7 +35,7 @@ impl Lab {
     pub(super) fn status(&self) -> String {
         let problems = crate::problems::find(&self.world.tables, &[1, 3].into(), self.world.now);
         let notes = crate::problems::backup_notes(&self.world.tables, self.world.now);
-        problems.into_iter().map(|problem| problem.cause).chain(notes).collect::<Vec<_>>().join("\n")
+        problems.into_iter().map(|problem| problem.to_string()).chain(notes).collect::<Vec<_>>().join("\n")
     }
 }
 
@@ -109,7 +109,11 @@ fn backups_of_another_cluster_are_reported_and_neither_restored_nor_pruned() {
     };
     restore(&mut lab).unwrap_err();
     lab.pass_in(3 * DAY, DAY / 4);
-    assert!(lab.repository.contains(&foreign) && lab.status().contains("skep backup adopt"), "{}", lab.status());
+    assert!(
+        lab.repository.contains(&foreign) && lab.status().contains("skep recover --backups-of"),
+        "{}",
+        lab.status()
+    );
 
     lab.is_slow = true;
     lab.execute(Command::BackupTarget { command: TargetCommand::Adopt { cluster: OTHER_CLUSTER.to_string() } })

@@ -54,7 +54,7 @@ fn user_chooses_among_the_entries_of_two_restores() {
         lab.pass(60);
     }
     let refusal = lab.recover("").unwrap_err();
-    let first = refusal.split("--id: ").nth(1).unwrap().split(' ').next().unwrap();
+    let first = refusal.split("--from: ").nth(1).unwrap().split(' ').next().unwrap();
     lab.recover(first).unwrap();
     lab.check(&[2], "n2:Current n2:Trashed n2:Trashed", "");
     assert_eq!(lab.current(), good);
@@ -68,7 +68,7 @@ fn removed_volumes_of_a_task_come_back_together_even_after_an_empty_start() {
         lab.down("db");
         lab.put_in_trash(&["data", "log"]);
         let warnings = super::super::empty_start_warnings(&lab.world.tables, &spec("db", 1, None));
-        assert!(warnings.concat().contains("skep volume recover data"), "{warnings:?}");
+        assert!(warnings.concat().contains("skep restore data --from trash"), "{warnings:?}");
         if node_of_empty.is_some() {
             lab.create(with_log(spec("db", 1, node_of_empty))).unwrap();
             lab.update(ServiceChange::Spec(Box::new(with_log(spec("db", 1, None)))));
@@ -128,8 +128,14 @@ fn full_disk_and_removal_of_a_node_name_its_trash() {
     let mut lab = with_backups();
     lab.restore("").unwrap();
     let timeout = skep_model::units::Nanos(0);
-    let removal =
-        Command::StartNodeRemoval { id: node(2), force: false, timeout, requested_on: node(1), move_volumes: true };
+    let removal = Command::StartNodeRemoval {
+        id: node(2),
+        force: false,
+        timeout,
+        requested_on: node(1),
+        move_volumes: true,
+        protects_data: false,
+    };
     assert!(lab.execute(removal).unwrap_err().contains("skep volume rm --trash data"));
 
     lab.world.node(2, |node| node.description.disk = DiskUsage { used: ByteSize(99), free: ByteSize(1) });

@@ -207,6 +207,24 @@ fn upgrade_takes_the_leader_last_and_moves_no_task() {
 }
 
 #[test]
+fn cluster_version_only_rises_once_the_last_node_keeps_its_new_binary() {
+    let mut site = Site::new(3);
+    let rises = |site: &Site| !crate::nodes::cluster_version::plan(&site.world.tables, site.world.now).is_empty();
+    upgrade(&mut site, "a").unwrap();
+    for _ in 0..3 {
+        let work = next_work(&mut site).unwrap();
+        let mut node = current(&site.world.tables).unwrap().0.clone();
+        node.description.cluster_version = skep_model::ClusterVersion(u32::MAX);
+        let mut tx = Transaction::new(site.world.now);
+        tx.update(node);
+        site.write(tx);
+        assert!(!rises(&site));
+        answer(&mut site, work, Ok(WorkOutput::default()));
+    }
+    assert!(rises(&site));
+}
+
+#[test]
 fn upgrade_outlasts_a_power_cut_and_stops_at_a_daemon_that_does_not_stay() {
     let mut site = Site::new(3);
     upgrade(&mut site, "a").unwrap();

@@ -13,8 +13,8 @@ use crate::problems::Undecided;
 const GAP_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of open alerts of one receiver. Further problems wait until others have ended.
 const OPEN_MAX: usize = 1000;
-/// Maximum number of characters that the store keeps of an alert's cause.
-const CAUSE_LEN_MAX: usize = 300;
+/// Maximum number of characters that the store keeps of an alert's title.
+const TITLE_LEN_MAX: usize = 300;
 
 /// The content of one message to a receiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,8 +34,8 @@ impl Message {
     /// Updates the open alerts of a receiver that has got this message.
     pub fn apply(&self, open: &mut BTreeMap<ProblemKey, OpenAlert>) {
         open.retain(|key, _| !self.ended.contains_key(key));
-        for Problem { key, cause, node, .. } in &self.begun {
-            open.insert(key.clone(), OpenAlert { cause: format!("{cause:.CAUSE_LEN_MAX$}"), node: node.clone() });
+        for Problem { key, title, node, .. } in &self.begun {
+            open.insert(key.clone(), OpenAlert { title: format!("{title:.TITLE_LEN_MAX$}"), node: node.clone() });
         }
     }
 }
@@ -80,8 +80,8 @@ impl Observations {
         message.begun.retain(|problem| problem.key != own_key);
         message.events.clone_from(&receiver.events);
         if let Some(error) = &receiver.error {
-            let cause = format!("alerts did not reach this receiver: {error}");
-            message.ended.insert(own_key, OpenAlert { cause, node: String::new() });
+            let title = format!("alerts did not reach this receiver: {error}");
+            message.ended.insert(own_key, OpenAlert { title, node: String::new() });
         }
         Some(message).filter(|message| !message.is_empty())
     }
@@ -100,6 +100,8 @@ impl Observations {
         let begun = due(new.collect(), delay).take(OPEN_MAX.saturating_sub(open.len())).cloned().collect();
         let current: BTreeSet<&ProblemKey> = self.current.iter().map(|problem| &problem.key).collect();
         let gone = open.iter().filter(|(key, _)| !current.contains(key) && !self.undecided.contains(key));
+        // A failed commit is not resolved by another one that fails.
+        let gone = gone.filter(|(key, _)| !current.iter().any(|other| are_of_same_branch(key, other)));
         let gone = gone.map(|(key, alert)| {
             let last_seen = self.seen.get(key).map_or(self.start, |&(_, last)| last);
             ((key, alert), alert.node.as_str(), self.now - last_seen)
@@ -111,6 +113,15 @@ impl Observations {
             ended: due(gone.collect(), delay).map(|(key, alert)| (key.clone(), alert.clone())).collect(),
             events: Vec::new(),
         }
+    }
+}
+
+fn are_of_same_branch(a: &ProblemKey, b: &ProblemKey) -> bool {
+    match (&a.kind, &b.kind) {
+        (ProblemKind::GitCommit(_, first), ProblemKind::GitCommit(_, second)) => {
+            a.subject == b.subject && first == second
+        }
+        _ => false,
     }
 }
 
@@ -126,7 +137,7 @@ mod tests {
     use super::*;
 
     /// Each row has a time in seconds, the problems as `KEY[@NODE]`, and the expected message. A row
-    /// with `!` first changes the leader, and `?KEY` is undecided.
+    /// with `!` first changes the leader, and `?KEY` is undecided. `BRANCH#COMMIT` is a failed commit.
     #[track_caller]
     fn check(rows: &[(u64, &str, &str)]) {
         let start = Instant::now();
@@ -146,14 +157,20 @@ mod tests {
                     "node" => ProblemSubject::Node(skep_model::NodeId::from_u128(1)),
                     _ => ProblemSubject::Host(key.into()),
                 };
-                Problem { node: node.into(), ..Problem::new(key).about(subject, ProblemKind::Other) }
+                let (subject, kind) = match key.split_once('#') {
+                    Some((branch, commit)) => {
+                        (ProblemSubject::Cluster, ProblemKind::GitCommit(commit.into(), branch.into()))
+                    }
+                    None => (subject, ProblemKind::Other),
+                };
+                Problem { node: node.into(), ..Problem::new(key).about(subject, kind, key) }
             });
             observations.update(problems.collect(), now);
             let message = observations.message(&open, Duration::from_secs(60));
             message.apply(&mut open);
             let begun = message.begun.iter().map(|problem| format!("+{}", problem.cause));
             let words: Vec<String> =
-                begun.chain(message.ended.values().map(|alert| format!("-{}", alert.cause))).collect();
+                begun.chain(message.ended.values().map(|alert| format!("-{}", alert.title))).collect();
             assert_eq!(words.join(" "), expected, "at {seconds} s");
         }
     }
@@ -176,6 +193,17 @@ mod tests {
     fn short_problems_cause_no_message_unless_they_keep_coming_back() {
         check(&[(0, "a", ""), (30, "", ""), (60, "a", ""), (90, "", ""), (200, "", "")]);
         check(&[(0, "a", ""), (55, "a", ""), (58, "", ""), (61, "a", "+a")]);
+    }
+
+    #[test]
+    fn failed_commit_is_not_resolved_while_the_next_one_fails() {
+        check(&[
+            (0, "main#1", ""),
+            (60, "main#1", "+main#1"),
+            (70, "main#2", ""),
+            (130, "main#2", "+main#2"),
+            (190, "", "-main#1 -main#2"),
+        ]);
     }
 
     #[test]

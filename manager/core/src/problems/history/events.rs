@@ -11,9 +11,12 @@ use skep_model::reboot::RebootPhase;
 use skep_model::task::{FailureKind, RestartCondition, Slot};
 use skep_model::volume_operation::{Phase, Request, VolumeOperation};
 use skep_model::{
-    Availability, GitSource, Node, NodeId, NodeState, Object, Owner, Service, ServiceMode, Task, TaskState,
+    Availability, GitSource, ManagedVolumeId, Node, NodeId, NodeState, Object, Owner, Service, ServiceMode, Task,
+    TaskState,
 };
 use skep_tables::{Commit, Tables};
+
+use crate::problems::effect::owner_of;
 
 /// Texts are cut to this number of characters.
 const TEXT_LEN_MAX: usize = 400;
@@ -247,8 +250,10 @@ impl<'a> Recorder<'a> {
                 return;
             }
         };
-        let owner =
-            volumes.iter().find_map(|name| self.tables.managed_volumes.by_name(name)?.owner).unwrap_or_default();
+        let owner = volumes
+            .iter()
+            .find_map(|name| self.tables.managed_volumes.get(ManagedVolumeId::of(name))?.owner)
+            .unwrap_or_default();
         if self.tables.is_temporary(owner) {
             return;
         }
@@ -262,14 +267,14 @@ impl<'a> Recorder<'a> {
         let begun = new.open.iter().filter(|(key, _)| !old.open.contains_key(key)).map(|open| ("alert", open));
         let ended = old.open.iter().filter(|(key, _)| !new.open.contains_key(key)).map(|open| ("all-clear", open));
         for (message, (key, alert)) in begun.chain(ended) {
-            let owner = match key.subject {
-                ProblemSubject::Application(id) => Some(Owner::Application(id)),
-                ProblemSubject::Service(id) => self.tables.services.get(id).map(|service| service.owner),
-                ProblemSubject::Volume(id) => self.tables.managed_volumes.get(id).and_then(|volume| volume.owner),
-                _ => None,
-            };
-            let text = format!("{} got the {message}: {}", new.spec.name, alert.cause);
-            self.add_for(owner.unwrap_or_default(), EventKind::Alert, text);
+            let tables = self.tables;
+            let text = format!("{} got the {message}: {}", new.spec.name, alert.title);
+            let event = self.add_for(owner_of(tables, &key.subject).unwrap_or_default(), EventKind::Alert, text);
+            if let ProblemSubject::Service(id) = key.subject
+                && let Some(service) = tables.services.get(id)
+            {
+                event.service.clone_from(&service.spec.name);
+            }
         }
     }
 }

@@ -83,12 +83,12 @@ fn of_volume(loss: &Loss<'_>, volume: &ManagedVolume, services: &BTreeSet<String
         Some(copy) => format!("Free the disk of node {}, which has the standby copy.", copy.node_name),
         None => "To lose less, give the volume x-standby, or let the service replicate its data.".to_owned(),
     };
-    let standby = standby.map(|copy| (copy.data_time, format!("'skep volume promote {name}'")));
+    let standby = standby.map(|copy| (copy.data_time, format!("'skep restore {name} --from standby'")));
     let backup = copy.and_then(|copy| {
         volume.backup_to_restore(&copy.replica(), loss.before.managed_volumes.iter().map(AsRef::as_ref))
     });
     let backup = backup.filter(|backup| !backup.is_damaged && backup_directory(loss).is_none());
-    let backup = backup.map(|backup| (backup.time, format!("'skep restore {name}'")));
+    let backup = backup.map(|backup| (backup.time, format!("'skep restore {name} --from backup'")));
     match standby.into_iter().chain(backup).max() {
         Some((time, command)) => {
             let age = describe_duration(loss.now.since(time));

@@ -43,7 +43,7 @@ fn outcome(loss: &Loss<'_>, host: &str) -> Outcome {
         return unaffected();
     }
     if !others.iter().any(can_take_over) {
-        let remedy = "Add a node with a public address, or select more nodes with 'skep route settings --constraint'.";
+        let remedy = "Add a node with a public address, or select more nodes with 'skep settings --route-constraint'.";
         return outcome(Effect::Fails, "would be away, because no other node serves routes", remedy);
     }
     let Some(name) = dns::effective(tables, host).filter(|name| !name.addresses.is_empty()) else {

@@ -87,6 +87,12 @@ fn failed_requests_are_repeated_ever_later_and_become_a_problem() {
     }
     assert_eq!(seconds, [0, 2, 6, 14]);
     assert!(format!("{:?}", problems(&site.world.tables)).contains("the token has expired"));
+
+    // The problem ends with the route.
+    site.execute(Command::RemoveService { id: site.world.tables.services.by_name("shop").unwrap().id }).unwrap();
+    let (transaction, _) = site.dns.plan(&site.world.tables, site.world.now);
+    site.write(transaction);
+    assert_eq!(problems(&site.world.tables), []);
 }
 
 #[test]

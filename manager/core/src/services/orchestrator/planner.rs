@@ -253,8 +253,11 @@ fn announce_rollback(tables: &Tables, tx: &mut Transaction, before: &Service, af
     let failed = tasks.filter(|task| !task.status.error.is_empty()).max_by_key(|task| task.meta.updated_at);
     let event = Problem {
         key: ProblemKey::new(ProblemSubject::Service(after.id), ProblemKind::Rollback(before.meta.version)),
-        cause: format!("the update of service {name} has failed, and was rolled back"),
-        evidence: Vec::from_iter(failed.map(|task| format!("{}: {}", task.slot_name(), task.status.error))),
+        title: format!("the update of service {name} has failed, and was rolled back"),
+        cause: match failed {
+            Some(task) => format!("{}: {}", task.slot_name(), task.status.error),
+            None => "its new tasks did not work".to_owned(),
+        },
         remedy: format!("Read the log with 'skep logs {name}'."),
         services: vec![name.clone()],
         ..Problem::default()

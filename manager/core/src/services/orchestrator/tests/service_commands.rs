@@ -173,7 +173,7 @@ fn hung_run_is_a_problem_until_a_timeout_ends_it() {
     let mut world = scheduled(false);
     let problems = |world: &World| {
         let found = crate::problems::of_service(&world.tables, world.service(), world.now);
-        found.into_iter().map(|problem| problem.cause).collect::<Vec<_>>().join("; ")
+        found.into_iter().map(|problem| problem.to_string()).collect::<Vec<_>>().join("; ")
     };
     world.pass(14 * MINUTE);
     assert_eq!(problems(&world), "");

@@ -1,4 +1,4 @@
-//! `skep route settings`
+//! The settings of proxies, certificates and the floating address.
 
 use std::time::{Duration, Instant};
 
@@ -6,22 +6,22 @@ use anyhow::Context as _;
 use skep_api_types::route::RouteSettingsBody;
 use skep_model::SecretBytes;
 
+use super::{Setting, list};
 use crate::client::Client;
 use crate::commands::values::replace;
 use crate::local_files::read_text;
-use crate::output::{escape_controls, print_line};
 use crate::watcher::Watcher;
 
-const SETTINGS_PATH: &str = "/skep/v1/routes/settings";
+pub(super) const PATH: &str = "/skep/v1/routes/settings";
 /// Without routes, no node gets the floating address.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Default, PartialEq, clap::Args)]
-#[command(after_help = "Without options, prints the settings. An empty value, as in --email '', restores the default.")]
-pub(crate) struct RouteSettingsArgs {
+#[command(next_help_heading = "Routes and certificates")]
+pub(super) struct RouteSettingsArgs {
     /// Only serve routes on nodes that satisfy this constraint, such as node.labels.edge==true;
     /// replaces the previous list (repeatable) [default: all nodes]
-    #[arg(long, value_name = "CONSTRAINT")]
+    #[arg(long = "route-constraint", value_name = "CONSTRAINT")]
     constraint: Vec<String>,
     /// Accept X-Forwarded-* headers and the PROXY protocol from this address or subnet; replaces the
     /// previous list (repeatable)
@@ -34,7 +34,7 @@ pub(crate) struct RouteSettingsArgs {
     #[arg(long, value_name = "FILE")]
     acme_ca: Option<String>,
     /// Contact address for the account at the CA
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long = "acme-email", value_name = "ADDRESS")]
     email: Option<String>,
     /// Key ID for external account binding
     #[arg(long, value_name = "ID")]
@@ -60,10 +60,7 @@ pub(crate) struct RouteSettingsArgs {
 }
 
 impl RouteSettingsArgs {
-    fn apply(&self, settings: &mut RouteSettingsBody) -> anyhow::Result<()> {
-        let list = |given: &[String]| {
-            (!given.is_empty()).then(|| given.iter().filter(|text| !text.is_empty()).cloned().collect())
-        };
+    pub(super) fn apply(&self, settings: &mut RouteSettingsBody) -> anyhow::Result<()> {
         replace(&mut settings.constraints, list(&self.constraint));
         replace(&mut settings.trusted_proxies, list(&self.trusted_proxy));
         replace(&mut settings.acme_directory, self.acme_directory.clone());
@@ -92,44 +89,34 @@ impl RouteSettingsArgs {
     }
 }
 
-pub(super) async fn run(client: &Client, args: &RouteSettingsArgs) -> anyhow::Result<()> {
-    let mut settings: RouteSettingsBody = client.get(SETTINGS_PATH).await?;
-    if *args != RouteSettingsArgs::default() {
-        args.apply(&mut settings)?;
-        client.put(SETTINGS_PATH, &settings).await?;
-        settings = await_holder(client).await?;
-    }
-    let floating_ip = settings.floating_ip.map(|address| {
-        let holder = match settings.floating_ip_holder.as_str() {
-            "" => "on no node yet".to_owned(),
-            node => format!("on {}", escape_controls(node)),
-        };
-        format!("{address}, {holder}{}", if settings.has_floating_ip_hook { ", with a hook" } else { "" })
-    });
-    let has_roots = !settings.acme_ca.is_empty();
-    for (title, value, default) in [
-        ("Nodes:", settings.constraints.join(", "), "all"),
-        ("Trusted proxies:", settings.trusted_proxies.join(", "), "none"),
-        ("ACME directory:", settings.acme_directory, "Let's Encrypt"),
-        ("ACME roots:", if has_roots { "the host's, and --acme-ca".into() } else { String::new() }, "the host's"),
-        ("Email:", settings.email, "none"),
-        ("EAB key ID:", settings.eab_key_id, "none"),
-        ("Floating IP:", floating_ip.unwrap_or_default(), "none"),
-        ("Error page:", if settings.error_page.is_empty() { String::new() } else { "your own".into() }, "built-in"),
-        ("Query strings:", if settings.logs_queries { "logged".into() } else { String::new() }, "not logged"),
-        ("DNS check:", if settings.skip_dns_check { "off".into() } else { String::new() }, "on"),
-    ] {
-        print_line(&format!("{title:<17}{}", if value.is_empty() { default } else { &value }))?;
-    }
-    Ok(())
+pub(super) fn describe(settings: RouteSettingsBody) -> Vec<Setting> {
+    let floating_ip = match (settings.floating_ip, settings.floating_ip_holder.as_str()) {
+        (None, _) => Setting::new("floating-ip", ""),
+        (Some(address), "") => Setting::new("floating-ip", address).with_note("on no node yet"),
+        (Some(address), node) => Setting::new("floating-ip", address).with_note(&format!("on {node}")),
+    };
+    let file = |name, is_stored| Setting::new(name, if is_stored { "(stored)" } else { "" });
+    vec![
+        Setting::new("route-constraint", settings.constraints.join(",")).if_empty("all nodes"),
+        Setting::new("trusted-proxy", settings.trusted_proxies.join(",")),
+        Setting::new("acme-directory", settings.acme_directory).if_empty("Let's Encrypt"),
+        file("acme-ca", !settings.acme_ca.is_empty()),
+        Setting::new("acme-email", settings.email),
+        Setting::new("eab-key-id", settings.eab_key_id),
+        Setting::new("skip-dns-check", settings.skip_dns_check),
+        floating_ip,
+        file("floating-ip-hook", settings.has_floating_ip_hook),
+        file("error-page", !settings.error_page.is_empty()).if_empty("built-in"),
+        Setting::new("log-queries", settings.logs_queries),
+    ]
 }
 
 /// Returns the settings, after a moment for the leader to choose a node for the floating address.
-async fn await_holder(client: &Client) -> anyhow::Result<RouteSettingsBody> {
+pub(super) async fn await_holder(client: &Client) -> anyhow::Result<RouteSettingsBody> {
     let start = Instant::now();
-    Watcher::new("skep route settings")
+    Watcher::new("skep settings")
         .run(async |_| {
-            let settings: RouteSettingsBody = client.get(SETTINGS_PATH).await?;
+            let settings: RouteSettingsBody = client.get(PATH).await?;
             if settings.floating_ip.is_none()
                 || !settings.floating_ip_holder.is_empty()
                 || start.elapsed() > HOLDER_TIMEOUT
@@ -150,7 +137,8 @@ mod tests {
     fn options_replace_or_clear_only_their_setting() {
         let (constraints, email) = (vec!["node.role==manager".to_owned()], "ann@example.com".to_owned());
         let mut settings = RouteSettingsBody { constraints, email, ..RouteSettingsBody::default() };
-        let args: RouteSettingsArgs = parse_args(&["settings", "--constraint", "", "--trusted-proxy", "10.0.0.0/8"]);
+        let args: RouteSettingsArgs =
+            parse_args(&["settings", "--route-constraint", "", "--trusted-proxy", "10.0.0.0/8"]);
         args.apply(&mut settings).unwrap();
         assert!(settings.constraints.is_empty() && !settings.email.is_empty());
         assert_eq!(settings.trusted_proxies, ["10.0.0.0/8"]);

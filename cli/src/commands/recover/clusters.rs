@@ -1,12 +1,12 @@
-//! Asks which cluster `skep restore --from` restores, and whether the new one takes over from it.
+//! Asks which cluster `skep recover` restores, and whether the new one takes over from it.
 
-use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 
 use skep_api_types::backup::BackedUpCluster;
 
-use crate::commands::service::schedule::format_time;
-use crate::confirmation::confirm;
-use crate::output::{ago, escape_controls, print_note};
+use crate::commands::volume::trash::describe_age;
+use crate::confirmation::{ask, confirm};
+use crate::output::{escape_controls, format_time, print_note};
 
 /// The limits of a drill, as the end of a sentence.
 pub(crate) const DRILL_LIMITS: &str =
@@ -16,22 +16,18 @@ pub(crate) const DRILL_LIMITS: &str =
 #[derive(clap::Args)]
 pub(crate) struct PurposeArgs {
     /// ID of the cluster to restore, if the target has the backups of several
-    #[arg(long = "cluster", id = "cluster_id", value_name = "ID")]
+    #[arg(long = "cluster", id = "cluster_id", value_name = "ID", requires = "target")]
     cluster: Option<String>,
     /// Restore as a drill, without backups, scheduled jobs, certificate orders and alerts [default, unless you
     /// answer that the original cluster is gone]
-    #[arg(long, visible_alias = "read-only")]
+    #[arg(long, requires = "target")]
     drill: bool,
-    /// Replace the original cluster, which must be gone for good
+    /// Replace the original cluster, which must be gone for good. Without TARGET, ends a drill
     #[arg(long, conflicts_with = "drill")]
-    take_over: bool,
+    pub(super) take_over: bool,
 }
 
 impl PurposeArgs {
-    pub(crate) const fn is_used(&self) -> bool {
-        self.cluster.is_some() || self.drill || self.take_over
-    }
-
     /// Returns the cluster to restore. Never guesses between two histories.
     pub(crate) fn choose<'a>(&self, clusters: &'a [BackedUpCluster]) -> anyhow::Result<&'a BackedUpCluster> {
         let with_id = |id: &str| Vec::from_iter(clusters.iter().filter(|it| !id.is_empty() && it.id.starts_with(id)));
@@ -74,9 +70,9 @@ impl PurposeArgs {
         }
 
         print_note(format!(
-            "The managers of the original cluster ({managers}) do not answer from here. Its last backup was {}.\n\
+            "The managers of the original cluster ({managers}) do not answer from here. Its last backup is from {}.\n\
              If it is gone for good, this host takes over. Otherwise, this is a drill, which {DRILL_LIMITS}.",
-            ago(original.last_backup)
+            describe_age(Some(original.last_backup))
         ));
         Ok(matches!(ask("Take over? [y/N]")?.to_lowercase().as_str(), "y" | "yes"))
     }
@@ -98,11 +94,4 @@ fn describe(cluster: &BackedUpCluster) -> String {
         facts.push("replaced by another one".to_owned());
     }
     format!("{}: {}", cluster.id, facts.join(", "))
-}
-
-fn ask(question: &str) -> anyhow::Result<String> {
-    write!(std::io::stderr(), "{question} ")?;
-    let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer)?;
-    Ok(answer.trim().to_owned())
 }
