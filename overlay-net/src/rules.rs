@@ -225,6 +225,10 @@ pub(crate) fn overlay_table(family: Family) -> Table {
     table.hook("load_balancing", Hook::nat(HookPoint::Prerouting, -100), load_balancing);
     let accept_ingress = |device| vec![from(device), HasConnectionMark, In(destination(), "ingress_subnets"), Accept];
     let mut isolation = vec![
+        // While the data path process restarts, its device and its routes are gone. Packets for other nodes must not take
+        // the default route then, on which they would leave the host in plain text. Their senders repeat them.
+        vec![Is(OutputDevice, UPLINK.into()), In(vec![Source, Destination], "same_network"), Drop],
+        vec![Is(OutputDevice, UPLINK.into()), In(destination(), "ingress_subnets"), Drop],
         vec![ClampSegmentSize],
         vec![IsKnownConnection, Accept],
         vec![In(vec![Source, Destination], "same_network"), NotIn(destination(), "vips"), Accept],

@@ -157,6 +157,20 @@ fn upgraded_daemon_replaces_the_data_path_and_keeps_connections() {
         server.read_exact(&mut received).expect("the connection survives the restart");
         assert_eq!(&received, b"still here");
     }
+
+    // Without the process, nothing for another node leaves the overlay. The host would refuse this connection.
+    let (sender, remote) = (pid_of(second, "a"), addresses_of(first, "a")[0]);
+    second.stop_daemon();
+    assert!(second.exec("ip", &["address", "add", &format!("{remote}/32"), "dev", "lo"]).success);
+    assert!(second.exec("pkill", &["-KILL", "-f", &data_path]).success);
+    let netns = format!("--net={}/run/overlay/netns", second.dir().display());
+    wait_until("the TAP device is gone", Duration::from_secs(20), || {
+        let devices = second.exec("nsenter", &[&netns, "ip", "link", "show", "type", "tun"]);
+        (devices.success && devices.stdout.is_empty(), format!("{devices:?}"))
+    });
+    let connected =
+        within_network_of(sender, || TcpStream::connect_timeout(&(remote, 9).into(), Duration::from_secs(1)));
+    assert_eq!(connected.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
 }
 
 #[test]

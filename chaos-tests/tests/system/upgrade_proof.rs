@@ -169,6 +169,7 @@ impl<'a> Site<'a> {
     fn goes_unnoticed(&self, name: &str, step: impl FnOnce()) {
         let mut before = self.tasks();
         before.retain(|task| !task.name_and_pid.contains("blog_web."));
+        let outdated = self.outdated_nodes();
         let start = Instant::now();
         step();
         self.load.await_calm();
@@ -177,7 +178,13 @@ impl<'a> Site<'a> {
         eprintln!("{name}: took {:.0?}, and the orders paused for {pause:.1?}", start.elapsed());
         self.assert_running(&before);
         let failures = self.load.orders.failures_since(start);
-        assert!(failures.is_empty(), "orders have failed: {failures:#?}");
+        assert!(failures.len() <= outdated - self.outdated_nodes(), "orders have failed: {failures:#?}");
+    }
+
+    /// Counts the nodes with a binary of cluster version 1. Its packet filter lets a new connection fail while the data
+    /// path restarts, so the upgrade of such a node may cost one order.
+    fn outdated_nodes(&self) -> usize {
+        self.nodes.iter().filter(|node| node.shell.ok("skep cluster-version").trim() == "1").count()
     }
 
     fn tasks(&self) -> BTreeSet<Task> {
@@ -249,7 +256,10 @@ impl<'a> Site<'a> {
                 "upgrade to {binary}: {order:?} have it, and {} has lost its power ({victim:?})",
                 lost.host.name()
             );
-            assert!(failures.is_empty(), "orders have failed before the power cut: {failures:#?}");
+            assert!(
+                failures.len() <= usize::from(needs_client),
+                "orders have failed before the power cut: {failures:#?}"
+            );
             assert_eq!(client.join().unwrap().success, !needs_client, "{}", output());
             lost
         });
