@@ -178,11 +178,11 @@ impl<'a> Site<'a> {
         eprintln!("{name}: took {:.0?}, and the orders paused for {pause:.1?}", start.elapsed());
         self.assert_running(&before);
         let failures = self.load.orders.failures_since(start);
-        assert!(failures.len() <= outdated - self.outdated_nodes(), "orders have failed: {failures:#?}");
+        assert!(failures.len() <= outdated, "orders have failed: {failures:#?}");
     }
 
     /// Counts the nodes with a binary of cluster version 1. Its packet filter lets a new connection fail while the data
-    /// path restarts, so the upgrade of such a node may cost one order.
+    /// path restarts, so a change of the binary of such a node may cost one order.
     fn outdated_nodes(&self) -> usize {
         self.nodes.iter().filter(|node| node.shell.ok("skep cluster-version").trim() == "1").count()
     }
@@ -216,7 +216,8 @@ impl<'a> Site<'a> {
                 self.push("the first leader");
                 let leader = self.leader();
                 leader.host.stop_daemon();
-                leader.shell.ok("skep setup");
+                // An earlier build takes its own data path process for a foreign program.
+                leader.shell.ok("skep setup --force");
                 self.push("the second leader");
             });
         }
