@@ -66,10 +66,7 @@ fn cluster_of_an_earlier_commit_is_upgraded_under_load_and_through_a_power_cut()
         for (from, to, victim) in [("old", "new", Victim::Primary), ("new", "next", Victim::Installing)] {
             site.goes_unnoticed("a broken binary", || site.refuses_broken_binary(from));
             site.upgrade(to, victim);
-            site.goes_unnoticed("deployments", || {
-                site.push(to);
-                site.admin().ok(DEPLOY_SHOP);
-            });
+            site.goes_unnoticed("a push", || site.push(to));
         }
     });
 
@@ -83,6 +80,12 @@ fn cluster_of_an_earlier_commit_is_upgraded_under_load_and_through_a_power_cut()
         node.shell.fails(&format!("{as_user} service rm shop_db"), "viewer");
     }
     site.restore(&backup);
+    eprintln!("restored the backup of the old version");
+
+    // Today's example continues on the old data. The file of e15ac829 is refused, because it lacks `x-per-replica`.
+    let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/postgresql-ha");
+    site.admin().ok(&format!("cp '{example}/compose.yaml' examples/postgresql-ha; {DEPLOY_SHOP}"));
+    assert_eq!(site.await_primary().in_database(LIST_ORDERS), "first\n");
 }
 
 /// Three managers, and a fourth host for the visitors and the Git server.
