@@ -135,7 +135,7 @@ fn volume_on_a_read_only_disk_fails_over() {
         &format!("services:\n  db:{WEB}    x-exclusive: true\n    volumes: ['data:/data']\n{volume}"),
     );
     good.ok("for n in n2 n3; do skep node update --availability pause $n; done; skep up; skep node activate n2; skep node activate n3");
-    good.awaits("skep status | grep ^shop_data", " ago");
+    good.awaits("skep status | grep ^shop_data", " second");
 
     make_read_only(cluster.host(1));
     good.awaits("skep why db; skep node ls", "is read-only");
@@ -154,7 +154,7 @@ fn volume_that_cannot_leave_a_node_without_tunnels_can_be_promoted() {
         &format!("services:\n  db:{WEB}    x-exclusive: true\n    volumes: ['data:/data']\n{volume}"),
     );
     good.ok("for n in n1 n2; do skep node update --availability pause $n; done; skep up; skep node activate n1; skep node activate n2");
-    good.awaits("skep status | grep ^shop_data", " ago");
+    good.awaits("skep status | grep ^shop_data", " second");
 
     blocked.ok(&BLOCK_TUNNELS.replace("4789", "{ 4789, 7946 }"));
     good.awaits("skep why", "its tunnels get no answer");

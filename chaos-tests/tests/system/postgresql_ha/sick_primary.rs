@@ -223,7 +223,7 @@ services: {store: {image: busybox, init: true, command: sleep 9999, x-exclusive:
 volumes: {data: {x-standby: {every: 1m, failover: {max-loss: 1h}}}}",
     );
     shell.ok("skep up");
-    shell.awaits("skep status | grep ^files_data", " ago");
+    shell.awaits("skep status | grep ^files_data", " second");
     site.await_health();
     let before = cluster.running();
 
