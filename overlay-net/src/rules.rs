@@ -225,8 +225,8 @@ pub(crate) fn overlay_table(family: Family) -> Table {
     table.hook("load_balancing", Hook::nat(HookPoint::Prerouting, -100), load_balancing);
     let accept_ingress = |device| vec![from(device), HasConnectionMark, In(destination(), "ingress_subnets"), Accept];
     let mut isolation = vec![
-        // While the data path process restarts, its device and its routes are gone. Packets for other nodes must not take
-        // the default route then, on which they would leave the host in plain text. Their senders repeat them.
+        // A restart of the data path process deletes the TAP device and its routes. Drop packets for other nodes in that
+        // time, because the default route would send them unencrypted. TCP retransmits them.
         vec![Is(OutputDevice, UPLINK.into()), In(vec![Source, Destination], "same_network"), Drop],
         vec![Is(OutputDevice, UPLINK.into()), In(destination(), "ingress_subnets"), Drop],
         vec![ClampSegmentSize],

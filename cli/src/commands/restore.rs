@@ -1,4 +1,4 @@
-//! `skep restore`: lists the backups and copies of volumes, and brings back the one that the user chooses.
+//! `skep restore`: lists the backups and copies of volumes, and restores the selected copy.
 
 pub(super) mod backups;
 mod copies;

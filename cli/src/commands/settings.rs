@@ -47,7 +47,7 @@ impl Setting {
         Self { note: escape_controls(note), ..self }
     }
 
-    /// Says what applies if the setting has no value.
+    /// Describes the default in the note if the setting has no value.
     fn if_empty(self, default: &str) -> Self {
         if self.value.is_empty() { self.with_note(default) } else { self }
     }

@@ -1,4 +1,4 @@
-//! Lists everything from which a volume can be restored.
+//! Lists the backups and copies of a volume.
 
 use std::cmp::Reverse;
 
@@ -15,7 +15,7 @@ use crate::output::{OutputArg, bytes, escape_controls, time_since};
 pub(super) enum SourceKind {
     Backup,
     Standby,
-    /// The former current copy, which a failover has left.
+    /// The copy that was current before a failover.
     Outdated,
     Trash,
     /// The current copy, whose disk has returned to an earlier state.
@@ -29,7 +29,7 @@ pub(super) struct Source {
     pub(super) id: String,
     pub(super) volume: String,
     pub(super) kind: SourceKind,
-    /// The time up to which it has all writes.
+    /// The time of the data. Later writes are missing.
     time: Option<Timestamp>,
     size_bytes: u64,
     notes: Vec<String>,
