@@ -132,7 +132,8 @@ lint: format dependencies client-check ## Check format and lints, warnings as er
 bench: ## Run all benchmarks, and write their figures into docs/PERFORMANCE.md (also ONLY=NAME)
 	@scripts/bootstrap bench
 	$(MAKE) build PROFILE=release
-	cargo build --locked --release --package skep-chaos-tests --features bench --bin bench
+	@# With the program's own features, no dependency is compiled again.
+	cargo build --locked --release --package skep --package skep-chaos-tests --features cloud-logs,bench --bin bench
 	@mkdir -p target/bench target/debian-image
 	@scripts/as-root scripts/with-packages bench target/$(TARGET)/release/bench $(ONLY)
 

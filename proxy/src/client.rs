@@ -20,6 +20,9 @@ use crate::metrics::RouteMetrics;
 use crate::peer_process::PeerProcess;
 use crate::request_feed::{RequestBatch, printable};
 
+/// Settings for `malloc`. Concurrent requests free far more than the 7 blocks of each size that a thread keeps by
+/// default. The rest would go to the fast bins, which are merged again for each buffer of headers.
+const ALLOCATOR_SETTINGS: &str = "glibc.malloc.tcache_count=256:glibc.malloc.mxfast=0";
 const LOG_FILE: &str = "proxy.log";
 /// Time-out for starting the proxy, and for each command.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,6 +64,7 @@ impl ProxyClient {
             .arg("proxy")
             .args([dir, netns])
             .env_clear()
+            .env("GLIBC_TUNABLES", ALLOCATOR_SETTINGS)
             .current_dir("/")
             .stdin(OwnedFd::from(theirs))
             .stdout(Stdio::null())

@@ -6,7 +6,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
-use ring::rand::{SystemRandom, generate};
 use skep_encoding::Extensible;
 use skep_model::Timestamp;
 use tokio::sync::Notify;
@@ -76,10 +75,8 @@ pub(crate) fn request_id(given: Option<&HeaderValue>) -> HeaderValue {
     let is_usable = |id: &&HeaderValue| {
         (1..=REQUEST_ID_LEN_MAX).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic)
     };
-    let new = || {
-        let bytes = generate(&SystemRandom::new()).expect("the kernel has random numbers").expose();
-        HeaderValue::try_from(format!("{:016x}", u64::from_ne_bytes(bytes))).expect("digits are valid in a header")
-    };
+    let new =
+        || HeaderValue::try_from(format!("{:016x}", rand::random::<u64>())).expect("digits are valid in a header");
     given.filter(is_usable).cloned().unwrap_or_else(new)
 }
 

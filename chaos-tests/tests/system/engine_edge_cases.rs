@@ -29,10 +29,9 @@ fn containers_do_not_inherit_the_signals_that_the_daemon_ignores() {
     host.start_daemon();
     host.import_busybox();
 
-    // Returns the bits of the signals 1 to 16. The C library uses some of the higher ones.
     let ignored = |status: &str| {
         let set = status.lines().find_map(|line| line.strip_prefix("SigIgn:\t")).unwrap();
-        u64::from_str_radix(set, 16).unwrap() & 0xffff
+        u64::from_str_radix(set, 16).unwrap()
     };
     let daemon = fs::read_to_string(format!("/proc/{}/status", host.daemon_pid())).unwrap();
     assert_ne!(ignored(&daemon) & (1 << (nix::libc::SIGQUIT - 1)), 0);

@@ -165,9 +165,13 @@ fn with_short_path<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> 
 /// Rust ignores SIGPIPE, `nohup` ignores SIGHUP, and `skep daemon &` in a script ignores SIGINT and SIGQUIT. A shell
 /// cannot trap a signal that was ignored at its start, so it would miss its stop signal.
 pub(crate) fn reset_ignored_signals() {
-    for signal in [libc::SIGPIPE, libc::SIGHUP, libc::SIGINT, libc::SIGQUIT] {
-        // SAFETY: `SIG_DFL` installs no signal handler.
-        unsafe { libc::signal(signal, libc::SIG_DFL) };
+    // glibc's `posix_spawn` ignores the two signals of its threads, and its `sigaction` refuses to change them.
+    const THREAD_SIGNALS: [libc::c_int; 2] = [32, 33];
+    const SIGNAL_SET_LEN: usize = 8;
+    let default_action = [0_u64; 4];
+    for signal in [libc::SIGPIPE, libc::SIGHUP, libc::SIGINT, libc::SIGQUIT].into_iter().chain(THREAD_SIGNALS) {
+        // SAFETY: the kernel only reads its `struct sigaction`, which has 32 bytes. Zeros install no handler.
+        unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, &raw const default_action, 0_usize, SIGNAL_SET_LEN) };
     }
 }
 

@@ -28,6 +28,8 @@ pub enum Key {
     Mounts(String),
     /// The services that share the network or the volumes of the service with this name.
     Provider(String),
+    /// The nodes with this host name.
+    Hostname(String),
     /// The nodes with a tunnel key that begins with these bytes.
     TunnelKey([u8; 16]),
     /// The nodes that have the manager role, or are still members of the Raft group.
@@ -136,7 +138,7 @@ impl Indexed for Node {
             (self.reboot.is_some(), Key::Reboot),
             (has_volumes, Key::Volumes),
         ]);
-        tunnel_keys.chain(others).collect()
+        tunnel_keys.chain(others).chain([Key::Hostname(description.hostname.clone())]).collect()
     }
 }
 

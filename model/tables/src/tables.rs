@@ -7,8 +7,8 @@ use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use imbl::{OrdMap, OrdSet};
 use skep_model::object::Record;
 use skep_model::owner::Trust;
 use skep_model::version::UpgradeNeeded;
@@ -24,7 +24,8 @@ use crate::transaction::{ACTIONS_MAX, Action, Change, Transaction, TransactionEr
 pub struct Table<T: Record> {
     rows: OrdMap<T::Id, Row<T>>,
     names: OrdMap<String, T::Id>,
-    keys: OrdSet<(Key, T::Id)>,
+    /// The objects themselves, because looking up each of 100,000 tasks by its ID costs more than most work on them.
+    keys: OrdMap<(Key, T::Id), Arc<T>>,
 }
 
 /// A stored object. Two rows are equal only if they are the same version of it.
@@ -39,7 +40,7 @@ impl<T> PartialEq for Row<T> {
 
 impl<T: Record> Default for Table<T> {
     fn default() -> Self {
-        Self { rows: OrdMap::new(), names: OrdMap::new(), keys: OrdSet::new() }
+        Self { rows: OrdMap::new(), names: OrdMap::new(), keys: OrdMap::new() }
     }
 }
 
@@ -67,7 +68,7 @@ impl<T: Indexed> Table<T> {
 
     /// Returns the objects that have `key`, in the order of their IDs.
     pub fn find(&self, key: Key) -> impl Iterator<Item = &Arc<T>> + use<'_, T> {
-        self.entries(key.clone()..=key).filter_map(|&(_, id)| self.get(id))
+        self.entries(key.clone()..=key).map(|(_, object)| object)
     }
 
     /// Returns whether any object has `key`.
@@ -79,15 +80,16 @@ impl<T: Indexed> Table<T> {
     /// Returns the objects that have an address in `network`, each with that address.
     pub fn in_network(&self, network: NetworkId) -> impl Iterator<Item = (Ipv4Addr, &Arc<T>)> {
         let all = Key::Address(network, Ipv4Addr::UNSPECIFIED)..=Key::Address(network, Ipv4Addr::BROADCAST);
-        self.entries(all).filter_map(|(key, id)| match key {
-            Key::Address(_, address) => Some((*address, self.get(*id)?)),
+        self.entries(all).filter_map(|(key, object)| match key {
+            Key::Address(_, address) => Some((*address, object)),
             _ => None,
         })
     }
 
-    fn entries(&self, keys: RangeInclusive<Key>) -> impl Iterator<Item = &(Key, T::Id)> + use<'_, T> {
+    fn entries(&self, keys: RangeInclusive<Key>) -> impl Iterator<Item = (&Key, &Arc<T>)> + use<'_, T> {
         let (first, last) = keys.into_inner();
-        self.keys.range((first, T::FIRST_ID)..).take_while(move |(key, _)| *key <= last)
+        let entries = self.keys.range((first, T::FIRST_ID)..).map(|((key, _), object)| (key, object));
+        entries.take_while(move |&(key, _)| *key <= last)
     }
 
     #[must_use]
@@ -129,7 +131,8 @@ impl<T: Indexed> Table<T> {
         self.reindex(id, old.as_ref().map(|row| &*row.0), None);
     }
 
-    fn reindex(&mut self, id: T::Id, before: Option<&T>, after: Option<&T>) {
+    fn reindex(&mut self, id: T::Id, before: Option<&T>, stored: Option<&Arc<T>>) {
+        let after = stored.map(Arc::as_ref);
         let [old_name, name] = [before, after].map(|object| object.and_then(T::unique_name));
         if old_name != name {
             old_name.map(|name| self.names.remove(&name.to_lowercase()));
@@ -139,7 +142,11 @@ impl<T: Indexed> Table<T> {
         for key in old_keys.iter().filter(|key| !keys.contains(key)) {
             self.keys.remove(&(key.clone(), id));
         }
-        self.keys.extend(keys.into_iter().filter(|key| !old_keys.contains(key)).map(|key| (key, id)));
+        if let Some(object) = stored {
+            for key in keys {
+                self.keys.insert((key, id), Arc::clone(object));
+            }
+        }
     }
 }
 

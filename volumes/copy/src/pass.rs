@@ -243,7 +243,7 @@ impl<'a> Pass<'a> {
                 // The last pass of a move needs no clone, and the file's own pages are still in the cache.
                 let clone = source.state.clone_of(number, false);
                 let ranges = clone.and_then(|clone| extents::changed_ranges(&live, len, &clone));
-                source.state.delete_clone(number).map_err(&error)?;
+                source.state.retire_clone(number).map_err(&error)?;
                 let place = match ranges {
                     Ok(ranges) => Place::Held(live, ranges),
                     Err(_) => Place::Live(live),

@@ -91,6 +91,13 @@ impl StateDir {
         remove(&self.path.join(CLONES).join(number.to_string()))
     }
 
+    /// Makes a clone unusable, and leaves its deletion to [`save`](Self::save). Freeing the blocks of a fragmented file
+    /// would slow down the pass.
+    pub(crate) fn retire_clone(&self, number: u64) -> io::Result<()> {
+        let path = self.path.join(CLONES).join(number.to_string());
+        fs::rename(&path, path.with_extension("retired")).or_else(|_| remove(&path))
+    }
+
     fn retain(&self, dir: &str, numbers: &HashSet<u64>) -> io::Result<()> {
         for entry in fs::read_dir(self.path.join(dir))? {
             let entry = entry?;

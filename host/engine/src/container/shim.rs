@@ -152,6 +152,7 @@ fn send_response(response: &ShimResponse) {
 }
 
 fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
+    leave_directory()?;
     let config: ShimConfig = read_json(&dir.join("shim.json"))?;
     // Start a new process session (`setsid`), to detach from the daemon's. The call fails if this
     // process already leads a session, which is fine.
@@ -176,6 +177,11 @@ fn start(dir: &Path) -> Result<std::convert::Infallible, StartFailure> {
     let fds = stdio.finish()?;
     send_response(&ShimResponse::Started { pid: pid.as_raw() });
     Ok(become_watcher(dir, pid, &fds)?)
+}
+
+/// Leaves the daemon's working directory, whose file system could otherwise not be unmounted.
+fn leave_directory() -> Result<(), String> {
+    std::env::set_current_dir("/").map_err(|error| format!("cannot change to the root directory: {error}"))
 }
 
 /// The way a process's stdin, stdout and stderr are connected: to pipes or to a terminal.
@@ -489,6 +495,7 @@ pub fn exec_main(dir: &Path) -> i32 {
 }
 
 fn exec(dir: &Path) -> Result<(Pid, StdioFds, Option<Duration>), StartFailure> {
+    leave_directory()?;
     let config: ExecConfig = read_json(&dir.join("exec.json"))?;
     let stdio = ContainerStdio::new(config.stdio, dir, config.owner)?;
     sys::reset_ignored_signals();

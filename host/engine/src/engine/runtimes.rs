@@ -71,6 +71,7 @@ impl Runtimes {
 
     /// Starts a shim subcommand of this program, with `listener` as its standard input.
     pub(super) fn spawn_shim(&self, command: &str, dir: &Path, listener: OwnedFd) -> io::Result<Child> {
+        // The shim changes its directory itself. In a static binary, `current_dir` would fork the whole daemon.
         self.helper
             .command()
             .arg(command)
@@ -78,7 +79,6 @@ impl Runtimes {
             .stdin(Stdio::from(listener))
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
-            .current_dir("/")
             .spawn()
     }
 }

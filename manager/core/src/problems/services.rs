@@ -31,7 +31,10 @@ pub struct TaskCounts {
 /// Counts the tasks of a service, or of the latest run of a job.
 #[must_use]
 pub fn task_counts(tables: &Tables, service: &Service) -> TaskCounts {
-    let tasks = current_run(tables, service);
+    count_run(tables, service, &current_run(tables, service))
+}
+
+fn count_run(tables: &Tables, service: &Service, tasks: &[&Task]) -> TaskCounts {
     let count = |counts: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| counts(task)).count() as u64;
     // Count slots instead of tasks: during an update, a slot can have both an old and a new task.
     let slots = |counts: &dyn Fn(&Task) -> bool| {
@@ -110,8 +113,8 @@ pub(super) fn find(tables: &Tables, service: &Service, refusals: &Refusals, now:
         }
         problems.push(problem.about(ProblemSubject::Service(service.id), kind, title));
     };
-    let (tasks, TaskCounts { running, desired, completed }) =
-        (current_run(tables, service), task_counts(tables, service));
+    let tasks = current_run(tables, service);
+    let TaskCounts { running, desired, completed } = count_run(tables, service, &tasks);
     let update = service.update_status.as_ref();
     if service.spec.mode.is_job() {
         if let Some(reason) = failures::of_latest(tables, service, &tasks).filter(|_| completed == 0) {

@@ -72,15 +72,17 @@ fn store(archive: &Archive, writers: &mut BTreeMap<String, Writer>, batch: Reque
     if writers.len() >= WRITERS_MAX {
         writers.clear();
     }
+    let mut line = Vec::new();
     for RequestRecord { time, id, client, method, host, path, status, latency, service, .. } in batch.records {
         let writer = writers.entry(service.clone()).or_insert_with(|| {
             Writer::new(Destination { dir: archive.dir().to_owned(), log: name(&service), source: Source::default() })
         });
         let ms = (latency.as_secs_f64() * 10_000.0).round() / 10.0;
         let text = format!("{client} {method} {host}{path} {status} {ms:.1}ms {service}");
-        if let Ok(line) =
-            skep_http::stream::json_line(&StoredRequest { id, client, method, host, path, status, ms, service, text })
-        {
+        let request = StoredRequest { id, client, method, host, path, status, ms, service, text };
+        line.clear();
+        if serde_json::to_writer(&mut line, &request).is_ok() {
+            line.push(b'\n');
             writer.add(false, &line, time.into());
         }
     }

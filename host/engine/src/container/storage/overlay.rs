@@ -40,24 +40,21 @@ impl StorageBackend for Overlay2 {
         }
         let layers = if layers.is_empty() { std::slice::from_ref(&empty_dir) } else { layers };
         let layers: Vec<PathBuf> = layers.iter().map(|dir| dirs.mapped_path(dir)).collect();
-        let upper = dirs.mapped_path(&upper);
-        let work = dirs.mapped_path(&work);
-        let options = |lower: &str| format!("lowerdir={lower},upperdir={},workdir={}", upper.display(), work.display());
         let layers = uppermost_first(&layers);
-        let full = options(&join(&layers));
-        if full.len() <= OPTIONS_LEN_MAX {
-            return dirs.as_root(|| mount_overlay(&full, &root));
-        }
+
+        // All paths are relative and short, because each start of a container reads the options of all mounts.
         let links = dirs.data.join("layers");
-        let short = options(&join(&link_all(&links, &layers)?));
-        if short.len() > OPTIONS_LEN_MAX {
+        let lower = join(&link_all(&links, &layers)?);
+        let [upper, work] = [&upper, &work].map(|dir| dir.file_name().unwrap_or_default().display());
+        let options = format!("lowerdir={lower},upperdir=../{upper},workdir=../{work}");
+        if options.len() > OPTIONS_LEN_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!("the image has {} layers, but overlayfs supports only about 180", layers.len()),
             ));
         }
         let links = dirs.mapped_path(&links);
-        dirs.as_root(|| in_directory(&links, || mount_overlay(&short, &root)))
+        dirs.as_root(|| in_directory(&links, || mount_overlay(&options, &root)))
     }
 
     fn collect_changes(&self, _: &ContainerDirs) -> io::Result<()> {

@@ -62,7 +62,9 @@ pub(super) fn place(
     let failing = prepare_view(cluster, view, changes);
     let mut groups: BTreeMap<(Priority, ServiceId, usize), Group> = BTreeMap::new();
     let mut decisions: BTreeMap<TaskId, Result<NodeAssignment, String>> = BTreeMap::new();
-    let priorities = slot_priorities(cluster, changes);
+    let waiting_slots = BTreeSet::from_iter(waiting().map(|task| (task.service_id, task.slot)));
+    let in_waiting_slot = |change: &&TaskChange| waiting_slots.contains(&(change.task.service_id, change.task.slot));
+    let priorities = slot_priorities(cluster, &Vec::from_iter(changes.iter().filter(in_waiting_slot)));
     let priority = |task: &Task| priorities.get(&(task.service_id, task.slot)).copied().unwrap_or(Priority::NewSlot);
     let mut tasks: Vec<&Task> = waiting().collect();
     // A task without volumes may have to follow one that creates a volume.
@@ -201,7 +203,7 @@ fn locate_volumes(
 }
 
 /// Returns the priority of each slot that has or had a task on an available node.
-fn slot_priorities(cluster: &ClusterSnapshot<'_>, changes: &[TaskChange]) -> BTreeMap<(ServiceId, Slot), Priority> {
+fn slot_priorities(cluster: &ClusterSnapshot<'_>, changes: &[&TaskChange]) -> BTreeMap<(ServiceId, Slot), Priority> {
     let mut priorities = BTreeMap::new();
     for change in changes {
         let task = &change.task;

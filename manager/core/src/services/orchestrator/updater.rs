@@ -510,7 +510,8 @@ fn replace_tasks(
 
 /// Returns whether an old task runs until its replacement has got its images, which may turn out to be impossible.
 fn awaits_image(plan: &ServicePlan, old: &Task) -> bool {
-    old.status.state == TaskState::Running && !old.spec.images().eq(plan.service.spec.task_template.images())
+    let new = &plan.service.spec.task_template;
+    old.status.state == TaskState::Running && !Arc::ptr_eq(&old.spec, new) && !old.spec.images().eq(new.images())
 }
 
 fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {
