@@ -121,6 +121,9 @@ fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow
     args.hosts.extend(host);
     let only_validate = args.validate;
     let config = skep_config::DaemonConfig::load(args)?;
+    for dir in [&config.data_root, &config.exec_root] {
+        anyhow::ensure!(dir.is_absolute(), "invalid directory {}: use an absolute path", dir.display());
+    }
     if only_validate {
         return output::print_line("configuration OK").map(|()| ExitCode::SUCCESS);
     }
@@ -131,6 +134,8 @@ fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow
             std::env::set_var(name, value);
         }
     }
+    // The users of containers must be able to read what the daemon creates for them. Private files name their modes.
+    nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     let set_log_level = daemon_log::init(&config.log_level, config.log_is_json)?;
     // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.
     // Ignore errors, because this is only an optimization.

@@ -46,10 +46,8 @@ impl<'a> Names<'a> {
 
     fn path(&self, name: &str) -> String {
         let application = self.application.as_deref().unwrap_or_default();
-        if self.is_explicit && !name.starts_with(&format!("{application}_")) {
-            return format!("/skep/v1/resolve?name={}", escape(&format!("{application}_{name}")));
-        }
-        format!("/skep/v1/resolve?name={}&application={}", escape(name), escape(application))
+        let scope = if self.is_explicit { "&ownOnly=1" } else { "" };
+        format!("/skep/v1/resolve?name={}&application={}{scope}", escape(name), escape(application))
     }
 
     pub(crate) async fn resolve(&self, name: &str) -> anyhow::Result<Target> {
@@ -83,6 +81,10 @@ impl<'a> Names<'a> {
     /// other name or ID as it is.
     pub(crate) async fn expand(&self, name: &mut String) -> anyhow::Result<()> {
         if self.application.is_none() {
+            return Ok(());
+        }
+        if self.is_explicit {
+            *name = full_name(&self.service(name).await?);
             return Ok(());
         }
         // The request that uses the name reports that it is unknown.

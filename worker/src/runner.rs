@@ -11,7 +11,7 @@ use skep_model::expansion::{TemplateContext, TemplateNode};
 use skep_model::port::{EPHEMERAL_PORT_MIN, PortConfig, Protocol};
 use skep_model::route::DRAIN_TIMEOUT_DEFAULT;
 use skep_model::target::Frontend;
-use skep_model::task::{ContainerStatus, FailureKind, Interruption, PortStatus, StartSign};
+use skep_model::task::{ContainerStatus, Eviction, FailureKind, Interruption, PortStatus, StartSign};
 use skep_model::units::Nanos;
 use skep_model::{NodeId, Task, TaskState, TaskStatus, Timestamp, with_causes};
 use skep_overlay_net::Overlay;
@@ -206,14 +206,15 @@ impl TaskRunner {
     }
 
     fn report_failure(&mut self, state: TaskState, message: &str, kind: FailureKind, error: String) {
-        let (kind, mut error) = match self.engine.budgets().excess_of(&self.name()) {
-            Some(excess @ (Excess::Reserve | Excess::Layer)) => (FailureKind::DiskShortage, excess.to_string()),
-            Some(excess @ (Excess::Disk(_) | Excess::Largest)) => (FailureKind::DiskBudget, excess.to_string()),
-            Some(excess @ Excess::Processes(_)) => (FailureKind::ProcessBudget, excess.to_string()),
-            None => (kind, error),
+        let (eviction, mut error) = match self.engine.budgets().excess_of(&self.name()) {
+            Some(excess @ (Excess::Reserve | Excess::Layer)) => (Some(Eviction::DiskShortage), excess.to_string()),
+            Some(excess @ (Excess::Disk(_) | Excess::Largest)) => (Some(Eviction::DiskBudget), excess.to_string()),
+            Some(excess @ Excess::Processes(_)) => (Some(Eviction::ProcessBudget), excess.to_string()),
+            None => (None, error),
         };
         self.report(state, message);
-        self.task.status.failure = kind;
+        self.task.status.failure = if eviction.is_some() { FailureKind::Other } else { kind };
+        self.task.status.eviction = eviction;
         error.truncate(error.floor_char_boundary(ERROR_LEN_MAX));
         self.task.status.error = error;
         self.reporter.report(self.task.id, self.task.status.clone());
@@ -592,7 +593,7 @@ impl TaskRunner {
     fn report_gone(&mut self, message: &str, kind: FailureKind) {
         let error = format!("No such container: {}: it was removed outside of the cluster", self.name());
         self.report_failure(TaskState::Failed, message, kind, error);
-        if self.task.status.failure != FailureKind::DiskShortage {
+        if self.task.status.eviction != Some(Eviction::DiskShortage) {
             self.task.status.interruption = Some(Interruption::ContainerRemoved);
         }
         self.reporter.report(self.task.id, self.task.status.clone());

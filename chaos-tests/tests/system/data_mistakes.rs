@@ -150,4 +150,25 @@ fn server_that_returns_from_a_snapshot_waits_for_a_choice() {
     await_content(manager, "new");
     assert_eq!(manager.ok(&["exec", "shop_db", "cat", "/data/starts"]), "start\nstart\n");
     assert!(manager.ok(&["volume", "trash"]).contains("replaced by another copy"));
+    manager.fails(&["volume", "rm", "--yes", "--trash", "--on", "n1", "shop_data"]);
+    manager.ok(&["volume", "rm", "--yes", "--trash", "--on", "n2", "shop_data"]);
+    await_content(manager, "new");
+}
+
+#[test]
+fn application_returns_to_the_standby_copies_of_all_its_volumes() {
+    require_root!();
+    let cluster = TestCluster::swarm(2, 2);
+    cluster.host(1).import_busybox();
+    let shell = crate::sick_nodes::terminal(cluster.host(1));
+    shell.write(
+        "compose.yaml",
+        "name: shop
+services: {db: {image: busybox, init: true, command: sleep 999, volumes: ['data:/data', 'wal:/wal']}}
+volumes: {data: {x-standby: {every: 1h}}, wal: {x-standby: {every: 1h}}}",
+    );
+    shell.ok("skep up");
+    shell.awaits("skep restore --format '{{.Kind}} {{.Volume}}'", "standby shop_wal");
+    shell.fails("skep restore -p shop --from standby --yes", "nothing was restored");
+    shell.prints("skep restore -p shop --from standby --yes --discard-data", "Restored shop_data, shop_wal");
 }

@@ -9,7 +9,8 @@ fn init_installs_a_server_and_creates_a_context() {
     require_root!();
     let cluster = TestCluster::new(2);
     let (server, laptop) = (cluster.host(1), cluster.host(2));
-    serve_ssh(server, laptop, &Installation::prepare(server).variable());
+    let installation = Installation::prepare(server);
+    serve_ssh(server, laptop, &installation.variable());
     let path = format!("PATH={}:/usr/bin:/bin", laptop.dir().join("bin").display());
     let config = format!("DOCKER_CONFIG={}", laptop.dir().join("config").display());
     // Without its symbols, the binary is copied much faster.
@@ -43,4 +44,20 @@ fn init_installs_a_server_and_creates_a_context() {
     let again = init(&with_foreign);
     assert!(again.success && again.stdout.contains("already in a cluster"), "{again:?}");
     assert!(skep(&["init", "--name", "shop", "root@10.77.0.9"]).stderr.contains("exists already"));
+
+    // The daemon of this binary does not start, because it cannot create the file with its ID.
+    let shell = installation.terminal(laptop.dir().to_owned());
+    shell.ok("LC_ALL=C sed s,daemon-id,daemon/id,g skep >broken; chmod +x broken");
+    shell.fails("./broken setup", "The node runs its previous binary again.");
+    shell.ok("cmp skep /usr/local/bin/skep; test ! -e /usr/local/lib/skep/previous");
+    shell.awaits("skep node ls", "Leader");
+
+    // A binary that is only installed does not run yet.
+    shell.ok("echo >>skep; ./skep setup --no-start; ./skep setup");
+    shell.ok(&format!("cmp skep /proc/{}/exe", server.daemon_pid()));
+
+    let daemon = server.daemon_pid();
+    shell.ok(r#"sed -i 's/}$/,"log-opts":{"max-size":"ten"}}/' /etc/skep/daemon.json"#);
+    shell.fails("echo >>skep; ./skep setup", "nothing was changed");
+    assert_eq!(server.daemon_pid(), daemon);
 }

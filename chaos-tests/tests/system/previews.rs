@@ -60,10 +60,17 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.prints("skep plan --env staging --format json 2>/dev/null", r#""HasChanges": false"#);
     shop.fails("skep --env staging exec web cat /data/names", "No such file");
     shop.fails("skep exec --env stagign web true", "put the option first");
+    shop.ok("skep service create -d --name shop_other --replicas 0 busybox; echo a | skep secret create shop_other -");
+    shop.fails("skep -p shop stop other", "application shop has no service other");
+    shop.fails("echo b | skep -p shop secret rotate other -", "application shop has no secret");
+    shop.ok("skep service rm shop_other; skep secret rm shop_other");
     shop.ok("skep --env staging stop web; skep --env staging start web");
     shop.ok("mkdir ../far; printf 'name: shop\\nx-environments: {default: {context: \"unix:///far\"}}' >../far/compose.yaml");
     shop.fails("cd ..; skep down -f far/compose.yaml -p shop", "names the cluster unix:///far");
     shop.fails("cd ../far; export DOCKER_HOST=$SKEP_HOST; unset SKEP_HOST; skep stop web", "is not your current one");
+    shop.write("../far/compose.yaml", "x-environments: {live: {name: store, context: 'unix:///far'}}");
+    shop.fails("cd ../far; skep down -p store", "names the cluster unix:///far");
+    shop.fails("skep --env staging logs shop_web", "has no service shop_web");
     shop.ok("skep --env staging exec web sh -c 'echo of-staging >/proc/1/fd/1'");
     shop.awaits("cd /; skep logs -p shop --env staging --format json", r#""Text":"of-staging"#);
     shop.fails("skep run --pull never web", "skep service run web");

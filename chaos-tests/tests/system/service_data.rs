@@ -120,6 +120,8 @@ fn database_stays_with_its_latest_data_until_its_node_is_removed_by_force() {
     assert_refused("rm");
 
     assert!(host.fails(&["node", "rm", "--force", "n3"]).contains("--discard-data"));
+    let as_docker = host.api().delete("/nodes/n3?force=1").unwrap();
+    assert!(as_docker.body.to_string().contains("skep node rm --discard-data"), "{as_docker:?}");
     host.ok(&["node", "rm", "--discard-data", "n3"]);
     assert!(up("").success);
     await_starts(host, 1);

@@ -21,10 +21,10 @@ const STEP_LIMIT: Duration = Duration::from_secs(300);
 /// The promise for the time without a successful order, if a node loses its power.
 const OUTAGE_MAX: Duration = Duration::from_secs(45);
 
-/// The daemon of `broken` does not start, because it does not know a key in `daemon.json`.
+/// The daemon of `broken` does not start, because it cannot create the file with its ID.
 const DERIVE_BINARIES: &str = "
 cp new next; echo >>next
-LC_ALL=C sed s/reboot-command/reboot-commanx/g next >broken; echo >>broken; chmod +x broken";
+LC_ALL=C sed s,daemon-id,daemon/id,g next >broken; echo >>broken; chmod +x broken";
 
 const PREPARE_SHOP: &str = "
 cd examples
@@ -144,7 +144,10 @@ impl<'a> Site<'a> {
         admin.ok("curl -fsS -d first 127.0.0.1:8080/orders");
         admin.awaits(&format!("skep exec shop_db.1 {LIST_ORDERS}"), "first");
         admin.ok("skep backup init n1:$PWD/backups; skep backup now shop_db-data");
-        admin.ok("skep backup ls shop_db-data | awk '$3 == 1 { print $1; exit }' | grep .").trim().to_owned()
+        admin
+            .ok("skep backup ls shop_db-data 2>/dev/null | awk '$3 == 1 { print $1; exit }' | grep .")
+            .trim()
+            .to_owned()
     }
 
     /// Pushes a new page to the blog, and waits until all nodes serve it.

@@ -121,6 +121,10 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
             }
             // The logs of a service outlive it.
             unknown => {
+                let name = &match args.application.given()? {
+                    Some(owner) if !name.starts_with(&format!("{owner}_")) => format!("{owner}_{name}"),
+                    Some(_) | None => name.clone(),
+                };
                 let path = format!("{}&tail=0", logs_path(names.application.as_deref(), std::slice::from_ref(name)));
                 if client.send(Method::GET, &path).await.is_err() {
                     unknown?;

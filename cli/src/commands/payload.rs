@@ -147,7 +147,7 @@ async fn rotate(client: &Client, RotateArgs { application, detach, name, file }:
         }
     };
     let name = &secret.spec.name;
-    let request = RotateRequest { data: read_content(&file)?, origin: origin(None) };
+    let request = RotateRequest { application: application.given()?, data: read_content(&file)?, origin: origin(None) };
     let users: Vec<String> = client.post_json(&format!("/skep/v1/secrets/{}/rotate", secret.id), &request).await?;
     let updated =
         if users.is_empty() { "No service uses it.".to_owned() } else { format!("Updating {}.", users.join(", ")) };

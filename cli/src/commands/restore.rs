@@ -123,7 +123,9 @@ async fn find_sources(client: &Client, args: &RestoreArgs, list: &BackupList) ->
             let mut candidates = [Some(name.clone()), full_name].into_iter().flatten();
             let Some(name) = candidates.find(|name| volumes.iter().any(|volume| volume.name == *name)) else {
                 print_state(list);
-                bail!("volume {name} not found: 'skep restore' lists the copies of all volumes");
+                bail!(
+                    "volume {name} not found: 'skep restore' lists the copies of all volumes, and -p selects an application"
+                );
             };
             volumes.retain(|volume| volume.name == name);
             Scope::Volume(name)
@@ -165,9 +167,10 @@ async fn restore(
 
     let is_chosen = |source: &&Source| kind.map_or_else(|| source.id.starts_with(choice), |kind| source.kind == kind);
     let chosen = Vec::from_iter(sources.iter().filter(is_chosen));
-    let Some(first) = chosen.first() else { bail!("no copy matches {choice}: leave out --from to list them") };
+    let Some(first) = chosen.first() else { bail!("no copy matches {choice}: 'skep restore' lists them") };
     ensure!(
-        matches!(kind, Some(SourceKind::Disk | SourceKind::Trash)) || chosen.iter().all(|source| source.id == first.id),
+        matches!(kind, Some(SourceKind::Disk | SourceKind::Standby | SourceKind::Trash))
+            || chosen.iter().all(|source| source.id == first.id),
         "more than one copy matches {choice}: leave out --from to list them, and choose one by its ID"
     );
     ensure!(
@@ -180,7 +183,10 @@ async fn restore(
             let request = RestoreRequest { volume: Some(first.volume.clone()), backup: first.id.clone(), ..request };
             backups::restore(client, request, args).await
         }
-        SourceKind::Standby | SourceKind::Outdated => copies::promote(client, &first.volume, &first.id, args).await,
+        SourceKind::Standby if volumes.len() > 1 => copies::promote_standby_copies(client, &volumes, args).await,
+        SourceKind::Standby | SourceKind::Outdated => {
+            copies::promote(client, &first.volume, &first.id, args).await.map(drop)
+        }
         SourceKind::Trash => {
             // Without an ID, the leader prefers the data to its standby copy, and refuses any other choice.
             let id = if kind.is_some() { String::new() } else { first.id.clone() };

@@ -123,7 +123,7 @@ impl ProjectSelectionArgs {
             return self.context();
         }
         // Messages of the cluster use full names, such as `-p shop-staging`.
-        match given.strip_prefix(&format!("{project}-")) {
+        match sources.environment_named(given).as_deref().or_else(|| given.strip_prefix(&format!("{project}-"))) {
             Some(env) => Ok(sources.environment_entry(Some(env))?.and_then(|entry| entry.context)),
             None => Ok(None),
         }

@@ -56,7 +56,7 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs) -> anyhow::Result<()
     ensure!(!(needs_client && args.wait.detach), "the cluster is too old to upgrade itself: leave out --detach");
     ensure!(
         !(is_busy && (needs_client || args.rollback)),
-        "a reboot or an upgrade is running: 'skep node reboot' waits for its end"
+        "a reboot or an upgrade is running: see 'skep operation ls'"
     );
     if is_busy {
         // The nodes may still need the files that they have. The leader refuses anything but the same upgrade.

@@ -6,10 +6,10 @@ mod start;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use skep_config::Roots;
+use skep_config::{DaemonArgs, DaemonConfig, Roots};
 use skep_daemon::{Finding, Severity, VolumeDisk, VolumeDiskPlan, check_host};
 
-use self::files::InstallLayout;
+use self::files::{Fallback, InstallLayout};
 use crate::client::{Client, ConnectionArgs};
 use crate::commands::check::published_ports;
 use crate::confirmation::confirm;
@@ -71,7 +71,7 @@ pub(crate) fn check(target: &ConnectionArgs, format: &OutputArg) -> anyhow::Resu
 /// upgrade. Shell completions and manual pages are generated from `command`.
 pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()> {
     if let Some(root) = &args.package {
-        return InstallLayout::package(root).write(command).map(drop);
+        return InstallLayout::package(root).write(command, None).map(drop);
     }
     require_root("installing Skep")?;
     let layout = InstallLayout::host();
@@ -81,11 +81,17 @@ pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()
         print_note(format!("{subject}: {text}"));
     }
     ensure!(errors.is_empty() || args.force, "this host cannot run Skep yet; nothing was changed");
+    if !args.force && !args.no_start {
+        DaemonConfig::load(DaemonArgs::default()).context("the daemon would not start; nothing was changed")?;
+    }
     if args.as_docker {
         layout.check_docker_paths()?;
     }
     let volume_disk = args.volume_disk.clone().map(|disk| plan_volume_disk(disk, args.yes)).transpose()?.flatten();
-    let is_new = layout.write(command)?;
+    // If no daemon works now, the installed binary is no better than the new one.
+    let before = start::responds().then(Fallback::open);
+    let daemon = skep_daemon::daemon_pid(&Roots::find(None, None, None)?.data);
+    let is_new = layout.write(command, daemon.and_then(|pid| std::fs::read(format!("/proc/{pid}/exe")).ok()))?;
     if args.as_docker {
         layout.add_docker_paths()?;
         print_line("Added /usr/bin/docker and /var/run/docker.sock.")?;
@@ -99,6 +105,13 @@ pub(crate) fn run(args: &SetupArgs, command: clap::Command) -> anyhow::Result<()
     }
     // The daemon must run again, also if the volumes could not move.
     let started = start::start(layout.program(), is_new || args.as_docker);
+    if let Some(before) = before.filter(|_| is_new)
+        && let Err(error) = &started
+    {
+        before.restore().with_context(|| format!("{error:#}\nThe previous binary does not start either"))?;
+        moved?;
+        bail!("{error:#}\nThe node runs its previous binary again.");
+    }
     moved.and(started)?;
     print_line(match Roots::find(None, None, None)?.has_cluster_data() {
         true => "The daemon is running. 'skep upgrade' installs this version on the other nodes of the cluster.",

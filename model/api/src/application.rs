@@ -160,6 +160,8 @@ pub struct RollbackRequest {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RotateRequest {
+    /// If present, the secret must belong to this application.
+    pub application: Option<String>,
     pub data: SecretBytes,
     pub origin: Origin,
 }

@@ -183,6 +183,9 @@ pub struct SwarmInfo {
     pub has_alternate_ports: bool,
     /// `inactive`, `active`, `locked` or `error`.
     pub local_node_state: String,
+    /// Whether the daemon has yet to reach a leader since its start. Not part of Docker's API.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_connecting: bool,
     /// Whether this node is a manager.
     pub control_available: bool,
     pub error: String,

@@ -119,6 +119,10 @@ pub struct TaskStatus {
     #[serde(skip)]
     #[added]
     pub host_shortage: Option<String>,
+    /// Present if the node has ended the task to protect itself.
+    #[serde(skip)]
+    #[added]
+    pub eviction: Option<Eviction>,
 }
 
 /// The best sign that a task's program has started. It depends on the image, which only the node knows.
@@ -169,6 +173,12 @@ pub enum FailureKind {
     Unhealthy,
     /// The container could not be started, so its program has not run.
     Start,
+}
+
+/// The reason why a node has ended a task to protect itself. These are not kinds of [`FailureKind`], because managers of
+/// cluster version 1 skip an unknown field, but cannot decode an unknown variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum Eviction {
     /// The node has removed the container of a preview to free its disk.
     DiskBudget,
     /// The container of a preview had as many processes as it may have.

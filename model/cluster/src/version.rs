@@ -68,6 +68,8 @@ impl ClusterVersion {
     pub const CONDITIONS: Self = Self(2);
     /// The first version whose nodes keep other clients than the allowed ones from a published port.
     pub const ALLOWED_CLIENTS: Self = Self(2);
+    /// The first version whose leader records the images of each application.
+    pub const OWNED_IMAGES: Self = Self(2);
 
     /// Returns an error if a binary that supports up to `supported` cannot be part of a cluster
     /// with this version.

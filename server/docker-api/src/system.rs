@@ -263,6 +263,7 @@ async fn swarm_info(daemon: &DaemonState) -> SwarmInfo {
         node_addr: node.addr(),
         has_alternate_ports: node.has_alternate_ports(),
         local_node_state: if error.is_some() { "error" } else { "active" }.to_owned(),
+        is_connecting: !node.has_connected(),
         control_available: node.manager().is_some(),
         error: error.unwrap_or_default(),
         // A worker does not know which manager has which address.

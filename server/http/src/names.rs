@@ -25,16 +25,22 @@ pub struct ResolveQuery {
     application: String,
     /// Whether to ignore containers, and to fail if no service has the name.
     services_only: String,
+    /// With `servicesOnly`: whether to ignore the services of other applications.
+    own_only: String,
 }
 
 pub async fn resolve(state: State, Query(query): Query<ResolveQuery>) -> Result<Json<Resolution>, ApiError> {
-    let ResolveQuery { name, application, services_only } = &query;
+    let ResolveQuery { name, application, services_only, own_only } = &query;
     if is_on(services_only) {
         let tables = state.swarm.manager().await?.read().await?;
         let (name, replica) = split_replica(name);
-        refuse_ambiguous(&tables, application, name)?;
-        let service =
-            find(&tables, application, name).map_or_else(|| crate::lookup::find_service(&tables, name), Ok)?;
+        let service = if is_on(own_only) {
+            let found = find_own(&tables, application, name);
+            found.ok_or_else(|| ApiError::not_found(format!("application {application} has no service {name}")))?
+        } else {
+            refuse_ambiguous(&tables, application, name)?;
+            find(&tables, application, name).map_or_else(|| crate::lookup::find_service(&tables, name), Ok)?
+        };
         return Ok(Json(Resolution { service: Some(describe(&tables, service, replica)), similar: Vec::new() }));
     }
     // The beginning of a container's id does not win: `db` is one for every 256th container.
@@ -77,9 +83,13 @@ pub fn short_name<'a>(tables: &Tables, service: &'a Service) -> Option<&'a str> 
 
 /// Finds a service of `application` by its short name, or else any service by its full name.
 pub fn find<'a>(tables: &'a Tables, application: &str, name: &str) -> Option<&'a Arc<Service>> {
-    let owner = tables.applications.by_name(application).map(|application| application.owner());
-    let own = owner.and_then(|owner| tables.service_of(owner, &scoped_service_name(application, name)));
-    own.or_else(|| tables.services.by_name(name))
+    find_own(tables, application, name).or_else(|| tables.services.by_name(name))
+}
+
+/// Finds a service of `application` by its short or its full name.
+fn find_own<'a>(tables: &'a Tables, application: &str, name: &str) -> Option<&'a Arc<Service>> {
+    let owner = tables.applications.by_name(application)?.owner();
+    tables.service_of(owner, &scoped_service_name(application, name)).or_else(|| tables.service_of(owner, name))
 }
 
 /// Fails if `name` is both the short name of one service and the full name of another.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -91,6 +92,7 @@ pub struct ActiveNode {
     /// sent it.
     expected_issuer: watch::Sender<String>,
     rejection_reason: Mutex<Option<String>>,
+    has_connected: AtomicBool,
     /// Notified when another manager has removed this node from the cluster.
     removed: Arc<Notify>,
     /// Serializes promotions, demotions and the shutdown of the node.
@@ -182,6 +184,7 @@ impl ActiveNode {
             tls_info: watch::Sender::new(tls_info),
             expected_issuer: watch::Sender::default(),
             rejection_reason: Mutex::default(),
+            has_connected: AtomicBool::new(false),
             removed: swarm.removed.clone(),
             role: tokio::sync::Mutex::default(),
             wanted_role: watch::Sender::default(),
@@ -236,6 +239,11 @@ impl ActiveNode {
     /// Returns the reason why the managers have refused this node: it was removed, or is too old.
     pub fn rejection_reason(&self) -> Option<String> {
         self.rejection_reason.lock().expect("no thread panics while holding the lock").clone()
+    }
+
+    /// Returns whether the node has had a session with a leader since the daemon started.
+    pub fn has_connected(&self) -> bool {
+        self.has_connected.load(Ordering::Relaxed)
     }
 
     fn change_state(&self, change: impl FnOnce(&mut NodeStateFile)) {
@@ -404,6 +412,7 @@ impl ActiveNode {
             match event {
                 None => return,
                 Some(AgentEvent::Managers { addrs, ids }) => {
+                    self.has_connected.store(true, Ordering::Relaxed);
                     self.bulk.set_managers(ids.clone());
                     self.bulk.moved_managers().known.send_replace(ids.clone());
                     self.bulk.set_manager_addrs(addrs.clone());

@@ -172,13 +172,14 @@ pub(super) async fn remove(state: State, caller: Caller, body: JsonBody) -> Resu
         (Some(node), false, false) => CopySelection::On(node),
         (None, true, false) => CopySelection::Outdated,
         (None, false, true) => CopySelection::Trashed,
+        (Some(node), false, true) => CopySelection::TrashedOn(node),
         (None, false, false) => CopySelection::All,
-        _ => return Err(ApiError::bad_request("set at most one of Node, Outdated and Trash")),
+        _ => return Err(ApiError::bad_request("Outdated cannot be combined with Node or Trash")),
     };
     let manager = state.swarm.manager().await?;
     let includes_this_node = match &copies {
         CopySelection::All => true,
-        CopySelection::Outdated | CopySelection::Trashed => false,
+        CopySelection::Outdated | CopySelection::Trashed | CopySelection::TrashedOn(_) => false,
         CopySelection::On(name) => {
             skep_http::lookup::find_node(&manager.stale_view(), name).is_ok_and(|node| node.id == manager.node())
         }

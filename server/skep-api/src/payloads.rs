@@ -16,11 +16,16 @@ pub(super) async fn rotate_secret(
     Path(id): Path<String>,
     body: JsonBody,
 ) -> Result<Json<Vec<String>>, ApiError> {
-    let RotateRequest { data, mut origin } = parse(&body)?;
+    let RotateRequest { application, data, mut origin } = parse(&body)?;
     refuse_sealed(data.expose(), "secret")?;
     crate::applications::sign(&mut origin, &caller);
     let manager = state.swarm.manager().await?;
-    let id = find(&manager.read().await?.secrets, &id)?.id;
+    let tables = manager.read().await?;
+    let secret = find(&tables.secrets, &id)?;
+    if let Some(name) = application.filter(|name| tables.application_name(secret.owner) != Some(name)) {
+        return Err(ApiError::not_found(format!("application {name} has no secret {}", secret.spec.name)));
+    }
+    let id = secret.id;
     let new =
         created(manager.execute(caller.principal(), Command::RotateSecret { id, data, origin }).await?).parse().ok();
     let tables = manager.read().await?;

@@ -181,19 +181,20 @@ mod tests {
 
     #[tokio::test]
     async fn binary_that_does_not_start_leaves_the_node_on_the_one_that_ran() {
-        const INSTALL: &str =
-            "echo active; [ $1 = setup ] || exit 124; cp $0 next; mv installed previous; mv next installed";
+        const INSTALL: &str = "echo active; case $3 in info) exit ;; events) exit 124 ;; esac; \
+            cp $0 next; mv installed previous; mv next installed";
         for (setup, expected) in [
             (INSTALL, "0 staged installed"),
             (&format!("{INSTALL}; false"), "1 installed previous"),
             ("false", "1 installed previous"),
             (&INSTALL.replace("124", "1"), "1 installed previous"),
             (&INSTALL.replace("active", "error"), "1 installed previous"),
+            (&INSTALL.replace("active", r#"'active: "IsConnecting":true'"#), "1 installed previous"),
         ] {
             let dir = tempfile::tempdir().unwrap();
             let script = r#"for name in installed previous; do printf '#!/bin/sh\n%s\n#%s' "$1" $name >$name; done
                 printf '#!/bin/sh\n%s\n#staged' "$2" >staged; chmod +x *
-                sh -c "$3" sh "$(sha256sum staged | cut -c-64)" ./installed ./staged ./previous >&2
+                sh -c "sleep() { :; }; $3" sh "$(sha256sum staged | cut -c-64)" ./installed ./staged ./previous >&2
                 echo $? $(tail -n1 installed | cut -c2-) $(tail -n1 previous | cut -c2-)"#;
             let output = shell(script)
                 .args(["sh", INSTALL, setup, skep_model::reboot::INSTALLER])

@@ -26,9 +26,8 @@ pub(super) async fn recover(client: &Client, request: RecoverRequest, args: &Res
     for RecoveredCopy { volume, copy, replaced } in &plan {
         let age = describe_age(copy.data_time);
         if copy.trash.as_ref().is_some_and(|trash| trash.state != CopyState::Current) {
-            question.push(format!(
-                "This was a standby or outdated copy, and lacks all writes after {age}. 'skep restore {volume}' lists the others."
-            ));
+            print_warning(format!("the copy lacks all writes after {age}: 'skep restore {volume}' lists the others"));
+            question.push(format!("This was a standby or outdated copy of volume {volume}."));
         }
         let Some(replaced) = replaced else { continue };
         question.push(format!("The copy from {age} replaces volume {volume} {}.", describe_place(replaced)));
@@ -48,8 +47,37 @@ pub(super) async fn recover(client: &Client, request: RecoverRequest, args: &Res
     operations::check(&ended)
 }
 
-/// Continues with the standby or outdated copy `id` of a volume.
-pub(super) async fn promote(client: &Client, name: &str, id: &str, args: &RestoreArgs) -> anyhow::Result<()> {
+/// Continues with the standby copies of several volumes. Those that work stay as they are, except with `--discard-data`.
+pub(super) async fn promote_standby_copies(
+    client: &Client,
+    names: &[String],
+    args: &RestoreArgs,
+) -> anyhow::Result<()> {
+    anyhow::ensure!(!args.wait.detach, "name one volume, or leave out --detach");
+    let mut restored = Vec::new();
+    for name in names {
+        // The volumes of one task return together.
+        if restored.contains(name) {
+            continue;
+        }
+        let volume: ManagedVolume = client.get(&format!("{VOLUMES_PATH}/{}", escape(name))).await?;
+        let works = volume
+            .copies_in(CopyState::Current)
+            .any(|copy| copy.is_recorded && copy.is_on_ready_node() && !copy.is_reverted);
+        if works && !args.discard_data {
+            print_note(escape_controls(&format!("Volume {name} stays as it is, because its node is up.")));
+            continue;
+        }
+        let copy = volume.copies_in(CopyState::Standby).next();
+        let copy = copy.ok_or_else(|| anyhow::anyhow!("volume {name} no longer has a standby copy"))?;
+        restored.extend(promote(client, name, &copy.id, args).await?);
+    }
+    anyhow::ensure!(!restored.is_empty(), "nothing was restored: --discard-data gives up the latest writes");
+    Ok(())
+}
+
+/// Continues with the standby or outdated copy `id` of a volume. Returns the names of all volumes that this has restored.
+pub(super) async fn promote(client: &Client, name: &str, id: &str, args: &RestoreArgs) -> anyhow::Result<Vec<String>> {
     let path = format!("{VOLUMES_PATH}/{}", escape(name));
     let volume: ManagedVolume = client.get(&path).await?;
     let copy = volume.copies.iter().find(|copy| copy.id == id);
@@ -86,7 +114,8 @@ pub(super) async fn promote(client: &Client, name: &str, id: &str, args: &Restor
     }
     ended.iter().try_for_each(operations::print_left_directories)?;
     watch.report(client, ended.iter().flat_map(|operation| &operation.volumes)).await;
-    operations::check(&ended)
+    operations::check(&ended)?;
+    Ok(ended.into_iter().flat_map(|operation| operation.volumes).collect())
 }
 
 /// Continues with the data on disks that have returned to an earlier state.

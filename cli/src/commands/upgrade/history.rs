@@ -74,7 +74,10 @@ pub(super) fn needs_rollback<'a>(nodes: &'a [History]) -> anyhow::Result<Vec<boo
     let running: BTreeSet<Version<'_>> = nodes.iter().map(|node| version(&node.current)).collect();
     let is_untouched =
         |node: &'a History| version(&node.current) == Version::Old && version(&node.previous) != Version::New;
-    ensure!(!nodes.iter().all(is_untouched), "the last upgrade has changed no node, so there is nothing to roll back");
+    ensure!(
+        running.len() > 1 || !nodes.iter().any(is_untouched),
+        "all nodes run the version from before the last upgrade, so there is nothing to roll back"
+    );
     let is_ahead = |node: &'a History| match (version(&node.current), version(&node.previous)) {
         // An earlier rollback has already changed this node.
         (Version::Old, Version::New) => false,
@@ -108,6 +111,8 @@ mod tests {
         check(&["a1 a2 a1 a2", "x2 x1 x1 x2"], Some(&[false, true]));
         // A second rollback returns to the newer version.
         check(&["a1 a2 a1 a2", "x1 x2 x1 x2"], Some(&[true, true]));
+        // An interrupted upgrade whose only node has gone back already.
+        check(&["x1 x2 x1 x2", "x1 x0 x1 x2"], None);
         // One node got a later version by hand.
         check(&["a2 a1 a1 a2", "x3 x2 x1 x2"], Some(&[false, true]));
     }

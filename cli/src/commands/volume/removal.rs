@@ -34,7 +34,7 @@ pub(crate) struct VolumeRemoveArgs {
     #[arg(long, conflicts_with = "on")]
     outdated: bool,
     /// Only delete the copies in the trash, for good
-    #[arg(long, conflicts_with_all = ["on", "outdated"])]
+    #[arg(long, conflicts_with = "outdated")]
     trash: bool,
     /// Names of the volumes
     #[arg(required = true)]
@@ -74,11 +74,12 @@ async fn remove_one(
     copies.extend(trashed().filter(|_| args.discard_data || args.trash));
     if let Some(node) = &args.on {
         copies.retain(|copy| copy.node == *node || copy.node_id == *node);
-    } else if args.outdated {
+    }
+    if args.outdated {
         copies.retain(|copy| copy.state == CopyState::Outdated);
     } else if args.trash {
         copies.retain(|copy| copy.state == CopyState::Trashed);
-    } else {
+    } else if args.on.is_none() {
         let path = format!("/volumes/{}", escape(name));
         let is_recorded = copies.iter().any(|copy| copy.is_recorded);
         // Volumes that no service has used have nothing in common but their name.

@@ -1,10 +1,12 @@
 //! The files that `skep setup` installs: binary, systemd units, shell completions and man pages.
 
 use std::fs;
+use std::io::Read as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use clap_complete::Shell;
 use serde::{Deserialize, Serialize};
 use skep_model::reboot::{PREVIOUS, STAGED};
@@ -91,17 +93,20 @@ impl InstallLayout {
         ]
     }
 
-    /// Writes all files of the installation. Returns whether the installed binary changed.
-    pub(super) fn write(&self, command: clap::Command) -> anyhow::Result<bool> {
-        let running = fs::read(std::env::current_exe()?).context("cannot read the running skep binary")?;
-        let installed = self.path(&self.program.display().to_string());
-        let is_new = fs::read(&installed).ok().is_none_or(|before| before != running);
+    /// Writes all files of the installation. `of_daemon` is the binary of the running daemon, which need not be the
+    /// installed one. Returns whether the daemon must restart.
+    pub(super) fn write(&self, command: clap::Command, of_daemon: Option<Vec<u8>>) -> anyhow::Result<bool> {
+        let own = fs::read(std::env::current_exe()?).context("cannot read the running skep binary")?;
+        let path = self.path(&self.program.display().to_string());
+        let installed = fs::read(&path).ok();
+        let outdated_daemon = of_daemon.filter(|binary| *binary != own);
+        let is_new = installed.as_ref() != Some(&own) || outdated_daemon.is_some();
         if is_new {
             // Until its first upgrade, a host may have run the binary of a package.
-            if let Ok(before) = fs::read(&installed).or_else(|_| fs::read(self.path(PACKAGED_PROGRAM))) {
+            if let Some(before) = outdated_daemon.or(installed).or_else(|| fs::read(self.path(PACKAGED_PROGRAM)).ok()) {
                 write(Path::new(PREVIOUS), &before, 0o755)?;
             }
-            write(&installed, &running, 0o755)?;
+            write(&path, &own, 0o755)?;
         }
         for (name, unit) in UNITS {
             let unit = unit.replace(SERVICE_PROGRAM, &self.program.display().to_string());
@@ -166,6 +171,36 @@ impl InstallLayout {
             edit(Path::new(CONFIG), (serde_json::to_string_pretty(&config)? + "\n").as_bytes())?;
         }
         Ok(())
+    }
+}
+
+/// The way back from the installation of a binary that does not start.
+pub(super) struct Fallback {
+    /// The binary to which a rollback returned before the installation. The broken one must not take its place.
+    older: Option<fs::File>,
+}
+
+impl Fallback {
+    /// Prepares the way back. Call this before the installation.
+    pub(super) fn open() -> Self {
+        Self { older: fs::File::open(PREVIOUS).ok() }
+    }
+
+    /// Installs and starts the binary that the installation has replaced.
+    pub(super) fn restore(self) -> anyhow::Result<()> {
+        let working = fs::read(PREVIOUS)?;
+        let output = Command::new(PREVIOUS).args(["setup", "--force"]).output();
+        let output = output.with_context(|| format!("cannot run {PREVIOUS}"))?;
+        if !output.status.success() {
+            // The user will try this binary again.
+            write(Path::new(PREVIOUS), &working, 0o755)?;
+            bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
+        }
+
+        let Some(mut older) = self.older else { return Ok(fs::remove_file(PREVIOUS)?) };
+        let mut binary = Vec::new();
+        older.read_to_end(&mut binary)?;
+        write(Path::new(PREVIOUS), &binary, 0o755)
     }
 }
 

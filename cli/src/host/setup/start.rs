@@ -96,7 +96,7 @@ fn open_log(path: &Path) -> std::io::Result<File> {
 
 /// Returns whether the daemon responds to a ping within [`RESPONSE_TIMEOUT`]. A successful connection
 /// is not sufficient, because the daemon listens before it is ready.
-fn responds() -> bool {
+pub(super) fn responds() -> bool {
     let ping = || {
         let mut socket = UnixStream::connect(SOCKET)?;
         socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;

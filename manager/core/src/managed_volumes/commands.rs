@@ -111,6 +111,8 @@ pub enum CopySelection {
     Outdated,
     /// The copies in the trash. They are always deleted.
     Trashed,
+    /// Like `Trashed`, but only on one node, as with `On`.
+    TrashedOn(String),
 }
 
 /// The volumes that a command restores.
@@ -143,7 +145,8 @@ pub(crate) fn execute(
     let requests = match command {
         VolumeCommand::Remove { volumes, copies, now } => {
             let catalog = Catalog::new(tables);
-            let trash = (!now && copies != CopySelection::Trashed).then_some(trash_id);
+            let trash =
+                (!now && !matches!(copies, CopySelection::Trashed | CopySelection::TrashedOn(_))).then_some(trash_id);
             volumes.iter().try_for_each(|name| remove(&mut draft, &catalog, name, &copies, trash))?;
             return Ok((draft.transaction(), trash.map_or(Outcome::Done, |id| Outcome::Created(id.to_string()))));
         }
@@ -338,7 +341,8 @@ fn remove(
         CopySelection::All => true,
         CopySelection::Trashed => copy.state == CopyState::Trashed,
         CopySelection::Outdated => copy.state == CopyState::Outdated,
-        CopySelection::On(node) => {
+        CopySelection::TrashedOn(_) if copy.state != CopyState::Trashed => false,
+        CopySelection::On(node) | CopySelection::TrashedOn(node) => {
             let hostname = tables.nodes.get(copy.node).map(|node| node.display_name());
             *node == hostname.unwrap_or_else(|| copy.node_name.clone()) || *node == copy.node.to_string()
         }
@@ -348,6 +352,7 @@ fn remove(
         let message = match wanted {
             CopySelection::All => format!("no such volume: {name}"),
             CopySelection::Trashed => format!("volume {name} has no copy in the trash"),
+            CopySelection::TrashedOn(node) => format!("volume {name} has no copy in the trash of node {node}"),
             CopySelection::Outdated => format!("volume {name} has no outdated copy"),
             CopySelection::On(node) => format!("volume {name} has no copy on node {node}"),
         };

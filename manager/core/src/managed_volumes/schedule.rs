@@ -116,8 +116,15 @@ fn plan_standby_copies(draft: &mut Draft<'_>, wakeup: &mut NextWakeup) -> Result
             CopyState::Current | CopyState::Outdated | CopyState::Trashed | CopyState::Deleted => false,
         };
         // After `skep down` and `skep up`, the standby copy goes on, instead of filling the disk a second time.
+        // If the volume was removed in between, that copy has the old data, and must not follow the new one.
+        let was_removed_since = |time| {
+            let mut entries = volume.copies.iter().filter_map(|copy| copy.trash.as_ref());
+            entries.any(|trash| trash.reason == TrashReason::Removed && trash.since >= time)
+        };
         let is_wanted_again = |copy: &VolumeCopy| {
-            copy.trash.as_ref().is_some_and(|trash| trash.reason == TrashReason::StandbyRemoved)
+            copy.trash
+                .as_ref()
+                .is_some_and(|trash| trash.reason == TrashReason::StandbyRemoved && !was_removed_since(trash.since))
                 && current.is_some()
                 && !is_needless(copy)
         };

@@ -349,6 +349,9 @@ impl Step<'_, '_> {
                     !error.is_temporary || self.wakeup.has_passed(self.operation.meta.updated_at, delay, self.now);
                 return if is_due { self.retry(error) } else { Ok(()) };
             }
+            None if let Some(name) = self.demoted_node() => {
+                return Err(ControlError::invalid(format!("node {name} is no longer a manager")));
+            }
             None if relay::must_change(self.tables, &self.operation) => return self.enter(Phase::Copying),
             None => {}
         }
@@ -360,6 +363,16 @@ impl Step<'_, '_> {
             true => Err(ControlError::invalid(format!("node {name} is down"))),
             false => self.wait(format!("node {name} is down")),
         }
+    }
+
+    /// Returns the name of the operation's node if only a manager gets its order, and the node is a worker by now.
+    fn demoted_node(&self) -> Option<String> {
+        let needs_manager = matches!(
+            self.operation.request,
+            Request::SetTarget { .. } | Request::BackUpCluster | Request::Prune { .. } | Request::Verify
+        );
+        let node = self.tables.nodes.get(self.operation.node?)?;
+        (needs_manager && node.role() != skep_model::NodeRole::Manager).then(|| node.display_name())
     }
 
     /// Returns the name of a job that would break off if a move stopped the services now.

@@ -233,9 +233,17 @@ impl Lab {
         self.slots()
     }
 
-    fn remove_node(&mut self, number: u128, force: bool) -> Result<(), String> {
+    fn remove_node(&mut self, number: u128, discards_data: bool) -> Result<(), String> {
         self.set_state(number, NodeState::Down);
-        self.execute(Command::RemoveNode { id: node(number), force })
+        if !discards_data {
+            return self.execute(Command::RemoveNode { id: node(number), force: true });
+        }
+        let tables = &self.world.tables;
+        let mut tx = skep_tables::Transaction::new(self.world.now);
+        crate::nodes::node::delete(tables, &mut tx, tables.nodes.get(node(number)).unwrap()).unwrap();
+        self.world.write(tx.actions);
+        self.settle();
+        Ok(())
     }
 
     fn remove_volume(&mut self, copies: super::CopySelection) -> Result<(), String> {

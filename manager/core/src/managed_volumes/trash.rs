@@ -9,7 +9,7 @@ use skep_model::units::ByteSize;
 use skep_model::{ManagedVolume, NodeId, Timestamp, VolumeOperation};
 use skep_tables::{Key, Tables, Transaction};
 
-use super::catalog::{derive_id, edit};
+use super::catalog::{derive_id, edit, rejoined_host};
 use super::{failed_restore, reverted};
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
@@ -49,6 +49,18 @@ pub(crate) fn on_node(tables: &Tables, node: NodeId) -> BTreeMap<&str, ByteSize>
         }
     }
     sizes
+}
+
+/// Returns the volumes that a user has removed, and whose data is in the trash of a node.
+pub(crate) fn removed_volumes(tables: &Tables, node: NodeId) -> Vec<&str> {
+    let is_removed_here = |Entry { copy, trash, .. }: Entry<'_>| {
+        copy.node == node
+            && trash.state == CopyState::Current
+            && trash.reason == TrashReason::Removed
+            && rejoined_host(tables, copy).is_none()
+    };
+    let volumes = tables.managed_volumes.find(Key::Node(node));
+    volumes.filter(|volume| entries_of(volume).any(is_removed_here)).map(|volume| volume.name.as_str()).collect()
 }
 
 /// Puts the volumes that a user has removed on their node into the trash, and deletes the copies that have expired.
@@ -159,11 +171,19 @@ pub(super) fn select<'a>(tables: &'a Tables, names: &[String], id: &str) -> Resu
     let mut groups: Vec<Vec<Entry<'_>>> = Vec::new();
     for name in names {
         let mut own: Vec<Entry<'_>> = matching.iter().copied().filter(|entry| entry.volume.name == *name).collect();
-        // A standby copy is only the second choice.
+        // A standby copy is only the second choice, unless the data with the same ID is on a node that is down.
+        let standby = own.iter().filter(|entry| entry.trash.state == CopyState::Standby);
+        let standby = Vec::from_iter(standby.filter(|entry| reverted::is_up(tables, entry.copy)).copied());
         if own.iter().any(|entry| entry.trash.state == CopyState::Current) {
             own.retain(|entry| entry.trash.state == CopyState::Current);
         }
         check_one_id(&own, &format!("volume {name} is in the trash more than once"))?;
+        if let [only] = &mut own[..]
+            && !reverted::is_up(tables, only.copy)
+            && let Some(substitute) = standby.iter().find(|entry| entry.trash.id == only.trash.id)
+        {
+            *only = *substitute;
+        }
         let latest = own.iter().max_by_key(|entry| entry.copy.data_time).copied();
         let latest = latest.ok_or_else(|| missing(format!("no copy of volume {name}")))?;
         own.retain(|entry| entry.trash.state == CopyState::Current || entry.copy.id == latest.copy.id);

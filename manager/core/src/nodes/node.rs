@@ -98,24 +98,8 @@ pub(crate) fn start_removal(
     {
         return Ok(Outcome::Done);
     }
-    let trash = Vec::from_iter(trash::on_node(tables, id).into_keys());
-    if !trash.is_empty() && !request.discards_data() && node.status.state == NodeState::Ready {
-        return Err(ControlError::invalid(format!(
-            "node {} has copies in the trash, which could no longer be recovered: see 'skep volume trash', and delete \
-             them with 'skep volume rm --trash {}'",
-            node.display_name(),
-            trash.join(" ")
-        )));
-    }
-    if let Some(Location::Directory { node: holder, path }) = target(tables).map(|target| &target.location)
-        && *holder == id
-        && !request.discards_data()
-    {
-        return Err(ControlError::invalid(format!(
-            "node {} has the backups, in {path}: copy that directory elsewhere, and choose the copy with \
-             'skep backup init --replace --key-file FILE TARGET'. With --discard-data, the cluster loses them",
-            node.display_name()
-        )));
+    if !request.discards_data() {
+        check_copies(tables, &node)?;
     }
     if let Some(batch) = moves {
         check_bind_mounts(tables, &node, request.discards_data())?;
@@ -157,6 +141,7 @@ pub(crate) fn end_log_handover(tables: &Tables, tx: &mut Transaction, id: NodeId
     Outcome::Done
 }
 
+/// Removes a worker at once, for Docker's API. That has no option to give up data, so a node with data stays.
 pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: bool) -> Result<Outcome, ControlError> {
     let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
     let refuse = |message: String| Err(ControlError::new(ControlErrorKind::Invalid, message));
@@ -168,9 +153,43 @@ pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
     if node.status.state == NodeState::Ready && !force {
         return refuse(format!("node {id} is not down: make it leave the cluster first, or use --force"));
     }
-    check_volumes(tables, node, force)?;
+    check_volumes(tables, node, false)?;
+    check_copies(tables, node)?;
     delete(tables, tx, node)?;
     Ok(Outcome::Done)
+}
+
+/// Fails if the node has the backups, or copies in the trash.
+fn check_copies(tables: &Tables, node: &Node) -> Result<(), ControlError> {
+    let argument = command_argument(tables, node);
+    let trash = Vec::from_iter(trash::on_node(tables, node.id).into_keys());
+    if !trash.is_empty() && node.status.state == NodeState::Ready {
+        return Err(ControlError::invalid(format!(
+            "node {} has copies in the trash, which could no longer be recovered: see 'skep volume trash', and delete \
+             them with 'skep volume rm --trash --on {argument} {}'",
+            node.display_name(),
+            trash.join(" ")
+        )));
+    }
+    let removed = trash::removed_volumes(tables, node.id);
+    if !removed.is_empty() {
+        return Err(ControlError::invalid(format!(
+            "the trash of node {} has the latest data of {}. Bring the node back to restore it, or give it up with \
+             'skep node rm --discard-data {argument}'",
+            node.display_name(),
+            removed.join(", ")
+        )));
+    }
+    if let Some(Location::Directory { node: holder, path }) = target(tables).map(|target| &target.location)
+        && *holder == node.id
+    {
+        return Err(ControlError::invalid(format!(
+            "node {} has the backups, in {path}: copy that directory elsewhere, and choose the copy with \
+             'skep backup init --replace --key-file FILE TARGET'. With 'skep node rm --discard-data', the cluster loses them",
+            node.display_name()
+        )));
+    }
+    Ok(())
 }
 
 fn check_bind_mounts(tables: &Tables, node: &Node, discards_data: bool) -> Result<(), ControlError> {
@@ -205,7 +224,7 @@ pub(crate) fn check_volumes(tables: &Tables, node: &Node, discards_data: bool) -
 /// Returns the word that selects a node in a command: its name, or its ID if others have the same name.
 pub(crate) fn command_argument(tables: &Tables, node: &Node) -> String {
     let has_namesake =
-        tables.nodes.iter().any(|other| other.id != node.id && other.description.hostname == node.description.hostname);
+        tables.nodes.find(Key::Hostname(node.description.hostname.clone())).any(|other| other.id != node.id);
     if has_namesake { node.id.to_string() } else { node.display_name() }
 }
 

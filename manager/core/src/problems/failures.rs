@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skep_model::application::Fallback;
 use skep_model::problem::Problem;
-use skep_model::task::{FailureKind, Interruption, RestartCondition};
+use skep_model::task::{Eviction, FailureKind, Interruption, RestartCondition};
 use skep_model::units::describe_duration;
 use skep_model::{Service, Task, TaskSpec, TaskState, Timestamp};
 use skep_tables::Tables;
@@ -73,9 +73,9 @@ pub(super) fn explain(tables: &Tables, service: &Service, task: &Task, tasks: &[
     let full_disk =
         node.filter(|node| nodes::is_full(node.description.disk)).and_then(|node| nodes::full_disk(tables, node));
     let of_disk = full_disk.or_else(|| super::conditions::of_unusable_disk(node?));
-    let mut reason = match of_disk
-        .filter(|_| !matches!(task.status.failure, FailureKind::OutOfMemory | FailureKind::DiskShortage))
-    {
+    let has_own_cause =
+        task.status.failure == FailureKind::OutOfMemory || task.status.eviction == Some(Eviction::DiskShortage);
+    let mut reason = match of_disk.filter(|_| !has_own_cause) {
         Some(full) => Problem { cause: full.to_string(), node: node_name.clone(), ..full },
         None => by_kind(tables, service, task, &node_name),
     };
@@ -155,7 +155,7 @@ fn by_kind(tables: &Tables, service: &Service, task: &Task, node: &str) -> Probl
             format!("node {node} ran out of memory, and its largest user was {largest}"),
             "Set deploy.resources.limits.memory for the largest user, or add memory.".to_owned(),
         ),
-        (FailureKind::DiskShortage, ..) => (
+        _ if status.eviction == Some(Eviction::DiskShortage) => (
             format!("node {node} has removed its container: {}", status.error),
             format!("See what uses the space with 'skep --node {node} system df'."),
         ),

@@ -66,6 +66,11 @@ pub fn fold(mut events: Vec<HistoryEvent>) -> Vec<HistoryEvent> {
 pub fn preceding_change(tables: &Tables, events: &[HistoryEvent], problem: &Problem) -> Option<String> {
     let ProblemSubject::Service(id) = problem.key.subject else { return None };
     let service = tables.services.get(id)?;
+    // No change of the application explains a dead node.
+    let mut nodes = tables.nodes.find(skep_tables::Key::Hostname(problem.node.clone()));
+    if !problem.node.is_empty() && nodes.any(|node| node.status.state == skep_model::NodeState::Down) {
+        return None;
+    }
     let began = match &problem.key.kind {
         ProblemKind::RouteErrors(address) => service.failing_routes.get(address)?.since,
         ProblemKind::Tasks | ProblemKind::Update | ProblemKind::Runs => start_of_trouble(tables, events, service)?,

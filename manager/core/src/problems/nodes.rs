@@ -149,7 +149,10 @@ fn outage(tables: &Tables, catalog: &Catalog<'_>, node: &Node, is_alone: bool) -
         ""
     };
     let argument = command_argument(tables, node);
-    let consequences = choice::removal_consequences(catalog, node);
+    let mut consequences = choice::removal_consequences(catalog, node);
+    for volume in trash::removed_volumes(tables, node.id) {
+        consequences.push(format!("the data of volume {volume} in its trash is lost"));
+    }
     let removal = match consequences.is_empty() {
         true => format!("'skep node rm {argument}'"),
         false => {
@@ -240,7 +243,9 @@ pub(super) fn full_disk(tables: &Tables, node: &Node) -> Option<Problem> {
         let sizes = shortened(trash.iter().map(|(volume, size)| format!("{volume} ({size})")));
         problem.evidence.push(format!("the trash has copies of {}", sizes.join(", ")));
         let names = trash.into_keys().collect::<Vec<_>>().join(" ");
-        empty_trash = format!("If you no longer need these copies, run 'skep volume rm --trash {names}'. ");
+        let argument = command_argument(tables, node);
+        empty_trash =
+            format!("If you no longer need these copies, run 'skep volume rm --trash --on {argument} {names}'. ");
     }
     Some(problem.with_remedy(format!(
         "{empty_trash}See what uses the space with 'skep --node {name} system df'. Then delete data, move a volume with 'skep \

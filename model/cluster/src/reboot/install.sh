@@ -43,13 +43,23 @@ is_in_cluster() {
     [ "${state%%:*}" = active ] || { echo "The new daemon has not returned to its cluster (${state:-no answer})." >&2; false; }
 }
 
+# Without a session, the node could not even get the order to roll back.
+reaches_leader() {
+    for _ in $(seq 60); do
+        swarm=$(timeout 30 "$installed" --context default info --format '{{json .Swarm}}') || break
+        case $swarm in *'"IsConnecting":true'*) sleep 1 ;; *) return 0 ;; esac
+    done
+    echo "The new daemon has not reached the leader." >&2
+    false
+}
+
 # A binary that fails must not become the one to which a rollback returns.
 kept=$previous.kept
 rm -f "$kept"
 [ ! -e "$previous" ] || ln "$previous" "$kept"
 
 code=0
-if ! { starts && unlock && keeps_running && is_in_cluster; }; then
+if ! { starts && unlock && keeps_running && is_in_cluster && reaches_leader; }; then
     code=1
     # The previous binary is only the one that has run until now if this attempt has replaced it.
     if [ "$new" != "$installed" ] && [ "$(digest_of "$installed")" = "$digest" ]; then
@@ -57,6 +67,9 @@ if ! { starts && unlock && keeps_running && is_in_cluster; }; then
             echo "The node runs its previous binary again." >&2
             mv -f "$kept" "$previous" 2>/dev/null || rm -f "$previous"
         fi
+    else
+        # `setup` may have returned to the previous binary by itself.
+        unlock
     fi
 fi
 rm -f "$staged" "$kept"

@@ -59,6 +59,14 @@ impl ComposeSources {
         Ok(Some(EnvironmentEntry { context, name }))
     }
 
+    /// Returns the environment whose entry gives its application this name.
+    #[must_use]
+    pub fn environment_named(&self, application: &str) -> Option<String> {
+        let section = self.find(&[SECTION]).ok()??;
+        let has_name = |key: &&String| self.application_name(Some(key)).is_ok_and(|name| name == application);
+        section.map()?.keys().find(has_name).cloned()
+    }
+
     /// Returns whether the files declare a service. Does not look into included files.
     #[must_use]
     pub fn has_service(&self, name: &str) -> bool {

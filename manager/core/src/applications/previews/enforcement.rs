@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skep_model::application::ReleaseState;
 use skep_model::preview::{Preview, PreviewData};
-use skep_model::task::FailureKind;
+use skep_model::task::{Eviction, FailureKind};
 use skep_model::{Application, Service, Task};
 use skep_tables::{Key, Tables};
 
@@ -51,7 +51,7 @@ pub(super) fn step(draft: &mut Draft<'_>, application: &Application, preview: &P
     let mut tasks = services.flat_map(|service| tables.tasks_of_service(service.id));
     if let Some((task, reason)) = tasks.find_map(|task| Some((task, stop_reason(tables, task)?))) {
         let mut stopped = Preview { stop_reason: Some(reason.clone()), ..preview.clone() };
-        if task.status.failure == FailureKind::DiskBudget {
+        if task.status.eviction == Some(Eviction::DiskBudget) {
             stopped.data = PreviewData::Failed(reason);
         }
         return draft.put(Application {
@@ -87,15 +87,15 @@ fn stop_reason(tables: &Tables, task: &Task) -> Option<String> {
     task.budget.as_ref()?;
     let node = || task.node_id.and_then(|id| tables.nodes.get(id)).map(|node| node.display_name()).unwrap_or_default();
     let error = &task.status.error;
-    let (cause, option) = match task.status.failure {
-        FailureKind::OutOfMemory if !task.is_one_off => {
+    let (cause, option) = match task.status.eviction {
+        None if task.status.failure == FailureKind::OutOfMemory && !task.is_one_off => {
             let limit = task.spec.resources.limits.as_ref()?.memory_bytes;
             (format!("service {} has run out of memory, of which it may use {limit}", task.service_name), "memory")
         }
-        FailureKind::DiskBudget => (format!("on node {}, {error}, so its volumes were deleted", node()), "disk"),
-        FailureKind::DiskShortage => return Some(format!("on node {}, {error}: free some space there", node())),
-        FailureKind::ProcessBudget => (error.clone(), "processes"),
-        _ => return None,
+        Some(Eviction::DiskBudget) => (format!("on node {}, {error}, so its volumes were deleted", node()), "disk"),
+        Some(Eviction::DiskShortage) => return Some(format!("on node {}, {error}: free some space there", node())),
+        Some(Eviction::ProcessBudget) => (error.clone(), "processes"),
+        None => return None,
     };
     Some(format!("{cause} (see 'skep preview settings --{option}')"))
 }

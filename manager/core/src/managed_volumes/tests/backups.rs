@@ -204,3 +204,16 @@ fn new_service_waits_for_a_restore_that_has_begun() {
     lab.settle();
     lab.check(&[1], "n1:Current", "");
 }
+
+#[test]
+fn work_for_a_manager_ends_when_that_is_demoted() {
+    for command in [VolumeCommand::Verify, VolumeCommand::Prune] {
+        let mut lab = with_backups();
+        lab.is_slow = true;
+        lab.run(command).unwrap();
+        lab.world.node(1, |node| (node.raft, node.spec.role) = (None, skep_model::NodeRole::Worker));
+        lab.settle();
+        let mut operations = lab.world.tables.volume_operations.iter();
+        assert!(operations.any(|operation| operation.message.contains("n1 is no longer a manager")));
+    }
+}

@@ -57,7 +57,7 @@ impl Lab {
                     None => restore(name, id),
                 }
             }
-            ["volume", "rm", "--trash", _] => remove(CopySelection::Trashed),
+            ["volume", "rm", "--trash", "--on", node, _] => remove(CopySelection::TrashedOn((*node).into())),
             ["volume", "rm", _] => remove(CopySelection::All),
             ["volume", "rm", "--on", node, _] => remove(CopySelection::On((*node).into())),
             other => panic!("unknown command {other:?}"),

@@ -136,10 +136,53 @@ fn full_disk_and_removal_of_a_node_name_its_trash() {
         move_volumes: true,
         protects_data: false,
     };
-    assert!(lab.execute(removal).unwrap_err().contains("skep volume rm --trash data"));
+    assert!(lab.execute(removal).unwrap_err().contains("skep volume rm --trash --on n2 data"));
 
     lab.world.node(2, |node| node.description.disk = DiskUsage { used: ByteSize(99), free: ByteSize(1) });
     let text = lab.problem(&ProblemSubject::Node(node(2)));
     lab.follow(text.split("See what").next().unwrap());
     lab.check(&[2], "n2:Current", "");
+}
+
+#[test]
+fn dead_node_with_a_removed_volume_stays() {
+    let mut lab = Lab::with(spec("db", 1, None));
+    lab.down("db");
+    lab.put_in_trash(&["data"]);
+    assert!(lab.remove_node(2, false).unwrap_err().contains("skep node rm --discard-data n2"));
+    assert!(lab.problem(&ProblemSubject::Node(node(2))).contains("in its trash is lost"));
+}
+
+#[test]
+fn standby_copy_returns_from_the_trash_if_the_data_is_on_a_dead_node() {
+    let mut lab = with_standby();
+    lab.set_state(2, NodeState::Down);
+    lab.down("db");
+    lab.pass(60);
+    lab.put_in_trash(&["data"]);
+    lab.recover("").unwrap();
+    assert_eq!(lab.copies("data"), "n1:Current n2:Trashed");
+}
+
+#[test]
+fn new_volume_does_not_overwrite_the_standby_copy_of_a_removed_one() {
+    let mut lab = with_standby();
+    let mut db = lab.world.tables.services.by_name("db").unwrap().spec.clone();
+    Arc::make_mut(&mut db.task_template).placement.constraints.push("node.hostname!=n1".into());
+    lab.down("db");
+    lab.put_in_trash(&["data"]);
+    lab.create(db).unwrap();
+    lab.pass(90);
+    assert!(lab.copies("data").contains("n1:Trashed"), "{}", lab.copies("data"));
+}
+
+#[test]
+fn emptying_the_trash_of_one_node_keeps_that_of_the_others() {
+    let mut lab = with_standby();
+    lab.down("db");
+    lab.put_in_trash(&["data"]);
+    lab.world.node(1, |node| node.description.disk = DiskUsage { used: ByteSize(99), free: ByteSize(1) });
+    let text = lab.problem(&ProblemSubject::Node(node(1)));
+    lab.follow(text.split("See what").next().unwrap());
+    assert_eq!(lab.copies("data"), "n2:Trashed");
 }

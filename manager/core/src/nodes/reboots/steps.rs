@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_model::certificate::HookState;
 use skep_model::condition::ConditionKind;
 use skep_model::dns::DnsControl;
-use skep_model::reboot::{NodeReboot, RebootPhase};
+use skep_model::reboot::{NodeReboot, PREVIOUS, RebootPhase};
 use skep_model::service::UpdateObstacle;
 use skep_model::units::describe_duration;
 use skep_model::volume_operation::Phase;
@@ -69,7 +69,10 @@ pub fn plan(tables: &Tables, quorum: &Quorum, now: Timestamp) -> Transaction {
         }
         Progress::Failed(reason) => tx.update(in_phase(node, RebootPhase::Failed, reason, now)),
         Progress::Waiting(message) if is_late => {
-            let reason = format!("gave up after {} of {message}", describe_duration(timeout));
+            let mut reason = format!("gave up after {} of {message}", describe_duration(timeout));
+            if reboot.is_upgrade() && reboot.is_restarting() {
+                reason += &format!(". If the new daemon does not start, run '{PREVIOUS} setup --force' on its host");
+            }
             tx.update(in_phase(node, RebootPhase::Failed, reason, now));
         }
         Progress::Waiting(message) if message == reboot.message && blocker == reboot.blocker => {}

@@ -341,13 +341,11 @@ fn describe_service(old: Option<&Service>, new: &Service) -> Vec<(EventKind, Str
 fn describe_failure(task: &Task) -> String {
     let status = &task.status;
     match (status.failure, status.container_status.as_ref().map(|container| container.exit_code)) {
+        _ if status.eviction.is_some() => format!("was stopped, because {}", status.error),
         (FailureKind::OutOfMemory, _) => "ran out of memory".to_owned(),
         (FailureKind::Unhealthy, _) => "failed its health check".to_owned(),
         (FailureKind::Other, Some(code)) if code != 0 => format!("exited with code {code}"),
         (FailureKind::Image | FailureKind::Start, _) => format!("could not start: {}", status.error),
-        (FailureKind::DiskBudget | FailureKind::DiskShortage | FailureKind::ProcessBudget, _) => {
-            format!("was stopped, because {}", status.error)
-        }
         (FailureKind::Other, _) => format!("failed: {}", status.error),
     }
 }
