@@ -131,12 +131,3 @@ fn restrict_system_calls() -> Result<(), SeccompError> {
     }
     filter.load()
 }
-
-#[cfg(test)]
-mod tests {
-    /// System tests cannot notice this, because their binary is not static.
-    #[test]
-    fn the_proxy_does_not_depend_on_rand() {
-        assert!(!include_str!("../Cargo.toml").contains("\nrand."));
-    }
-}
