@@ -191,7 +191,12 @@ fn noisy_service_and_full_disk_cost_no_task_and_no_other_logs() {
     assert_eq!(logs(manager, "--grep first quiet"), ["first"]);
 
     let tasks = worker.running();
-    drop(worker.exec("dd", &["if=/dev/zero", &format!("of={data}/fill"), "bs=4k"]));
+    // The daemon may free some space again, when it compresses or deletes lines of the noisy service.
+    wait_until("the full disk costs a line", LIMIT, || {
+        drop(worker.exec("sh", &["-c", &format!("cat /dev/zero >>{data}/fill")]));
+        let output = format!("{:?}", manager.run(&["logs", "--grep", "first", "quiet"]));
+        (output.contains("the disk was full"), output)
+    });
     await_output(manager, "logs --grep first quiet", &["lines of quiet on n2 from", "the disk was full", "| first"]);
     assert!(worker.exec("rm", &[&format!("{data}/fill")]).success);
     await_output(manager, "logs --since 1s quiet", &["| ..."]);
