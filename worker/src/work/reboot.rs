@@ -187,6 +187,7 @@ mod tests {
             (INSTALL, "0 staged installed"),
             (&format!("{INSTALL}; false"), "1 installed previous"),
             ("false", "1 installed previous"),
+            ("rm previous; cp $0 previous; exit 124", "1 installed previous"),
             (&INSTALL.replace("124", "1"), "1 installed previous"),
             (&INSTALL.replace("active", "error"), "1 installed previous"),
             (&INSTALL.replace("active", r#"'active: "IsConnecting":true'"#), "1 installed previous"),

@@ -19,9 +19,12 @@ if [ -z "$new" ]; then
 fi
 
 # systemd would wait forever for a daemon that hangs while it starts.
+has_timed_out=false
 starts() {
     timeout 180 "$new" setup >/dev/null && return
-    [ $? != 124 ] || echo "The new daemon has not started within 3 minutes." >&2
+    [ $? = 124 ] || return 1
+    has_timed_out=true
+    echo "The new daemon has not started within 3 minutes." >&2
     false
 }
 
@@ -58,19 +61,23 @@ kept=$previous.kept
 rm -f "$kept"
 [ ! -e "$previous" ] || ln "$previous" "$kept"
 
+return_to() {
+    "$1" setup --force >/dev/null 2>&1 || return
+    echo "The node runs its previous binary again." >&2
+    mv -f "$kept" "$previous" 2>/dev/null || [ -e "$kept" ] || rm -f "$previous"
+}
+
 code=0
 if ! { starts && unlock && keeps_running && is_in_cluster && reaches_leader; }; then
     code=1
     # The previous binary is only the one that has run until now if this attempt has replaced it.
     if [ "$new" != "$installed" ] && [ "$(digest_of "$installed")" = "$digest" ]; then
-        if "$previous" setup --force >/dev/null 2>&1 && unlock; then
-            echo "The node runs its previous binary again." >&2
-            mv -f "$kept" "$previous" 2>/dev/null || rm -f "$previous"
-        fi
-    else
-        # `setup` may have returned to the previous binary by itself.
-        unlock
+        return_to "$previous"
+    elif [ "$new" != "$installed" ] && $has_timed_out; then
+        # `setup` may have been on its own way back.
+        return_to "$installed"
     fi
+    unlock
 fi
 rm -f "$staged" "$kept"
 exit $code
