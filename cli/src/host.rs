@@ -134,7 +134,7 @@ fn run_daemon(mut args: skep_config::DaemonArgs, host: Option<String>) -> anyhow
             std::env::set_var(name, value);
         }
     }
-    // The users of containers must be able to read what the daemon creates for them. Private files name their modes.
+    // With a stricter umask, non-root users in containers could not read the files that the daemon creates for them.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     let set_log_level = daemon_log::init(&config.log_level, config.log_is_json)?;
     // A short scheduler time slice keeps the daemon responsive while containers use all CPUs.

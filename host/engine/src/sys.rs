@@ -170,7 +170,7 @@ pub(crate) fn reset_ignored_signals() {
     const SIGNAL_SET_LEN: usize = 8;
     let default_action = [0_u64; 4];
     for signal in [libc::SIGPIPE, libc::SIGHUP, libc::SIGINT, libc::SIGQUIT].into_iter().chain(THREAD_SIGNALS) {
-        // SAFETY: the kernel only reads its `struct sigaction`, which has 32 bytes. Zeros install no handler.
+        // SAFETY: the kernel only reads its `struct sigaction`, which has 32 bytes. All zeros mean `SIG_DFL`.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, &raw const default_action, 0_usize, SIGNAL_SET_LEN) };
     }
 }

@@ -47,7 +47,7 @@ pub(super) async fn recover(client: &Client, request: RecoverRequest, args: &Res
     operations::check(&ended)
 }
 
-/// Continues with the standby copies of several volumes. Those that work stay as they are, except with `--discard-data`.
+/// Restores several volumes from their standby copies. Skips healthy volumes, unless `--discard-data` is set.
 pub(super) async fn promote_standby_copies(
     client: &Client,
     names: &[String],

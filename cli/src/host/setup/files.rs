@@ -176,7 +176,7 @@ impl InstallLayout {
 
 /// The way back from the installation of a binary that does not start.
 pub(super) struct Fallback {
-    /// The binary to which a rollback returned before the installation. The broken one must not take its place.
+    /// The file at [`PREVIOUS`] before the installation. It is put back, so that no rollback installs the broken binary.
     older: Option<fs::File>,
 }
 

@@ -141,7 +141,7 @@ pub(crate) fn end_log_handover(tables: &Tables, tx: &mut Transaction, id: NodeId
     Outcome::Done
 }
 
-/// Removes a worker at once, for Docker's API. That has no option to give up data, so a node with data stays.
+/// Removes a worker at once, for Docker's API. Fails if the node has data, even with `force`.
 pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: bool) -> Result<Outcome, ControlError> {
     let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
     let refuse = |message: String| Err(ControlError::new(ControlErrorKind::Invalid, message));
