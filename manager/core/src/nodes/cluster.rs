@@ -7,7 +7,7 @@ use skep_model::{Cluster, ClusterSpec, NodeRole, SecretBytes, Timestamp};
 use skep_pki::{CaDigest, CaError, IssuerInfo, JoinToken, RootAuthority, UnlockKey};
 use skep_tables::{Tables, Transaction};
 
-use crate::outcome::{ControlError, Outcome};
+use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 
 /// The credentials that a swarm update rotates: the join tokens and the unlock key. Also holds the
 /// key of a new root CA, if the user gave one.
@@ -60,11 +60,22 @@ pub(crate) fn update(
         .retain(|token| !if token.role == NodeRole::Manager { rotate.manager } else { rotate.worker });
     cluster.unlock_key = match cluster.spec.encryption_config.auto_lock_managers {
         false => SecretBytes::default(),
-        true if rotate.unlock_key || cluster.unlock_key.is_empty() => UnlockKey::generate().expose(),
+        true if rotate.unlock_key || cluster.unlock_key.is_empty() => new_unlock_key(tables)?,
         true => cluster.unlock_key,
     };
     tx.update(cluster);
     Ok(Outcome::Done)
+}
+
+/// Fails during an upgrade: a manager unlocks its new daemon with the key that was valid when its installation began.
+fn new_unlock_key(tables: &Tables) -> Result<SecretBytes, ControlError> {
+    if super::reboots::current(tables).is_some_and(|(_, reboot)| reboot.is_upgrade()) {
+        return Err(ControlError::new(
+            ControlErrorKind::Conflict,
+            "cannot change the unlock key during an upgrade, because a manager would stay locked: see 'skep operation ls'",
+        ));
+    }
+    Ok(UnlockKey::generate().expose())
 }
 
 /// Returns the root CA to which the swarm rotates under the new `spec`. Returns `None` if `spec`

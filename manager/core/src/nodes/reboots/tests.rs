@@ -207,6 +207,28 @@ fn upgrade_takes_the_leader_last_and_moves_no_task() {
 }
 
 #[test]
+fn unlock_key_cannot_change_during_an_upgrade() {
+    let mut site = Site::new(3);
+    let lock = |site: &mut Site, rotate_unlock_key| {
+        let cluster = site.world.tables.cluster().unwrap();
+        let mut spec = cluster.spec.clone();
+        spec.encryption_config.auto_lock_managers = true;
+        site.execute(Command::UpdateCluster {
+            version: cluster.meta.version,
+            spec,
+            rotate_worker_token: false,
+            rotate_manager_token: false,
+            rotate_unlock_key,
+            root_key: SecretBytes::default(),
+        })
+    };
+    lock(&mut site, true).unwrap();
+    upgrade(&mut site, "a").unwrap();
+    assert!(lock(&mut site, true).unwrap_err().contains("during an upgrade"));
+    lock(&mut site, false).unwrap();
+}
+
+#[test]
 fn cluster_version_only_rises_once_the_last_node_keeps_its_new_binary() {
     let mut site = Site::new(3);
     let rises = |site: &Site| !crate::nodes::cluster_version::plan(&site.world.tables, site.world.now).is_empty();
