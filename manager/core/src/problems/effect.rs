@@ -17,8 +17,8 @@ pub enum Effect {
     PortDown,
     /// The cluster can bear fewer faults, and visitors may be sent to the wrong place.
     Infrastructure,
-    DataAtRisk,
     ServiceDown,
+    DataAtRisk,
     /// An application does not run its latest commit or release.
     NotUpdated,
     Other,
