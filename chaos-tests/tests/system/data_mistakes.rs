@@ -171,4 +171,9 @@ volumes: {data: {x-standby: {every: 1h}}, wal: {x-standby: {every: 1h}}}",
     shell.awaits("skep restore --format '{{.Kind}} {{.Volume}}'", "standby shop_wal");
     shell.fails("skep restore -p shop --from standby --yes", "nothing was restored");
     shell.prints("skep restore -p shop --from standby --yes --discard-data", "Restored shop_data, shop_wal");
+
+    for line in shell.ok("skep restore --format json 2>/dev/null").lines() {
+        let row: serde_json::Value = serde_json::from_str(line).unwrap();
+        assert!(!row["Size"].is_string(), "{row}");
+    }
 }

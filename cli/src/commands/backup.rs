@@ -19,7 +19,7 @@ use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
 use crate::confirmation::confirm;
 use crate::operations::{self, format_duration, print_escaped};
-use crate::output::{OutputArg, bytes, escape_controls, format_time, print_line, print_note, print_warning};
+use crate::output::{OutputArg, SizeCell, bytes, escape_controls, format_time, print_line, print_note, print_warning};
 use crate::watcher::DetachArg;
 
 pub(super) const BACKUPS_PATH: &str = "/skep/v1/backups";
@@ -196,7 +196,8 @@ async fn back_up(client: &Client, wait: DetachArg, request: BackupRequest) -> an
     }
     let ended = wait.watch(client, &started).await?;
     for backup in ended.iter().flat_map(|operation| &operation.backups) {
-        let BackupRow { id, volume, size, added, pause, .. } = BackupRow::new(backup, &OutputArg::default());
+        let BackupRow { id, volume, pause, .. } = BackupRow::new(backup, &OutputArg::default());
+        let [size, added] = [backup.size, backup.added].map(bytes);
         print_escaped(&match backup.volume.as_str() {
             "" => format!("Backed up the cluster's state as {id}: {size}, {added} added."),
             _ => format!("Backed up {volume} as {id}: {size}, {added} added, paused for {pause}."),
@@ -214,8 +215,8 @@ struct BackupRow {
     volume: String,
     replica: String,
     time: String,
-    size: String,
-    added: String,
+    size: SizeCell,
+    added: SizeCell,
     pause: String,
     cluster: String,
     state: &'static str,
@@ -228,8 +229,8 @@ impl BackupRow {
             volume: escape_controls(if backup.volume.is_empty() { CLUSTER_STATE } else { &backup.volume }),
             replica: escape_controls(&backup.replica),
             time: format.time(backup.time),
-            size: bytes(backup.size),
-            added: bytes(backup.added),
+            size: format.size(Some(backup.size)),
+            added: format.size(Some(backup.added)),
             pause: format_duration(backup.pause.duration()),
             cluster: escape_controls(&format!("{:.12}", backup.cluster)),
             state: if backup.is_damaged { "damaged" } else { "ok" },

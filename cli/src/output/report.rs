@@ -1,4 +1,4 @@
-//! The option `--format` of Skep's own commands, and the way in which they show times.
+//! The option `--format` of Skep's own commands, and the way in which they show times and sizes.
 
 use serde::Serialize;
 use skep_model::Timestamp;
@@ -36,6 +36,15 @@ impl OutputArg {
         }
     }
 
+    /// Formats a size for a row. `None` is a size that is not known.
+    pub(crate) fn size(&self, bytes: Option<u64>) -> SizeCell {
+        if self.is_json() {
+            SizeCell::Bytes(bytes)
+        } else {
+            SizeCell::Text(bytes.map(super::bytes).unwrap_or_default())
+        }
+    }
+
     /// Returns the printer for rows. As in Docker, JSON has one row on each line.
     pub(crate) fn list(&self) -> ListArgs {
         ListArgs::with_format(self.format.clone())
@@ -45,6 +54,14 @@ impl OutputArg {
     pub(crate) fn print(&self, object: &impl Serialize) -> anyhow::Result<()> {
         FormatArg { format: self.format.clone() }.print(object)
     }
+}
+
+/// A size in a row: `4096` in JSON, and `4.0KiB` in tables and templates.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(crate) enum SizeCell {
+    Bytes(Option<u64>),
+    Text(String),
 }
 
 /// Formats a time in the client's time zone: `2026-03-01 03:00:00 CET`.

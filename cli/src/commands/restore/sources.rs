@@ -8,7 +8,7 @@ use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
 use skep_model::Timestamp;
 use skep_model::managed_volume::CopyState;
 
-use crate::output::{OutputArg, bytes, escape_controls, time_since};
+use crate::output::{OutputArg, SizeCell, escape_controls, time_since};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
@@ -88,7 +88,7 @@ struct SourceRow {
     kind: SourceKind,
     age: String,
     time: String,
-    size: String,
+    size: SizeCell,
     note: String,
 }
 
@@ -104,7 +104,7 @@ pub(super) fn print(sources: &[Source], format: &OutputArg) -> anyhow::Result<()
         kind: source.kind,
         age: source.time.map_or_else(|| "unknown".to_owned(), time_since),
         time: source.time.map(|time| format.time(time)).unwrap_or_default(),
-        size: if source.size_bytes > 0 { bytes(source.size_bytes) } else { String::new() },
+        size: format.size(Some(source.size_bytes).filter(|&size| size > 0)),
         note: escape_controls(&source.notes.join(", ")),
     };
     let columns = [

@@ -9,7 +9,7 @@ use skep_model::managed_volume::CopyState;
 
 use super::copies::{VOLUMES_PATH, managed_volumes};
 use crate::client::Client;
-use crate::output::{OutputArg, ago, bytes, escape_controls, format_time, print_note};
+use crate::output::{OutputArg, SizeCell, ago, bytes, escape_controls, format_time, print_note};
 
 /// A table row of `skep volume trash`.
 #[derive(Serialize)]
@@ -19,7 +19,9 @@ struct TrashRow {
     id: String,
     volume: String,
     node: String,
-    size: String,
+    /// The role that the copy had before.
+    state: CopyState,
+    size: SizeCell,
     reason: String,
     since: String,
     until: String,
@@ -35,6 +37,7 @@ pub(super) async fn list(client: &Client, format: OutputArg) -> anyhow::Result<(
     entries.sort_by_key(|(volume, _, trash)| (trash.since, &volume.name, trash.state));
     let row = |(volume, copy, trash): (&ManagedVolume, &VolumeCopy, &Trash)| {
         let kind = match trash.state {
+            _ if !format.is_for_people() => "",
             CopyState::Standby => " (standby)",
             CopyState::Outdated => " (outdated)",
             _ => "",
@@ -43,7 +46,8 @@ pub(super) async fn list(client: &Client, format: OutputArg) -> anyhow::Result<(
             id: escape_controls(&trash.id),
             volume: escape_controls(&format!("{}{kind}", volume.name)),
             node: escape_controls(&copy.node),
-            size: if copy.size > 0 { bytes(copy.size) } else { String::new() },
+            state: trash.state,
+            size: format.size(Some(copy.size).filter(|&size| size > 0)),
             reason: trash.reason.as_str().to_owned(),
             since: format.time(trash.since),
             until: format.time(trash.until),
