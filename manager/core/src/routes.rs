@@ -138,6 +138,11 @@ pub(crate) fn update_settings(
             acme.directory
         )));
     }
+    // The CA would refuse the account, and so issue no certificate.
+    let has_domain = acme.email.split_once('@').is_some_and(|(user, domain)| !user.is_empty() && domain.contains('.'));
+    if !acme.email.is_empty() && (!has_domain || acme.email.contains([' ', ',', ':', '<'])) {
+        return Err(ControlError::invalid(format!("invalid contact {:?}: must be one e-mail address", acme.email)));
+    }
     if acme.eab_key_id.is_empty() != acme.eab_key.is_empty() {
         return Err(ControlError::invalid("external account binding needs both the key ID and the key"));
     }
