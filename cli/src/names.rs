@@ -44,10 +44,14 @@ impl<'a> Names<'a> {
         Self { client, application: Some(application), guesses: false, is_explicit: true }
     }
 
+    /// Returns the parameters of a query that say in which application the daemon looks for a name.
+    pub(crate) fn scope(&self) -> String {
+        let application = escape(self.application.as_deref().unwrap_or_default());
+        format!("application={application}{}", if self.is_explicit { "&ownOnly=1" } else { "" })
+    }
+
     fn path(&self, name: &str) -> String {
-        let application = self.application.as_deref().unwrap_or_default();
-        let scope = if self.is_explicit { "&ownOnly=1" } else { "" };
-        format!("/skep/v1/resolve?name={}&application={}{scope}", escape(name), escape(application))
+        format!("/skep/v1/resolve?name={}&{}", escape(name), self.scope())
     }
 
     pub(crate) async fn resolve(&self, name: &str) -> anyhow::Result<Target> {

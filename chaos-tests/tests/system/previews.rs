@@ -62,6 +62,8 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.fails("skep exec --env stagign web true", "put the option first");
     shop.ok("skep service create -d --name shop_other --replicas 0 busybox; echo a | skep secret create shop_other -");
     shop.fails("skep -p shop stop other", "application shop has no service other");
+    shop.fails("skep -p shop logs other", "application shop has no service other");
+    shop.fails("skep settings --acme-email ann", "must be one e-mail address");
     shop.fails("echo b | skep -p shop secret rotate other -", "application shop has no secret");
     shop.ok("skep service rm shop_other; skep secret rm shop_other");
     shop.ok("skep --env staging stop web; skep --env staging start web");

@@ -9,7 +9,7 @@ use skep_api_types::container::Container;
 use super::selection::ApplicationArg;
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
-use crate::names::{Target, full_name};
+use crate::names::{Names, Target, full_name};
 use crate::output::log_text::only_colours;
 use crate::output::{OutputArg, print_note};
 use crate::progress::for_each_object;
@@ -121,11 +121,7 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
             }
             // The logs of a service outlive it.
             unknown => {
-                let name = &match args.application.given()? {
-                    Some(owner) if !name.starts_with(&format!("{owner}_")) => format!("{owner}_{name}"),
-                    Some(_) | None => name.clone(),
-                };
-                let path = format!("{}&tail=0", logs_path(names.application.as_deref(), std::slice::from_ref(name)));
+                let path = format!("{}&tail=0", logs_path(&names, std::slice::from_ref(name)));
                 if client.send(Method::GET, &path).await.is_err() {
                     unknown?;
                     return container_logs(client, name, &query).await;
@@ -141,7 +137,7 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
     let number = |number: Option<u64>| number.map(|number| number.to_string()).unwrap_or_default();
     let path = format!(
         "{}&{query}&{}&context={}&release={}",
-        logs_path(names.application.as_deref(), &services),
+        logs_path(&names, &services),
         args.filter.query(),
         args.context.unwrap_or_default(),
         number(args.release)
@@ -163,12 +159,8 @@ pub(crate) async fn logs(client: &Client, args: LogsArgs) -> anyhow::Result<()> 
     printed.await.or_else(|error| if error.downcast_ref().is_some_and(is_closed_pipe) { Ok(()) } else { Err(error) })
 }
 
-fn logs_path(application: Option<&str>, services: &[String]) -> String {
-    format!(
-        "/skep/v1/logs?application={}&services={}",
-        escape(application.unwrap_or_default()),
-        escape(&services.join(","))
-    )
+fn logs_path(names: &Names<'_>, services: &[String]) -> String {
+    format!("/skep/v1/logs?{}&services={}", names.scope(), escape(&services.join(",")))
 }
 
 fn container_path(name: &str) -> String {

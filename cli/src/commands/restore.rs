@@ -184,9 +184,7 @@ async fn restore(
             backups::restore(client, request, args).await
         }
         SourceKind::Standby if volumes.len() > 1 => copies::promote_standby_copies(client, &volumes, args).await,
-        SourceKind::Standby | SourceKind::Outdated => {
-            copies::promote(client, &first.volume, &first.id, args).await.map(drop)
-        }
+        SourceKind::Standby | SourceKind::Outdated => copies::promote(client, &first.volume, &first.id, args).await,
         SourceKind::Trash => {
             // Without an ID, the leader prefers the data to its standby copy, and refuses any other choice.
             let id = if kind.is_some() { String::new() } else { first.id.clone() };

@@ -183,6 +183,16 @@ pub struct PromoteRequest {
     pub force: bool,
 }
 
+/// A request to make the standby copies of volumes current, with those of the other volumes of their tasks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+pub struct FailoverRequest {
+    pub volumes: Vec<String>,
+    /// Whether to include the volumes whose node is ready. They are skipped otherwise.
+    pub force: bool,
+}
+
 /// A request to put the copies of volumes into the trash, or to delete them. Their backups stay.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -211,7 +221,7 @@ pub struct RecoverRequest {
     pub id: String,
 }
 
-/// A copy that a [`RecoverRequest`] would make current.
+/// A copy that a [`RecoverRequest`] or a [`FailoverRequest`] would make current.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]

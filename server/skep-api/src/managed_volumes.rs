@@ -11,7 +11,7 @@ use skep_http::json::{JsonBody, parse};
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::managed_volumes::{
     Catalog, CopySelection, RecoveredCopy, TRASH_ID_LEN, VolumeCommand, backup_plan, bind_mounts, directories,
-    policies, recovered_copies, requested_plan, reverted_to,
+    policies, promoted_standby_copies, recovered_copies, requested_plan, reverted_to,
 };
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::{CopyState, TRASH_PERIOD, Trash, VolumeCopy};
@@ -193,17 +193,32 @@ pub(super) async fn remove(state: State, caller: Caller, body: JsonBody) -> Resu
 pub(super) async fn plan_recovery(state: State, body: JsonBody) -> Result<Json<Vec<api::RecoveredCopy>>, ApiError> {
     let api::RecoverRequest { volumes, id } = parse(&body)?;
     let tables = state.swarm.manager().await?.read().await?;
-    let describe = |RecoveredCopy { volume, copy, replaced }: RecoveredCopy<'_>| api::RecoveredCopy {
-        volume: volume.to_owned(),
-        copy: describe_copy(&tables, copy),
-        replaced: replaced.map(|copy| describe_copy(&tables, copy)),
-    };
-    Ok(Json(recovered_copies(&tables, &volumes, &id)?.into_iter().map(describe).collect()))
+    Ok(Json(recovered_copies(&tables, &volumes, &id)?.iter().map(|entry| describe_recovery(&tables, entry)).collect()))
+}
+
+fn describe_recovery(tables: &Tables, entry: &RecoveredCopy<'_>) -> api::RecoveredCopy {
+    api::RecoveredCopy {
+        volume: entry.volume.to_owned(),
+        copy: describe_copy(tables, entry.copy),
+        replaced: entry.replaced.map(|copy| describe_copy(tables, copy)),
+    }
 }
 
 pub(super) async fn recover(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
     let api::RecoverRequest { volumes, id } = parse(&body)?;
     start(&state, &caller, VolumeCommand::Recover { volumes, id }).await
+}
+
+pub(super) async fn plan_failover(state: State, body: JsonBody) -> Result<Json<Vec<api::RecoveredCopy>>, ApiError> {
+    let api::FailoverRequest { volumes, force } = parse(&body)?;
+    let tables = state.swarm.manager().await?.read().await?;
+    let groups = promoted_standby_copies(&tables, &volumes, force)?;
+    Ok(Json(groups.iter().flatten().map(|entry| describe_recovery(&tables, entry)).collect()))
+}
+
+pub(super) async fn fail_over(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
+    let api::FailoverRequest { volumes, force } = parse(&body)?;
+    start(&state, &caller, VolumeCommand::PromoteStandbyCopies { volumes, force }).await
 }
 
 /// How long `accept` waits for a missing directory. A node looks for it every two seconds.

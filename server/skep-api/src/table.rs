@@ -335,6 +335,12 @@ routes! {
     delete "/users/{name}" => users::remove [];
     /// Continues with the copies of volumes whose disks have returned to an earlier state.
     post "/volume-acceptances" => managed_volumes::accept [body: api::managed_volume::AcceptRequest];
+    /// Starts to make the standby copies of several volumes current.
+    post "/volume-failovers" => managed_volumes::fail_over
+        [body: api::managed_volume::FailoverRequest, returns: api::volume_operation::Started];
+    /// Returns the copies that a failover would make current.
+    post "/volume-failovers/plan" => managed_volumes::plan_failover
+        [body: api::managed_volume::FailoverRequest, returns: Vec<api::managed_volume::RecoveredCopy>];
     /// Starts to make copies in the trash current again.
     post "/volume-recoveries" => managed_volumes::recover
         [body: api::managed_volume::RecoverRequest, returns: api::volume_operation::Started];

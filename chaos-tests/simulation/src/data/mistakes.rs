@@ -57,7 +57,7 @@ pub(super) async fn revert_disk(cluster: &Cluster) -> Result<(), String> {
     // The standby copy must outlast any choice.
     let standby = copy_in(&tables, CopyState::Standby);
     let command = match rand::random_range(0..3) {
-        0 if standby.is_some() => VolumeCommand::Promote { volume: VOLUME.into(), copy: None, force: false },
+        0 if standby.is_some() => VolumeCommand::PromoteStandbyCopies { volumes: vec![VOLUME.into()], force: false },
         1 => restore(),
         _ => {
             storage.choose(Some((held.node, held.id)));

@@ -3,9 +3,9 @@
 use std::time::SystemTime;
 
 use skep_api_types::managed_volume::{
-    AcceptRequest, ManagedVolume, PromoteRequest, RecoverRequest, RecoveredCopy, VolumeCopy,
+    AcceptRequest, FailoverRequest, ManagedVolume, PromoteRequest, RecoverRequest, RecoveredCopy, VolumeCopy,
 };
-use skep_api_types::volume_operation::VolumeOperation;
+use skep_api_types::volume_operation::{Started, VolumeOperation};
 use skep_model::Timestamp;
 use skep_model::managed_volume::CopyState;
 
@@ -17,6 +17,7 @@ use crate::confirmation::confirm;
 use crate::operations::{self, format_duration, print_escaped};
 use crate::output::{escape_controls, format_time, print_note, print_warning};
 
+const FAILOVERS_PATH: &str = "/skep/v1/volume-failovers";
 const RECOVERIES_PATH: &str = "/skep/v1/volume-recoveries";
 
 /// Brings copies back from the trash.
@@ -53,69 +54,85 @@ pub(super) async fn promote_standby_copies(
     names: &[String],
     args: &RestoreArgs,
 ) -> anyhow::Result<()> {
-    anyhow::ensure!(!args.wait.detach, "name one volume, or leave out --detach");
-    let mut restored = Vec::new();
-    for name in names {
-        // The volumes of one task return together.
-        if restored.contains(name) {
-            continue;
-        }
-        let volume: ManagedVolume = client.get(&format!("{VOLUMES_PATH}/{}", escape(name))).await?;
-        let works = volume
-            .copies_in(CopyState::Current)
-            .any(|copy| copy.is_recorded && copy.is_on_ready_node() && !copy.is_reverted);
-        if works && !args.discard_data {
-            print_note(escape_controls(&format!("Volume {name} stays as it is, because its node is up.")));
-            continue;
-        }
-        let copy = volume.copies_in(CopyState::Standby).next();
-        let copy = copy.ok_or_else(|| anyhow::anyhow!("volume {name} no longer has a standby copy"))?;
-        restored.extend(promote(client, name, &copy.id, args).await?);
+    let mut request = FailoverRequest { volumes: names.to_vec(), force: args.discard_data };
+    let plan: Vec<RecoveredCopy> = client.post_json(&format!("{FAILOVERS_PATH}/plan"), &request).await?;
+    // If another node fails during the question, its volumes must not be included.
+    request.volumes = plan.iter().map(|entry| entry.volume.clone()).collect();
+    for name in names.iter().filter(|name| !request.volumes.contains(name)) {
+        print_note(escape_controls(&format!("Volume {name} stays as it is, because its node is up.")));
     }
-    anyhow::ensure!(!restored.is_empty(), "nothing was restored: --discard-data gives up the latest writes");
-    Ok(())
+
+    let mut question = Vec::new();
+    for RecoveredCopy { volume, copy, replaced } in &plan {
+        let volume: ManagedVolume = client.get(&format!("{VOLUMES_PATH}/{}", escape(volume))).await?;
+        print_loss(&volume, copy, replaced.as_ref());
+        question.push(describe_replacement(&volume.name, replaced.as_ref()));
+    }
+    confirm(args.yes, &question.join("\n"))?;
+
+    let watch = TrashWatch::of(&managed_volumes(client).await?);
+    await_promotion(client, &client.post_json(FAILOVERS_PATH, &request).await?, watch, args).await
 }
 
-/// Continues with the standby or outdated copy `id` of a volume. Returns the names of all volumes that this has restored.
-pub(super) async fn promote(client: &Client, name: &str, id: &str, args: &RestoreArgs) -> anyhow::Result<Vec<String>> {
+/// Continues with the standby or outdated copy `id` of a volume.
+pub(super) async fn promote(client: &Client, name: &str, id: &str, args: &RestoreArgs) -> anyhow::Result<()> {
     let path = format!("{VOLUMES_PATH}/{}", escape(name));
     let volume: ManagedVolume = client.get(&path).await?;
-    let copy = volume.copies.iter().find(|copy| copy.id == id);
     let current = volume.copies_in(CopyState::Current).find(|copy| copy.is_recorded);
+    let works = current.is_some_and(|copy| copy.is_on_ready_node() && !copy.is_reverted);
     // In the other cases, the daemon refuses the request and says why.
-    if let Some(copy) =
-        copy.filter(|_| args.discard_data || !current.is_some_and(|it| it.is_on_ready_node() && !it.is_reverted))
+    if let Some(copy) = volume.copies.iter().find(|copy| copy.id == id)
+        && (args.discard_data || !works)
     {
-        print_note(escape_controls(&describe_loss(copy, current, Timestamp::from_system(SystemTime::now()))));
-        for other in volume.copies_in(CopyState::Outdated).filter(|other| other.data_time > copy.data_time) {
-            print_warning(escape_controls(&format!("the copy on {} is newer: see 'skep restore {name}'", other.node)));
-        }
-        if let Some(time) = volume.last_backup.filter(|time| Some(*time) > copy.data_time) {
-            print_warning(format!("the backup from {} is newer: see 'skep restore {name}'", format_time(time)));
-        }
-        if let Some(lost) = current.filter(|copy| !copy.is_on_ready_node() && !volume.is_exclusive) {
-            print_warning(format!(
-                "the service is not exclusive, so it may still run on {}: make sure that this host is off",
-                escape_controls(&lost.node)
-            ));
-        }
-        let mut place = current.map(|current| format!(" {}", describe_place(current))).unwrap_or_default();
-        if let Some(reverted) = current.filter(|current| current.is_reverted) {
-            place += &format!(", which is from {}", describe_age(reverted.data_time));
-        }
-        confirm(args.yes, &format!("This replaces the current data of volume {name}{place}."))?;
+        print_loss(&volume, copy, current);
+        confirm(args.yes, &describe_replacement(name, current))?;
     }
+
     let watch = TrashWatch::of(&managed_volumes(client).await?);
     let request = PromoteRequest { copy: Some(id.to_owned()), force: args.discard_data };
-    let started = client.post_json(&format!("{path}/promote"), &request).await?;
-    let ended = args.wait.watch(client, &started).await?;
+    await_promotion(client, &client.post_json(&format!("{path}/promote"), &request).await?, watch, args).await
+}
+
+/// Prints what is lost if `copy` replaces `current`, and warns about newer copies.
+fn print_loss(volume: &ManagedVolume, copy: &VolumeCopy, current: Option<&VolumeCopy>) {
+    let name = &volume.name;
+    let loss = describe_loss(copy, current, Timestamp::from_system(SystemTime::now()));
+    print_note(escape_controls(&format!("{name}: {loss}")));
+    for other in volume.copies_in(CopyState::Outdated).filter(|other| other.data_time > copy.data_time) {
+        print_warning(escape_controls(&format!("the copy on {} is newer: see 'skep restore {name}'", other.node)));
+    }
+    if let Some(time) = volume.last_backup.filter(|time| Some(*time) > copy.data_time) {
+        print_warning(format!("the backup from {} is newer: see 'skep restore {name}'", format_time(time)));
+    }
+    if let Some(lost) = current.filter(|copy| !copy.is_on_ready_node() && !volume.is_exclusive) {
+        print_warning(format!(
+            "the service is not exclusive, so it may still run on {}: make sure that this host is off",
+            escape_controls(&lost.node)
+        ));
+    }
+}
+
+fn describe_replacement(name: &str, current: Option<&VolumeCopy>) -> String {
+    let mut place = current.map(|current| format!(" {}", describe_place(current))).unwrap_or_default();
+    if let Some(reverted) = current.filter(|current| current.is_reverted) {
+        place += &format!(", which is from {}", describe_age(reverted.data_time));
+    }
+    format!("This replaces the current data of volume {name}{place}.")
+}
+
+async fn await_promotion(
+    client: &Client,
+    started: &Started,
+    watch: TrashWatch,
+    args: &RestoreArgs,
+) -> anyhow::Result<()> {
+    let ended = args.wait.watch(client, started).await?;
     for VolumeOperation { volumes, node, .. } in operations::succeeded(&ended) {
         print_escaped(&format!("Restored {} from the copy on {node}.", volumes.join(", ")))?;
     }
     ended.iter().try_for_each(operations::print_left_directories)?;
     watch.report(client, ended.iter().flat_map(|operation| &operation.volumes)).await;
-    operations::check(&ended)?;
-    Ok(ended.into_iter().flat_map(|operation| operation.volumes).collect())
+    operations::check(&ended)
 }
 
 /// Continues with the data on disks that have returned to an earlier state.

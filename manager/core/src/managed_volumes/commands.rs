@@ -100,6 +100,12 @@ pub enum VolumeCommand {
         volume: String,
         new_name: String,
     },
+    /// Makes the standby copies of several volumes current, in one batch. See [`promoted_standby_copies`].
+    PromoteStandbyCopies {
+        volumes: Vec<String>,
+        /// Whether to include the volumes whose current copy is on a node that is ready.
+        force: bool,
+    },
 }
 
 /// The copies of a volume that a command deletes.
@@ -190,6 +196,11 @@ pub(crate) fn execute(
             vec![Request::Move { volume, from, to, rate, is_return: false }]
         }
         VolumeCommand::Promote { volume, copy, force } => vec![promotion(tables, &volume, copy, force)?],
+        VolumeCommand::PromoteStandbyCopies { volumes, force } => {
+            let groups = promoted_standby_copies(tables, &volumes, force)?;
+            let first = groups.iter().filter_map(|group| group.first());
+            first.map(|entry| Request::Promote { volume: entry.volume.to_owned(), copy: entry.copy.id }).collect()
+        }
         VolumeCommand::SetTarget { location, key } => {
             let known = || target(tables).map_or_else(new_key, |target| target.key.clone());
             vec![Request::SetTarget { location, key: if key.is_empty() { known() } else { key }, must_exist: false }]
@@ -248,11 +259,7 @@ fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Re
             )));
         }
     };
-    let is_ready = |copy: &&VolumeCopy| {
-        tables.nodes.get(copy.node).is_some_and(|node| node.status.state == NodeState::Ready)
-            && reverted::reverted_to(tables, copy).is_none()
-    };
-    match only_copy(volume).filter(is_ready) {
+    match working_copy(tables, volume) {
         Some(current) if !force => Err(ControlError::invalid(format!(
             "the current copy of volume {name} is on node {}, which is up: 'skep volume move' loses no data. To give \
              up the latest writes, add --discard-data",
@@ -262,12 +269,55 @@ fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Re
     }
 }
 
-/// A copy in the trash that a command would make current.
+/// Returns the current copy of a volume if its node is ready, and its disk has not returned to an earlier state.
+fn working_copy<'a>(tables: &Tables, volume: &'a ManagedVolume) -> Option<&'a VolumeCopy> {
+    only_copy(volume).filter(|copy| {
+        tables.nodes.get(copy.node).is_some_and(|node| node.status.state == NodeState::Ready)
+            && reverted::reverted_to(tables, copy).is_none()
+    })
+}
+
+/// Returns the copies that [`VolumeCommand::PromoteStandbyCopies`] would make current, in groups that belong together.
+/// Without `force`, it skips the volumes that work, and fails if all of them do.
+pub fn promoted_standby_copies<'a>(
+    tables: &'a Tables,
+    volumes: &[String],
+    force: bool,
+) -> Result<Vec<Vec<RecoveredCopy<'a>>>, ControlError> {
+    let mut groups: Vec<Vec<RecoveredCopy<'a>>> = Vec::new();
+    for name in volumes {
+        let volume = find(tables, name)?;
+        let is_included = groups.iter().flatten().any(|entry| entry.volume == name);
+        if is_included || !force && working_copy(tables, volume).is_some() {
+            continue;
+        }
+        let Some(standby) = volume.copies_in(CopyState::Standby).next() else {
+            return Err(ControlError::invalid(format!("volume {name} has no standby copy: see 'skep restore {name}'")));
+        };
+        let twins = start::with_twins(tables, volume, standby).into_iter();
+        groups.push(twins.map(|(volume, copy)| RecoveredCopy::new(volume, copy)).collect::<Result<_, _>>()?);
+    }
+    if groups.is_empty() {
+        return Err(ControlError::invalid(
+            "nothing was restored, because the nodes of these volumes are up: --discard-data gives up the latest writes",
+        ));
+    }
+    Ok(groups)
+}
+
+/// A copy that a command would make current.
 #[derive(Debug)]
 pub struct RecoveredCopy<'a> {
     pub volume: &'a str,
     pub copy: &'a VolumeCopy,
     pub replaced: Option<&'a VolumeCopy>,
+}
+
+impl<'a> RecoveredCopy<'a> {
+    fn new(volume: &'a ManagedVolume, copy: &'a VolumeCopy) -> Result<Self, ControlError> {
+        let replaced = start::promotion_replaces(volume, copy).map_err(ControlError::invalid)?;
+        Ok(Self { volume: &volume.name, copy, replaced })
+    }
 }
 
 /// Returns the copies that [`VolumeCommand::Recover`] would make current. `id` is the start of a [`TrashId`], or
@@ -278,11 +328,7 @@ pub fn recovered_copies<'a>(
     id: &str,
 ) -> Result<Vec<RecoveredCopy<'a>>, ControlError> {
     let entries = trash::select(tables, volumes, id)?.into_iter().flatten();
-    let describe = |entry: trash::Entry<'a>| {
-        let replaced = start::promotion_replaces(entry.volume, entry.copy).map_err(ControlError::invalid)?;
-        Ok(RecoveredCopy { volume: &entry.volume.name, copy: entry.copy, replaced })
-    };
-    entries.map(describe).collect()
+    entries.map(|entry| RecoveredCopy::new(entry.volume, entry.copy)).collect()
 }
 
 /// Ends the operation `id` and its parts, as far as they have not replaced a copy yet.

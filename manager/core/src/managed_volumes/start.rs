@@ -148,7 +148,7 @@ fn prepare_standby(tables: &Tables, name: &str) -> Result<Start, ControlError> {
 }
 
 /// Returns a standby, outdated or trashed copy and those that were made with it, each with its volume.
-fn with_twins<'a>(
+pub(super) fn with_twins<'a>(
     tables: &'a Tables,
     volume: &'a ManagedVolume,
     copy: &'a VolumeCopy,

@@ -134,6 +134,8 @@ fn subject(path: &str, body: &[u8]) -> Option<String> {
         let skep_api_types::node::RebootRequest { nodes, all, options } = parse(body).ok()?;
         let nodes = if all { "--all".to_owned() } else { nodes.join(" ") };
         return Some(if options.command.is_empty() { nodes } else { format!("{nodes} -- {}", options.command) });
+    } else if path.ends_with("/volume-failovers") {
+        return Some(parse::<skep_api_types::managed_volume::FailoverRequest>(body).ok()?.volumes.join(" "));
     } else if path.ends_with("/volume-removals") {
         return Some(parse::<skep_api_types::managed_volume::RemoveRequest>(body).ok()?.volumes.join(" "));
     }

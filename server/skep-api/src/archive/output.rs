@@ -32,6 +32,9 @@ pub(crate) struct OutputParams {
     application: String,
     /// Names of services or replicas, separated by commas. They are full names, or short names in `application`.
     services: String,
+    /// Whether `services` can only name the services of `application`.
+    #[serde(rename = "ownOnly")]
+    own_only: String,
     /// If set, only the task with this ID is selected.
     task: String,
     /// If set, only the lines of this release of the application are selected.
@@ -64,18 +67,21 @@ impl OutputParams {
             let task = Some(self.task.clone()).filter(|id| !id.is_empty());
             return Ok(Selection { kind: LogKind::Git, application, task, ..Selection::default() });
         }
+        let is_own_only = is_on(&self.own_only) && !self.services.is_empty();
+        let is_in_scope = |(owner, _): &ServiceName| sees(owner) && (!is_own_only || *owner == self.application);
         let mut known = existing(tables);
-        known.retain(|(application, _)| sees(application));
+        known.retain(is_in_scope);
         let resolved = match self.resolve(&known) {
             Ok(resolved) => resolved,
             Err(_) => {
-                known.extend(archived(state, tables).await.filter(|(application, _)| sees(application)));
+                known.extend(archived(state, tables).await.filter(is_in_scope));
                 self.resolve(&known)?
             }
         };
         let mut selection = Selection {
             kind: LogKind::Output,
-            application: Some(self.application.clone()).filter(|name| !name.is_empty() && resolved.is_empty()),
+            application: Some(self.application.clone())
+                .filter(|name| !name.is_empty() && (resolved.is_empty() || is_own_only)),
             services: resolved.iter().map(|((_, service), replica)| (service.clone(), *replica)).collect(),
             task: Some(self.task.clone()).filter(|id| !id.is_empty()),
             periods: None,

@@ -164,6 +164,26 @@ fn standby_copy_is_only_used_after_a_promotion() {
 }
 
 #[test]
+fn one_command_promotes_the_standby_copies_of_lost_volumes_only() {
+    let mut lab = with_standby(None);
+    let mut blog = spec("blog", 1, None);
+    Arc::make_mut(&mut blog.task_template).container.mounts[0].source = "posts".into();
+    let standby = StandbyPolicy { every: Nanos::from_secs(60), max_pause: None, failover_max_loss: None };
+    blog.volume_policies.push(VolumePolicy { volume: "posts".into(), backup: None, standby: Some(standby) });
+    lab.create(blog).unwrap();
+    let posts = |lab: &Lab| lab.volume("posts").copies_in(CopyState::Current).next().map(|copy| (copy.node, copy.id));
+    let before = posts(&lab).unwrap();
+    assert_ne!(before.0, node(2));
+
+    let command = VolumeCommand::PromoteStandbyCopies { volumes: vec!["posts".into(), "data".into()], force: false };
+    assert!(lab.run(command.clone()).unwrap_err().contains("nothing was restored"));
+    lab.remove_node(2, true).unwrap();
+    lab.run(command).unwrap();
+    assert!(lab.copies("data").contains("n1:Current"), "{}", lab.copies("data"));
+    assert_eq!(posts(&lab), Some(before));
+}
+
+#[test]
 fn standby_copy_survives_its_service_while_the_current_copy_is_out_of_reach() {
     let mut lab = with_standby(None);
     lab.set_state(2, NodeState::Down);
