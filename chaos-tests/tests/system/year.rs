@@ -42,7 +42,7 @@ services:
     healthcheck: {test: [CMD, "true"], interval: 5s, timeout: 30s}
     deploy: {update_config: {monitor: 100ms}}
     volumes: ["data:/data"]
-  report: {image: busybox, command: date, x-schedule: "0 3 1 1 *"}
+  report: {image: busybox, command: date, x-schedule: "${IN_A_YEAR}"}
 volumes: {data: {}}
 "#;
 const DOCKERFILE: &str = "FROM busybox\nCOPY order /w/cgi-bin/\nRUN chmod +x /w/cgi-bin/order; head -c 500000 /dev/urandom >/code\nCMD [\"httpd\", \"-f\", \"-h\", \"/w\"]";
@@ -65,6 +65,8 @@ fn everything_levels_off() {
     for (name, text) in [("compose.yaml", COMPOSE), ("Dockerfile", DOCKERFILE), ("order", ORDER)] {
         shop.write(name, text);
     }
+    // The job cannot be triggered during a scheduled run, so it must not be due before the last day has ended.
+    shop.ok("date -u +'IN_A_YEAR=%-M %-H %-d %-m *' | tee .env .env.preview");
     shop.ok("skep up; skep backup init $PWD/../backups; skep preview settings --domain preview.test");
 
     shop.ok(CHECKED);
