@@ -65,7 +65,7 @@ fn everything_levels_off() {
     for (name, text) in [("compose.yaml", COMPOSE), ("Dockerfile", DOCKERFILE), ("order", ORDER)] {
         shop.write(name, text);
     }
-    // The job cannot be triggered during a scheduled run, so it must not be due before the last day has ended.
+    // Schedule the job for the day after the test. During a scheduled run, `service trigger` would fail.
     shop.ok("date -u +'IN_A_YEAR=%-M %-H %-d %-m *' | tee .env .env.preview");
     shop.ok("skep up; skep backup init $PWD/../backups; skep preview settings --domain preview.test");
 
