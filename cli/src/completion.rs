@@ -13,7 +13,7 @@ use skep_model::owner::NAMESPACE_LABEL;
 
 use crate::Cli;
 use crate::client::{Client, ConnectionArgs};
-use crate::commands::volume::copies::managed_volumes;
+use crate::commands::volume::copies::visible_volumes;
 use crate::converge::release::short_name;
 use crate::names::current_application;
 
@@ -171,7 +171,7 @@ async fn names(client: &Client, kind: Kind) -> anyhow::Result<Vec<String>> {
         Kind::Service => services().await?.into_iter().map(|service| service.spec.name).collect(),
         Kind::Volume => {
             let local: skep_api_types::volume::VolumeList = client.get("/volumes").await?;
-            let managed = managed_volumes(client).await.unwrap_or_default();
+            let managed = visible_volumes(client).await.unwrap_or_default();
             local.volumes.into_iter().map(|it| it.name).chain(managed.into_iter().map(|it| it.name)).collect()
         }
     })

@@ -68,6 +68,7 @@ fn wrong_restore_and_removed_volumes_are_undone() {
 
     let question = host.fails(&["restore", "shop_data", "--from", "backup"]);
     assert!(["ago)", "replaces volume shop_wal on n1", "--yes"].iter().all(|it| question.contains(it)), "{question}");
+    assert!(host.fails(&["--node", "n1", "restore", "shop_data", "--from", "backup"]).contains("replaces volume"));
     run_and_undo(host, &["restore", "--yes", "shop_data", "--from", "backup"], || await_content(host, "old"));
     await_content(host, "new");
 
@@ -150,6 +151,7 @@ fn server_that_returns_from_a_snapshot_waits_for_a_choice() {
     await_content(manager, "new");
     assert_eq!(manager.ok(&["exec", "shop_db", "cat", "/data/starts"]), "start\nstart\n");
     assert!(manager.ok(&["volume", "trash"]).contains("replaced by another copy"));
+    assert!(manager.fails(&["--node", "n1", "volume", "rm", "--trash", "shop_data"]).contains("use --on"));
     manager.fails(&["volume", "rm", "--yes", "--trash", "--on", "n1", "shop_data"]);
     manager.ok(&["volume", "rm", "--yes", "--trash", "--on", "n2", "shop_data"]);
     await_content(manager, "new");
@@ -164,12 +166,15 @@ fn application_returns_to_the_standby_copies_of_all_its_volumes() {
     shell.write(
         "compose.yaml",
         "name: shop
-services: {db: {image: busybox, init: true, command: sleep 999, volumes: ['data:/data', 'wal:/wal']}}
-volumes: {data: {x-standby: {every: 1h}}, wal: {x-standby: {every: 1h}}}",
+services:
+  db: {image: busybox, init: true, command: sleep 999, volumes: ['data:/data', 'wal:/wal']}
+  web: {image: busybox, init: true, command: sleep 999, volumes: ['uploads:/uploads']}
+volumes: {data: {x-standby: {every: 1h}}, wal: {x-standby: {every: 1h}}, uploads: {}}",
     );
     shell.ok("skep up");
     shell.awaits("skep restore --format '{{.Kind}} {{.Volume}}'", "standby shop_wal");
     shell.fails("skep restore -p shop --from standby --yes", "nothing was restored");
+    shell.fails("skep restore -p shop --from standby --discard-data", "shop_uploads has no standby copy");
     shell.prints("skep restore -p shop --from standby --yes --discard-data", "Restored shop_data, shop_wal");
 
     for line in shell.ok("skep restore --format json 2>/dev/null").lines() {

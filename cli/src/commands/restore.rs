@@ -11,15 +11,15 @@ use anyhow::{bail, ensure};
 use clap::ValueEnum as _;
 use clap::builder::NonEmptyStringValueParser;
 use skep_api_types::backup::{BackupList, RestoreRequest};
-use skep_api_types::managed_volume::{ManagedVolumeList, RecoverRequest};
+use skep_api_types::managed_volume::RecoverRequest;
 
 use self::sources::{Source, SourceKind};
 use super::backup::{BACKUPS_PATH, print_state};
 use super::selection::ApplicationArg;
-use super::volume::copies::VOLUMES_PATH;
+use super::volume::copies::managed_volumes;
 use crate::client::Client;
 use crate::confirmation::ask;
-use crate::output::{OutputArg, print_note};
+use crate::output::{OutputArg, escape_controls, print_note, print_warning};
 use crate::watcher::DetachArg;
 
 // Empty values are errors: an unset variable in a script must not select other data, or turn a copy into a replacement.
@@ -107,7 +107,7 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs) -> anyhow::Result<()
 }
 
 async fn find_sources(client: &Client, args: &RestoreArgs, list: &BackupList) -> anyhow::Result<(Scope, Vec<Source>)> {
-    let ManagedVolumeList { mut volumes, .. } = client.get(VOLUMES_PATH).await?;
+    let mut volumes = managed_volumes(client).await?;
     let application = args.application.given()?;
     if let Some(name) = &application {
         volumes.retain(|volume| volume.application.eq_ignore_ascii_case(name));
@@ -178,6 +178,9 @@ async fn restore(
         "--as, --on and --only work with backups only"
     );
     let volumes = Vec::from_iter(BTreeSet::from_iter(chosen.iter().map(|source| source.volume.clone())));
+    if kind == Some(SourceKind::Standby) {
+        warn_about_missing_standby_copies(client, &scope, &volumes).await?;
+    }
     match first.kind {
         SourceKind::Backup => {
             let request = RestoreRequest { volume: Some(first.volume.clone()), backup: first.id.clone(), ..request };
@@ -192,4 +195,20 @@ async fn restore(
         }
         SourceKind::Disk => copies::accept(client, volumes, args).await,
     }
+}
+
+/// Warns about the volumes of services that are in `scope`, but not among `restored`.
+async fn warn_about_missing_standby_copies(client: &Client, scope: &Scope, restored: &[String]) -> anyhow::Result<()> {
+    for volume in managed_volumes(client).await? {
+        let is_in_scope = match scope {
+            Scope::Volume(_) => false,
+            Scope::Application(name) => volume.application.eq_ignore_ascii_case(name),
+            Scope::Cluster => true,
+        };
+        if is_in_scope && !volume.services.is_empty() && !restored.contains(&volume.name) {
+            let name = escape_controls(&volume.name);
+            print_warning(format!("volume {name} has no standby copy, and is not restored: see 'skep restore {name}'"));
+        }
+    }
+    Ok(())
 }

@@ -153,8 +153,7 @@ pub(super) async fn accept(client: &Client, names: Vec<String>, args: &RestoreAr
             }
         }
     }
-    // Without such a copy, the daemon refuses the request and says why.
-    confirm(args.yes || question.is_empty(), &question.join("\n"))?;
+    confirm(args.yes, &question.join("\n"))?;
     let watch = TrashWatch::of(&all);
     client.update("/skep/v1/volume-acceptances", &AcceptRequest { volumes: names.clone() }).await?;
     print_escaped(&format!("The services of {} start on the data of their disk.", names.join(", ")))?;

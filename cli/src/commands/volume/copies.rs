@@ -13,9 +13,14 @@ use crate::output::{Filters, FormatArg, ListArgs, ago, bytes, escape_controls};
 
 pub(crate) const VOLUMES_PATH: &str = "/skep/v1/volumes";
 
-/// Returns the volumes of all nodes. Returns none if the daemon is not a manager, or if the user has
-/// selected one node with `--node`.
+/// Returns the volumes of all nodes. Fails if the daemon is not a manager.
 pub(crate) async fn managed_volumes(client: &Client) -> anyhow::Result<Vec<ManagedVolume>> {
+    Ok(client.get::<ManagedVolumeList>(VOLUMES_PATH).await?.volumes)
+}
+
+/// Like [`managed_volumes`], for commands that also work on a single host. Returns none if the daemon is not a manager,
+/// or with `--node`. So an empty list does not mean that there is no data to lose.
+pub(crate) async fn visible_volumes(client: &Client) -> anyhow::Result<Vec<ManagedVolume>> {
     if client.has_node() || !client.get::<Info>("/info").await?.swarm.control_available {
         return Ok(Vec::new());
     }
@@ -74,7 +79,7 @@ pub(super) async fn list(client: &Client, list: &ListArgs) -> anyhow::Result<()>
     let nodes = if list.is_quiet() { "" } else { "&nodes=all" };
     let VolumeList { mut volumes, .. } = client.get(&format!("/volumes?{query}{nodes}")).await?;
     // Without a leader, the list has only the volumes of this node.
-    let named = if list.is_quiet() { Vec::new() } else { managed_volumes(client).await.unwrap_or_default() };
+    let named = if list.is_quiet() { Vec::new() } else { visible_volumes(client).await.unwrap_or_default() };
     // No node reports a volume whose copies are all older or lost.
     for found in named.iter().filter(|found| found.is_recorded() && query == Filters::default().query()) {
         if volumes.iter().all(|volume| volume.name != found.name) {
@@ -109,7 +114,7 @@ pub(super) async fn list(client: &Client, list: &ListArgs) -> anyhow::Result<()>
 
 /// Prints the fields of Docker's API for a volume of this node, and the cluster's record.
 pub(super) async fn inspect(client: &Client, names: &[String], format: &FormatArg) -> anyhow::Result<()> {
-    let named = managed_volumes(client).await.unwrap_or_default();
+    let named = visible_volumes(client).await.unwrap_or_default();
     let mut found = Vec::new();
     for name in names {
         let record = named.iter().find(|volume| volume.name == *name && volume.kept_copies().next().is_some());

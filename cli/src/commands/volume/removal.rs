@@ -6,7 +6,7 @@ use skep_api_types::managed_volume::{ManagedVolume, ManagedVolumeList, RemoveReq
 use skep_api_types::volume::Volume;
 use skep_model::managed_volume::CopyState;
 
-use super::copies::{VOLUMES_PATH, managed_volumes, node_names};
+use super::copies::{VOLUMES_PATH, managed_volumes, node_names, visible_volumes};
 use super::trash::TrashWatch;
 use crate::client::{Client, escape, is_not_found};
 use crate::confirmation::confirm;
@@ -42,10 +42,15 @@ pub(crate) struct VolumeRemoveArgs {
 }
 
 pub(super) async fn remove(client: &Client, args: &VolumeRemoveArgs) -> anyhow::Result<()> {
-    let named = managed_volumes(client).await.unwrap_or_else(|error| {
-        print_warning(format!("cannot list the volumes of other nodes: {error:#}"));
-        Vec::new()
-    });
+    let named = if args.trash || args.outdated || args.on.is_some() {
+        anyhow::ensure!(!client.has_node(), "--node does not select copies: leave it out, and use --on NODE");
+        managed_volumes(client).await?
+    } else {
+        visible_volumes(client).await.unwrap_or_else(|error| {
+            print_warning(format!("cannot list the volumes of other nodes: {error:#}"));
+            Vec::new()
+        })
+    };
     let watch = TrashWatch::of(&named);
     let mut failures = CollectedErrors::default();
     for name in &args.volumes {
@@ -97,13 +102,18 @@ async fn remove_one(
         (_, true) => "copies in the trash",
         _ => "data",
     };
+    if copies.is_empty() {
+        let place = args.on.as_ref().map(|node| format!(" on node {node}")).unwrap_or_default();
+        anyhow::ensure!(args.force, "volume {name} has no {kind}{place}");
+        return Ok(());
+    }
+
     let is_for_good = args.discard_data || args.trash;
     let question = match is_for_good {
         true => format!("This deletes the {kind} of volume {name} on {nodes} for good."),
         false => format!("This puts the {kind} of volume {name} on {nodes} into the trash, for 7 days."),
     };
-    // Without copies, the daemon refuses the request and says why.
-    confirm(args.yes || args.force && !is_for_good || copies.is_empty(), &question)?;
+    confirm(args.yes || args.force && !is_for_good, &question)?;
     let volumes = vec![name.to_owned()];
     let request = RemoveRequest {
         volumes,
