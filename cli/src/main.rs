@@ -442,8 +442,9 @@ fn run_client(
 ) -> anyhow::Result<ExitCode> {
     let client = match command.project_context(application)? {
         Some(context) => client_for_project(target, &context)?,
-        None if command.uses_short_names()
-            && let Ok(Some(context)) = application.context()
+        // `-p` may name another project, or an application that `skep up -p` has put into this project's cluster.
+        None if (command.uses_short_names() || application.project_name.is_some())
+            && let Ok(Some(context)) = (ApplicationArg { project_name: None, ..application.clone() }).context()
             && let Some(option) = target.option_for(&context) =>
         {
             anyhow::bail!(

@@ -44,7 +44,7 @@ impl<'a> Names<'a> {
         Self { client, application: Some(application), guesses: false, is_explicit: true }
     }
 
-    /// Returns the parameters of a query that say in which application the daemon looks for a name.
+    /// Returns the query parameters that select the application for a name lookup.
     pub(crate) fn scope(&self) -> String {
         let application = escape(self.application.as_deref().unwrap_or_default());
         format!("application={application}{}", if self.is_explicit { "&ownOnly=1" } else { "" })

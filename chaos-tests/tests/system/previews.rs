@@ -55,6 +55,7 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
 
     shop.write(".env.staging", "DOMAIN=staging.test\nPORT=8081");
     shop.fails("skep up --env staging", "names the cluster unix:///other/cluster.sock");
+    shop.fails("skep up -p shop-staging", "use --env staging");
     shop.ok("sed -i \"s|unix:///other/cluster.sock|$SKEP_HOST|\" compose.yaml; unset SKEP_HOST; skep up --env staging --yes");
     shop.prints("curl -s -H Host:staging.test 127.0.0.1/names", "404");
     shop.prints("skep plan --env staging --format json 2>/dev/null", r#""HasChanges": false"#);
@@ -70,6 +71,10 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.ok("mkdir ../far; printf 'name: shop\\nx-environments: {default: {context: \"unix:///far\"}}' >../far/compose.yaml");
     shop.fails("cd ..; skep down -f far/compose.yaml -p shop", "names the cluster unix:///far");
     shop.fails("cd ../far; export DOCKER_HOST=$SKEP_HOST; unset SKEP_HOST; skep stop web", "is not your current one");
+    shop.fails(
+        "cd ../far; export DOCKER_HOST=$SKEP_HOST; unset SKEP_HOST; skep down -p demo",
+        "is not your current one",
+    );
     shop.write("../far/compose.yaml", "x-environments: {live: {name: store, context: 'unix:///far'}}");
     shop.fails("cd ../far; skep down -p store", "names the cluster unix:///far");
     shop.fails("skep --env staging logs shop_web", "has no service shop_web");

@@ -107,10 +107,17 @@ impl ProjectSelectionArgs {
         if let Some(name) = &self.names.env { sources.with_environment(name, &[]) } else { Ok(sources) }
     }
 
-    /// Returns the context that the project names for the environment.
+    /// Returns the context that the project names for the environment. Fails if `-p` is used instead of `--env`, which
+    /// would deploy the environment's application with the values of the main one.
     pub(crate) fn context(&self) -> anyhow::Result<Option<String>> {
         // The command itself reports the files that it cannot find.
         let Some(sources) = self.outline().ok().filter(|_| self.git_commit.is_none()) else { return Ok(None) };
+        if let ApplicationArg { project_name: Some(given), env: None } = &self.names
+            && sources.application_name(None).is_ok_and(|project| project != *given)
+            && let Some(env) = sources.environment_named(given)
+        {
+            anyhow::bail!("{given} is an environment of this project: use --env {env} instead of -p");
+        }
         Ok(sources.environment_entry(self.names.env.as_deref())?.and_then(|entry| entry.context))
     }
 
