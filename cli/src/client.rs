@@ -225,7 +225,7 @@ impl Client {
     /// Opens a raw connection to the daemon.
     pub(crate) async fn dial(&self) -> anyhow::Result<Box<dyn DaemonStream>> {
         anyhow::ensure!(self.node.is_none(), "this command cannot be used with --node");
-        self.connect().await
+        self.connect().await.map_err(|error| self.connection_error(error))
     }
 
     /// Opens a connection on which all requests come from this client's user.
@@ -287,15 +287,17 @@ impl Client {
         let request =
             request.uri(format!("{proxy}{API_PREFIX}{path}")).header("host", self.endpoint.authority()).body(body)?;
         let exchanged = async { exchange(TokioIo::new(self.connect().await?), request).await };
-        let exchanged = exchanged.await;
-        if exchanged.as_ref().is_err_and(anyhow::Error::is::<ErrorResponse>) {
-            return exchanged;
+        exchanged.await.map_err(|error| self.connection_error(error))
+    }
+
+    /// Adds the daemon's address and a remedy to an error, if the daemon could not be reached.
+    fn connection_error(&self, error: anyhow::Error) -> anyhow::Error {
+        if error.is::<ErrorResponse>() {
+            return error;
         }
-        if let Err(error) = &exchanged
-            && error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_user)
-        {
+        if error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_user) {
             // The request body could not be produced, for example because a file is unreadable.
-            bail!("{}", error.root_cause());
+            return anyhow::anyhow!("{}", error.root_cause());
         }
         let host = self.endpoint.host();
         let remedy = match host {
@@ -307,7 +309,7 @@ impl Client {
             }
             _ => "check that it is running and that you may access its socket",
         };
-        exchanged.with_context(|| Unreachable(format!("cannot connect to the daemon at {host}: {remedy}")))
+        error.context(Unreachable(format!("cannot connect to the daemon at {host}: {remedy}")))
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
@@ -476,4 +478,15 @@ where
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
     tokio::spawn(async move { drop(connection.with_upgrades().await) });
     Ok(sender.send_request(request).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_raw_connection_names_the_daemon() {
+        let error = Client::for_host("unix:///no/such.sock").unwrap().dial().await.err().unwrap();
+        assert!(error.to_string().starts_with("cannot connect to the daemon at unix:///no/such.sock"), "{error}");
+    }
 }

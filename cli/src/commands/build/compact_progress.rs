@@ -31,6 +31,8 @@ pub(in crate::commands) struct CompactProgress {
     spinner: ProgressBar,
     started_at: Instant,
     steps: BTreeMap<usize, Step>,
+    /// The number of steps so far. A build for several platforms repeats the keys of `steps`.
+    started: usize,
     cached: usize,
 }
 
@@ -48,7 +50,7 @@ impl CompactProgress {
         let spinner = spinner.with_style(style).with_finish(ProgressFinish::AndClear);
         spinner.set_message("sending the build context");
         spinner.enable_steady_tick(TICK_INTERVAL);
-        Ok(Self { spinner, started_at: Instant::now(), steps: BTreeMap::new(), cached: 0 })
+        Ok(Self { spinner, started_at: Instant::now(), steps: BTreeMap::new(), started: 0, cached: 0 })
     }
 
     pub(in crate::commands) fn show(&mut self, message: &Progress) -> anyhow::Result<()> {
@@ -66,6 +68,8 @@ impl CompactProgress {
         let step = self.steps.entry(*number).or_default();
         match state {
             StepState::Started { instruction, total } => {
+                self.started += 1;
+                step.output.clear();
                 let line = instruction.lines().next().unwrap_or_default();
                 step.title = format!("[{number}/{total}] {}", console::truncate_str(line, INSTRUCTION_LEN_MAX, "…"));
                 self.spinner.set_message(step.title.clone());
@@ -100,15 +104,28 @@ impl CompactProgress {
     pub(in crate::commands) fn finish(self) -> anyhow::Result<()> {
         self.spinner.finish_and_clear();
         let seconds = self.started_at.elapsed().as_secs_f32();
-        let steps = self.steps.len();
-        let unit = if steps == 1 { "step" } else { "steps" };
-        print_line(&format!(" => done in {seconds:.1} s ({steps} {unit}, {} cached)", self.cached))
+        print_line(&format!(" => done in {seconds:.1} s ({})", self.summary()))
+    }
+
+    fn summary(&self) -> String {
+        let unit = if self.started == 1 { "step" } else { "steps" };
+        format!("{} {unit}, {} cached", self.started, self.cached)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn steps_count_once_for_each_platform() {
+        let started = || StepState::Started { instruction: "RUN make".to_owned(), total: 1 };
+        let mut progress = CompactProgress::new().unwrap();
+        for state in [started(), StepState::Cached, started(), StepState::Cached] {
+            progress.record(&Progress { step: Some(StepEvent { number: 1, state }), ..Progress::output("") });
+        }
+        assert_eq!(progress.summary(), "2 steps, 2 cached");
+    }
 
     #[test]
     fn only_the_output_of_a_failed_step_is_printed() {
