@@ -160,7 +160,7 @@ pub(crate) fn remove(tables: &Tables, tx: &mut Transaction, id: NodeId, force: b
 }
 
 /// Fails if the node has the backups, or copies in the trash.
-fn check_copies(tables: &Tables, node: &Node) -> Result<(), ControlError> {
+pub(super) fn check_copies(tables: &Tables, node: &Node) -> Result<(), ControlError> {
     let argument = command_argument(tables, node);
     let trash = Vec::from_iter(trash::on_node(tables, node.id).into_keys());
     if !trash.is_empty() && node.status.state == NodeState::Ready {

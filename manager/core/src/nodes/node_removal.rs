@@ -70,8 +70,11 @@ fn step(
             )));
         }
     }
-    // A task may have created a volume just before the drain.
+    // A task may have created a volume just before the drain, and a user may have removed one since.
     node::check_volumes(tables, node, request.discards_data())?;
+    if !request.discards_data() {
+        node::check_copies(tables, node)?;
+    }
     let is_down = node.status.state == NodeState::Down;
     if is_down && request.log_handover == LogHandover::Pending && !request.force {
         let name = node.display_name();
@@ -98,7 +101,7 @@ fn step(
 mod tests {
     use std::time::Duration;
 
-    use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
+    use skep_model::managed_volume::{CopyState, TrashId, TrashReason, VolumeCopy, VolumeUser};
     use skep_model::node::{NodeVolume, RaftMember, testing};
     use skep_model::task::Slot;
     use skep_model::units::Nanos;
@@ -306,6 +309,25 @@ mod tests {
         assert!(world.remove(2, false).unwrap_err().message.contains("data (of db)"));
         world.remove(2, true).unwrap();
         assert_eq!(world.tables.cluster().unwrap().lost_volumes.len(), 1);
+    }
+
+    #[test]
+    fn copy_that_enters_the_trash_during_the_drain_stops_the_removal() {
+        let mut world = World::new("mw");
+        world.start_task(2);
+        world.remove(2, false).unwrap();
+
+        let mut copy = VolumeCopy::new(CopyId::from_u128(1), world.node(2), CopyState::Current);
+        copy.put_in_trash(TrashId::from_u128(1), TrashReason::Removed, world.now);
+        let mut task = skep_model::Task::clone(world.tables.tasks.iter().next().unwrap());
+        task.status.state = TaskState::Shutdown;
+        let mut transaction = Transaction::new(world.now);
+        transaction.create(ManagedVolume { copies: vec![copy], ..ManagedVolume::new("data") });
+        transaction.update(task);
+        world.write(transaction);
+        world.settle();
+        assert_eq!(world.letters(), "mw");
+        assert!(world.failure(2).contains("copies in the trash"));
     }
 
     #[test]
