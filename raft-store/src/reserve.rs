@@ -9,7 +9,8 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::fstatvfs;
 
 /// The space that is allocated behind the end of the database: a sixteenth of the file system, up to this many bytes.
-const GROWTH_LEN_MAX: u64 = 64 << 20;
+/// The tests of power cuts open thousands of stores in tmpfs, where allocating space is slow.
+const GROWTH_LEN_MAX: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// The space for the index that sled writes at each start, in bytes.
 const START_LEN: i64 = 1 << 20;
 
