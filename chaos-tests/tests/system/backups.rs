@@ -178,6 +178,18 @@ fn backup_after_the_loss_of_a_pack_can_be_restored() {
     write(host, "second");
     host.ok(&["backup", "now"]);
     host.ok(&["restore", "shop_data", "--from", "backup", "--as", "copy"]);
+    host.ok(&[
+        "run",
+        "--rm",
+        "-v",
+        "copy:/copy",
+        "-v",
+        "shop_data:/data:ro",
+        "busybox",
+        "cmp",
+        "/copy/table",
+        "/data/table",
+    ]);
     wait_until("the first backup is reported", LIMIT, || (status(host).contains("are damaged"), status(host)));
     assert_eq!(host.ok(&["backup", "ls", "--format", "{{.State}}", "shop_data"]), "damaged\nok\n");
     host.ok(&["backup", "prune", "--damaged", "--yes"]);

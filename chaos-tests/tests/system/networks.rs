@@ -358,11 +358,22 @@ fn traffic_between_nodes_is_encrypted_unless_disabled() {
     let capture = first.dir().join("capture");
     let file = capture.display().to_string();
     let started = first.dir().join("started").display().to_string();
-    first.spawn("sh", &["-c", &format!("tcpdump -i eth0 -s 0 -U -w {file} udp 2> {started}")]);
+    first.spawn("sh", &["-c", &format!("tcpdump -i eth0 -s 0 -U -w {file} 2> {started}")]);
     wait_until("tcpdump is capturing", LIMIT, || {
         let log = std::fs::read_to_string(&started).unwrap_or_default();
         (log.contains("listening on"), log)
     });
+    // The manager sends the text to the worker, too.
+    first.ok(&[
+        "service",
+        "create",
+        "-d",
+        "--name=late",
+        "--mode=global",
+        "--env=WORD=the-word-of-hidden",
+        "skep/whoami",
+    ]);
+    first.await_replicas("late", "2/2");
     for name in ["hidden", "visible"] {
         let own = second.inside(name, &["hostname", "-I"]);
         let remote = await_addresses(first, name, &format!("tasks.{name}"), 2);
