@@ -275,7 +275,6 @@ impl Command {
             Self::Up(args) => args.deploy.select.context(),
             Self::Plan(args) => args.deploy.select.context(),
             Self::Preview(preview::PreviewCommand::Up(args)) => args.select.context(),
-            Self::Down(args) if application.env.is_some() => args.select.context(),
             Self::Down(args) => args.select.context_of_named(),
             // These commands are about the project in this directory by default.
             Self::Preview(_)
@@ -290,6 +289,16 @@ impl Command {
             }
             _ if application.is_given() => application.context(),
             _ => Ok(None),
+        }
+    }
+
+    /// Returns the project's context if the command could mean either that one or the current one.
+    fn possible_context(&self, application: &ApplicationArg) -> Option<String> {
+        match self {
+            Self::Up(_) | Self::Plan(_) => None,
+            Self::Down(args) => args.select.possible_context(),
+            _ if self.uses_short_names() || application.is_given() => application.selection().possible_context(),
+            _ => None,
         }
     }
 
@@ -442,9 +451,7 @@ fn run_client(
 ) -> anyhow::Result<ExitCode> {
     let client = match command.project_context(application)? {
         Some(context) => client_for_project(target, &context)?,
-        // `-p` may name another project, or an application that `skep up -p` has put into this project's cluster.
-        None if (command.uses_short_names() || application.project_name.is_some())
-            && let Ok(Some(context)) = (ApplicationArg { project_name: None, ..application.clone() }).context()
+        None if let Some(context) = command.possible_context(application)
             && let Some(option) = target.option_for(&context) =>
         {
             anyhow::bail!(

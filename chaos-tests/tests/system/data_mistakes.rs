@@ -151,7 +151,9 @@ fn server_that_returns_from_a_snapshot_waits_for_a_choice() {
     await_content(manager, "new");
     assert_eq!(manager.ok(&["exec", "shop_db", "cat", "/data/starts"]), "start\nstart\n");
     assert!(manager.ok(&["volume", "trash"]).contains("replaced by another copy"));
-    assert!(manager.fails(&["--node", "n1", "volume", "rm", "--trash", "shop_data"]).contains("use --on"));
+    for option in ["--trash", "--discard-data"] {
+        assert!(manager.fails(&["--node", "n1", "volume", "rm", option, "shop_data"]).contains("use --on"));
+    }
     manager.fails(&["volume", "rm", "--yes", "--trash", "--on", "n1", "shop_data"]);
     manager.ok(&["volume", "rm", "--yes", "--trash", "--on", "n2", "shop_data"]);
     await_content(manager, "new");

@@ -47,6 +47,28 @@ fn shop(cluster: &TestCluster) -> Terminal<'_> {
 }
 
 #[test]
+fn application_that_may_be_in_two_clusters_needs_a_choice() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let shell = Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
+    shell.write(
+        "compose.yaml",
+        "x-environments: {default: {context: 'unix:///far'}, live: {context: 'unix:///live'}, staging: {}}",
+    );
+    let needs_choice = |command: &str| {
+        let output = shell.run(&format!("export DOCKER_HOST=$SKEP_HOST; unset SKEP_HOST; {command}"));
+        output.stdout.contains("is not your current one")
+    };
+    let commands = [
+        "skep down -p demo",
+        "cd ..; skep down -f shop/compose.yaml -p demo",
+        "skep down -p other --env live",
+        "skep releases -p shop-staging",
+    ];
+    assert_eq!(commands.map(needs_choice), [true, true, true, false]);
+}
+
+#[test]
 fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     require_root!();
     let cluster = TestCluster::swarm(1, 1);
@@ -71,10 +93,6 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.ok("mkdir ../far; printf 'name: shop\\nx-environments: {default: {context: \"unix:///far\"}}' >../far/compose.yaml");
     shop.fails("cd ..; skep down -f far/compose.yaml -p shop", "names the cluster unix:///far");
     shop.fails("cd ../far; export DOCKER_HOST=$SKEP_HOST; unset SKEP_HOST; skep stop web", "is not your current one");
-    shop.fails(
-        "cd ../far; export DOCKER_HOST=$SKEP_HOST; unset SKEP_HOST; skep down -p demo",
-        "is not your current one",
-    );
     shop.write("../far/compose.yaml", "x-environments: {live: {name: store, context: 'unix:///far'}}");
     shop.fails("cd ../far; skep down -p store", "names the cluster unix:///far");
     shop.fails("skep --env staging logs shop_web", "has no service shop_web");

@@ -136,6 +136,16 @@ impl ProjectSelectionArgs {
         }
     }
 
+    /// Returns the project's context for a command that may or may not mean it. For example, `-p` may name another
+    /// project, or an application that `skep up -p` has put into this project's cluster.
+    pub(crate) fn possible_context(&self) -> Option<String> {
+        let sources = self.outline().ok().filter(|_| self.git_commit.is_none())?;
+        if self.names.project_name.as_ref().is_some_and(|given| sources.environment_named(given).is_some()) {
+            return None;
+        }
+        sources.environment_entry(self.names.env.as_deref()).ok()??.context
+    }
+
     /// Returns the name of the application, without converting the files.
     pub(super) fn application(&self) -> anyhow::Result<String> {
         let env = self.names.env.as_deref();
@@ -275,7 +285,7 @@ impl ApplicationArg {
         self.project_name.is_some() || self.env.is_some()
     }
 
-    fn selection(&self) -> ProjectSelectionArgs {
+    pub(crate) fn selection(&self) -> ProjectSelectionArgs {
         ProjectSelectionArgs { names: self.clone(), ..ProjectSelectionArgs::default() }
     }
 

@@ -42,8 +42,11 @@ pub(crate) struct VolumeRemoveArgs {
 }
 
 pub(super) async fn remove(client: &Client, args: &VolumeRemoveArgs) -> anyhow::Result<()> {
-    let named = if args.trash || args.outdated || args.on.is_some() {
+    let selects_copies = args.trash || args.outdated || args.on.is_some();
+    if selects_copies || args.discard_data {
         anyhow::ensure!(!client.has_node(), "--node does not select copies: leave it out, and use --on NODE");
+    }
+    let named = if selects_copies {
         managed_volumes(client).await?
     } else {
         visible_volumes(client).await.unwrap_or_else(|error| {
