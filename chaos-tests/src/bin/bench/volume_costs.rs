@@ -230,7 +230,8 @@ pub(crate) fn many_files() {
 /// Copies and moves a PostgreSQL of 1 GB and of 10 GB under `pgbench`.
 pub(crate) fn database_on_xfs() {
     for (scale, case) in [(65, "XFS, database of 1 GB"), (660, "XFS, database of 10 GB")] {
-        let bench = Bench::start(COMPOSE, Some("20G"));
+        // Loading leaves up to 6 GB of WAL, and Skep only keeps clones while 15 % of the file system is free.
+        let bench = Bench::start(COMPOSE, Some("24G"));
         let manager = bench.manager();
         shell(
             manager,
