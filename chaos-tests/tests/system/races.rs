@@ -89,7 +89,8 @@ fn exec_during_an_exit_reports_that_the_container_has_stopped() {
     std::fs::create_dir_all(&state).and_then(|()| std::fs::write(state.join("tenant-notify.sock"), "")).unwrap();
     let path = format!("/containers/{id}");
     for _ in 0..25 {
-        assert_eq!(api.post(&format!("{path}/start"), &Value::Null).unwrap().status, 204);
+        let start = api.post(&format!("{path}/start"), &Value::Null).unwrap();
+        assert_eq!(start.status, 204, "{start:?}");
         let refused = loop {
             let exec = api.post(&format!("{path}/exec"), &json!({"Cmd": ["true"]})).unwrap();
             let Some(id) = exec.body["Id"].as_str() else { break exec };

@@ -285,7 +285,19 @@ impl Launcher {
 }
 
 /// Deletes the cgroup and the state directory of a container of the built-in runtime, if they exist.
+///
+/// An exec can enter the cgroup after the runtime has killed its processes, and keep it busy. The next attempt kills that exec.
 fn delete_runtime_state(dir: &Path) -> io::Result<()> {
+    const RETRIES_MAX: usize = 4;
+    for _ in 0..RETRIES_MAX {
+        if try_delete_runtime_state(dir).is_ok() {
+            return Ok(());
+        }
+    }
+    try_delete_runtime_state(dir)
+}
+
+fn try_delete_runtime_state(dir: &Path) -> io::Result<()> {
     let deleted = match has_runtime_state(dir) {
         true => libcontainer::container::Container::load(dir.to_owned()).and_then(|mut it| it.delete(true)),
         false => Ok(()),
