@@ -29,9 +29,10 @@ fn commands_run_on_another_node_through_a_manager() {
     assert!(on_worker(&["images"]).contains("busybox") && on_worker(&["system", "df"]).contains("Containers"));
     assert_eq!(on_worker(&["run", "--name", "once", "-v", "cache:/cache", "busybox", "echo", "hello"]), "hello\n");
     on_worker(&["system", "prune", "--force"]);
-    on_worker(&["volume", "rm", "cache"]);
+    assert!(manager.fails(&["--node", "n2", "volume", "rm", "cache"]).contains("add --yes"));
+    on_worker(&["volume", "rm", "--yes", "cache"]);
     assert_eq!(worker.ok(&["volume", "ls", "-q"]), "");
-    assert!(manager.fails(&["--node", "n2", "volume", "rm", "cache"]).contains("cache"));
+    assert!(manager.fails(&["--node", "n2", "volume", "rm", "--yes", "cache"]).contains("cache"));
     assert!(manager.fails(&["--node", "n9", "ps"]).contains("node n9 not found"));
     assert!(manager.fails(&["--node", "n2", "uninstall"]).contains("cannot be used with --node"));
     assert!(manager.fails(&["rm", &id]).contains("use 'skep --node n2'"));

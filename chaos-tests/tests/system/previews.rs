@@ -66,6 +66,7 @@ fn application_that_may_be_in_two_clusters_needs_a_choice() {
         "skep releases -p shop-staging",
     ];
     assert_eq!(commands.map(needs_choice), [true, true, true, false]);
+    shell.fails("skep up -p Shop-staging", "use --env staging");
 }
 
 #[test]

@@ -113,8 +113,9 @@ impl ProjectSelectionArgs {
         // The command itself reports the files that it cannot find.
         let Some(sources) = self.outline().ok().filter(|_| self.git_commit.is_none()) else { return Ok(None) };
         if let ApplicationArg { project_name: Some(given), env: None } = &self.names
-            && sources.application_name(None).is_ok_and(|project| project != *given)
-            && let Some(env) = sources.environment_named(given)
+            && sources.application_name(None).is_ok_and(|project| !project.eq_ignore_ascii_case(given))
+            && let Some(env) =
+                sources.environment_named(given).or_else(|| sources.environment_named(&given.to_lowercase()))
         {
             anyhow::bail!("{given} is an environment of this project: use --env {env} instead of -p");
         }

@@ -93,6 +93,11 @@ async fn remove_one(
         // Volumes that no service has used have nothing in common but their name.
         let is_local = |it: Volume| !is_recorded || it.cluster_volume.is_some() || it.options.contains_key("device");
         if copies.is_empty() || client.find(&path).await?.is_some_and(is_local) {
+            if client.has_node() {
+                let question =
+                    format!("This may delete volume {name} for good. To use the trash, replace --node with --on.");
+                confirm(args.yes, &question)?;
+            }
             return client.delete(&format!("{path}?force={}", args.force)).await;
         }
         let nodes = node_names(copies.iter().copied());
