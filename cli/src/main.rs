@@ -297,7 +297,9 @@ impl Command {
         match self {
             Self::Up(_) | Self::Plan(_) => None,
             Self::Down(args) => args.select.possible_context(),
-            _ if self.uses_short_names() || application.is_given() => application.selection().possible_context(),
+            _ if self.uses_short_names() || self.handles_data() || application.is_given() => {
+                application.selection().possible_context()
+            }
             _ => None,
         }
     }
@@ -313,6 +315,12 @@ impl Command {
             Self::Secret(command) => matches!(command, commands::payload::SecretCommand::Rotate(_)),
             _ => matches!(self, Self::PortForward(_) | Self::Restore(_) | Self::Service(_)),
         }
+    }
+
+    /// Returns whether the command backs up, moves or removes volumes. Two clusters can have volumes of the same name.
+    const fn handles_data(&self) -> bool {
+        use commands::volume::VolumeCommand::{Move, Rename, Rm, Trash};
+        matches!(self, Self::Backup(_) | Self::Volume(Move(_) | Rename { .. } | Rm(_) | Trash { .. }))
     }
 
     /// Returns whether the command works on the client's host, and not only through the daemon.

@@ -17,7 +17,7 @@ use serde_json::Value;
 use skep_model::Timestamp;
 use table::Table;
 
-pub(crate) use self::report::{OutputArg, SizeCell, format_time};
+pub(crate) use self::report::{OutputArg, format_time};
 use crate::client::escape;
 
 /// Whether the command continues after its standard output was closed.

@@ -169,6 +169,15 @@ def resist_another_site():
     see("not served under this name")
 
 
+def notice_a_release_that_was_rolled_back():
+    (DIRECTORY / "compose.yaml").write_text((SHOP % "1").replace("httpd -p 8000", "exit 1"))
+    skep("up", "--detach")
+    states = lambda: sorted(skep("releases", "--format", "{{.Status}}").splitlines())
+    wait("the release is rolled back", lambda: states()[:2] == ["current", "failed"])
+    browser.get(site)
+    see("failed", "#application-shop td:last-child")
+
+
 def log_in_as_a_viewer_through_a_route():
     browser.get(link_in(skep("dashboard", "--no-open", "--route", "skep.test").splitlines()))
     see("Audit log")
@@ -226,5 +235,6 @@ with contextlib.ExitStack() as cleanup:
     type_in_a_terminal_on_another_node()
     show_markup_as_text()
     resist_another_site()
+    notice_a_release_that_was_rolled_back()
     log_in_as_a_viewer_through_a_route()
     lose_managers_while_looking()

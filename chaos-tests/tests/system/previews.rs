@@ -63,10 +63,23 @@ fn application_that_may_be_in_two_clusters_needs_a_choice() {
         "skep down -p demo",
         "cd ..; skep down -f shop/compose.yaml -p demo",
         "skep down -p other --env live",
+        "skep backup now",
+        "skep volume rm --yes shop_data",
         "skep releases -p shop-staging",
+        "skep volume ls",
     ];
-    assert_eq!(commands.map(needs_choice), [true, true, true, false]);
-    shell.fails("skep up -p Shop-staging", "use --env staging");
+    assert_eq!(commands.map(needs_choice), [true, true, true, true, true, false, false]);
+}
+
+#[test]
+fn name_of_an_environment_does_not_deploy_with_the_main_values() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let shell = Terminal::new(cluster.host(1), cluster.host(1).dir().join("shop"));
+    shell.write("compose.yaml", "x-environments: {staging: {}}\nservices: {web: {image: skep/whoami}}");
+    shell.fails("skep up -p Shop-staging", "use --env staging instead of -p");
+    shell.fails("COMPOSE_PROJECT_NAME=shop-staging skep up", "use --env staging instead of COMPOSE_PROJECT_NAME");
+    shell.prints("COMPOSE_PROJECT_NAME=store skep up --detach; skep service ls", "store_web");
 }
 
 #[test]
@@ -114,6 +127,14 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     );
     shop.ok("skep user add pr --role deployer -p shop --previews-only >../token 2>/dev/null");
     let download = "curl -fsS -H Host:skep.test -o ../client \"127.0.0.1/skep/v1/client?arch=$(uname -m)\"";
+    for (list, want) in [
+        ("route ls", r#""HealthyTasks":1"#),
+        ("user ls", r#""Applications":["shop"]"#),
+        ("app ls", r#""Deployers":["pr"]"#),
+        ("backup ls", r#""IsDamaged":false"#),
+    ] {
+        shop.prints(&format!("skep {list} --format json"), want);
+    }
     shop.awaits(download, "401");
     shop.ok(&format!("{download} -H \"Authorization: Bearer $(cat ../token)\"; chmod +x ../client"));
     let ci = "SKEP_TOKEN=$(cat ../token) SKEP_HOST=unix://$PWD/../run/users.sock ../client";

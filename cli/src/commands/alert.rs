@@ -11,7 +11,7 @@ use skep_model::units::describe_duration;
 
 use super::values::nanos;
 use crate::client::{Client, escape};
-use crate::output::{CollectedErrors, OutputArg, escape_controls, print_line, print_prose};
+use crate::output::{CollectedErrors, OutputArg, escape_controls, natural_key, print_line, print_prose};
 
 const ALERTS_PATH: &str = "/skep/v1/alerts";
 const URL_LEN_MAX: u64 = 8192;
@@ -133,7 +133,8 @@ async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
         open,
         error: escape_controls(&error),
     };
-    let rows: Vec<_> = client.get::<Vec<Receiver>>(ALERTS_PATH).await?.into_iter().map(row).collect();
+    let mut receivers: Vec<Receiver> = client.get(ALERTS_PATH).await?;
+    receivers.sort_by_cached_key(|receiver| natural_key(&receiver.name));
     let columns = [
         ("Name", "NAME"),
         ("Type", "TYPE"),
@@ -142,5 +143,5 @@ async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
         ("Open", "OPEN ALERTS"),
         ("Error", "ERROR"),
     ];
-    format.list().print_sorted("Name", &columns, &rows)
+    format.print_list(&columns, receivers, row)
 }

@@ -6,7 +6,7 @@ use skep_api_types::application::{Access, AccessRequest};
 use super::selection::ApplicationArg;
 use crate::client::Client;
 use crate::converge::release::application_path;
-use crate::output::{OutputArg, print_line, print_note};
+use crate::output::{OutputArg, natural_key, print_line, print_note};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum AppCommand {
@@ -79,7 +79,8 @@ pub(crate) async fn run(client: &Client, command: AppCommand) -> anyhow::Result<
                 ports: app.ports.join(", "),
                 reason: app.reason.unwrap_or_default(),
             };
-            let rows: Vec<AppRow> = list(client).await?.into_iter().map(row).collect();
+            let mut applications = list(client).await?;
+            applications.sort_by_cached_key(|app| natural_key(&app.name));
             let columns = [
                 ("Name", "NAME"),
                 ("Trust", "TRUST"),
@@ -88,7 +89,7 @@ pub(crate) async fn run(client: &Client, command: AppCommand) -> anyhow::Result<
                 ("Ports", "PORTS"),
                 ("Reason", "TRUSTED BECAUSE"),
             ];
-            format.list().print_sorted("Name", &columns, &rows)
+            format.print_list(&columns, applications, row)
         }
         AppCommand::Export { output, application } => {
             super::export::application(client, &application.name()?, output.as_deref()).await

@@ -19,7 +19,7 @@ use super::volume::copies::managed_volumes;
 use crate::client::{Client, read_json};
 use crate::confirmation::confirm;
 use crate::operations::{self, format_duration, print_escaped};
-use crate::output::{OutputArg, SizeCell, bytes, escape_controls, format_time, print_line, print_note, print_warning};
+use crate::output::{OutputArg, bytes, escape_controls, format_time, print_line, print_note, print_warning};
 use crate::watcher::DetachArg;
 
 pub(super) const BACKUPS_PATH: &str = "/skep/v1/backups";
@@ -196,8 +196,7 @@ async fn back_up(client: &Client, wait: DetachArg, request: BackupRequest) -> an
     }
     let ended = wait.watch(client, &started).await?;
     for backup in ended.iter().flat_map(|operation| &operation.backups) {
-        let BackupRow { id, volume, pause, .. } = BackupRow::new(backup, &OutputArg::default());
-        let [size, added] = [backup.size, backup.added].map(bytes);
+        let BackupRow { id, volume, size, added, pause, .. } = BackupRow::new(backup, &OutputArg::default());
         print_escaped(&match backup.volume.as_str() {
             "" => format!("Backed up the cluster's state as {id}: {size}, {added} added."),
             _ => format!("Backed up {volume} as {id}: {size}, {added} added, paused for {pause}."),
@@ -215,8 +214,8 @@ struct BackupRow {
     volume: String,
     replica: String,
     time: String,
-    size: SizeCell,
-    added: SizeCell,
+    size: String,
+    added: String,
     pause: String,
     cluster: String,
     state: &'static str,
@@ -229,8 +228,8 @@ impl BackupRow {
             volume: escape_controls(if backup.volume.is_empty() { CLUSTER_STATE } else { &backup.volume }),
             replica: escape_controls(&backup.replica),
             time: format.time(backup.time),
-            size: format.size(Some(backup.size)),
-            added: format.size(Some(backup.added)),
+            size: bytes(backup.size),
+            added: bytes(backup.added),
             pause: format_duration(backup.pause.duration()),
             cluster: escape_controls(&format!("{:.12}", backup.cluster)),
             state: if backup.is_damaged { "damaged" } else { "ok" },
@@ -240,13 +239,12 @@ impl BackupRow {
 
 async fn list(client: &Client, quiet: bool, format: OutputArg, volume: Option<&str>) -> anyhow::Result<()> {
     let list: BackupList = client.get(BACKUPS_PATH).await?;
-    let selected = list.backups.iter().filter(|backup| volume.is_none_or(|name| name == backup.volume));
-    let rows: Vec<BackupRow> = selected.map(|backup| BackupRow::new(backup, &format)).collect();
-    if let Some(name) = volume.filter(|_| rows.is_empty() && !list.backups.is_empty() && !quiet) {
+    let selected = Vec::from_iter(list.backups.iter().filter(|backup| volume.is_none_or(|name| name == backup.volume)));
+    if let Some(name) = volume.filter(|_| selected.is_empty() && !list.backups.is_empty() && !quiet) {
         print_note(format!("No backup is of a volume with the full name {name}. 'skep backup ls' lists all."));
     }
     if quiet {
-        return rows.iter().try_for_each(|row| print_line(&row.id));
+        return selected.iter().try_for_each(|backup| print_line(&escape_controls(backup.short_id())));
     }
     match &list.target {
         None => print_note("The cluster has no backup target. Choose one with 'skep backup init TARGET'."),
@@ -267,5 +265,5 @@ async fn list(client: &Client, quiet: bool, format: OutputArg, volume: Option<&s
         ("Cluster", "CLUSTER"),
         ("State", "STATE"),
     ];
-    format.list().print(&columns, &rows)
+    format.print_list(&columns, selected, |backup| BackupRow::new(backup, &format))
 }

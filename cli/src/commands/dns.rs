@@ -228,7 +228,7 @@ fn print_names(status: &DnsStatus, format: OutputArg) -> anyhow::Result<()> {
     };
     let is_table = format.is_for_people();
     let columns = [("Name", "NAME"), ("State", "RECORDS"), ("Addresses", "ADDRESSES"), ("Note", "NOTE")];
-    format.list().print(&columns, &status.names.iter().map(row).collect::<Vec<_>>())?;
+    format.print_list(&columns, &status.names, row)?;
 
     let foreign = status.names.iter().filter(|name| name.state == DnsNameState::Foreign);
     let foreign: Vec<String> = foreign.map(|name| name.host.replace('*', "\\*")).collect();

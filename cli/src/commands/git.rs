@@ -341,7 +341,7 @@ fn rows(repository: &Repository, format: &OutputArg) -> Vec<BranchRow> {
 
 fn print_table(repositories: &[Repository], format: OutputArg) -> anyhow::Result<()> {
     if format.is_json() {
-        return repositories.iter().try_for_each(|repository| print_line(&serde_json::to_string(repository)?));
+        return repositories.iter().try_for_each(|repository| format.print(repository));
     }
     let columns = [
         ("Application", "APPLICATION"),

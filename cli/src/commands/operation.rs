@@ -6,7 +6,7 @@ use skep_api_types::operation::{Operation, OperationState};
 
 use crate::client::{Client, escape};
 use crate::operations::print_escaped;
-use crate::output::{OutputArg, escape_controls, print_line};
+use crate::output::{OutputArg, escape_controls};
 use crate::watcher::Watcher;
 
 const PATH: &str = "/skep/v1/all-operations";
@@ -56,17 +56,14 @@ struct Row {
 async fn list(client: &Client, all: bool, format: OutputArg) -> anyhow::Result<()> {
     let mut operations: Vec<Operation> = client.get(PATH).await?;
     operations.retain(|operation| all || !operation.state.has_ended());
-    if format.is_json() {
-        return operations.iter().try_for_each(|operation| print_line(&serde_json::to_string(operation)?));
-    }
-    let rows = operations.iter().map(|operation| Row {
+    let row = |operation: &Operation| Row {
         id: format!("{:.12}", operation.id),
         title: escape_controls(&operation.title),
         author: escape_controls(operation.author.as_deref().unwrap_or("(cluster)")),
         state: operation.state,
         since: format.time(operation.since),
         details: escape_controls(&operation.details),
-    });
+    };
     let columns = [
         ("ID", "ID"),
         ("Title", "OPERATION"),
@@ -75,7 +72,7 @@ async fn list(client: &Client, all: bool, format: OutputArg) -> anyhow::Result<(
         ("Since", "SINCE"),
         ("Details", "DETAILS"),
     ];
-    format.list().print(&columns, &Vec::from_iter(rows))
+    format.print_list(&columns, &operations, row)
 }
 
 /// Returns the operation whose ID starts with `prefix`, and its parts.

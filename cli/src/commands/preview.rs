@@ -350,7 +350,6 @@ async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
             print_warning(format!("{} was stopped: {}", preview.application, escape_controls(reason)));
         }
     }
-    let rows: Vec<PreviewRow> = all.into_iter().map(row).collect();
     let columns = [
         ("Name", "NAME"),
         ("Of", "OF"),
@@ -360,7 +359,7 @@ async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
         ("Data", "DATA"),
         ("Expires", "EXPIRES"),
     ];
-    format.list().print(&columns, &rows)
+    format.print_list(&columns, all, row)
 }
 
 async fn remove(client: &Client, original: &str, name: String, wait: DetachArg) -> anyhow::Result<()> {

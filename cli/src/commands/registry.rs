@@ -108,23 +108,23 @@ struct LoginRow {
 }
 
 async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
-    let mut rows = Vec::new();
-    for login in client.get::<Vec<Login>>(REGISTRIES_PATH).await? {
+    let logins: Vec<Login> = client.get(REGISTRIES_PATH).await?;
+    for login in &logins {
         if let Some(error) = &login.error {
             print_warning(format!("{}: {}", login.registry, escape_controls(error)));
         }
-        rows.push(LoginRow {
-            password: format!(
-                "{} at {}",
-                if login.has_command { "renewed" } else { "stored" },
-                format.time(login.renewed_at)
-            ),
-            registry: login.registry,
-            application: login.application.unwrap_or_else(|| "(all)".to_owned()),
-            username: login.username,
-            previews: if login.is_for_previews { "yes" } else { "no" },
-        });
     }
+    let row = |login: Login| LoginRow {
+        password: format!(
+            "{} at {}",
+            if login.has_command { "renewed" } else { "stored" },
+            format.time(login.renewed_at)
+        ),
+        registry: login.registry,
+        application: login.application.unwrap_or_else(|| "(all)".to_owned()),
+        username: login.username,
+        previews: if login.is_for_previews { "yes" } else { "no" },
+    };
     let columns = [
         ("Registry", "REGISTRY"),
         ("Application", "APPLICATION"),
@@ -132,5 +132,5 @@ async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
         ("Previews", "PREVIEWS"),
         ("Password", "PASSWORD"),
     ];
-    format.list().print(&columns, &rows)
+    format.print_list(&columns, logins, row)
 }

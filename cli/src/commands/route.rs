@@ -138,9 +138,7 @@ async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
         ("Expires", "EXPIRES"),
         ("Problem", "PROBLEM"),
     ];
-    format
-        .list()
-        .print(&columns, &routes.into_iter().map(|route| RouteRow::new(route, &format)).collect::<Vec<_>>())?;
+    format.print_list(&columns, routes, |route| RouteRow::new(route, &format))?;
     proxy_problems.iter().for_each(|problem| print_warning(escape_controls(problem)));
     Ok(())
 }

@@ -107,19 +107,33 @@ impl ProjectSelectionArgs {
         if let Some(name) = &self.names.env { sources.with_environment(name, &[]) } else { Ok(sources) }
     }
 
-    /// Returns the context that the project names for the environment. Fails if `-p` is used instead of `--env`, which
-    /// would deploy the environment's application with the values of the main one.
+    /// Returns the context that the project names for the environment.
     pub(crate) fn context(&self) -> anyhow::Result<Option<String>> {
         // The command itself reports the files that it cannot find.
         let Some(sources) = self.outline().ok().filter(|_| self.git_commit.is_none()) else { return Ok(None) };
-        if let ApplicationArg { project_name: Some(given), env: None } = &self.names
-            && sources.application_name(None).is_ok_and(|project| !project.eq_ignore_ascii_case(given))
-            && let Some(env) =
-                sources.environment_named(given).or_else(|| sources.environment_named(&given.to_lowercase()))
-        {
-            anyhow::bail!("{given} is an environment of this project: use --env {env} instead of -p");
+        let entry = sources.environment_entry(self.names.env.as_deref())?;
+        if self.names.env.is_none() {
+            self.refuse_name_of_environment(sources)?;
         }
-        Ok(sources.environment_entry(self.names.env.as_deref())?.and_then(|entry| entry.context))
+        Ok(entry.and_then(|entry| entry.context))
+    }
+
+    /// Fails if `-p` or `COMPOSE_PROJECT_NAME` names the application of an environment. It would get the values and
+    /// the cluster of the main application.
+    fn refuse_name_of_environment(&self, sources: ComposeSources) -> anyhow::Result<()> {
+        let (chosen, origin, sources) = match (&self.names.project_name, sources.application_name(None)) {
+            (Some(given), _) => (given.clone(), "-p", sources),
+            // With an empty variable, the project has the name of its files.
+            (None, Ok(name)) => (name, "COMPOSE_PROJECT_NAME", sources.with_project_name(Some(String::new()))),
+            (None, Err(_)) => return Ok(()),
+        };
+        if sources.application_name(None).is_ok_and(|project| !project.eq_ignore_ascii_case(&chosen))
+            && let Some(env) =
+                sources.environment_named(&chosen).or_else(|| sources.environment_named(&chosen.to_lowercase()))
+        {
+            anyhow::bail!("{chosen} is an environment of this project: use --env {env} instead of {origin}");
+        }
+        Ok(())
     }
 
     /// Like [`context`](Self::context), but returns `None` if `-p` names an application of another project.

@@ -12,7 +12,7 @@ use super::logs::to_timestamp;
 use super::selection::ApplicationArg;
 use super::values::lifetime;
 use crate::client::{Client, escape};
-use crate::output::{CollectedErrors, OutputArg, escape_controls, print_line, print_note, print_warning};
+use crate::output::{CollectedErrors, OutputArg, escape_controls, natural_key, print_line, print_note, print_warning};
 
 const USERS_PATH: &str = "/skep/v1/users";
 
@@ -108,7 +108,8 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result
                     + if spec.previews_only { " (previews)" } else { "" },
                 created: format.time(created_at),
             };
-            let rows: Vec<_> = client.get::<Vec<User>>(USERS_PATH).await?.into_iter().map(row).collect();
+            let mut users: Vec<User> = client.get(USERS_PATH).await?;
+            users.sort_by_cached_key(|user| natural_key(&user.spec.name));
             let columns = [
                 ("Name", "NAME"),
                 ("Role", "ROLE"),
@@ -116,7 +117,7 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> anyhow::Result
                 ("Created", "CREATED"),
                 ("Expires", "EXPIRES"),
             ];
-            format.list().print_sorted("Name", &columns, &rows)
+            format.print_list(&columns, users, row)
         }
         UserCommand::Rm { names } => {
             let mut errors = CollectedErrors::default();
@@ -174,7 +175,7 @@ pub(crate) async fn print_audit_log(client: &Client, args: AuditLogArgs) -> anyh
         ("Result", "RESULT"),
         ("Action", "ACTION"),
     ];
-    args.format.list().print(&columns, &entries.into_iter().map(row).collect::<Vec<_>>())?;
+    args.format.print_list(&columns, entries, row)?;
     for node in missing_nodes {
         print_warning(format!("node {} does not answer: its entries are missing", escape_controls(&node)));
     }

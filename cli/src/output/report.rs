@@ -1,4 +1,4 @@
-//! The option `--format` of Skep's own commands, and the way in which they show times and sizes.
+//! The option `--format` of Skep's own commands, and the way in which they show times.
 
 use serde::Serialize;
 use skep_model::Timestamp;
@@ -36,16 +36,21 @@ impl OutputArg {
         }
     }
 
-    /// Formats a size for a row. `None` is a size that is not known.
-    pub(crate) fn size(&self, bytes: Option<u64>) -> SizeCell {
+    /// Prints a list. JSON has one of the `objects` on each line, with their numbers, lists and nulls. Tables and
+    /// templates use the texts that `row` returns. `columns` contains pairs of a field of the row and its title.
+    pub(crate) fn print_list<T: Serialize, Row: Serialize>(
+        &self,
+        columns: &[(&str, &str)],
+        objects: impl IntoIterator<Item = T>,
+        row: impl FnMut(T) -> Row,
+    ) -> anyhow::Result<()> {
         if self.is_json() {
-            SizeCell::Bytes(bytes)
-        } else {
-            SizeCell::Text(bytes.map(super::bytes).unwrap_or_default())
+            return objects.into_iter().try_for_each(|object| self.print(&object));
         }
+        self.list().print(columns, &Vec::from_iter(objects.into_iter().map(row)))
     }
 
-    /// Returns the printer for rows. As in Docker, JSON has one row on each line.
+    /// Returns the printer for rows that are the same for people and for programs.
     pub(crate) fn list(&self) -> ListArgs {
         ListArgs::with_format(self.format.clone())
     }
@@ -54,14 +59,6 @@ impl OutputArg {
     pub(crate) fn print(&self, object: &impl Serialize) -> anyhow::Result<()> {
         FormatArg { format: self.format.clone() }.print(object)
     }
-}
-
-/// A size in a row: `4096` in JSON, and `4.0KiB` in tables and templates.
-#[derive(Serialize)]
-#[serde(untagged)]
-pub(crate) enum SizeCell {
-    Bytes(Option<u64>),
-    Text(String),
 }
 
 /// Formats a time in the client's time zone: `2026-03-01 03:00:00 CET`.

@@ -8,7 +8,7 @@ use skep_api_types::managed_volume::{ManagedVolume, VolumeCopy};
 use skep_model::Timestamp;
 use skep_model::managed_volume::CopyState;
 
-use crate::output::{OutputArg, SizeCell, escape_controls, time_since};
+use crate::output::{OutputArg, bytes, escape_controls, time_since};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
@@ -23,15 +23,19 @@ pub(super) enum SourceKind {
 }
 
 /// A backup or a copy of a volume.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct Source {
     /// The copies that one command has put into the trash share their ID.
+    #[serde(rename = "ID")]
     pub(super) id: String,
     pub(super) volume: String,
     pub(super) kind: SourceKind,
     /// The time of the data. Later writes are missing.
     time: Option<Timestamp>,
-    size_bytes: u64,
+    /// `None` if the node has not reported the size.
+    #[serde(rename = "Size")]
+    size_bytes: Option<u64>,
     notes: Vec<String>,
 }
 
@@ -52,7 +56,8 @@ impl Source {
             _ => trash.reason.as_str().to_owned(),
         }));
         let id = copy.trash.as_ref().map_or(&copy.id, |trash| &trash.id).clone();
-        Some(Self { id, volume: volume.name.clone(), kind, time: copy.data_time, size_bytes: copy.size, notes })
+        let size_bytes = Some(copy.size).filter(|&size| size > 0);
+        Some(Self { id, volume: volume.name.clone(), kind, time: copy.data_time, size_bytes, notes })
     }
 
     fn of_backup(backup: &Backup, has_replicas: bool) -> Self {
@@ -63,7 +68,7 @@ impl Source {
             volume: backup.volume.clone(),
             kind: SourceKind::Backup,
             time: Some(backup.time),
-            size_bytes: backup.size,
+            size_bytes: Some(backup.size),
             notes: replica.into_iter().chain(damage).collect(),
         }
     }
@@ -88,7 +93,7 @@ struct SourceRow {
     kind: SourceKind,
     age: String,
     time: String,
-    size: SizeCell,
+    size: String,
     note: String,
 }
 
@@ -104,7 +109,7 @@ pub(super) fn print(sources: &[Source], format: &OutputArg) -> anyhow::Result<()
         kind: source.kind,
         age: source.time.map_or_else(|| "unknown".to_owned(), time_since),
         time: source.time.map(|time| format.time(time)).unwrap_or_default(),
-        size: format.size(Some(source.size_bytes).filter(|&size| size > 0)),
+        size: source.size_bytes.map(bytes).unwrap_or_default(),
         note: escape_controls(&source.notes.join(", ")),
     };
     let columns = [
@@ -116,7 +121,7 @@ pub(super) fn print(sources: &[Source], format: &OutputArg) -> anyhow::Result<()
         ("Size", "SIZE"),
         ("Note", "NOTE"),
     ];
-    format.list().print(&columns, &Vec::from_iter(sources.iter().map(row)))
+    format.print_list(&columns, sources, row)
 }
 
 #[cfg(test)]

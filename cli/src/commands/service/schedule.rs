@@ -121,9 +121,7 @@ pub(super) async fn list_runs(client: &Client, args: RunsArgs) -> anyhow::Result
         ("Error", "ERROR"),
     ];
     let is_table = args.format.is_for_people();
-    args.format
-        .list()
-        .print(&columns, &runs.into_iter().rev().map(|run| RunRow::new(run, &args.format)).collect::<Vec<_>>())?;
+    args.format.print_list(&columns, runs.into_iter().rev(), |run| RunRow::new(run, &args.format))?;
     match client.get::<Service>(&format!("/services/{id}")).await?.next_run {
         Some(time) if is_table => print_line(&format!("\nNext run: {}", format_time(time))),
         Some(_) | None => Ok(()),

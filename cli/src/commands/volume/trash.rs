@@ -9,7 +9,19 @@ use skep_model::managed_volume::CopyState;
 
 use super::copies::{VOLUMES_PATH, managed_volumes};
 use crate::client::Client;
-use crate::output::{OutputArg, SizeCell, ago, bytes, escape_controls, format_time, print_note};
+use crate::output::{OutputArg, ago, bytes, escape_controls, format_time, print_note};
+
+/// A copy in the trash, for programs.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct TrashEntry<'a> {
+    volume: &'a str,
+    node: &'a str,
+    /// The size in bytes, if it is known.
+    size: Option<u64>,
+    #[serde(flatten)]
+    trash: &'a Trash,
+}
 
 /// A table row of `skep volume trash`.
 #[derive(Serialize)]
@@ -21,7 +33,7 @@ struct TrashRow {
     node: String,
     /// The role that the copy had before.
     state: CopyState,
-    size: SizeCell,
+    size: String,
     reason: String,
     since: String,
     until: String,
@@ -33,9 +45,14 @@ fn entries(volumes: &[ManagedVolume]) -> impl Iterator<Item = (&ManagedVolume, &
 
 pub(super) async fn list(client: &Client, format: OutputArg) -> anyhow::Result<()> {
     let ManagedVolumeList { volumes, .. } = client.get(VOLUMES_PATH).await?;
-    let mut entries: Vec<_> = entries(&volumes).collect();
-    entries.sort_by_key(|(volume, _, trash)| (trash.since, &volume.name, trash.state));
-    let row = |(volume, copy, trash): (&ManagedVolume, &VolumeCopy, &Trash)| {
+    let mut entries = Vec::from_iter(entries(&volumes).map(|(volume, copy, trash)| TrashEntry {
+        volume: &volume.name,
+        node: &copy.node,
+        size: Some(copy.size).filter(|&size| size > 0),
+        trash,
+    }));
+    entries.sort_by_key(|entry| (entry.trash.since, entry.volume, entry.trash.state));
+    let row = |TrashEntry { volume, node, size, trash }| {
         let kind = match trash.state {
             _ if !format.is_for_people() => "",
             CopyState::Standby => " (standby)",
@@ -44,10 +61,10 @@ pub(super) async fn list(client: &Client, format: OutputArg) -> anyhow::Result<(
         };
         TrashRow {
             id: escape_controls(&trash.id),
-            volume: escape_controls(&format!("{}{kind}", volume.name)),
-            node: escape_controls(&copy.node),
+            volume: escape_controls(&format!("{volume}{kind}")),
+            node: escape_controls(node),
             state: trash.state,
-            size: format.size(Some(copy.size).filter(|&size| size > 0)),
+            size: size.map(bytes).unwrap_or_default(),
             reason: trash.reason.as_str().to_owned(),
             since: format.time(trash.since),
             until: format.time(trash.until),
@@ -62,7 +79,7 @@ pub(super) async fn list(client: &Client, format: OutputArg) -> anyhow::Result<(
         ("Since", "WHEN"),
         ("Until", "KEPT UNTIL"),
     ];
-    format.list().print(&columns, &entries.into_iter().map(row).collect::<Vec<_>>())
+    format.print_list(&columns, entries, row)
 }
 
 /// Describes the time of some data: `2026-12-28 03:00 (2 days ago)`.

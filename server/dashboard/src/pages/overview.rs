@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use askama::Template;
-use skep_manager_core::applications::git;
+use skep_manager_core::applications::{git, releases};
 use skep_manager_core::problems::{Effect, effect};
 use skep_manager_core::routes::route_errors::Responses;
 use skep_model::application::{Release, ReleaseReason};
@@ -50,7 +50,7 @@ struct Row<'a> {
     has_errors: bool,
     /// The number of crashes in the last day.
     crashes: u64,
-    /// The number, the state, the time and the commit's subject of the current release.
+    /// The number, the state, the time and the commit's subject of the last release, which may have been rolled back.
     release: Option<(u64, Badge, Time, &'a str)>,
 }
 
@@ -58,7 +58,7 @@ impl<'a> Row<'a> {
     fn new(snapshot: &'a Snapshot, name: &'a str, services: &[&Arc<Service>]) -> Self {
         let tables = &snapshot.tables;
         let application = tables.application_name(services[0].owner).and_then(|name| tables.applications.by_name(name));
-        let release = application.and_then(|it| skep_manager_core::applications::release(tables, it, it.current));
+        let release = application.and_then(|application| releases(tables, application).pop());
         let rows = ServiceTable::new(snapshot, services.iter().copied()).rows;
 
         let routes = services.iter().flat_map(|service| &service.spec.routes);
