@@ -1,7 +1,8 @@
 //! Skep's `x-` keys. [`syntax`] declares them, and this module finds those that are misspelt or in the wrong place.
 //!
 //! Compose ignores all `x-` keys, so such a mistake would silently leave a volume without backups.
-//! Other `x-` keys and their content stay free. So does the top level, where people keep YAML anchors.
+//! Other `x-` keys and their content stay free. So does the top level, where people keep YAML anchors, apart from
+//! near misses of `x-environments`.
 
 pub(crate) mod shape;
 pub(crate) mod syntax;
@@ -110,7 +111,11 @@ pub(crate) fn check_project(project: &YamlField<'_>) -> anyhow::Result<Vec<Strin
             "services" => Place::Service,
             "volumes" => Place::Volume,
             "networks" | "secrets" | "configs" => Place::Settings,
-            _ => continue,
+            "x-environments" => continue,
+            _ => {
+                findings.check_environments(section, &objects);
+                continue;
+            }
         };
         for (name, object) in objects.entries().unwrap_or_default() {
             // With too little indentation, a key becomes the name of an object.
@@ -180,7 +185,20 @@ impl Findings {
                 self.visit(&value, Place::Names);
             } else if !key.starts_with("x-") && !MAPS_OF_HEADERS.contains(&key) {
                 self.visit(&value, Place::Settings);
+            } else {
+                self.check_environments(key, &value);
             }
+        }
+    }
+
+    /// Refuses `x-environments` under another name or in another place: Skep would deploy to the current cluster. The
+    /// content decides, because `x-environment` is also a common anchor for variables.
+    fn check_environments(&mut self, key: &str, value: &YamlField<'_>) {
+        let is_similar = stem(key).is_some_and(|word| strsim::osa_distance(&word, "environment") <= 2);
+        let entries = value.entries().unwrap_or_default();
+        if is_similar && entries.iter().any(|(_, entry)| member(entry, "context").is_some()) {
+            let place = value.key_location();
+            self.errors.push(format!("{place}: has no effect: write 'x-environments' at the top level"));
         }
     }
 
@@ -321,6 +339,21 @@ mod tests {
         let text = "services: {web: {image: a, network_mode: host, ports: [{target: 80, x-allow: [10.0.0.1]}]}}";
         assert!(read(&[("compose.yaml", text)]).unwrap_err().contains("x-allow cannot protect"));
         assert_eq!(with("x-allowed-users: 1", ""), Ok(String::new()));
+    }
+
+    #[test]
+    fn misspelt_environments_do_not_lead_to_the_wrong_cluster() {
+        let with_top_level =
+            |entry: &str| read(&[("compose.yaml", &format!("{entry}\nservices: {{a: {{image: a}}}}"))]);
+        for key in ["x-enviroments", "x-environment"] {
+            let error = with_top_level(&format!("{key}: {{default: {{context: prod}}, staging: }}")).unwrap_err();
+            assert!(error.contains("write 'x-environments' at the top level"), "{error}");
+        }
+        assert!(with("x-environments: {default: {context: prod}}", "").unwrap_err().contains("at the top level"));
+
+        // Many files have an anchor with this name for their variables.
+        assert_eq!(with_top_level("x-environment: {context: prod, MODE: strict}"), Ok(String::new()));
+        assert_eq!(with_top_level("x-environments: {default: {context: prod}}"), Ok(String::new()));
     }
 
     #[test]
