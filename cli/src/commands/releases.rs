@@ -106,7 +106,7 @@ pub(crate) struct RollbackArgs {
     /// Number of the release [default: the last successful one before the current one]
     #[arg(value_name = "NUMBER")]
     release: Option<u64>,
-    /// Go on even if a service would no longer mount its data, or open a port to everybody
+    /// Go on even if a service would no longer mount its data, or open a port or a protected route
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]

@@ -437,7 +437,9 @@ async fn post_update_with_query(
 async fn roll_back(client: &Client, service: &str) -> anyhow::Result<()> {
     let found: Service = client.get(&format!("/services/{service}")).await?;
     let path = format!("/services/{}/update?version={}&rollback=previous", found.id, found.version.index);
-    client.update(&path, &found.spec).await
+    let updated: UpdateResponse = client.post_json(&path, &found.spec).await?;
+    updated.warnings.iter().for_each(print_warning);
+    Ok(())
 }
 
 async fn scale(client: &Client, wait: &WaitArgs, targets: Vec<String>) -> anyhow::Result<()> {

@@ -338,7 +338,13 @@ pub(super) async fn update(
             warnings.extend(warnings::for_spec(&state, &spec, Some(&before.spec)));
             ServiceChange::Spec(Box::new(spec))
         }
-        "previous" => ServiceChange::RollBack,
+        "previous" => {
+            // Docker's API has no way to ask.
+            let earlier = Vec::from_iter(before.previous_spec.iter().flat_map(|spec| &spec.routes));
+            let risks = skep_manager_core::applications::opened_routes(&before.spec.routes, &earlier);
+            warnings.extend(risks.iter().map(|risk| format!("{risk} To undo this, repeat the rollback.")));
+            ServiceChange::RollBack
+        }
         other => return Err(ApiError::bad_request(format!("unknown rollback={other}: use previous"))),
     };
     manager.execute(caller.principal(), Command::UpdateService { id, version: version.version, change }).await?;

@@ -1,10 +1,11 @@
-//! Finds the service changes that can lose data and need a confirmation (ADR 82).
+//! Finds the service changes that can lose data or let strangers in, and need a confirmation (ADR 82).
 
 use std::path::Path;
 
 use skep_model::application::ApplicationSpec;
 use skep_model::container::{Mount, MountKind};
 use skep_model::managed_volume::VolumeSharing;
+use skep_model::route::Route;
 use skep_model::{Application, Release, ServiceMode, ServiceSpec};
 use skep_tables::{Key, Tables};
 
@@ -12,6 +13,7 @@ use super::request::{Deployment, Notes};
 use crate::managed_volumes::{edit, rename, stored};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
+use crate::queries::releases::services_of;
 
 /// Returns a few sentences for each risk of a deployment. `after` has its changes.
 pub(super) fn find(
@@ -43,7 +45,7 @@ pub(super) fn find(
     risks
 }
 
-/// Fails if a service would lose the mount of its data by the return to a release, or open a port to everybody.
+/// Fails if a service would lose the mount of its data by the return to a release, or open a port or a route.
 pub(super) fn check_rollback(tables: &Tables, application: &Application, target: &Release) -> Result<(), ControlError> {
     let services = target.spec.services.iter();
     let mut risks = Vec::new();
@@ -51,6 +53,9 @@ pub(super) fn check_rollback(tables: &Tables, application: &Application, target:
         risks.extend(dropped_mounts(tables, tables, application, &service.spec, &|_| false));
         risks.extend(opened_ports(tables, &service.spec));
     }
+    let present = services_of(tables, application).flat_map(|service| &service.spec.routes);
+    let earlier = Vec::from_iter(target.spec.services.iter().flat_map(|service| &service.spec.routes));
+    risks.extend(opened_routes(present, &earlier));
     if risks.is_empty() {
         return Ok(());
     }
@@ -73,6 +78,27 @@ fn opened_ports(tables: &Tables, new: &ServiceSpec) -> Vec<String> {
         let is_sensitive = !present.is_empty() || port.exposure(name).is_some();
         if is_sensitive && !present.iter().any(|other| other.is_public()) {
             risks.push(format!("Port {} of service {name} would be open to the internet again.", port.target_port));
+        }
+    }
+    risks
+}
+
+/// Describes each of the `present` routes whose requests would lose a login or a list of allowed addresses with the
+/// `new` routes.
+pub fn opened_routes<'a>(present: impl IntoIterator<Item = &'a Route>, new: &[&Route]) -> Vec<String> {
+    let has_login = |route: &Route| route.basic_auth.is_some() || route.forward_auth.is_some();
+    let mut risks = Vec::new();
+    for old in present {
+        // Without a route for /admin, the route for the whole host gets its requests.
+        let covering =
+            new.iter().filter(|route| route.host == old.host && Path::new(&old.path).starts_with(&route.path));
+        let successor = covering.max_by_key(|route| route.path.len());
+        let Some(successor) = successor.filter(|route| route.redirect.is_empty()) else { continue };
+        if has_login(old) && !has_login(successor) {
+            risks.push(format!("The route {} would no longer ask for a login.", old.address()));
+        }
+        if !old.allow.is_empty() && successor.allow.is_empty() {
+            risks.push(format!("The route {} would be open to all addresses.", old.address()));
         }
     }
     risks
