@@ -56,8 +56,8 @@ const SEND_QUEUE_RESERVE: usize = 16;
 /// Maximum size of the list of volumes in a node's description, in bytes. Managers accept
 /// descriptions of up to 256 KiB.
 const VOLUMES_LEN_MAX: usize = 128 << 10;
-/// Maximum encoded size of one volume in a node's description, excluding its name, in bytes.
-const VOLUME_LEN: usize = 36;
+/// Maximum encoded size of one volume in a node's description, excluding its names, in bytes.
+const VOLUME_LEN: usize = 40;
 
 /// The future returned by [`ManagerConnector::connect`].
 pub type ConnectFuture<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn session::Connection>>> + Send + 'a>>;
@@ -497,6 +497,9 @@ struct NodeUpdates {
     drivers: watch::Receiver<Vec<NodeCsiInfo>>,
     engine: Arc<Engine>,
     local_volumes: watch::Receiver<()>,
+    volume_uses: watch::Receiver<()>,
+    /// The result of [`standalone_users`] in the last description.
+    standalone_users: BTreeMap<String, String>,
     work: VolumeWork,
     copy_sizes: watch::Receiver<BTreeMap<CopyId, u64>>,
     unreachable: watch::Receiver<BTreeSet<NodeId>>,
@@ -543,6 +546,8 @@ impl NodeUpdates {
             drivers,
             engine,
             local_volumes,
+            volume_uses: config.engine.volumes().use_changes(),
+            standalone_users: BTreeMap::new(),
             work: config.work.clone(),
             copy_sizes: config.work.copies().sizes(),
             unreachable,
@@ -581,7 +586,8 @@ impl NodeUpdates {
         self.update_subnets();
         self.update_exited_tasks();
         self.local_volumes.mark_unchanged();
-        self.description.volumes = reported_volumes(self.engine.volumes().list());
+        self.standalone_users = standalone_users(&self.engine);
+        self.description.volumes = reported_volumes(self.engine.volumes().list(), &self.standalone_users);
         self.copy_sizes.mark_unchanged();
         self.description.copies = self.work.copies().reports();
         if let Some(path) = &mut self.description.data_path {
@@ -625,6 +631,7 @@ impl NodeUpdates {
             || self.update_subnets()
             || self.update_exited_tasks()
             || before != self.description.port_conflicts
+            || standalone_users(&self.engine) != self.standalone_users
             || host_state::needs_reboot() != self.description.needs_reboot
             || (self.host_addresses)() != self.description.addresses
             || self
@@ -688,6 +695,7 @@ impl NodeUpdates {
                     Some(_) | None => continue,
                 },
                 _ = self.address_checks.tick() => Due::HostCheck,
+                Ok(()) = self.volume_uses.changed() => Due::HostCheck,
                 Ok(()) = self.keys.changed() => Due::Description,
                 Ok(()) = self.tls.changed() => Due::Description,
                 Ok(()) = self.unreachable.changed() => Due::Description,
@@ -708,13 +716,19 @@ enum Due {
     HostCheck,
 }
 
+/// Returns the volumes that running containers other than tasks use, each with the name of one such container.
+fn standalone_users(engine: &Engine) -> BTreeMap<String, String> {
+    engine.volumes().running_users(|config| !config.labels.contains_key(TASK_ID_LABEL))
+}
+
 /// Returns the named volumes to report to the managers, oldest first. Omits the newest volumes if
 /// the list exceeds the size limit.
-fn reported_volumes(volumes: Vec<LocalVolume>) -> Vec<NodeVolume> {
+fn reported_volumes(volumes: Vec<LocalVolume>, standalone_users: &BTreeMap<String, String>) -> Vec<NodeVolume> {
     let named = volumes.into_iter().filter(|volume| !volume.anonymous);
     let mut reported: Vec<_> = named
         .map(|volume| NodeVolume {
             has_device: volume.has_device(),
+            standalone_user: standalone_users.get(&volume.name).cloned(),
             name: volume.name,
             created: volume.created,
             copy: volume.copy,
@@ -723,7 +737,8 @@ fn reported_volumes(volumes: Vec<LocalVolume>) -> Vec<NodeVolume> {
     reported.sort_by(|a, b| (a.created, &a.name).cmp(&(b.created, &b.name)));
     let mut room = VOLUMES_LEN_MAX;
     let fitting = reported.iter().take_while(|volume| {
-        room = room.saturating_sub(volume.name.len() + VOLUME_LEN);
+        let user_len = volume.standalone_user.as_ref().map_or(0, String::len);
+        room = room.saturating_sub(volume.name.len() + user_len + VOLUME_LEN);
         room > 0
     });
     let fitting = fitting.count();

@@ -99,6 +99,15 @@ fn wrong_restore_and_removed_volumes_are_undone() {
     up(host, "");
     await_content(host, "new");
 
+    // The leader cannot stop this container, so the database could not start on the restored data.
+    let restore = ["restore", "--yes", "shop_data", "--from", "backup"];
+    host.ok(&["run", "-d", "--name", "reader", "-v", "shop_wal:/wal:ro", "busybox", "sleep", "100"]);
+    assert!(host.fails(&restore).contains("container reader on node n1 uses volume shop_wal"));
+    await_content(host, "new");
+    host.ok(&["rm", "--force", "reader"]);
+    wait_until("the restore is accepted", LIMIT, || (host.run(&restore).success, status(host)));
+    await_content(host, "old");
+
     host.ok(&["down", "-p", "shop", "--volumes", "--discard-data", "--yes"]);
     assert_eq!(host.ok(&["volume", "trash", "--format", "{{.ID}}"]), "");
     let volumes = host.data().join("volumes").display().to_string();
@@ -118,6 +127,7 @@ fn server_that_returns_from_a_snapshot_waits_for_a_choice() {
     up(manager, "x-standby: {every: 1s}");
     manager.ok(&["node", "activate", "n1"]);
     write(manager, "old");
+    assert!(manager.fails(&["node", "rm", "--discard-data", "n2"]).contains("Node n2 is up"));
     let [volumes, snapshot] =
         [home.data().join("volumes"), home.dir().join("snapshot")].map(|it| it.display().to_string());
     assert!(home.exec("cp", &["-a", &volumes, &snapshot]).success);
@@ -177,7 +187,17 @@ volumes: {data: {x-standby: {every: 1h}}, wal: {x-standby: {every: 1h}}, uploads
     shell.awaits("skep restore --format '{{.Kind}} {{.Volume}}'", "standby shop_wal");
     shell.fails("skep restore -p shop --from standby --yes", "nothing was restored");
     shell.fails("skep restore -p shop --from standby --discard-data", "shop_uploads has no standby copy");
+    shell.fails("skep restore shop_data --from standby --discard-data", "replaces the current data of volume shop_wal");
     shell.prints("skep restore -p shop --from standby --yes --discard-data", "Restored shop_data, shop_wal");
+
+    shell.ok("skep backup init $PWD/backups; skep backup now shop_data");
+    shell.fails("skep restore -p shop --from backup", "shop_uploads has no backup");
+
+    // The same command again must not go on to the standby copy, which is in the trash with its volume.
+    shell.awaits("skep restore --format '{{.Kind}} {{.Volume}}'", "standby shop_wal");
+    shell.ok("skep volume rm --trash --yes shop_data shop_wal; skep down --volumes --yes");
+    shell.ok("skep restore shop_data --from trash --yes");
+    shell.fails("skep restore shop_data --from trash --yes", "add --discard-data");
 
     for line in shell.ok("skep restore --format json 2>/dev/null").lines() {
         let row: serde_json::Value = serde_json::from_str(line).unwrap();

@@ -38,7 +38,7 @@ pub(crate) struct RestoreArgs {
     /// returned from a snapshot)
     #[arg(long, value_name = "ID|KIND", value_parser = NonEmptyStringValueParser::new(), conflicts_with = "format")]
     from: Option<String>,
-    /// Switch to a standby or outdated copy although the volume's node is up, and give up the writes since then
+    /// Switch to a standby or outdated copy, also one in the trash, although the volume's node is up, and give up the writes since then
     #[arg(long)]
     discard_data: bool,
     /// Do not ask for confirmation
@@ -157,6 +157,9 @@ async fn restore(
     };
     // The leader knows which of the latest backups belong together.
     if kind == Some(SourceKind::Backup) {
+        let backed_up = sources.iter().filter(|source| source.kind == SourceKind::Backup);
+        let backed_up = Vec::from_iter(backed_up.map(|source| source.volume.clone()));
+        warn_about_skipped_volumes(client, &scope, &backed_up, "backup").await?;
         match scope {
             Scope::Volume(name) => request.volume = Some(name),
             Scope::Application(name) => request.application = Some(name),
@@ -179,7 +182,7 @@ async fn restore(
     );
     let volumes = Vec::from_iter(BTreeSet::from_iter(chosen.iter().map(|source| source.volume.clone())));
     if kind == Some(SourceKind::Standby) {
-        warn_about_missing_standby_copies(client, &scope, &volumes).await?;
+        warn_about_skipped_volumes(client, &scope, &volumes, "standby copy").await?;
     }
     match first.kind {
         SourceKind::Backup => {
@@ -197,8 +200,14 @@ async fn restore(
     }
 }
 
-/// Warns about the volumes of services that are in `scope`, but not among `restored`.
-async fn warn_about_missing_standby_copies(client: &Client, scope: &Scope, restored: &[String]) -> anyhow::Result<()> {
+/// Warns about the volumes of services that are in `scope`, but not among `restored`, because they have no `kind`
+/// of copy.
+async fn warn_about_skipped_volumes(
+    client: &Client,
+    scope: &Scope,
+    restored: &[String],
+    kind: &str,
+) -> anyhow::Result<()> {
     for volume in managed_volumes(client).await? {
         let is_in_scope = match scope {
             Scope::Volume(_) => false,
@@ -207,7 +216,7 @@ async fn warn_about_missing_standby_copies(client: &Client, scope: &Scope, resto
         };
         if is_in_scope && !volume.services.is_empty() && !restored.contains(&volume.name) {
             let name = escape_controls(&volume.name);
-            print_warning(format!("volume {name} has no standby copy, and is not restored: see 'skep restore {name}'"));
+            print_warning(format!("volume {name} has no {kind}, and is not restored: see 'skep restore {name}'"));
         }
     }
     Ok(())

@@ -68,7 +68,8 @@ pub(crate) enum VolumeCommand {
     /// Remove one or more volumes
     ///
     /// A volume that a service has used goes into the trash, for 7 days. On a manager, this includes its copies on all
-    /// nodes. Its backups stay. Any other volume is deleted at once, as with Docker.
+    /// nodes. Its backups stay. Any other volume is deleted at once, as with Docker. So is every volume of a host that
+    /// is in no cluster.
     Rm(removal::VolumeRemoveArgs),
     /// List the data that was removed or replaced in the last 7 days
     ///

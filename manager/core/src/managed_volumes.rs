@@ -53,8 +53,8 @@ pub use backup_plans::{backup_plan, plan_warnings, requested_plan};
 pub use catalog::{Catalog, history, target};
 pub(crate) use catalog::{derive_id, edit, new_copy, stored};
 pub use commands::{
-    CopySelection, RecoveredCopy, RestoreScope, VolumeCommand, promoted_standby_copies, recovered_copies,
-    restored_backups,
+    CopySelection, RecoveredCopy, RestoreScope, VolumeCommand, promoted_copies, promoted_standby_copies,
+    recovered_copies, restored_backups,
 };
 pub use evacuation::DrainMode;
 pub use group::policies;

@@ -172,7 +172,7 @@ pub struct RenameRequest {
     pub name: String,
 }
 
-/// A request to make a standby or outdated copy the current one.
+/// A request to make a standby or outdated copy the current one, with those of the other volumes of its tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]
@@ -221,7 +221,7 @@ pub struct RecoverRequest {
     pub id: String,
 }
 
-/// A copy that a [`RecoverRequest`] or a [`FailoverRequest`] would make current.
+/// A copy that a recovery, a promotion or a failover would make current.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase", default)]

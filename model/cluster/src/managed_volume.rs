@@ -131,6 +131,10 @@ pub struct VolumeCopy {
     /// Replaces the usual result of [`Self::replica`], if another current copy has that result, too.
     #[added]
     pub backup_label: Option<String>,
+    /// The standby or outdated copies that must be used together have the same value: the ID of one of them. `None`
+    /// if an older leader has made the copy.
+    #[added]
+    pub set: Option<CopyId>,
 }
 
 /// A number that a node stores next to the files of a copy, and raises while they change. If it ever falls, the
@@ -412,6 +416,13 @@ impl VolumeCopy {
     pub fn set_state(&mut self, state: CopyState) {
         self.state = state;
         self.trash = None;
+    }
+
+    /// Returns whether two standby or outdated copies have the data of the same tasks at the same moment. The time
+    /// alone does not tell: all copies of a lost node have the time of its loss.
+    #[must_use]
+    pub fn was_made_with(&self, other: &Self) -> bool {
+        self.set == other.set && self.data_time == other.data_time
     }
 
     /// Returns the names of the services whose data is in the copy.

@@ -226,6 +226,9 @@ pub struct NodeVolume {
     pub has_device: bool,
     /// The ID that the volume has as a copy, or `None` if no cluster has recorded it.
     pub copy: Option<CopyId>,
+    /// The name of a running container that uses the volume, and is not a task. The leader cannot stop it.
+    #[added]
+    pub standalone_user: Option<String>,
 }
 
 /// A node's endpoint of the encrypted tunnels between nodes.
@@ -588,6 +591,7 @@ impl VolumeCopy {
             generation: crate::managed_volume::Generation::default(),
             trash: None,
             backup_label: None,
+            set: None,
         }
     }
 }

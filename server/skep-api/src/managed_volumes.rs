@@ -11,7 +11,7 @@ use skep_http::json::{JsonBody, parse};
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::managed_volumes::{
     Catalog, CopySelection, RecoveredCopy, TRASH_ID_LEN, VolumeCommand, backup_plan, bind_mounts, directories,
-    policies, promoted_standby_copies, recovered_copies, requested_plan, reverted_to,
+    policies, promoted_copies, promoted_standby_copies, recovered_copies, requested_plan, reverted_to,
 };
 use skep_model::backup_plan::BackupPlan;
 use skep_model::managed_volume::{CopyState, TRASH_PERIOD, Trash, VolumeCopy};
@@ -162,8 +162,22 @@ pub(super) async fn promote(
     body: JsonBody,
 ) -> Result<Json<Started>, ApiError> {
     let api::PromoteRequest { copy, force } = parse(&body)?;
-    let copy = copy.map(|id| id.parse().map_err(|_| ApiError::bad_request(format!("invalid ID {id:?} of a copy"))));
-    start(&state, &caller, VolumeCommand::Promote { volume, copy: copy.transpose()?, force }).await
+    start(&state, &caller, VolumeCommand::Promote { volume, copy: parse_copy_id(copy)?, force }).await
+}
+
+pub(super) async fn plan_promotion(
+    state: State,
+    Path(volume): Path<String>,
+    body: JsonBody,
+) -> Result<Json<Vec<api::RecoveredCopy>>, ApiError> {
+    let api::PromoteRequest { copy, force } = parse(&body)?;
+    let tables = state.swarm.manager().await?.read().await?;
+    let copies = promoted_copies(&tables, &volume, parse_copy_id(copy)?, force)?;
+    Ok(Json(copies.iter().map(|entry| describe_recovery(&tables, entry)).collect()))
+}
+
+fn parse_copy_id(id: Option<String>) -> Result<Option<skep_model::CopyId>, ApiError> {
+    id.map(|id| id.parse().map_err(|_| ApiError::bad_request(format!("invalid ID {id:?} of a copy")))).transpose()
 }
 
 pub(super) async fn remove(state: State, caller: Caller, body: JsonBody) -> Result<(), ApiError> {

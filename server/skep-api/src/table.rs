@@ -361,6 +361,9 @@ routes! {
     /// Starts to make a standby or outdated copy the current one.
     post "/volumes/{name}/promote" => managed_volumes::promote
         [body: api::managed_volume::PromoteRequest, returns: api::volume_operation::Started];
+    /// Returns the copies that a promotion would make current.
+    post "/volumes/{name}/promote/plan" => managed_volumes::plan_promotion
+        [body: api::managed_volume::PromoteRequest, returns: Vec<api::managed_volume::RecoveredCopy>];
     /// Renames a volume with its copies and backups. The services that mount it restart.
     post "/volumes/{name}/rename" => managed_volumes::rename [body: api::managed_volume::RenameRequest];
 }

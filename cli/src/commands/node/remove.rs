@@ -13,6 +13,7 @@ use crate::client::{Client, escape};
 use crate::commands::values::duration;
 use crate::commands::volume::bind_mounts;
 use crate::commands::volume::copies::managed_volumes;
+use crate::confirmation::confirm;
 use crate::output::{CollectedErrors, escape_controls, print_line, print_note, print_prose, print_warning};
 use crate::watcher::{DETACHED, DetachArg, Interrupted, Watcher};
 
@@ -30,6 +31,9 @@ pub(crate) struct NodeRemoveArgs {
     /// Give up the data in the node's volumes, bind mounts, trash and backups. Implies --force
     #[arg(long)]
     discard_data: bool,
+    /// Do not ask before --discard-data gives up the volumes of a node that is up
+    #[arg(short, long)]
+    yes: bool,
     /// Move the volumes of services to other nodes first
     #[arg(long)]
     move_volumes: bool,
@@ -49,7 +53,7 @@ pub(super) async fn run(client: &Client, args: &NodeRemoveArgs) -> anyhow::Resul
     let request = RemovalRequest { force, discard_data: args.discard_data, timeout, move_volumes: args.move_volumes };
     let mut failures = CollectedErrors::default();
     for node in &args.nodes {
-        match remove(client, node, &request, args.wait).await {
+        match remove(client, node, &request, args).await {
             Err(error) if error.is::<Interrupted>() => return Err(error),
             result => failures.record(result),
         };
@@ -57,26 +61,32 @@ pub(super) async fn run(client: &Client, args: &NodeRemoveArgs) -> anyhow::Resul
     failures.finish()
 }
 
-async fn remove(client: &Client, node: &str, request: &RemovalRequest, wait: DetachArg) -> anyhow::Result<()> {
+async fn remove(client: &Client, node: &str, request: &RemovalRequest, args: &NodeRemoveArgs) -> anyhow::Result<()> {
     let node: Node = client.get(&format!("/nodes/{}", escape(node))).await?;
     let before: Vec<Node> = client.get("/nodes").await?;
     let volumes = managed_volumes(client).await?;
     let bound = bind_mounts::describe(client, Some(&node.id)).await?;
+
+    let name = &node.description.hostname;
+    let is_here = |copy: &VolumeCopy| copy.node_id == node.id;
+    let left = volumes.iter().filter(|it| !it.services.is_empty() && it.copies_in(CopyState::Current).any(is_here));
+    let names = escape_controls(&Vec::from_iter(left.map(|volume| volume.name.as_str())).join(", "));
+    let gives_up_volumes = request.discard_data && !request.move_volumes && !names.is_empty();
+    // The user may follow the advice for a dead node, which has returned since then.
+    if gives_up_volumes && node.is_ready() {
+        confirm(args.yes, &format!("Node {name} is up, so --move-volumes could keep these volumes: {names}."))?;
+    }
+
     let started = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), request).await?;
     bound.iter().for_each(|list| print_warning(format!("the files of these bind mounts leave the cluster: {list}")));
-    if wait.detach {
+    if args.wait.detach {
         return print_prose(DETACHED);
     }
     if request.move_volumes {
         drain::wait_for_volumes(client, &node, &started).await?;
     }
     wait_until_removed(client, &node, request.timeout.duration() + DEMOTION_TIMEOUT).await?;
-    let name = &node.description.hostname;
-    let is_here = |copy: &VolumeCopy| copy.node_id == node.id;
-    let left = volumes.iter().filter(|it| !it.services.is_empty() && it.copies_in(CopyState::Current).any(is_here));
-    let left: Vec<&str> = left.map(|volume| volume.name.as_str()).collect();
-    if request.discard_data && !request.move_volumes && !left.is_empty() {
-        let names = escape_controls(&left.join(", "));
+    if gives_up_volumes {
         print_warning(format!("these volumes have left the cluster with {name}: {names}. See 'skep status'"));
     }
     if node.is_manager() && node.is_ready() {

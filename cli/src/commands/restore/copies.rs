@@ -27,6 +27,13 @@ pub(super) async fn recover(client: &Client, request: RecoverRequest, args: &Res
     for RecoveredCopy { volume, copy, replaced } in &plan {
         let age = describe_age(copy.data_time);
         if copy.trash.as_ref().is_some_and(|trash| trash.state != CopyState::Current) {
+            // The data shares its ID with its standby copy, so a repeated command would select that copy.
+            let works = replaced.as_ref().is_some_and(|current| current.is_on_ready_node() && !current.is_reverted);
+            anyhow::ensure!(
+                !works || args.discard_data,
+                "this selects a standby or outdated copy from {age}, but volume {volume} works. To give up its later \
+                 writes, add --discard-data"
+            );
             print_warning(format!("the copy lacks all writes after {age}: 'skep restore {volume}' lists the others"));
             question.push(format!("This was a standby or outdated copy of volume {volume}."));
         }
@@ -62,13 +69,7 @@ pub(super) async fn promote_standby_copies(
         print_note(escape_controls(&format!("Volume {name} stays as it is, because its node is up.")));
     }
 
-    let mut question = Vec::new();
-    for RecoveredCopy { volume, copy, replaced } in &plan {
-        let volume: ManagedVolume = client.get(&format!("{VOLUMES_PATH}/{}", escape(volume))).await?;
-        print_loss(&volume, copy, replaced.as_ref());
-        question.push(describe_replacement(&volume.name, replaced.as_ref()));
-    }
-    confirm(args.yes, &question.join("\n"))?;
+    confirm_promotion(client, &plan, args).await?;
 
     let watch = TrashWatch::of(&managed_volumes(client).await?);
     await_promotion(client, &client.post_json(FAILOVERS_PATH, &request).await?, watch, args).await
@@ -76,21 +77,24 @@ pub(super) async fn promote_standby_copies(
 
 /// Continues with the standby or outdated copy `id` of a volume.
 pub(super) async fn promote(client: &Client, name: &str, id: &str, args: &RestoreArgs) -> anyhow::Result<()> {
-    let path = format!("{VOLUMES_PATH}/{}", escape(name));
-    let volume: ManagedVolume = client.get(&path).await?;
-    let current = volume.copies_in(CopyState::Current).find(|copy| copy.is_recorded);
-    let works = current.is_some_and(|copy| copy.is_on_ready_node() && !copy.is_reverted);
-    // In the other cases, the daemon refuses the request and says why.
-    if let Some(copy) = volume.copies.iter().find(|copy| copy.id == id)
-        && (args.discard_data || !works)
-    {
-        print_loss(&volume, copy, current);
-        confirm(args.yes, &describe_replacement(name, current))?;
-    }
+    let path = format!("{VOLUMES_PATH}/{}/promote", escape(name));
+    let request = PromoteRequest { copy: Some(id.to_owned()), force: args.discard_data };
+    let plan: Vec<RecoveredCopy> = client.post_json(&format!("{path}/plan"), &request).await?;
+    confirm_promotion(client, &plan, args).await?;
 
     let watch = TrashWatch::of(&managed_volumes(client).await?);
-    let request = PromoteRequest { copy: Some(id.to_owned()), force: args.discard_data };
-    await_promotion(client, &client.post_json(&format!("{path}/promote"), &request).await?, watch, args).await
+    await_promotion(client, &client.post_json(&path, &request).await?, watch, args).await
+}
+
+/// Names each volume that a promotion replaces, with the writes that it loses, and asks the user.
+async fn confirm_promotion(client: &Client, plan: &[RecoveredCopy], args: &RestoreArgs) -> anyhow::Result<()> {
+    let mut question = Vec::new();
+    for RecoveredCopy { volume, copy, replaced } in plan {
+        let volume: ManagedVolume = client.get(&format!("{VOLUMES_PATH}/{}", escape(volume))).await?;
+        print_loss(&volume, copy, replaced.as_ref());
+        question.push(describe_replacement(&volume.name, replaced.as_ref()));
+    }
+    confirm(args.yes, &question.join("\n"))
 }
 
 /// Prints what is lost if `copy` replaces `current`, and warns about newer copies.

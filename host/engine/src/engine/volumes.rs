@@ -34,6 +34,7 @@ pub struct Volumes {
     started: Mutex<BTreeSet<String>>,
     write_watches: Mutex<Vec<Weak<WriteWatch>>>,
     changes: watch::Sender<()>,
+    use_changes: watch::Sender<()>,
     table: Arc<ContainerTable>,
     events: Arc<Events>,
 }
@@ -78,6 +79,7 @@ impl Volumes {
             started: Mutex::default(),
             write_watches: Mutex::default(),
             changes: watch::Sender::default(),
+            use_changes: watch::Sender::default(),
             table,
             events,
         }
@@ -209,6 +211,38 @@ impl Volumes {
         users.map(|container| container.id.clone()).collect()
     }
 
+    /// Returns the volumes that the selected containers use while they start or run, each with the name of one of them.
+    #[must_use]
+    pub fn running_users(&self, is_selected: impl Fn(&ContainerConfig) -> bool) -> BTreeMap<String, String> {
+        let configs = self.configs_of_running(&self.lock_started(), None);
+        let mut users = BTreeMap::new();
+        for config in configs.iter().filter(|config| is_selected(config)) {
+            users.extend(volume_names(config).map(|volume| (volume.to_owned(), config.name.clone())));
+        }
+        users
+    }
+
+    /// Returns a receiver that is notified when a container with a volume starts or stops.
+    #[must_use]
+    pub fn use_changes(&self) -> watch::Receiver<()> {
+        self.use_changes.subscribe()
+    }
+
+    fn announce_use(&self, config: &ContainerConfig) {
+        self.use_changes.send_if_modified(|()| volume_names(config).next().is_some());
+    }
+
+    /// Returns the configurations of the containers that start or run, apart from the one with the id `except`.
+    fn configs_of_running(&self, started: &BTreeSet<String>, except: Option<&str>) -> Vec<Arc<ContainerConfig>> {
+        let containers = self.table.lock();
+        let running = containers.values().filter(|container| {
+            // A container that an earlier daemon has started is not in `started`.
+            let is_running = matches!(container.state(), ContainerState::Running(_));
+            Some(container.id.as_str()) != except && (is_running || started.contains(&container.id))
+        });
+        running.map(|container| container.config()).collect()
+    }
+
     fn require_unused(&self, name: &str) -> Result<(), EngineError> {
         if let Some(container) = self.users(name).first() {
             return Err(EngineError::Conflict(format!(
@@ -274,15 +308,8 @@ impl Volumes {
     pub(super) fn unmount_for(&self, id: &str, config: &ContainerConfig) {
         let mut started = self.lock_started();
         started.remove(id);
-        let others: Vec<_> = {
-            let containers = self.table.lock();
-            let running = containers.values().filter(|container| {
-                // A container that an earlier daemon has started is not in `started`.
-                let is_running = matches!(container.state(), ContainerState::Running(_));
-                container.id != id && (is_running || started.contains(&container.id))
-            });
-            running.map(|container| container.config()).collect()
-        };
+        self.announce_use(config);
+        let others = self.configs_of_running(&started, Some(id));
         for name in volume_names(config) {
             let used = others.iter().any(|config| volume_names(config).any(|used| used == name));
             if !used && let Err(error) = self.store.unmount(name) {
@@ -300,6 +327,7 @@ impl Volumes {
         config: &ContainerConfig,
     ) -> io::Result<BTreeMap<String, PathBuf>> {
         self.lock_started().insert(container.id.clone());
+        self.announce_use(config);
         self.report_writer(config);
         let mut volumes = self.dirs_of(config);
         for (name, dir) in &mut volumes {

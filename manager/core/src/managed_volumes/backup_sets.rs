@@ -13,6 +13,7 @@ use skep_tables::{Key, Tables};
 
 use super::backup_plans::{backup_plan, backup_policy};
 use super::catalog::{stored, target};
+use super::group::present_users;
 use crate::outcome::ControlError;
 
 /// Returns the replicas that may write to a copy. A service that was removed counts as a writer.
@@ -23,7 +24,7 @@ fn writers<'a>(tables: &Tables, name: &str, copy: &'a VolumeCopy) -> BTreeSet<&'
         let mut own = mounts.filter(|mount| mount.local_volume() == Some(name)).peekable();
         own.peek().is_some() && own.all(|mount| mount.read_only)
     };
-    copy.users.iter().filter(|user| !user.service.is_empty() && !only_reads(user)).collect()
+    present_users(tables, name, copy).filter(|user| !user.service.is_empty() && !only_reads(user)).collect()
 }
 
 fn is_live(tables: &Tables, volume: &ManagedVolume) -> bool {

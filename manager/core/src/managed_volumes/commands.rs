@@ -195,7 +195,10 @@ pub(crate) fn execute(
             let from = from.map_or_else(|| home(find(tables, &volume)?), Ok)?;
             vec![Request::Move { volume, from, to, rate, is_return: false }]
         }
-        VolumeCommand::Promote { volume, copy, force } => vec![promotion(tables, &volume, copy, force)?],
+        VolumeCommand::Promote { volume, copy, force } => {
+            let copy = promoted_copy(tables, &volume, copy, force)?.id;
+            vec![Request::Promote { volume, copy }]
+        }
         VolumeCommand::PromoteStandbyCopies { volumes, force } => {
             let groups = promoted_standby_copies(tables, &volumes, force)?;
             let first = groups.iter().filter_map(|group| group.first());
@@ -241,7 +244,24 @@ fn home(volume: &ManagedVolume) -> Result<NodeId, ControlError> {
     })
 }
 
-fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Result<Request, ControlError> {
+/// Returns the copies that [`VolumeCommand::Promote`] would make current: the chosen one, and those of the other
+/// volumes of its tasks.
+pub fn promoted_copies<'a>(
+    tables: &'a Tables,
+    name: &str,
+    id: Option<CopyId>,
+    force: bool,
+) -> Result<Vec<RecoveredCopy<'a>>, ControlError> {
+    let twins = start::with_twins(tables, find(tables, name)?, promoted_copy(tables, name, id, force)?);
+    twins.into_iter().map(|(volume, copy)| RecoveredCopy::new(volume, copy)).collect()
+}
+
+fn promoted_copy<'a>(
+    tables: &'a Tables,
+    name: &str,
+    id: Option<CopyId>,
+    force: bool,
+) -> Result<&'a VolumeCopy, ControlError> {
     let volume = find(tables, name)?;
     let is_selected = |copy: &&VolumeCopy| id.is_none_or(|id| id == copy.id);
     let older = older_copies(volume).filter(is_selected).max_by_key(|copy| copy.data_time);
@@ -265,7 +285,7 @@ fn promotion(tables: &Tables, name: &str, id: Option<CopyId>, force: bool) -> Re
              up the latest writes, add --discard-data",
             current.node_name
         ))),
-        Some(_) | None => Ok(Request::Promote { volume: name.to_owned(), copy: copy.id }),
+        Some(_) | None => Ok(copy),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_model::container::Mount;
 use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
 use skep_model::node::Evacuation;
 use skep_model::volume_operation::Part;
@@ -13,7 +14,7 @@ use skep_tables::Tables;
 
 use super::catalog::stored;
 use super::choice::{is_replica, violated_constraint};
-use super::mounts::{expand_for, names_in_spec};
+use super::mounts::{expand_for, names, names_in_spec};
 use crate::managed_volumes::bind_mounts;
 
 /// Returns the policies that services have for a volume.
@@ -47,6 +48,25 @@ pub(super) fn tasks_of<'a>(tables: &'a Tables, users: &'a BTreeSet<VolumeUser>) 
     tasks.filter(|task| users.contains(&VolumeUser::of(task)))
 }
 
+/// Returns the users of a current copy, without those whose service has stopped mounting the volume. A service that
+/// was removed may return, so it counts.
+pub(super) fn present_users<'a>(
+    tables: &Tables,
+    volume: &str,
+    copy: &'a VolumeCopy,
+) -> impl Iterator<Item = &'a VolumeUser> {
+    let may_name_volume = move |source: &str| match source.split_once("{{") {
+        Some((before_template, _)) => volume.starts_with(before_template),
+        None => source == volume,
+    };
+    copy.users.iter().filter(move |user| {
+        let Some(service) = tables.services.by_name(&user.service) else { return true };
+        let mut sources = service.spec.task_template.container.mounts.iter().filter_map(Mount::local_volume);
+        let mut unfinished = tables.tasks_of_service(service.id).filter(|task| !task.status.state.is_terminal());
+        sources.any(may_name_volume) || unfinished.any(|task| names(task).contains(volume))
+    })
+}
+
 /// Current copies on one node that belong together, because a task uses several of them or because
 /// their services must share a node.
 #[derive(Clone, Debug, Default)]
@@ -59,15 +79,17 @@ pub(super) struct Group {
 impl Group {
     /// Returns the group of a current copy.
     pub(super) fn of(tables: &Tables, volume: &str, copy: &VolumeCopy) -> Self {
-        let mut group = Self { copies: BTreeMap::from([(volume.to_owned(), copy.id)]), users: copy.users.clone() };
+        let users = present_users(tables, volume, copy).cloned().collect();
+        let mut group = Self { copies: BTreeMap::from([(volume.to_owned(), copy.id)]), users };
         loop {
             let before = (group.copies.len(), group.users.len());
             for volume in tables.managed_volumes.iter() {
                 let Some(other) = volume.current_on(copy.node) else { continue };
                 // A global service runs on every node, so it ties nothing together.
-                if other.users.iter().any(|user| is_replica(&user.slot) && group.users.contains(user)) {
+                let users = || present_users(tables, &volume.name, other);
+                if users().any(|user| is_replica(&user.slot) && group.users.contains(user)) {
                     group.copies.insert(volume.name.clone(), other.id);
-                    group.users.extend(other.users.iter().cloned());
+                    group.users.extend(users().cloned());
                 }
             }
             group.add_colocated(tables, copy.node);

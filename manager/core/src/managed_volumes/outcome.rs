@@ -10,9 +10,10 @@ use skep_model::volume_operation::{Part, Phase, Request};
 use skep_model::work::{WorkOutput, WorkResult};
 use skep_model::{BackupTarget, NodeState, VolumeOperation};
 
-use super::catalog::{history, target};
+use super::catalog::{history, stored, target};
 use super::choice::is_replica;
 use super::failed_restore;
+use super::group::Group;
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 
@@ -103,6 +104,13 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &VolumeOperation) -> Resu
             Request::Promote { .. } => (None, Some(TrashReason::Replaced)),
             _ => (None, None),
         };
+        // One restore replaces the volumes of all services on a node. Other operations have a single group.
+        let set = match old.and_then(|id| stored(&tables, volume)?.copy(id)) {
+            Some(old) if matches!(operation.request, Request::Restore { .. }) => {
+                Group::of(&tables, volume, old).copies.into_values().next()
+            }
+            _ => operation.parts.iter().find_map(|part| part.old),
+        };
         let restore = old.and_then(|id| failed_restore::of_copy(&tables, id));
         let restored_time = restore.map(|restore| failed_restore::backup_time(&tables, restore));
         edit(draft, volume, |volume| {
@@ -124,6 +132,7 @@ pub(super) fn switch(draft: &mut Draft<'_>, operation: &VolumeOperation) -> Resu
                         old.users.clear();
                     }
                 }
+                old.set = set;
                 old.data_time = restored_time.or_else(|| down.map(|node| node.status.since)).unwrap_or(now);
             }
             if let Some(new) = new.and_then(|id| volume.copy_mut(id)) {
@@ -169,6 +178,7 @@ pub(super) fn replace_standby(draft: &mut Draft<'_>, operation: &VolumeOperation
                 if Some(copy.id) == part.new {
                     copy.state = CopyState::Standby;
                     copy.data_time = operation.since;
+                    copy.set = operation.parts.iter().find_map(|part| part.new);
                 } else if matches!(copy.state, CopyState::Standby | CopyState::Incomplete) {
                     let is_spare = copy.state == CopyState::Standby && Some(copy.node) == operation.node;
                     copy.state = if is_spare { CopyState::Incomplete } else { CopyState::Deleted };

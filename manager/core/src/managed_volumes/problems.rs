@@ -272,7 +272,10 @@ fn standby_problem(tables: &Tables, volume: &ManagedVolume, now: Timestamp) -> O
             problem("has an old standby copy", &format!("{}, and its update fails: {error}", old(age)))
         }
     };
-    Some(problem.with_remedy("Check that a second node is up and has enough space. The cluster tries again by itself."))
+    Some(problem.with_remedy(
+        "Check that a second manager, or a worker with --standby-copies=true, is up and has enough space. The cluster \
+         then tries again by itself.",
+    ))
 }
 
 /// Reports the failovers of the last day, until the user has removed the outdated copy.

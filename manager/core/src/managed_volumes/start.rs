@@ -111,6 +111,20 @@ fn check_readable(tables: &Tables, parts: &[Part]) -> Result<(), ControlError> {
     Ok(())
 }
 
+/// Fails if a container that is not a task uses a volume that an operation replaces on `node`. The node could not put
+/// the new copy in place, so the services would stay down.
+pub(super) fn check_standalone_users(node: &Node, parts: &[Part]) -> Result<(), ControlError> {
+    for Part { volume, .. } in parts {
+        if let Some(container) = node.description.volume(volume).and_then(|found| found.standalone_user.as_ref()) {
+            return Err(ControlError::invalid(format!(
+                "container {container} on node {} uses volume {volume}: stop it first",
+                node.display_name()
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the parts of a group. They reuse the incomplete copies on `node`, which saves traffic.
 fn parts_towards(tables: &Tables, group: &Group, node: NodeId) -> Vec<Part> {
     let spare =
@@ -131,6 +145,7 @@ fn prepare_move(tables: &Tables, name: &str, from: NodeId, to: NodeId) -> Result
     check_readable(tables, &parts)?;
     let refused = |reason| ControlError::invalid(format!("cannot move volume {name} to node {target}: {reason}"));
     group.check_node(tables, node).map_err(refused)?;
+    check_standalone_users(node, &parts)?;
     Ok(Start { node: to, parts, users: group.users })
 }
 
@@ -156,10 +171,9 @@ pub(super) fn with_twins<'a>(
     if let Some(entry) = trash::entries_of(volume).find(|entry| entry.copy.id == copy.id) {
         return trash::with_twins(tables, entry).into_iter().map(|entry| (entry.volume, entry.copy)).collect();
     }
-    // Copies with the same time were made together.
     let is_twin = |other: &&VolumeCopy| {
-        let is_same_time = other.data_time == copy.data_time && copy.data_time != skep_model::Timestamp::NEVER;
-        (other.node, other.state) == (copy.node, copy.state) && is_same_time
+        let is_made_together = other.was_made_with(copy) && copy.data_time != skep_model::Timestamp::NEVER;
+        (other.node, other.state) == (copy.node, copy.state) && is_made_together
     };
     let twin = |volume: &'a ManagedVolume| volume.copy(copy.id).or_else(|| volume.copies.iter().find(is_twin));
     tables.managed_volumes.iter().filter_map(|volume| Some((&**volume, twin(volume)?))).collect()
@@ -214,6 +228,7 @@ fn prepare_promotion(tables: &Tables, name: &str, id: CopyId) -> Result<Start, C
     let checked = if group.users.is_empty() { Ok(()) } else { group.check_node(tables, node) };
     let checked = checked.and_then(|()| group.check_names(tables, names, node));
     checked.map_err(|reason| refuse(format!("node {}: {reason}", node.display_name())))?;
+    check_standalone_users(node, &parts)?;
     Ok(Start { node: node.id, parts, users: group.users })
 }
 
@@ -307,5 +322,6 @@ fn prepare_restore(tables: &Tables, volumes: &[RestoredVolume], wanted: Option<N
     };
     check(node)
         .map_err(|reason| ControlError::invalid(format!("cannot restore on {}: {reason}", node.display_name())))?;
+    check_standalone_users(node, &parts)?;
     Ok(Start { node: node.id, parts, users: group.users })
 }

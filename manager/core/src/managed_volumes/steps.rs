@@ -445,6 +445,9 @@ impl Step<'_, '_> {
                 node.display_name()
             )));
         }
+        if let Some(node) = self.operation.node.and_then(|id| self.tables.nodes.get(id)) {
+            start::check_standalone_users(node, &self.operation.parts)?;
+        }
         self.enter(Phase::Stopping)
     }
 

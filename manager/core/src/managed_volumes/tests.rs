@@ -276,7 +276,8 @@ fn apply(node: &mut NodeDescription, order: &CopyOrder) {
     let created = node.volumes.iter().find(|volume| is_it(volume)).map(|volume| volume.created).unwrap_or_default();
     node.volumes.retain(|volume| !is_it(volume));
     if order.state == CopyState::Current {
-        node.volumes.push(NodeVolume { name: order.volume.clone(), created, has_device: false, copy: Some(order.id) });
+        let name = order.volume.clone();
+        node.volumes.push(NodeVolume { name, created, copy: Some(order.id), ..NodeVolume::default() });
     }
     let before = node.copies.iter().find(|report| report.id == order.id).cloned();
     let before = before.unwrap_or_else(|| CopyReport::new(order.id));

@@ -134,10 +134,10 @@ pub(super) fn with_twins<'a>(tables: &'a Tables, first: Entry<'a>) -> Vec<Entry<
             && other.trash.id == first.trash.id
             && other.trash.state == first.trash.state
     });
-    // Other copies have no users. Those with the same time were made together.
+    // Only current copies have users.
     let belongs_to = |one: &Entry<'_>, other: &Entry<'_>| match one.trash.state {
         CopyState::Current => !one.trash.users.is_disjoint(&other.trash.users),
-        _ => one.copy.data_time == other.copy.data_time,
+        _ => one.copy.was_made_with(other.copy),
     };
     let mut twins = vec![first];
     while let Some(index) = candidates.iter().position(|other| twins.iter().any(|twin| belongs_to(twin, other))) {

@@ -217,3 +217,20 @@ fn work_for_a_manager_ends_when_that_is_demoted() {
         assert!(operations.any(|operation| operation.message.contains("n1 is no longer a manager")));
     }
 }
+
+#[test]
+fn volume_that_a_service_no_longer_mounts_is_restored_alone() {
+    let mut lab = with_backups();
+    let mut db = spec("db", 1, Some(2));
+    Arc::make_mut(&mut db.task_template).container.mounts[0].source = "next".into();
+    lab.update(ServiceChange::Spec(Box::new(db)));
+    lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
+    let next = |lab: &Lab| lab.volume("next").copies_in(CopyState::Current).next().unwrap().id;
+    let (data_before, next_before) = (lab.current(), next(&lab));
+
+    lab.restore("").unwrap();
+    assert_ne!(lab.current(), data_before);
+    assert_eq!(next(&lab), next_before);
+    lab.move_to(3).unwrap();
+    assert_eq!((lab.slots(), next(&lab)), (vec![2], next_before));
+}

@@ -183,6 +183,62 @@ fn one_command_promotes_the_standby_copies_of_lost_volumes_only() {
     assert_eq!(posts(&lab), Some(before));
 }
 
+/// Returns two services on node 2 that have nothing to do with each other. Each volume has a standby copy on node 1.
+fn with_unrelated_services() -> Lab {
+    let mut lab = Lab::new();
+    (1..=3).step_by(2).for_each(|number| lab.set_state(number, NodeState::Down));
+    for (service, volume) in [("db", "data"), ("blog", "posts")] {
+        let mut spec = spec(service, 1, None);
+        Arc::make_mut(&mut spec.task_template).container.mounts[0].source = volume.into();
+        let standby = StandbyPolicy { every: Nanos::from_secs(60), max_pause: None, failover_max_loss: None };
+        spec.volume_policies.push(VolumePolicy { volume: volume.into(), backup: None, standby: Some(standby) });
+        lab.create(spec).unwrap();
+    }
+    lab.set_state(1, NodeState::Ready);
+    lab.pass(200);
+    assert_eq!(["data", "posts"].map(|name| lab.copies(name)), ["n1:Incomplete n1:Standby n2:Current"; 2]);
+    lab
+}
+
+#[test]
+fn promotion_leaves_the_standby_copies_of_other_services_alone() {
+    let mut lab = with_unrelated_services();
+    lab.run(VolumeCommand::Promote { volume: "data".into(), copy: None, force: true }).unwrap();
+    assert!(lab.copies("data").contains("n1:Current"), "{}", lab.copies("data"));
+    assert!(lab.copies("posts").contains("n2:Current"), "{}", lab.copies("posts"));
+}
+
+#[test]
+fn promotion_leaves_the_outdated_copies_of_other_services_alone() {
+    let mut lab = with_unrelated_services();
+    lab.set_state(2, NodeState::Down);
+    let volumes = vec!["data".into(), "posts".into()];
+    lab.run(VolumeCommand::PromoteStandbyCopies { volumes, force: false }).unwrap();
+    return_to_outdated_copy(lab);
+}
+
+/// Lets node 2 return, and checks that only `data` goes back to it.
+fn return_to_outdated_copy(mut lab: Lab) {
+    lab.pass(100);
+    lab.set_state(2, NodeState::Ready);
+
+    let outdated = lab.volume("data").copies_in(CopyState::Outdated).next().unwrap().id;
+    lab.run(VolumeCommand::Promote { volume: "data".into(), copy: Some(outdated), force: true }).unwrap();
+    assert!(lab.copies("data").contains("n2:Current"), "{}", lab.copies("data"));
+    assert!(lab.copies("posts").contains("n1:Current"), "{}", lab.copies("posts"));
+}
+
+#[test]
+fn one_restore_does_not_tie_the_outdated_copies_of_two_services_together() {
+    let mut lab = with_unrelated_services();
+    let location = skep_model::backup::Location::Directory { node: node(1), path: "/backups".into() };
+    lab.run(VolumeCommand::SetTarget { location, key: Default::default() }).unwrap();
+    lab.run(VolumeCommand::BackUp { volumes: Vec::new() }).unwrap();
+    lab.set_state(2, NodeState::Down);
+    lab.run(VolumeCommand::Restore { scope: super::super::RestoreScope::All, node: None }).unwrap();
+    return_to_outdated_copy(lab);
+}
+
 #[test]
 fn standby_copy_survives_its_service_while_the_current_copy_is_out_of_reach() {
     let mut lab = with_standby(None);
