@@ -98,6 +98,7 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
     project(first).ok("rm word; echo clover | skep secret seal -o word");
     project(first).fails("skep secret rotate shop_word word", "only a deployment opens");
     project(first).fails("skep service update --env-add A=$(cat word) shop_db", "only a deployment opens");
+    first.ok(&["settings", "--build-parallel", "3"]);
     first.ok(&["backup", "now"]);
     let restore = |host: &Host, options: &[&str]| {
         let restore = ["recover", &target, "--key-file", &key, "--advertise-addr", host.addr()];
@@ -106,6 +107,10 @@ fn restore_next_to_a_living_cluster_is_a_drill_and_two_histories_need_a_choice()
 
     let restored = restore(drill, &[]);
     assert!(restored.success && restored.stderr.contains("The original cluster still runs"), "{restored:?}");
+    assert_eq!(
+        drill.api().get("/skep/v1/builder/settings").unwrap().body,
+        first.api().get("/skep/v1/builder/settings").unwrap().body
+    );
     assert!(drill.fails(&["backup", "now"]).contains("drill") && status(drill).contains("this cluster is a drill"));
 
     // The user makes a mistake: the drill takes over, while the first cluster goes on.
@@ -157,6 +162,9 @@ fn backup_that_a_wrong_clock_has_dated_ahead_does_not_count_as_the_latest() {
     let mut words =
         refusal.stdout.split(|letter: char| letter.is_whitespace() || letter == '\'').filter(|word| !word.is_empty());
     let id = words.find(|&word| word == "--backup").and_then(|_| words.next()).unwrap();
+    spare.ok(&["volume", "create", "shop_data"]);
+    shell(spare).fails(&format!("{restore} --backup {id}"), "may have data that is in no backup");
+    spare.ok(&["volume", "rm", "shop_data"]);
     shell(spare).ok(&format!("{restore} --backup {id}"));
     spare.await_replicas("shop_db", "1/1");
     assert_eq!(spare.ok(&["exec", "shop_db", "cat", "/data/orders"]), "new\n");

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use skep_model::application::{ReleaseFailure, ReleaseState};
 use skep_model::backup::{Attempt, Backup};
+use skep_model::build_settings::BuildSettings;
 use skep_model::constraint::Constraint;
 use skep_model::container::MountKind;
 use skep_model::managed_volume::CopyState;
@@ -37,6 +38,9 @@ pub struct ClusterSettings {
     pub previous_sealing_key: Option<skep_model::SecretBytes>,
     #[added]
     pub registry_logins: Vec<skep_model::registry_login::RegistryLogin>,
+    /// Without the nodes that build, because the new cluster has other nodes.
+    #[added]
+    pub builds: BuildSettings,
 }
 
 impl ClusterSettings {
@@ -55,6 +59,7 @@ impl ClusterSettings {
             sealing_key,
             previous_sealing_key: cluster.previous_sealing_key.clone(),
             registry_logins: cluster.registry_logins.clone(),
+            builds: BuildSettings { nodes: BTreeSet::new(), ..cluster.builds.clone() },
         }
     }
 }

@@ -115,6 +115,7 @@ impl Swarm {
             data_path_port: if init.data_path_port == 0 { settings.data_path_port } else { init.data_path_port },
             ..init
         })?;
+        cluster.cluster.builds = settings.builds;
         if !settings.sealing_key.is_empty() {
             cluster.cluster.sealing_key = settings.sealing_key;
             cluster.cluster.previous_sealing_key = settings.previous_sealing_key;
@@ -172,17 +173,22 @@ impl Swarm {
 
     /// Fails if this host has a volume that a restored one would replace.
     fn require_no_volumes(&self, objects: &[Object]) -> Result<(), SwarmError> {
-        let existing = objects.iter().filter_map(|object| match object {
-            Object::ManagedVolume(volume) if !volume.copies.is_empty() => self.engine.volumes().get(&volume.name).ok(),
-            _ => None,
-        });
-        let names: Vec<String> = existing.map(|volume| volume.name).collect();
+        let mut names = Vec::new();
+        for object in objects {
+            if let Object::ManagedVolume(volume) = object
+                && !volume.copies.is_empty()
+                && self.engine.volumes().get(&volume.name).is_ok()
+            {
+                let remark = if volume.backups.is_empty() { " (without a backup)" } else { "" };
+                names.push(format!("{}{remark}", volume.name));
+            }
+        }
         if names.is_empty() {
             return Ok(());
         }
         Err(SwarmError::Invalid(format!(
-            "this host has volumes with the same names as in the backup: {}. Use another host, or delete them with \
-             'skep volume rm' if you no longer need their data",
+            "this host still has volumes with the names of the cluster's: {}. They may have data that is in no backup, so \
+             use another host, or save their files first. 'skep volume rm' deletes them for good",
             names.join(", ")
         )))
     }

@@ -59,7 +59,8 @@ impl PurposeArgs {
             let fact = format!("The original cluster still runs ({managers}).");
             match self.take_over {
                 true => {
-                    confirm(is_confirmed, &format!("{fact} Both would run the scheduled jobs, and write backups."))?
+                    print_note(&fact);
+                    confirm(is_confirmed, "Both clusters would run the scheduled jobs, and write backups.")?;
                 }
                 false => print_note(format!("{fact} This restore is a drill.")),
             }
