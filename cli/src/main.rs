@@ -396,7 +396,10 @@ fn parse(args: &[OsString]) -> Result<Cli, clap::Error> {
     }
     let application = ApplicationArg::of_command(&matches);
     if !leading.is_part_of(&application) {
-        let message = "this command does not take -p or --env, or has other values for them\n";
+        let message = match application.is_given() {
+            true => "-p or --env has different values before and after the command\n",
+            false => "this command does not take -p or --env: use full names, such as shop-staging_web\n",
+        };
         return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
     }
     content_trust::refuse(&matches, &std::env::var("DOCKER_CONTENT_TRUST").unwrap_or_default())?;

@@ -102,7 +102,8 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     shop.fails("skep -p shop logs other", "application shop has no service other");
     shop.fails("skep settings --acme-email ann", "must be one e-mail address");
     shop.fails("echo b | skep -p shop secret rotate other -", "application shop has no secret");
-    shop.ok("skep service rm shop_other; skep secret rm shop_other");
+    shop.ok("echo a | skep secret create -p shop own -; echo b | skep secret rotate -p shop own -");
+    shop.ok("skep service rm shop_other; skep secret rm shop_other own");
     shop.ok("skep --env staging stop web; skep --env staging start web");
     shop.ok("mkdir ../far; printf 'name: shop\\nx-environments: {default: {context: \"unix:///far\"}}' >../far/compose.yaml");
     shop.fails("cd ..; skep down -f far/compose.yaml -p shop", "names the cluster unix:///far");
@@ -130,7 +131,7 @@ fn ci_deploys_a_preview_on_cleaned_data_and_staging_stays_apart() {
     for (list, want) in [
         ("route ls", r#""HealthyTasks":1"#),
         ("user ls", r#""Applications":["shop"]"#),
-        ("app ls", r#""Deployers":["pr"]"#),
+        ("app ls", r#""Domains":["shop.test"]"#),
         ("backup ls", r#""IsDamaged":false"#),
     ] {
         shop.prints(&format!("skep {list} --format json"), want);

@@ -134,17 +134,14 @@ fn read_content(file: &str) -> anyhow::Result<SecretBytes> {
 
 async fn rotate(client: &Client, RotateArgs { application, detach, name, file }: RotateArgs) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
-    let name = match application.given()? {
-        Some(owner) if !name.starts_with(&format!("{owner}_")) => format!("{owner}_{name}"),
-        Some(_) | None => name,
+    // The secrets of a Compose file have the application's prefix, and those of `secret create -p` do not.
+    let (first, second) = match application.given()? {
+        Some(owner) => (format!("{owner}_{name}"), name),
+        None => (name.clone(), current_application().map_or_else(|| name.clone(), |local| format!("{local}_{name}"))),
     };
-    let local = current_application().filter(|_| !application.is_given());
-    let secret: Payload = match (client.find(&format!("/secrets/{}", escape(&name))).await?, local) {
-        (Some(secret), _) => secret,
-        (None, application) => {
-            let full = application.map_or_else(|| name.clone(), |application| format!("{application}_{name}"));
-            client.get(&format!("/secrets/{}", escape(&full))).await?
-        }
+    let secret: Payload = match client.find(&format!("/secrets/{}", escape(&first))).await? {
+        Some(secret) => secret,
+        None => client.get(&format!("/secrets/{}", escape(&second))).await?,
     };
     let name = &secret.spec.name;
     let request = RotateRequest { application: application.given()?, data: read_content(&file)?, origin: origin(None) };

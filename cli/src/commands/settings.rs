@@ -59,7 +59,7 @@ fn list(given: &[String]) -> Option<Vec<String>> {
 }
 
 pub(crate) async fn run(client: &Client, args: &SettingsArgs) -> anyhow::Result<()> {
-    // Apply all options before the first change, so that a mistake in one changes nothing.
+    // Parse all options before the first change.
     let Swarm { mut spec, version, .. } = client.get("/swarm").await?;
     let was_locked = spec.encryption_config.auto_lock_managers;
     args.cluster.apply(&mut spec)?;

@@ -145,7 +145,7 @@ fn print_without_quorum(info: &Info, error: &anyhow::Error) -> anyhow::Result<()
         let mark = if manager.node_id == info.swarm.node_id { " (this host)" } else { "" };
         print_line(&format!("  {}{mark}", manager.addr))?;
     }
-    print_line("\nServices keep running.")?;
+    print_prose("\nServices keep running. Only those with x-exclusive stop, until the managers have a leader again.")?;
     anyhow::bail!("this manager has no leader")
 }
 

@@ -60,8 +60,9 @@ pub(super) struct RouteList {
 
 impl RouteList {
     pub(super) fn new(snapshot: &Snapshot) -> Self {
-        let problems =
-            Problems::with_keys(snapshot, |key| matches!(key.kind, ProblemKind::Certificate | ProblemKind::Proxy));
+        let problems = Problems::with_keys(snapshot, |key| {
+            matches!(key.kind, ProblemKind::Certificate | ProblemKind::Proxy | ProblemKind::RouteErrors(_))
+        });
         Self { problems, routes: skep_api::routes::describe_routes(&snapshot.tables).routes }
     }
 
