@@ -164,7 +164,9 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
         }
         lines.extend(crate::output::problems::details(problem));
     }
-    format!("{}\n{state}", lines.join("\n"))
+    lines.push(state);
+    lines.extend(failure.kept_restrictions.iter().map(|sentence| escape_controls(sentence)));
+    lines.join("\n")
 }
 
 /// Options of commands that create a release.

@@ -290,6 +290,9 @@ pub struct ReleaseFailure {
     /// The number of the release to which the cluster has returned after the release had already
     /// succeeded. No client has seen such a rollback.
     pub late_rollback_to: Option<u64>,
+    /// A sentence for each login, list of allowed addresses or closed port that the rollback has not undone.
+    #[added]
+    pub kept_restrictions: Vec<String>,
 }
 
 impl ApplicationSpec {

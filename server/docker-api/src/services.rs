@@ -22,6 +22,7 @@ use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::{Command, ServiceChange};
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{TaskCounts, task_counts};
+use skep_manager_core::services::restrictions;
 use skep_model::container::Mount;
 use skep_model::owner::requested_application;
 use skep_model::port::{PortConfig, Protocol};
@@ -339,10 +340,11 @@ pub(super) async fn update(
             ServiceChange::Spec(Box::new(spec))
         }
         "previous" => {
-            // Docker's API has no way to ask.
-            let earlier = Vec::from_iter(before.previous_spec.iter().flat_map(|spec| &spec.routes));
-            let risks = skep_manager_core::applications::opened_routes(&before.spec.routes, &earlier);
-            warnings.extend(risks.iter().map(|risk| format!("{risk} To undo this, repeat the rollback.")));
+            if let Some(mut previous) = before.previous_spec.clone() {
+                let kept = restrictions::keep(&[&before.spec], &mut [&mut previous]);
+                warnings
+                    .extend(kept.iter().map(|it| format!("{} To open it, update the service.", it.describe_kept())));
+            }
             ServiceChange::RollBack
         }
         other => return Err(ApiError::bad_request(format!("unknown rollback={other}: use previous"))),

@@ -5,7 +5,6 @@ use std::path::Path;
 use skep_model::application::ApplicationSpec;
 use skep_model::container::{Mount, MountKind};
 use skep_model::managed_volume::VolumeSharing;
-use skep_model::route::Route;
 use skep_model::{Application, Release, ServiceMode, ServiceSpec};
 use skep_tables::{Key, Tables};
 
@@ -14,6 +13,7 @@ use crate::managed_volumes::{edit, rename, stored};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
 use crate::queries::releases::services_of;
+use crate::services::restrictions::{self, Restriction};
 
 /// Returns a few sentences for each risk of a deployment. `after` has its changes.
 pub(super) fn find(
@@ -48,14 +48,10 @@ pub(super) fn find(
 /// Fails if a service would lose the mount of its data by the return to a release, or open a port or a route.
 pub(super) fn check_rollback(tables: &Tables, application: &Application, target: &Release) -> Result<(), ControlError> {
     let services = target.spec.services.iter();
-    let mut risks = Vec::new();
-    for service in services {
-        risks.extend(dropped_mounts(tables, tables, application, &service.spec, &|_| false));
-        risks.extend(opened_ports(tables, &service.spec));
-    }
-    let present = services_of(tables, application).flat_map(|service| &service.spec.routes);
-    let earlier = Vec::from_iter(target.spec.services.iter().flat_map(|service| &service.spec.routes));
-    risks.extend(opened_routes(present, &earlier));
+    let mut risks =
+        Vec::from_iter(services.flat_map(|it| dropped_mounts(tables, tables, application, &it.spec, &|_| false)));
+    let (_, restrictions) = with_restrictions(tables, application, &target.spec);
+    risks.extend(restrictions.iter().map(Restriction::describe_risk));
     if risks.is_empty() {
         return Ok(());
     }
@@ -67,41 +63,16 @@ pub(super) fn check_rollback(tables: &Tables, application: &Application, target:
     )))
 }
 
-/// Describes each port that the new spec opens to everybody, if it is restricted now or belongs to a database.
-fn opened_ports(tables: &Tables, new: &ServiceSpec) -> Vec<String> {
-    let name = &new.name;
-    let old = tables.services.by_name(name);
-    let mut risks = Vec::new();
-    for port in new.ports().filter(|port| port.is_public()) {
-        let mut present = Vec::from_iter(old.iter().flat_map(|service| service.spec.ports()));
-        present.retain(|other| other.target_port == port.target_port && other.protocol == port.protocol);
-        let is_sensitive = !present.is_empty() || port.exposure(name).is_some();
-        if is_sensitive && !present.iter().any(|other| other.is_public()) {
-            risks.push(format!("Port {} of service {name} would be open to the internet again.", port.target_port));
-        }
-    }
-    risks
-}
-
-/// Describes each of the `present` routes whose requests would lose a login or a list of allowed addresses with the
-/// `new` routes.
-pub fn opened_routes<'a>(present: impl IntoIterator<Item = &'a Route>, new: &[&Route]) -> Vec<String> {
-    let has_login = |route: &Route| route.basic_auth.is_some() || route.forward_auth.is_some();
-    let mut risks = Vec::new();
-    for old in present {
-        // Without a route for /admin, the route for the whole host gets its requests.
-        let covering =
-            new.iter().filter(|route| route.host == old.host && Path::new(&old.path).starts_with(&route.path));
-        let successor = covering.max_by_key(|route| route.path.len());
-        let Some(successor) = successor.filter(|route| route.redirect.is_empty()) else { continue };
-        if has_login(old) && !has_login(successor) {
-            risks.push(format!("The route {} would no longer ask for a login.", old.address()));
-        }
-        if !old.allow.is_empty() && successor.allow.is_empty() {
-            risks.push(format!("The route {} would be open to all addresses.", old.address()));
-        }
-    }
-    risks
+/// Returns an earlier spec with the restrictions that the application has now, and those that it has lacked.
+pub(super) fn with_restrictions(
+    tables: &Tables,
+    application: &Application,
+    earlier: &ApplicationSpec,
+) -> (ApplicationSpec, Vec<Restriction>) {
+    let present = Vec::from_iter(services_of(tables, application).map(|service| &service.spec));
+    let mut spec = earlier.clone();
+    let kept = restrictions::keep(&present, &mut Vec::from_iter(spec.services.iter_mut().map(|it| &mut it.spec)));
+    (spec, kept)
 }
 
 /// Describes each mount with data that the new spec of a service lacks.

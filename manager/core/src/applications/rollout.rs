@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::{
-    Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
+    ApplicationSpec, Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseReason, ReleaseState, Rollout,
+    TIMEOUT_DEFAULT,
 };
 use skep_model::service::UpdateState;
 use skep_model::units::Nanos;
@@ -14,7 +15,7 @@ use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::deployment::return_to;
-use super::{probation, removal};
+use super::{probation, removal, risks};
 use crate::access::confinement;
 use crate::outcome::ControlError;
 use crate::plan::alert_events;
@@ -24,6 +25,7 @@ use crate::queries::releases::{release, services_of};
 use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME};
 use crate::services::orchestrator::readiness::{self, ServiceProgress};
 use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
+use crate::services::restrictions::Restriction;
 use crate::{problems, routes};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
@@ -302,14 +304,25 @@ fn start_rollback(
         ));
         return;
     }
+    let (spec, kept) = risks::with_restrictions(draft.tables(), application, &fallback.spec);
+    if let Some(checker) = lost_login_service(draft.tables(), application, &spec) {
+        failure.rollback_error = Some(format!(
+            "release {number} lacks service {checker}, which checks the logins of a route, so Skep has not returned to \
+             it. To open that route, run 'skep rollback -p {} --yes {number}'",
+            application.name,
+            number = fallback.release
+        ));
+        return;
+    }
     let mut attempt = draft.clone();
-    let returned = return_to(&mut attempt, application, &fallback.spec).and_then(|services| {
+    let returned = return_to(&mut attempt, application, &spec).and_then(|services| {
         confinement::check(attempt.base(), &attempt.transaction()).map_err(ControlError::forbidden)?;
         Ok(services)
     });
     match returned {
         Ok(services) => {
             *draft = attempt;
+            failure.kept_restrictions = kept.iter().map(Restriction::describe_kept).collect();
             application.current = fallback.release;
             application.rollout = Some(Rollout {
                 started_at: draft.now(),
@@ -321,6 +334,13 @@ fn start_rollback(
         }
         Err(error) => failure.rollback_error = Some(error.message),
     }
+}
+
+/// Returns a service of the application that checks the logins for a route of `spec`, but is missing from `spec`.
+fn lost_login_service<'a>(tables: &Tables, application: &Application, spec: &'a ApplicationSpec) -> Option<&'a str> {
+    let routes = spec.services.iter().flat_map(|service| &service.spec.routes);
+    let mut names = routes.filter_map(|route| Some(route.forward_auth.as_ref()?.service.as_str()));
+    names.find(|name| tables.service_of(application.owner(), name).is_some() && spec.service(name).is_none())
 }
 
 /// Tells the receivers of alerts that release `number` is being rolled back to the release `to`.

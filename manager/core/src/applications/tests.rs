@@ -1,6 +1,7 @@
 //! Deploys applications in a cluster with simulated workers. The tests control the time.
 
 mod host_names;
+mod restrictions;
 mod tunnels;
 mod values;
 mod verdicts;
@@ -722,33 +723,4 @@ fn outdated_task_keeps_its_port_and_gets_the_current_time_for_draining() {
     finish(&mut world);
     let old = world.tables.tasks.iter().find(|task| task.spec.container.image == "1").unwrap();
     assert_eq!((old.desired_state, old.drain_timeout), (TaskState::Shutdown, Some(Nanos::from_secs(7))));
-}
-
-#[test]
-fn rollback_that_would_open_a_protected_route_needs_consent() {
-    let open = || with_route(service("api", "1"), "shop.test:80");
-    let protect = |path: &str| {
-        let allow = vec!["192.0.2.0/24".parse().unwrap()];
-        skep_model::route::Route { allow, path: path.into(), ..open().routes[0].clone() }
-    };
-    let other_host = skep_model::route::Route { host: "admin.test".into(), ..protect("") };
-    for (routes, refusal) in [
-        (vec![protect("")], Some("shop.test would")),
-        (vec![open().routes[0].clone(), protect("/admin")], Some("shop.test/admin would")),
-        (vec![open().routes[0].clone(), other_host], None),
-    ] {
-        let mut world = cluster();
-        world.on_start = |task| task.status.listening_ports = [80].into();
-        up(&mut world, vec![open()]);
-        up(&mut world, vec![ServiceSpec { routes, ..open() }]);
-        assert!(state(&world).starts_with("at 2"), "{}", state(&world));
-
-        let options = RolloutOptions::default();
-        let result = execute(&mut world, Command::RollBackApplication { name: "shop".into(), to: None, options });
-        match (result, refusal) {
-            (Ok(_), None) => {}
-            (Err(error), Some(part)) if error.message.contains(part) => {}
-            other => panic!("{other:?}"),
-        }
-    }
 }

@@ -154,19 +154,33 @@ pub(super) fn resolve_all(
 /// Deletes the application's secrets and configs that a deleted release has used, unless they are
 /// still needed.
 pub(super) fn delete_unused(draft: &mut Draft<'_>, owner: Owner, deleted: &ApplicationSpec) {
+    // A fallback has the changes since its release, such as the login that a rollback has kept.
+    let application = draft.tables().application(owner).cloned();
+    let of_rollout = application.iter().flat_map(|it| &it.rollout).flat_map(|rollout| &rollout.fallback);
+    let of_probations = application.iter().flat_map(|it| &it.probations).flat_map(|probation| &probation.fallback);
+    let fallbacks = Vec::from_iter(of_rollout.chain(of_probations).map(|fallback| &*fallback.spec));
+
     // Ignore errors: they mean that a service, a volume or another release needs the object.
-    for spec in deleted.services.iter().map(|service| &service.spec) {
-        let container = &spec.task_template.container;
-        let of_routes = spec.route_secrets().filter_map(|secret| secret.id);
-        for id in container.secrets.iter().map(|reference| reference.secret_id).chain(of_routes) {
-            if draft.tables().secrets.get(id).is_some_and(|secret| secret.owner == owner && !secret.is_external) {
-                drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, id, false)));
-            }
-        }
-        for id in container.configs.iter().map(|reference| reference.config_id) {
-            if draft.tables().configs.get(id).is_some_and(|config| config.owner == owner && !config.is_external) {
-                drop(draft.change(|tables, tx| payload::remove_config(tables, tx, id, false)));
-            }
+    for id in secrets_of(deleted).filter(|&id| !fallbacks.iter().any(|spec| secrets_of(spec).any(|used| used == id))) {
+        if draft.tables().secrets.get(id).is_some_and(|secret| secret.owner == owner && !secret.is_external) {
+            drop(draft.change(|tables, tx| payload::remove_secret(tables, tx, id, false)));
         }
     }
+    for id in configs_of(deleted).filter(|&id| !fallbacks.iter().any(|spec| configs_of(spec).any(|used| used == id))) {
+        if draft.tables().configs.get(id).is_some_and(|config| config.owner == owner && !config.is_external) {
+            drop(draft.change(|tables, tx| payload::remove_config(tables, tx, id, false)));
+        }
+    }
+}
+
+fn secrets_of(spec: &ApplicationSpec) -> impl Iterator<Item = SecretId> {
+    spec.services.iter().flat_map(|service| {
+        let of_tasks = service.spec.task_template.container.secrets.iter().map(|reference| reference.secret_id);
+        of_tasks.chain(service.spec.route_secrets().filter_map(|secret| secret.id))
+    })
+}
+
+fn configs_of(spec: &ApplicationSpec) -> impl Iterator<Item = ConfigId> {
+    let references = spec.services.iter().flat_map(|service| &service.spec.task_template.container.configs);
+    references.map(|reference| reference.config_id)
 }

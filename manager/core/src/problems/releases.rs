@@ -17,6 +17,7 @@ pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure:
     let further_cause = Some(reason.to_string()).filter(|cause| !cause.is_empty() && *cause != failure.cause);
     let mut evidence: Vec<String> = further_cause.into_iter().chain(reason.evidence).collect();
     evidence.extend(failure.rollback_error.iter().map(|error| format!("during the rollback: {error}")));
+    evidence.extend(failure.kept_restrictions.iter().cloned());
     let title = match failure.rollback_error {
         None => format!("release {number} of {name} was rolled back to release {to}"),
         Some(_) => format!("release {number} of {name} has failed, and so has its rollback"),

@@ -26,6 +26,7 @@ use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::ControlError;
 use crate::services::listening::closed_route_port;
 use crate::services::references::check_rollback;
+use crate::services::restrictions;
 
 /// The progress of an update.
 #[derive(Default)]
@@ -319,8 +320,8 @@ fn handle_failure(
         set_status_with(plan, cluster, UpdateState::Completed, &message, Some(UpdateObstacle::FailedMoves));
         return true;
     }
-    let previous = plan.service.previous_spec.as_ref();
-    let rollback_error = previous.and_then(|previous| check_automatic_rollback(cluster, &plan.service, previous).err());
+    let restored = restored_spec(&plan.service);
+    let rollback_error = restored.and_then(|spec| check_automatic_rollback(cluster, &plan.service, &spec).err());
     match (config.failure_action, rolling_back) {
         (FailureAction::Rollback, false) if rollback_error.is_some() => {
             let rollback_error = rollback_error.map(|error| error.to_string()).unwrap_or_default();
@@ -356,11 +357,18 @@ fn check_automatic_rollback(
     confinement::check(cluster.tables, &transaction).map_err(ControlError::forbidden)
 }
 
+/// Returns the previous spec, with the settings that a rollback does not undo.
+fn restored_spec(service: &Service) -> Option<ServiceSpec> {
+    let mut previous = service.previous_spec.clone()?;
+    previous.keep_scaled_replicas(service.spec.mode);
+    restrictions::keep(&[&service.spec], &mut [&mut previous]);
+    Some(previous)
+}
+
 /// Restores the previous spec and starts a rollback to it.
 pub(crate) fn roll_back(service: &mut Service, now: Timestamp, message: &str) {
-    if let Some(mut previous) = service.previous_spec.take() {
-        previous.keep_scaled_replicas(service.spec.mode);
-        service.previous_spec = Some(std::mem::replace(&mut service.spec, previous));
+    if let Some(restored) = restored_spec(service) {
+        service.previous_spec = Some(std::mem::replace(&mut service.spec, restored));
         start_rollback(service, now, message);
     }
 }
