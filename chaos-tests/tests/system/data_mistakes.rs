@@ -180,10 +180,10 @@ fn application_returns_to_the_standby_copies_of_all_its_volumes() {
         "name: shop
 services:
   db: {image: busybox, init: true, command: sleep 999, volumes: ['data:/data', 'wal:/wal']}
-  web: {image: busybox, init: true, command: sleep 999, volumes: ['uploads:/uploads']}
-volumes: {data: {x-standby: {every: 1h}}, wal: {x-standby: {every: 1h}}, uploads: {}}",
+  web: {image: busybox, init: true, command: sleep 999, volumes: ['uploads:/uploads', 'media:/media']}
+volumes: {data: {x-standby: {every: 1h}}, wal: {x-standby: {every: 1h}}, uploads: {}, media: {external: true}}",
     );
-    shell.ok("skep up");
+    shell.ok("skep volume create media; skep up");
     shell.awaits("skep restore --format '{{.Kind}} {{.Volume}}'", "standby shop_wal");
     shell.fails("skep restore -p shop --from standby --yes", "nothing was restored");
     shell.fails("skep restore -p shop --from standby --discard-data", "shop_uploads has no standby copy");
@@ -192,6 +192,7 @@ volumes: {data: {x-standby: {every: 1h}}, wal: {x-standby: {every: 1h}}, uploads
 
     shell.ok("skep backup init $PWD/backups; skep backup now shop_data");
     shell.fails("skep restore -p shop --from backup", "shop_uploads has no backup");
+    shell.fails("skep restore -p shop --from backup", "volume media does not belong to shop");
 
     // The same command again must not go on to the standby copy, which is in the trash with its volume.
     shell.awaits("skep restore --format '{{.Kind}} {{.Volume}}'", "standby shop_wal");

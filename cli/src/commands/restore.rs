@@ -194,29 +194,36 @@ async fn restore(
         SourceKind::Trash => {
             // Without an ID, the leader prefers the data to its standby copy, and refuses any other choice.
             let id = if kind.is_some() { String::new() } else { first.id.clone() };
-            copies::recover(client, RecoverRequest { volumes, id }, args).await
+            copies::recover(client, RecoverRequest { volumes, id, force: args.discard_data }, args).await
         }
         SourceKind::Disk => copies::accept(client, volumes, args).await,
     }
 }
 
 /// Warns about the volumes of services that are in `scope`, but not among `restored`, because they have no `kind`
-/// of copy.
+/// of copy, or are external.
 async fn warn_about_skipped_volumes(
     client: &Client,
     scope: &Scope,
     restored: &[String],
     kind: &str,
 ) -> anyhow::Result<()> {
+    let services = match scope {
+        Scope::Volume(_) => return Ok(()),
+        Scope::Application(name) => crate::converge::release::services(client, name).await?,
+        Scope::Cluster => Vec::new(),
+    };
     for volume in managed_volumes(client).await? {
-        let is_in_scope = match scope {
-            Scope::Volume(_) => false,
-            Scope::Application(name) => volume.application.eq_ignore_ascii_case(name),
-            Scope::Cluster => true,
+        let name = escape_controls(&volume.name);
+        let reason = match scope {
+            Scope::Application(application) if !volume.application.eq_ignore_ascii_case(application) => {
+                let is_mounted = services.iter().any(|service| volume.services.contains(&service.spec.name));
+                is_mounted.then(|| format!("does not belong to {application}"))
+            }
+            _ => (!volume.services.is_empty() && !restored.contains(&volume.name)).then(|| format!("has no {kind}")),
         };
-        if is_in_scope && !volume.services.is_empty() && !restored.contains(&volume.name) {
-            let name = escape_controls(&volume.name);
-            print_warning(format!("volume {name} has no {kind}, and is not restored: see 'skep restore {name}'"));
+        if let Some(reason) = reason {
+            print_warning(format!("volume {name} {reason}, and is not restored: see 'skep restore {name}'"));
         }
     }
     Ok(())

@@ -219,6 +219,8 @@ pub struct RecoverRequest {
     /// The start of an ID in the trash. Only needed if a volume has several.
     #[serde(rename = "ID")]
     pub id: String,
+    /// Whether a standby or outdated copy may replace a volume that works.
+    pub force: bool,
 }
 
 /// A copy that a recovery, a promotion or a failover would make current.

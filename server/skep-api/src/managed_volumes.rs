@@ -205,9 +205,10 @@ pub(super) async fn remove(state: State, caller: Caller, body: JsonBody) -> Resu
 }
 
 pub(super) async fn plan_recovery(state: State, body: JsonBody) -> Result<Json<Vec<api::RecoveredCopy>>, ApiError> {
-    let api::RecoverRequest { volumes, id } = parse(&body)?;
+    let api::RecoverRequest { volumes, id, force } = parse(&body)?;
     let tables = state.swarm.manager().await?.read().await?;
-    Ok(Json(recovered_copies(&tables, &volumes, &id)?.iter().map(|entry| describe_recovery(&tables, entry)).collect()))
+    let copies = recovered_copies(&tables, &volumes, &id, force)?;
+    Ok(Json(copies.iter().map(|entry| describe_recovery(&tables, entry)).collect()))
 }
 
 fn describe_recovery(tables: &Tables, entry: &RecoveredCopy<'_>) -> api::RecoveredCopy {
@@ -219,8 +220,8 @@ fn describe_recovery(tables: &Tables, entry: &RecoveredCopy<'_>) -> api::Recover
 }
 
 pub(super) async fn recover(state: State, caller: Caller, body: JsonBody) -> Result<Json<Started>, ApiError> {
-    let api::RecoverRequest { volumes, id } = parse(&body)?;
-    start(&state, &caller, VolumeCommand::Recover { volumes, id }).await
+    let api::RecoverRequest { volumes, id, force } = parse(&body)?;
+    start(&state, &caller, VolumeCommand::Recover { volumes, id, force }).await
 }
 
 pub(super) async fn plan_failover(state: State, body: JsonBody) -> Result<Json<Vec<api::RecoveredCopy>>, ApiError> {

@@ -131,7 +131,7 @@ async fn recover(cluster: &Cluster, id: CopyId) -> Result<(), String> {
     let trash = copies(&tables).find(|copy| copy.id == id).and_then(|copy| copy.trash.as_ref());
     let trash = trash.ok_or("the replaced copy is not in the trash")?;
     let command = match trash.state {
-        CopyState::Current => VolumeCommand::Recover { volumes: Vec::new(), id: trash.id.to_string() },
+        CopyState::Current => VolumeCommand::Recover { volumes: Vec::new(), id: trash.id.to_string(), force: false },
         _ => VolumeCommand::Promote { volume: VOLUME.into(), copy: Some(id), force: true },
     };
     run(cluster, command).await?;

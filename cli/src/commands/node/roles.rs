@@ -3,11 +3,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use skep_api_types::managed_volume::ManagedVolume;
 use skep_api_types::node::Node;
+use skep_model::managed_volume::CopyState;
 use skep_model::{Availability, NodeRole};
 
 use crate::client::Client;
-use crate::output::{print_line, print_note, print_prose};
+use crate::commands::volume::copies::managed_volumes;
+use crate::output::{escape_controls, print_line, print_note, print_prose, print_warning};
 use crate::watcher::Watcher;
 
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,6 +35,9 @@ pub(super) async fn show_changes(client: &Client, before: &[Node]) -> anyhow::Re
     let changed: Vec<&Node> = nodes.iter().filter(has_changed).collect();
     for node in &changed {
         wait_for(client, node, node.spec.role).await?;
+    }
+    if changed.iter().any(|node| node.spec.role == NodeRole::Worker) || nodes.len() < before.len() {
+        standby_warning(&nodes, &managed_volumes(client).await?).into_iter().for_each(print_warning);
     }
     let total = nodes.iter().filter(|node| node.is_manager()).count();
     let is_available =
@@ -85,4 +91,46 @@ async fn wait_for(client: &Client, node: &Node, role: NodeRole) -> anyhow::Resul
             Ok(None)
         })
         .await
+}
+
+/// Names the volumes that should have a standby copy, but for which no other node is a manager or has been chosen.
+fn standby_warning(nodes: &[Node], volumes: &[ManagedVolume]) -> Option<String> {
+    let keepers = || nodes.iter().filter(|node| node.spec.role == NodeRole::Manager || node.takes_standby_copies);
+    let lacks_node = |volume: &&ManagedVolume| {
+        volume.policies.values().any(|policy| policy.standby.is_some())
+            && volume.copies_in(CopyState::Current).any(|copy| keepers().all(|node| node.id == copy.node_id))
+    };
+    let names = Vec::from_iter(volumes.iter().filter(lacks_node).map(|volume| volume.name.as_str()));
+    let remedy = match nodes.len() {
+        1 => "Add a host",
+        _ => "Choose a worker with 'skep node update --standby-copies=true NODE'",
+    };
+    (!names.is_empty()).then(|| {
+        format!(
+            "no node takes the standby copies of these volumes now: {}. {remedy}",
+            escape_controls(&names.join(", "))
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn volume_on_the_last_manager_has_no_node_for_its_standby_copy() {
+        let volume = |name, node| {
+            let copies = json!([{"NodeID": node, "State": CopyState::Current}]);
+            from_value(json!({"Name": name, "Policies": {"db": {"Standby": {}}}, "Copies": copies})).unwrap()
+        };
+        let volumes: [ManagedVolume; 2] = [volume("data", "a"), volume("uploads", "b")];
+        let node = |id, role| from_value(json!({"ID": id, "Spec": {"Role": role}})).unwrap();
+        let mut nodes: [Node; 2] = [node("a", "manager"), node("b", "worker")];
+        assert!(standby_warning(&nodes, &volumes).unwrap().contains("now: data. Choose a worker"));
+
+        nodes[1].takes_standby_copies = true;
+        assert_eq!(standby_warning(&nodes, &volumes), None);
+    }
 }

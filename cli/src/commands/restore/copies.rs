@@ -27,13 +27,6 @@ pub(super) async fn recover(client: &Client, request: RecoverRequest, args: &Res
     for RecoveredCopy { volume, copy, replaced } in &plan {
         let age = describe_age(copy.data_time);
         if copy.trash.as_ref().is_some_and(|trash| trash.state != CopyState::Current) {
-            // The data shares its ID with its standby copy, so a repeated command would select that copy.
-            let works = replaced.as_ref().is_some_and(|current| current.is_on_ready_node() && !current.is_reverted);
-            anyhow::ensure!(
-                !works || args.discard_data,
-                "this selects a standby or outdated copy from {age}, but volume {volume} works. To give up its later \
-                 writes, add --discard-data"
-            );
             print_warning(format!("the copy lacks all writes after {age}: 'skep restore {volume}' lists the others"));
             question.push(format!("This was a standby or outdated copy of volume {volume}."));
         }

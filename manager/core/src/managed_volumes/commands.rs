@@ -80,6 +80,9 @@ pub enum VolumeCommand {
     Recover {
         volumes: Vec<String>,
         id: String,
+        /// Whether a standby or outdated copy may replace a volume that works.
+        #[added]
+        force: bool,
     },
     /// Continues with the copies of these volumes whose disks have returned to an earlier state.
     Accept {
@@ -173,8 +176,8 @@ pub(crate) fn execute(
             }
             return Ok((draft.transaction(), Outcome::Done));
         }
-        VolumeCommand::Recover { volumes, id } => {
-            let groups = trash::select(tables, &volumes, &id)?;
+        VolumeCommand::Recover { volumes, id, force } => {
+            let groups = recovered_entries(tables, &volumes, &id, force)?;
             let first = groups.iter().filter_map(|group| group.first());
             first.map(|entry| Request::Promote { volume: entry.volume.name.clone(), copy: entry.copy.id }).collect()
         }
@@ -346,9 +349,31 @@ pub fn recovered_copies<'a>(
     tables: &'a Tables,
     volumes: &[String],
     id: &str,
+    force: bool,
 ) -> Result<Vec<RecoveredCopy<'a>>, ControlError> {
-    let entries = trash::select(tables, volumes, id)?.into_iter().flatten();
+    let entries = recovered_entries(tables, volumes, id, force)?.into_iter().flatten();
     entries.map(|entry| RecoveredCopy::new(entry.volume, entry.copy)).collect()
+}
+
+fn recovered_entries<'a>(
+    tables: &'a Tables,
+    volumes: &[String],
+    id: &str,
+    force: bool,
+) -> Result<Vec<Vec<trash::Entry<'a>>>, ControlError> {
+    let groups = trash::select(tables, volumes, id)?;
+    // The data shares its ID with its standby copy, so a repeated command would select that copy.
+    let loses_writes = |entry: &&trash::Entry<'_>| {
+        entry.trash.state != CopyState::Current && working_copy(tables, entry.volume).is_some()
+    };
+    match groups.iter().flatten().find(loses_writes) {
+        Some(entry) if !force => Err(ControlError::invalid(format!(
+            "this selects a standby or outdated copy, but volume {} works. To give up its later writes, add \
+             --discard-data",
+            entry.volume.name
+        ))),
+        Some(_) | None => Ok(groups),
+    }
 }
 
 /// Ends the operation `id` and its parts, as far as they have not replaced a copy yet.

@@ -17,7 +17,7 @@ impl Lab {
     }
 
     pub(super) fn recover(&mut self, id: &str) -> Result<(), String> {
-        self.run(VolumeCommand::Recover { volumes: vec!["data".into()], id: id.into() })
+        self.run(VolumeCommand::Recover { volumes: vec!["data".into()], id: id.into(), force: false })
     }
 }
 
@@ -111,6 +111,15 @@ fn standby_copy_waits_in_the_trash_for_its_policy() {
     lab.check(&[2], "n1:Trashed n2:Current", "");
     lab.update(ServiceChange::RollBack);
     assert!(lab.copies("data").contains("n1:Standby") && !lab.copies("data").contains("Trashed"));
+}
+
+#[test]
+fn standby_copy_from_the_trash_only_replaces_a_working_volume_with_consent() {
+    let mut lab = with_standby();
+    lab.update(ServiceChange::Spec(Box::new(spec("db", 1, None))));
+    assert!(lab.recover("").unwrap_err().contains("add --discard-data"));
+    lab.run(VolumeCommand::Recover { volumes: vec!["data".into()], id: String::new(), force: true }).unwrap();
+    lab.check(&[1], "n1:Current n2:Trashed", "");
 }
 
 #[test]
