@@ -45,3 +45,10 @@ fn runs_with_the_same_seed_are_identical() {
         assert_eq!(simulate(&["--quiet", "--seed", seed]), simulate(&["--seed", seed]));
     }
 }
+
+/// With this seed, a node reports a fault while the leader has no quorum, and its next session says that the fault is gone.
+/// The first report is committed after that. A change of the simulation can give the seed another story.
+#[test]
+fn outdated_description_does_not_keep_a_node_out_of_service() {
+    simulate(&["--quiet", "--seed", "346313556"]);
+}

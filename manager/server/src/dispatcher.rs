@@ -98,6 +98,9 @@ pub(crate) struct Dispatcher {
     /// The newest session of each node. Replacing an entry ends the older session, so that a node
     /// cannot use up the leader's memory with many sessions.
     sessions: Arc<Mutex<BTreeMap<NodeId, DropGuard>>>,
+    /// The nodes whose last change has not ended, each with a number that identifies that change. If its session has
+    /// ended in the meantime, it may still be committed.
+    unfinished_changes: Arc<Mutex<BTreeMap<NodeId, u64>>>,
     /// The end of the extra time that nodes get to reconnect after a restart of the whole cluster.
     /// Their tasks are not replaced before then. `None` if there was no such restart.
     restarted_until: Option<Instant>,
@@ -140,7 +143,8 @@ impl Dispatcher {
         let deadlines = Arc::new(Mutex::new(deadlines));
         let inboxes = Inboxes::new(Announcement::new(tables));
         let sessions = Arc::default();
-        Self { store, statuses, inboxes, verifies, deadlines, sessions, restarted_until, stop }
+        let unfinished_changes = Arc::default();
+        Self { store, statuses, inboxes, verifies, deadlines, sessions, unfinished_changes, restarted_until, stop }
     }
 
     /// Returns the log index up to which all connected nodes have applied the state of the overlay
@@ -428,7 +432,14 @@ impl Dispatcher {
         .await
     }
 
+    /// Writes a node, unless that would change nothing.
     async fn change_node(&self, id: NodeId, change: impl Fn(&Node) -> Node) -> Result<(), Status> {
+        let unfinished = || self.unfinished_changes.lock().expect("no thread panics while holding the lock");
+        let number = unfinished().get(&id).map_or(0, |earlier| earlier + 1);
+        unfinished().insert(id, number);
+        // The stored node may look right only because an earlier change is still in the log. A write comes after that
+        // change, conflicts with it, and is repeated.
+        let follows_unfinished = number > 0;
         let changed = self.store.update(|tables| {
             let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
             let node = tables
@@ -438,13 +449,20 @@ impl Dispatcher {
             let now = change(node);
             let admitted = tables.cluster().map(|cluster| cluster.version.admit(now.description.cluster_version));
             admitted.transpose().map_err(|error| Status::permission_denied(error.to_string()))?;
-            if now != **node {
+            if now != **node || follows_unfinished {
                 check_keys(tables, &now).map_err(|error| reject(id, &error))?;
                 transaction.update(now);
             }
             Ok((transaction, ()))
         });
-        changed.await.map_err(write_failed)
+        let result = changed.await;
+        // A change that this function has refused was not proposed, but says nothing about earlier ones.
+        let has_ended = result.is_ok() || matches!(result, Err(UpdateError::Caller(_))) && !follows_unfinished;
+        let mut unfinished = unfinished();
+        if has_ended && unfinished.get(&id) == Some(&number) {
+            unfinished.remove(&id);
+        }
+        result.map_err(write_failed)
     }
 
     /// Sets the deadline for the node's next message to [`GRACE_PERIODS`] times `period` from now.
