@@ -33,7 +33,12 @@ fn set_up_disk(host: &Host) {
 }
 
 fn used_mib(host: &Host) -> u64 {
-    let report = host.exec("df", &["-m", "--output=used", host.data().join("volumes").to_str().unwrap()]).stdout;
+    let dir = host.data().join("volumes");
+    let dir = dir.to_str().unwrap();
+    // If a file grows between two updates, XFS reserves blocks after its end for some minutes (speculative preallocation).
+    let freed = host.exec("xfs_spaceman", &["-c", "prealloc -s", dir]);
+    assert!(freed.success, "{freed:?}");
+    let report = host.exec("df", &["-m", "--output=used", dir]).stdout;
     report.lines().last().unwrap().trim().parse().unwrap()
 }
 
