@@ -46,8 +46,8 @@ fn runs_with_the_same_seed_are_identical() {
     }
 }
 
-/// With this seed, a node reports a fault while the leader has no quorum, and its next session says that the fault is gone.
-/// The first report is committed after that. A change of the simulation can give the seed another story.
+/// With this seed, a node's fault report is committed after its next session has reported that the fault is gone.
+/// After a change of the simulation, the seed may no longer produce this order.
 #[test]
 fn outdated_description_does_not_keep_a_node_out_of_service() {
     simulate(&["--quiet", "--seed", "346313556"]);

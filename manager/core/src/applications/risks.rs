@@ -63,7 +63,7 @@ pub(super) fn check_rollback(tables: &Tables, application: &Application, target:
     )))
 }
 
-/// Returns an earlier spec with the restrictions that the application has now, and those that it has lacked.
+/// Adds the application's current access restrictions to a copy of `earlier`. Returns the copy and the additions.
 pub(super) fn with_restrictions(
     tables: &Tables,
     application: &Application,

@@ -362,7 +362,7 @@ fn recovered_entries<'a>(
     force: bool,
 ) -> Result<Vec<Vec<trash::Entry<'a>>>, ControlError> {
     let groups = trash::select(tables, volumes, id)?;
-    // The data shares its ID with its standby copy, so a repeated command would select that copy.
+    // A volume and its standby copy have the same ID in the trash. A repeated command would select the standby copy.
     let loses_writes = |entry: &&trash::Entry<'_>| {
         entry.trash.state != CopyState::Current && working_copy(tables, entry.volume).is_some()
     };

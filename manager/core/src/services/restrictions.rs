@@ -1,6 +1,6 @@
-//! Keeps a rollback from opening what is closed now: the logins and allowed addresses of routes, and restricted ports.
+//! Preserves access restrictions during a rollback: the logins and allowed addresses of routes, and restricted ports.
 //!
-//! A restriction that the earlier spec has itself is restored as it was, because the newer one may be the fault.
+//! If the earlier spec has its own login or address list, that one is restored: the newer one may have caused the failure.
 
 use std::path::Path;
 
@@ -31,7 +31,7 @@ impl Restriction {
         }
     }
 
-    /// Returns a sentence that says that a rollback has kept the restriction.
+    /// Returns the message for the user after a rollback has kept the restriction.
     #[must_use]
     pub fn describe_kept(&self) -> String {
         match self {

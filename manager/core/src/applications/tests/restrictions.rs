@@ -93,7 +93,7 @@ fn automatic_rollback_keeps_a_login_with_its_secret_and_says_so() {
     let found = crate::problems::find(&world.tables, &[].into(), world.now);
     assert!(found.iter().any(|it| it.evidence.contains(&"The route shop.test keeps its login.".into())), "{found:?}");
 
-    // Further failed releases, which lack the login, push the one that has brought the secret out of the history.
+    // Deploy until release 2 is deleted from the history. Its secret must stay, because the login still uses it.
     for _ in 0..=skep_model::application::RELEASES_MAX {
         up(&mut world, vec![api("bad", vec![open_route()])]);
         assert!(spec_of_api(&world).routes[0].basic_auth.is_some(), "{}", state(&world));
