@@ -199,7 +199,7 @@ fn assess(name: &str, service: &Service, tasks: &[&Task], options: &WaitArgs) ->
     let failure = match update.state {
         Some(state) if state.is_paused() => Some(format!("service {name}: {}", update.message)),
         Some(UpdateState::RollbackCompleted) if options.change != ServiceChange::Rollback => {
-            Some(format!("service {name} was rolled back because its new tasks failed"))
+            Some(format!("service {name} was rolled back because its new tasks failed: {}", update.message))
         }
         _ => None,
     };

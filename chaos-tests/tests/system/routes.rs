@@ -198,6 +198,13 @@ fn check_options(shop: &Shop) {
     fs::write(shop.path("users"), "ann:wax\n").unwrap();
     shop.up("one", "1");
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 401");
+    // The old password only returns on request.
+    let report = manager.run(&["rollback", "-p", "shop"]).stderr;
+    shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 401");
+    assert!(report.contains("shop.test/admin keeps its current login"), "{report}");
+    manager.ok(&["rollback", "-p", "shop", "--restore-access", "1"]);
+    shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 200");
+    shop.up("one", "1");
     assert_eq!(manager.ok(&["service", "ps", "-q", "shop_admin"]), admin);
 
     wait_until("the log shows a request to another node", LIMIT, || {

@@ -106,9 +106,12 @@ pub(crate) struct RollbackArgs {
     /// Number of the release [default: the last successful one before the current one]
     #[arg(value_name = "NUMBER")]
     release: Option<u64>,
-    /// Go on even if a service would no longer mount its data, or open a port or a protected route
+    /// Go on even if a service would no longer mount its data
     #[arg(short, long)]
     yes: bool,
+    /// Also restore older logins of routes, wider address lists, and removed routes and ports
+    #[arg(long)]
+    restore_access: bool,
     #[command(flatten)]
     pub(crate) application: ApplicationArg,
     #[command(flatten)]
@@ -120,7 +123,12 @@ pub(crate) struct RollbackArgs {
 pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Result<()> {
     let mut interrupts = signal(SignalKind::interrupt())?;
     let name = args.application.name()?;
-    let request = RollbackRequest { to: args.release, options: args.rollout.options(None)?, accepts_risks: args.yes };
+    let request = RollbackRequest {
+        to: args.release,
+        options: args.rollout.options(None)?,
+        accepts_risks: args.yes,
+        restores_access: args.restore_access,
+    };
     let path = format!("{}/rollback?{}", application_path(&name), args.values.query());
     let changes: Changes = client.post_json(&path, &request).await?;
     let application: Application = client.get(&application_path(&name)).await?;
@@ -134,6 +142,7 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Re
     print_prose("Volumes keep their current data, and jobs such as migrations do not run again.")?;
     changes.notes.iter().try_for_each(|note| print_prose(note))?;
     print_changes(&name, &changes)?;
+    changes.warnings.iter().for_each(print_warning);
     if release::wait(client, &name, number, &args.rollout, &mut interrupts).await? == WaitOutcome::Succeeded {
         print_line(&format!("Release {number} of {name} is running."))?;
     }

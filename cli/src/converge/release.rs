@@ -165,7 +165,7 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
         lines.extend(crate::output::problems::details(problem));
     }
     lines.push(state);
-    lines.extend(failure.kept_restrictions.iter().map(|sentence| escape_controls(sentence)));
+    lines.extend(failure.access_notes.iter().map(|sentence| escape_controls(sentence)));
     lines.join("\n")
 }
 

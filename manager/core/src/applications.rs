@@ -7,7 +7,7 @@
 //! - `deployment` turns the commands of clients into releases, and `rotation` does so for a new secret.
 //! - `versions` keeps the versions of secrets and configs.
 //! - `services` changes the services of an application to match a spec.
-//! - [`rollout`] decides when a release has succeeded or failed.
+//! - [`rollout`] decides when a release has succeeded or failed. `rollback_access` limits who has access afterwards.
 //! - `probation` finds the services that crash soon after their release has succeeded.
 //! - [`failing_requests`] compares the requests after a release with those before it.
 //! - `removal` removes an application with its networks, secrets and configs.
@@ -33,6 +33,7 @@ mod probation;
 pub(crate) mod removal;
 mod request;
 pub(crate) mod risks;
+mod rollback_access;
 pub mod rollout;
 pub(crate) mod rotation;
 mod services;
@@ -47,6 +48,7 @@ pub(crate) use self::dry_run::transaction_for;
 pub use self::dry_run::{DryRun, dry_run};
 pub use self::removal::volumes_of;
 pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, WantedImage, kept_image};
+pub use self::rollback_access::RestrictedSpec;
 pub use self::rollout::progress;
 pub use crate::queries::releases::{changes_since, release, releases, services_of};
 pub use crate::services::orchestrator::forecast::ServiceForecast;

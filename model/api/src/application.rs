@@ -153,6 +153,8 @@ pub struct RollbackRequest {
     pub options: RolloutOptions,
     /// Whether the rollback may take a volume with data from a service.
     pub accepts_risks: bool,
+    /// Whether to restore the release's logins, allowed addresses, routes and ports even if they admit more clients.
+    pub restores_access: bool,
 }
 
 /// The request for `POST /skep/v1/secrets/{id}/rotate`. The response is a list of service names.

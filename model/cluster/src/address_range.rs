@@ -37,6 +37,12 @@ impl AddressRange {
         };
         differences.checked_shr(bits.saturating_sub(self.prefix_len.into())).unwrap_or(0) == 0
     }
+
+    /// Returns whether the range contains all addresses of `other`.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        self.prefix_len <= other.prefix_len && (self.base == other.base || self.contains(other.base))
+    }
 }
 
 impl FromStr for AddressRange {

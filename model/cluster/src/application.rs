@@ -203,6 +203,23 @@ pub struct Release {
     pub origin: Origin,
     pub reason: ReleaseReason,
     pub state: ReleaseState,
+    /// The metadata from before `skep recover`, which creates all objects anew.
+    #[added]
+    pub original_meta: Option<Meta>,
+}
+
+impl Release {
+    /// Returns the time at which the deployment began, also if that was in a lost cluster.
+    #[must_use]
+    pub fn created_at(&self) -> Timestamp {
+        self.original_meta.unwrap_or(self.meta).created_at
+    }
+
+    /// Returns the time at which the release got its state, also if that was in a lost cluster.
+    #[must_use]
+    pub fn updated_at(&self) -> Timestamp {
+        self.original_meta.unwrap_or(self.meta).updated_at
+    }
 }
 
 /// Everything that is needed to deploy an application again.
@@ -290,9 +307,9 @@ pub struct ReleaseFailure {
     /// The number of the release to which the cluster has returned after the release had already
     /// succeeded. No client has seen such a rollback.
     pub late_rollback_to: Option<u64>,
-    /// A sentence for each login, list of allowed addresses or closed port that the rollback has not undone.
+    /// A sentence for each access restriction that the rollback has kept, and each route, port or secret that is back.
     #[added]
-    pub kept_restrictions: Vec<String>,
+    pub access_notes: Vec<String>,
 }
 
 impl ApplicationSpec {

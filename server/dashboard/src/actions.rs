@@ -60,7 +60,9 @@ pub(crate) async fn roll_back(
 ) -> Answer {
     let request = RollbackRequest { to: Some(it.to), ..RollbackRequest::default() };
     let response = visitor.post(&format!("/skep/v1/applications/{}/rollback", escape(&name)), &request).await?;
-    html(&Done(format!("Release {} returns {name} to release {}.", read::<Changes>(response).await?.release, it.to)))
+    let Changes { release, warnings, notes, .. } = read(response).await?;
+    let result = format!("Release {release} returns {name} to release {}.", it.to);
+    html(&Done([vec![result], warnings, notes].concat().join(" ")))
 }
 
 #[derive(Deserialize)]

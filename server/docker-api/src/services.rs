@@ -22,7 +22,7 @@ use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::{Command, ServiceChange};
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{TaskCounts, task_counts};
-use skep_manager_core::services::restrictions;
+use skep_manager_core::services::restrictions::{self, Removals};
 use skep_model::container::Mount;
 use skep_model::owner::requested_application;
 use skep_model::port::{PortConfig, Protocol};
@@ -341,9 +341,8 @@ pub(super) async fn update(
         }
         "previous" => {
             if let Some(mut previous) = before.previous_spec.clone() {
-                let kept = restrictions::keep(&[&before.spec], &mut [&mut previous]);
-                warnings
-                    .extend(kept.iter().map(|it| format!("{} To open it, update the service.", it.describe_kept())));
+                let notes = restrictions::keep(&[&before.spec], &mut [&mut previous], Removals::Undo);
+                warnings.extend(notes.iter().map(|note| format!("{note} To change that, update the service.")));
             }
             ServiceChange::RollBack
         }

@@ -29,7 +29,8 @@ use skep_manager_core::applications::{
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{socket_warning, waiting_reason};
-use skep_model::application::ApplicationSpec;
+use skep_manager_core::services::restrictions::Removals;
+use skep_model::application::{ApplicationSpec, ReleaseReason};
 use skep_model::owned_image::OwnedImage;
 use skep_model::owner::NAMESPACE_LABEL;
 use skep_model::port::PortConfig;
@@ -146,7 +147,7 @@ pub fn describe_application(tables: &Tables, application: &Application) -> api::
 fn describe(release: &Release) -> api::Release {
     api::Release {
         number: release.number,
-        created_at: release.meta.created_at,
+        created_at: release.created_at(),
         origin: release.origin.clone(),
         reason: release.reason.clone(),
         state: release.state.clone(),
@@ -154,7 +155,7 @@ fn describe(release: &Release) -> api::Release {
 }
 
 fn options(api::RolloutOptions { origin, timeout, no_rollback }: api::RolloutOptions) -> RolloutOptions {
-    RolloutOptions { origin, timeout, no_rollback, accepts_risks: false }
+    RolloutOptions { origin, timeout, no_rollback, ..RolloutOptions::default() }
 }
 
 /// Returns the image that a deployment would keep for a tag.
@@ -473,6 +474,15 @@ fn created_release(tables: &Tables, outcome: Outcome) -> Option<&Arc<Release>> {
     tables.releases.get(services::created(outcome).parse().ok()?)
 }
 
+/// Returns the sentences about who has access after a rollback. `before` is the state in which it has begun.
+fn access_warnings(before: &Tables, rollback: &Release, restores_access: bool) -> Vec<String> {
+    let ReleaseReason::Rollback(number) = rollback.reason else { return Vec::new() };
+    let Some(application) = before.applications.get(rollback.application) else { return Vec::new() };
+    let Some(target) = applications::release(before, application, number) else { return Vec::new() };
+    let restricted = applications::RestrictedSpec::new(before, application, &target.spec, Removals::Keep);
+    if restores_access { restricted.report_secrets() } else { restricted.report(application, number) }
+}
+
 pub(super) async fn roll_back(
     state: State,
     caller: Caller,
@@ -485,7 +495,11 @@ pub(super) async fn roll_back(
     let tables = manager.read().await?;
     let application = find(&tables, &name)?;
     let before = applications::release(&tables, application, application.current).map(|found| found.spec.clone());
-    let mut options = RolloutOptions { accepts_risks: request.accepts_risks, ..options(request.options) };
+    let mut options = RolloutOptions {
+        accepts_risks: request.accepts_risks,
+        restores_access: request.restores_access,
+        ..options(request.options)
+    };
     sign(&mut options.origin, &caller);
     let command = Command::RollBackApplication { name: name.clone(), to: request.to, options };
     let outcome = manager.execute(caller.principal(), command).await?;
@@ -494,7 +508,8 @@ pub(super) async fn roll_back(
     let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
     let release = created_release(&tables, outcome).ok_or_else(removed)?;
     let services = differences::compare(&before.unwrap_or_default(), &release.spec, query.values());
-    let warnings = services::warnings::trust_warnings(&earlier, &tables);
+    let mut warnings = services::warnings::trust_warnings(&earlier, &tables);
+    warnings.extend(access_warnings(&earlier, release, request.restores_access));
     let paused = applications::git::source_of(&tables, release.application)
         .map(|_| format!("Pushes are not deployed until you run 'skep git resume -p {name}'."));
     let notes = Vec::from_iter(paused);

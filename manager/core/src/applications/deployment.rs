@@ -12,6 +12,7 @@ use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task
 use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions};
+use super::rollback_access::RestrictedSpec;
 use super::services::{self, Direction};
 use super::{directories, predecessors, probation, risks, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
@@ -22,6 +23,7 @@ use crate::plan::draft::Draft;
 use crate::queries::releases::{release, releases, services_of};
 use crate::services::host_names;
 use crate::services::orchestrator::readiness::{self, Readiness};
+use crate::services::restrictions::Removals;
 
 /// Creates the release `id`, unless the application already runs this spec, or is on its way to it.
 pub(crate) fn deploy(
@@ -334,7 +336,13 @@ pub(crate) fn roll_back(
             "application {name} has no {missing}: see 'skep releases -p {name}'"
         )));
     };
-    let services = return_to(draft, application, &target.spec)?;
+    let services = if options.restores_access {
+        return_to(draft, application, &target.spec)?
+    } else {
+        let restricted = RestrictedSpec::new(tables, application, &target.spec, Removals::Keep);
+        restricted.check(tables, application, target.number).map_err(ControlError::invalid)?;
+        return_to(draft, application, &restricted.spec)?
+    };
     if !options.accepts_risks {
         risks::check_rollback(tables, application, target)?;
     }
@@ -439,6 +447,7 @@ pub(super) fn start_release(
         origin: options.origin.clone(),
         reason,
         state: ReleaseState::Deploying,
+        original_meta: None,
     })?;
     let needed = rollout.fallback.as_ref().map(|fallback| fallback.release);
     // The deployment may have changed the application's trust and grants.
@@ -485,7 +494,11 @@ fn fail_doubtful_release(
     let mut ended = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref).clone();
     ended.probations.retain(|probation| probation.release != current.number);
     draft.put(ended)?;
-    Ok(on_probation.fallback.clone())
+    // The release has been reported as a success, so the access that it has revoked must not return.
+    Ok(on_probation.fallback.clone().map(|fallback| {
+        let restricted = RestrictedSpec::new(before, application, &fallback.spec, Removals::Keep);
+        Fallback { spec: Arc::new(restricted.spec), ..fallback }
+    }))
 }
 
 /// Returns the last state of an application that is known to have worked.

@@ -113,9 +113,12 @@ pub struct RolloutOptions {
     pub timeout: Option<Nanos>,
     /// Whether the services stay as they are if the release fails.
     pub no_rollback: bool,
-    /// Whether a rollback may take a volume with data from a service, or open a port to everybody.
+    /// Whether a rollback may take a volume with data from a service.
     #[added]
     pub accepts_risks: bool,
+    /// Whether a rollback restores logins, allowed addresses, routes and ports even if they admit more clients.
+    #[added]
+    pub restores_access: bool,
 }
 
 /// The leader's messages to the user about a deployment.

@@ -1,4 +1,4 @@
-//! Finds the service changes that can lose data or let strangers in, and need a confirmation (ADR 82).
+//! Finds the service changes that can lose data, and need a confirmation (ADR 82).
 
 use std::path::Path;
 
@@ -12,8 +12,6 @@ use super::request::{Deployment, Notes};
 use crate::managed_volumes::{edit, rename, stored};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
-use crate::queries::releases::services_of;
-use crate::services::restrictions::{self, Restriction};
 
 /// Returns a few sentences for each risk of a deployment. `after` has its changes.
 pub(super) fn find(
@@ -45,13 +43,11 @@ pub(super) fn find(
     risks
 }
 
-/// Fails if a service would lose the mount of its data by the return to a release, or open a port or a route.
+/// Fails if a service would lose the mount of its data by the return to a release.
 pub(super) fn check_rollback(tables: &Tables, application: &Application, target: &Release) -> Result<(), ControlError> {
     let services = target.spec.services.iter();
-    let mut risks =
+    let risks =
         Vec::from_iter(services.flat_map(|it| dropped_mounts(tables, tables, application, &it.spec, &|_| false)));
-    let (_, restrictions) = with_restrictions(tables, application, &target.spec);
-    risks.extend(restrictions.iter().map(Restriction::describe_risk));
     if risks.is_empty() {
         return Ok(());
     }
@@ -61,18 +57,6 @@ pub(super) fn check_rollback(tables: &Tables, application: &Application, target:
         application.name,
         target.number
     )))
-}
-
-/// Adds the application's current access restrictions to a copy of `earlier`. Returns the copy and the additions.
-pub(super) fn with_restrictions(
-    tables: &Tables,
-    application: &Application,
-    earlier: &ApplicationSpec,
-) -> (ApplicationSpec, Vec<Restriction>) {
-    let present = Vec::from_iter(services_of(tables, application).map(|service| &service.spec));
-    let mut spec = earlier.clone();
-    let kept = restrictions::keep(&present, &mut Vec::from_iter(spec.services.iter_mut().map(|it| &mut it.spec)));
-    (spec, kept)
 }
 
 /// Describes each mount with data that the new spec of a service lacks.

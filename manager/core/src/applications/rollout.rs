@@ -6,16 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::{
-    ApplicationSpec, Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseReason, ReleaseState, Rollout,
-    TIMEOUT_DEFAULT,
+    Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
-use skep_model::service::UpdateState;
 use skep_model::units::Nanos;
 use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::deployment::return_to;
-use super::{probation, removal, risks};
+use super::rollback_access::{RestrictedSpec, has_rolled_itself_back};
+use super::{probation, removal};
 use crate::access::confinement;
 use crate::outcome::ControlError;
 use crate::plan::alert_events;
@@ -25,7 +24,7 @@ use crate::queries::releases::{release, services_of};
 use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME};
 use crate::services::orchestrator::readiness::{self, ServiceProgress};
 use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
-use crate::services::restrictions::Restriction;
+use crate::services::restrictions::Removals;
 use crate::{problems, routes};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
@@ -123,11 +122,7 @@ fn result(
     // Report a service that has a problem before one that only waits for it.
     all.sort_by_key(|(service, progress)| (service.awaits_dependencies, progress.closed_port.is_none()));
 
-    let has_rolled_back = |service: &Service| {
-        service.meta.spec_version > application.meta.spec_version
-            && service.update_status.as_ref().is_some_and(|status| is_rollback(status.state))
-    };
-    let rolled_back = all.iter().find(|(service, _)| has_rolled_back(service));
+    let rolled_back = all.iter().find(|(service, _)| has_rolled_itself_back(application, service));
     let (start, timeout) = time_limit(rollout, &all);
     let is_overdue = wakeup.has_passed(start, timeout, now);
 
@@ -201,10 +196,6 @@ fn is_routed(tables: &Tables, service: &Service, routed: u64, now: Timestamp) ->
     let routes = routes::proxies(tables).map(|proxy| proxy.meta).chain([service.meta]);
     let mut changes = tasks.chain(routes.filter(|_| !service.spec.routes.is_empty()));
     changes.all(|meta| meta.version <= routed || now.end_of_wait(meta.updated_at, ROUTING_TIMEOUT).is_none())
-}
-
-const fn is_rollback(state: UpdateState) -> bool {
-    matches!(state, UpdateState::RollbackStarted | UpdateState::RollbackPaused | UpdateState::RollbackCompleted)
 }
 
 fn failure(
@@ -304,43 +295,35 @@ fn start_rollback(
         ));
         return;
     }
-    let (spec, kept) = risks::with_restrictions(draft.tables(), application, &fallback.spec);
-    if let Some(checker) = lost_login_service(draft.tables(), application, &spec) {
-        failure.rollback_error = Some(format!(
-            "release {number} lacks service {checker}, which checks the logins of a route, so Skep has not returned to \
-             it. To open that route, run 'skep rollback -p {} --yes {number}'",
-            application.name,
-            number = fallback.release
-        ));
+    // Once a release has succeeded, the team relies on what it has removed.
+    let removals = if failure.late_rollback_to.is_some() { Removals::Keep } else { Removals::Undo };
+    let target = failure.late_rollback_to.unwrap_or(fallback.release);
+    let stored = draft.tables().applications.get(application.id).map_or(&*application, AsRef::as_ref);
+    let restricted = RestrictedSpec::new(draft.tables(), stored, &fallback.spec, removals);
+    if let Err(error) = restricted.check(draft.tables(), application, target) {
+        failure.rollback_error = Some(error);
         return;
     }
     let mut attempt = draft.clone();
-    let returned = return_to(&mut attempt, application, &spec).and_then(|services| {
+    let returned = return_to(&mut attempt, application, &restricted.spec).and_then(|services| {
         confinement::check(attempt.base(), &attempt.transaction()).map_err(ControlError::forbidden)?;
         Ok(services)
     });
     match returned {
         Ok(services) => {
             *draft = attempt;
-            failure.kept_restrictions = kept.iter().map(Restriction::describe_kept).collect();
+            failure.access_notes = restricted.report(application, target);
             application.current = fallback.release;
             application.rollout = Some(Rollout {
                 started_at: draft.now(),
                 timeout: timeout.max(TIMEOUT_DEFAULT),
                 services,
-                fallback: Some(fallback.clone()),
+                fallback: Some(Fallback { spec: Arc::new(restricted.spec), ..fallback.clone() }),
                 undoes: Some(number),
             });
         }
         Err(error) => failure.rollback_error = Some(error.message),
     }
-}
-
-/// Returns a service of the application that checks the logins for a route of `spec`, but is missing from `spec`.
-fn lost_login_service<'a>(tables: &Tables, application: &Application, spec: &'a ApplicationSpec) -> Option<&'a str> {
-    let routes = spec.services.iter().flat_map(|service| &service.spec.routes);
-    let mut names = routes.filter_map(|route| Some(route.forward_auth.as_ref()?.service.as_str()));
-    names.find(|name| tables.service_of(application.owner(), name).is_some() && spec.service(name).is_none())
 }
 
 /// Tells the receivers of alerts that release `number` is being rolled back to the release `to`.
@@ -397,8 +380,8 @@ fn check_probations(
             let mut failure = failure(tables, &fault.service, fault.detail.clone(), fault.task.as_ref(), now);
             let restored = probation::state_to_restore(tables, application, on_probation, &fault);
             if let Some((restored, fallback)) = restored.zip(on_probation.fallback.as_ref()) {
-                start_rollback(draft, &mut checked, number, &mut failure, &restored, TIMEOUT_DEFAULT);
                 failure.late_rollback_to = Some(fallback.release);
+                start_rollback(draft, &mut checked, number, &mut failure, &restored, TIMEOUT_DEFAULT);
                 announce_rollback(draft, application, number, &failure, fallback.release)?;
             }
             record_result(draft, application, number, Some(failure))?;

@@ -17,7 +17,7 @@ pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure:
     let further_cause = Some(reason.to_string()).filter(|cause| !cause.is_empty() && *cause != failure.cause);
     let mut evidence: Vec<String> = further_cause.into_iter().chain(reason.evidence).collect();
     evidence.extend(failure.rollback_error.iter().map(|error| format!("during the rollback: {error}")));
-    evidence.extend(failure.kept_restrictions.iter().cloned());
+    evidence.extend(failure.access_notes.iter().cloned());
     let title = match failure.rollback_error {
         None => format!("release {number} of {name} was rolled back to release {to}"),
         Some(_) => format!("release {number} of {name} has failed, and so has its rollback"),
@@ -45,7 +45,7 @@ pub(super) fn late_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
                 continue;
             };
             let is_followed = releases().any(|other| other.meta.spec_version > release.meta.version);
-            if !is_followed && now.since(release.meta.updated_at) < VISIBLE_PERIOD {
+            if !is_followed && now.since(release.updated_at()) < VISIBLE_PERIOD {
                 let mut problem = rollback(application, release.number, *to, failure);
                 // The rollback may have removed the service that has crashed.
                 problem.services.retain(|name| tables.services.by_name(name).is_some());

@@ -59,7 +59,7 @@ pub(crate) fn deployed_jobs<'a>(tables: &'a Tables, application: &Application) -
 pub fn changes_since(tables: &Tables, volume: &str, time: Timestamp) -> Vec<String> {
     let mut texts = Vec::new();
     for application in applications_using(tables, volume) {
-        let later = releases(tables, application).into_iter().filter(|release| release.meta.updated_at > time);
+        let later = releases(tables, application).into_iter().filter(|release| release.updated_at() > time);
         let mut changes = Vec::from_iter(later.map(|release| format!("release {}", release.number)));
         let has_run = |job: &&Arc<Service>| {
             job.spec.mode.is_job() && tables.tasks_of_service(job.id).any(|task| task.status.timestamp > time)

@@ -166,15 +166,15 @@ pub(crate) fn update(
     let mut service = (**before).clone();
     match change {
         ServiceChange::RollBack => {
-            let Some(previous) = &service.previous_spec else {
+            if service.previous_spec.is_none() {
                 return Err(ControlError::new(
                     ControlErrorKind::Invalid,
                     format!("service {} was never updated: there is nothing to roll back to", service.spec.name),
                 ));
-            };
-            check_rollback(tables, previous)?;
+            }
             service.awaits_dependencies = false;
             roll_back(&mut service, tx.at, "manually requested rollback");
+            check_rollback(tables, &service.spec)?;
         }
         ServiceChange::Spec(mut spec) => {
             check_same_application(tables, before, &spec)?;

@@ -97,8 +97,7 @@ impl<'a> Row<'a> {
             },
             has_errors: responses.errors > 0,
             crashes: crashes.fold(0, |sum, event| event.count.saturating_add(sum)),
-            release: release
-                .map(|it| (it.number, release_state(&it.state), Time(Some(it.meta.created_at)), subject(it))),
+            release: release.map(|it| (it.number, release_state(&it.state), Time(Some(it.created_at())), subject(it))),
             addresses: rows.into_iter().flat_map(|row| row.addresses).collect(),
         }
     }

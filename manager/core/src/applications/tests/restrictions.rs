@@ -1,4 +1,4 @@
-//! No rollback opens a route or a port without the user's consent.
+//! A rollback does not give back access that the team has revoked.
 
 use skep_model::route::{ForwardAuth, Route, RouteSecret};
 
@@ -17,9 +17,14 @@ fn api(image: &str, routes: Vec<Route>) -> ServiceSpec {
     ServiceSpec { routes, ..service("api", image) }
 }
 
-fn cluster_with(spec: ServiceSpec) -> World {
+fn listening_cluster() -> World {
     let mut world = cluster();
-    world.on_start = |task| task.status.listening_ports = [80, 5432].into();
+    world.on_start = |task| task.status.listening_ports = [80, 81, 5432].into();
+    world
+}
+
+fn cluster_with(spec: ServiceSpec) -> World {
+    let mut world = listening_cluster();
     up(&mut world, vec![spec]);
     world
 }
@@ -35,52 +40,184 @@ fn change_api(world: &mut World, change: ServiceChange) {
     watch(world, 60);
 }
 
-#[test]
-fn rollback_that_would_open_a_protected_route_needs_consent() {
-    let other_host = Route { host: "admin.test".into(), ..office_route("") };
-    for (routes, refusal) in [
-        (vec![office_route("")], Some("shop.test would")),
-        (vec![open_route(), office_route("/admin")], Some("shop.test/admin would")),
-        (vec![open_route(), other_host], None),
-    ] {
-        let mut world = cluster_with(api("1", vec![open_route()]));
-        up(&mut world, vec![api("1", routes)]);
-        assert!(state(&world).starts_with("at 2"), "{}", state(&world));
-
-        let mut roll_back = |accepts_risks| {
-            let options = RolloutOptions { accepts_risks, ..RolloutOptions::default() };
-            execute(&mut world, Command::RollBackApplication { name: "shop".into(), to: None, options })
-        };
-        match (roll_back(false), refusal) {
-            (Ok(_), None) => {}
-            (Err(error), Some(part)) if error.message.contains(part) => drop(roll_back(true).unwrap()),
-            other => panic!("{other:?}"),
+/// Parses routes such as `a.test:80, b.test:80 10.0.0.0/8, c.test>a.test`. The last one is a redirect.
+fn routes(text: &str) -> Vec<Route> {
+    let parse = |route: &str| {
+        if let Some((address, target)) = route.split_once('>') {
+            return Route { redirect: target.into(), ..Route::at(address) };
         }
-        assert_eq!(spec_of_api(&world).routes, [open_route()]);
+        let mut words = route.split(' ');
+        let route: Route = words.next().unwrap().parse().unwrap();
+        Route { allow: words.map(|range| range.parse().unwrap()).collect(), ..route }
+    };
+    text.split_terminator(", ").map(parse).collect()
+}
+
+/// Parses ports such as `8000:80, 8001:81 10.0.0.0/8, 8002:82 @127.0.0.1`. The last one has a host address.
+fn ports(text: &str) -> Vec<PortConfig> {
+    let parse = |port: &str| {
+        let (published, target) = port.split(' ').next().unwrap().split_once(':').unwrap();
+        PortConfig {
+            published_port: published.parse().unwrap(),
+            target_port: target.parse().unwrap(),
+            host_ip: port.split_once('@').map(|(_, address)| address.parse().unwrap()),
+            allow: port.split(' ').filter_map(|range| range.parse().ok()).collect(),
+            ..PortConfig::default()
+        }
+    };
+    text.split_terminator(", ").map(parse).collect()
+}
+
+fn with_ports(mut spec: ServiceSpec, text: &str) -> ServiceSpec {
+    spec.endpoint_spec.get_or_insert_default().ports = ports(text);
+    spec
+}
+
+/// The reason why an application returns from release 2 to release 1.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Cause {
+    FailedRollout,
+    LateCrash,
+    Command,
+}
+
+const CAUSES: [Cause; 3] = [Cause::FailedRollout, Cause::LateCrash, Cause::Command];
+
+/// Deploys two versions of `api`, each with another value of the secret `key`, and returns to the first.
+fn rolled_back(first: ServiceSpec, mut second: ServiceSpec, cause: Cause) -> World {
+    Arc::make_mut(&mut second.task_template).container.image = match cause {
+        Cause::FailedRollout => "bad".into(),
+        Cause::LateCrash => "dies-after-8".into(),
+        Cause::Command => "2".into(),
+    };
+    let mut world = listening_cluster();
+    for (spec, users) in [(first, "ada:old-password"), (second, "ada:new-password")] {
+        let deployment = Deployment { secrets: secret(users), ..deployment(&world, vec![spec]) };
+        submit(&mut world, deployment).unwrap();
+        finish(&mut world);
+    }
+    match cause {
+        Cause::FailedRollout => {}
+        Cause::LateCrash => watch(&mut world, 120),
+        Cause::Command => roll_back(&mut world, None),
+    }
+    assert!(state(&world).ends_with("; api:1"), "{cause:?}: {}", state(&world));
+    world
+}
+
+fn notes_of_release_2(world: &World) -> String {
+    let application = world.tables.applications.by_name("shop").unwrap();
+    match &release(&world.tables, application, 2).unwrap().state {
+        ReleaseState::Failed(failure) => failure.access_notes.join(" "),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn restore_access(world: &mut World) {
+    let options = RolloutOptions { restores_access: true, ..RolloutOptions::default() };
+    execute(world, Command::RollBackApplication { name: "shop".into(), to: Some(1), options }).unwrap();
+}
+
+#[test]
+fn rollback_admits_no_further_address_to_a_route() {
+    for (first, second, expected) in [
+        ("a.test:80 10.0.0.0/8", "a.test:80 10.0.0.0/24", "a.test:80 10.0.0.0/24"),
+        ("a.test:80 10.0.0.1 10.0.0.2", "a.test:80 10.0.0.1", "a.test:80 10.0.0.1"),
+        ("a.test:80 10.0.0.1", "a.test:80 10.0.0.2", "a.test:80 10.0.0.2"),
+        ("a.test:80", "a.test:81 10.0.0.1", "a.test:80 10.0.0.1"),
+        ("a.test:80", "a.test:80, a.test/admin:80 10.0.0.1", "a.test:80, a.test/admin:80 10.0.0.1"),
+        ("a.test:80, a.test/hooks:80", "a.test:80 10.0.0.1", "a.test:80 10.0.0.1, a.test/hooks:80 10.0.0.1"),
+        ("a.test:80", "b.test:80 10.0.0.1", "a.test:80 10.0.0.1"),
+        ("a.test:80", "b.test:80, b.test/admin:80 10.0.0.1", "a.test:80, a.test/admin:80 10.0.0.1"),
+        ("a.test:80, a.test/x:80 10.0.0.1", "b.test:80, b.test/x:80 10.0.0.2", "a.test:80, a.test/x:80 10.0.0.2"),
+        // A stricter list returns.
+        ("a.test:80 10.0.0.1", "a.test:80 10.0.0.0/8", "a.test:80 10.0.0.1"),
+        ("a.test:80, a.test/admin:80 10.0.0.1", "a.test:81", "a.test:80, a.test/admin:80 10.0.0.1"),
+    ] {
+        for cause in CAUSES {
+            let mut world = rolled_back(api("1", routes(first)), api("2", routes(second)), cause);
+            assert_eq!(spec_of_api(&world).routes, routes(expected), "{first} to {second}: {cause:?}");
+            restore_access(&mut world);
+            assert_eq!(spec_of_api(&world).routes, routes(first));
+        }
     }
 }
 
 #[test]
-fn automatic_rollback_keeps_the_allowed_addresses() {
-    let other_office = Route { allow: vec!["198.51.100.0/24".parse().unwrap()], ..open_route() };
-    let hooks = Route { path: "/hooks".into(), ..open_route() };
-    let with_admin = vec![open_route(), office_route("/admin")];
-    for (before, failed, expected) in [
-        (vec![open_route()], vec![office_route("")], vec![office_route("")]),
-        (vec![open_route()], with_admin.clone(), with_admin),
-        (vec![open_route(), hooks], vec![office_route("")], vec![office_route(""), office_route("/hooks")]),
-        (vec![other_office.clone()], vec![office_route("")], vec![other_office]),
+fn rollback_keeps_the_current_password_of_a_route() {
+    let route = Route { basic_auth: Some(RouteSecret { name: "key".into(), id: None }), ..open_route() };
+    let users = |world: &World| {
+        let id = spec_of_api(world).routes[0].basic_auth.as_ref().unwrap().id.unwrap();
+        world.tables.secrets.get(id).unwrap().spec.data.clone()
+    };
+    for cause in CAUSES {
+        let mut world = rolled_back(api("1", vec![route.clone()]), api("2", vec![route.clone()]), cause);
+        assert!(users(&world) == SecretBytes::new("ada:new-password".into()), "{cause:?}");
+        restore_access(&mut world);
+        assert!(users(&world) == SecretBytes::new("ada:old-password".into()));
+    }
+}
+
+#[test]
+fn rollback_keeps_the_current_check_of_a_login_service() {
+    let checked = |port, path: &str, headers: &[&str]| {
+        let headers = headers.iter().map(ToString::to_string).collect();
+        let forward_auth = Some(ForwardAuth { service: "api".into(), port, path: path.into(), headers });
+        vec![Route { forward_auth, ..open_route() }]
+    };
+    let second = api("2", checked(81, "/?group=admins", &["X-User"]));
+    let world = rolled_back(api("1", checked(80, "/", &["Remote-User"])), second, Cause::FailedRollout);
+    assert_eq!(spec_of_api(&world).routes, checked(80, "/?group=admins", &["Remote-User"]));
+}
+
+#[test]
+fn route_stays_removed_once_its_removal_has_succeeded() {
+    for (first, second, expected) in [
+        ("a.test:80, admin.test:80", "a.test:80", "a.test:80"),
+        ("a.test:80, a.test/metrics:81", "a.test:80", "a.test:80"),
+        ("a.test:80, admin.test:80", "a.test:80, b.test:80", "a.test:80"),
+        ("a.test:80", "", ""),
+        ("a.test:80", "a.test/hooks:80", "a.test/hooks:80"),
+        ("*.a.test:80", "b.a.test:80", "b.a.test:80"),
+        ("a.test:80, admin.test:81", "a.test:80, admin.test>a.test", "a.test:80, admin.test>a.test"),
+        // The rollback removes the new address of these routes, so their old address returns.
+        ("a.test:80", "b.test:80", "a.test:80"),
+        ("a.test/v1:80", "a.test/v2:80", "a.test/v1:80"),
+        ("a.test:80, b.test>a.test", "b.test:80, a.test>b.test", "a.test:80, b.test>a.test"),
     ] {
-        // The first image fails the rollout, and the second one the probation.
-        for image in ["bad", "dies-after-8"] {
-            let mut world = cluster_with(api("1", before.clone()));
-            up(&mut world, vec![api(image, failed.clone())]);
-            watch(&mut world, 310);
-            let state = state(&world);
-            assert!(state.starts_with("at 1;") && state.ends_with("; api:1"), "{state}");
-            assert_eq!(spec_of_api(&world).routes, expected, "{image}");
+        for cause in [Cause::LateCrash, Cause::Command] {
+            let world = rolled_back(api("1", routes(first)), api("2", routes(second)), cause);
+            assert_eq!(spec_of_api(&world).routes, routes(expected), "{first} to {second}: {cause:?}");
         }
     }
+}
+
+#[test]
+fn failed_rollout_names_the_routes_ports_and_secrets_that_are_back() {
+    for failure_action in [FailureAction::Pause, FailureAction::Rollback] {
+        let first = with_secret(with_ports(api("1", vec![open_route()]), "8000:81"));
+        let update_config = Some(UpdateConfig { failure_action, ..UpdateConfig::default() });
+        let second = ServiceSpec { update_config, ..with_secret(api("2", vec![])) };
+        let world = rolled_back(first, second, Cause::FailedRollout);
+        assert_eq!(spec_of_api(&world).routes, [open_route()]);
+        assert_eq!(
+            notes_of_release_2(&world),
+            "The route shop.test is served again. Port 8000 of service api is open again. Service api has the earlier \
+             value of secret key again."
+        );
+    }
+}
+
+#[test]
+fn failed_hotfix_does_not_restore_a_route_that_the_release_before_it_has_removed() {
+    let mut world = cluster_with(api("1", routes("a.test:80, admin.test:81")));
+    up(&mut world, vec![api("dies-after-8", routes("a.test:80"))]);
+    while world.tables.tasks.iter().filter(|task| task.status.state == TaskState::Failed).count() < 2 {
+        watch(&mut world, 1);
+    }
+    up(&mut world, vec![api("bad", routes("a.test:80"))]);
+    assert!(state(&world).starts_with("at 1;") && state(&world).contains("was crashing"), "{}", state(&world));
+    assert_eq!(spec_of_api(&world).routes, routes("a.test:80"));
 }
 
 #[test]
@@ -91,7 +228,10 @@ fn automatic_rollback_keeps_a_login_with_its_secret_and_says_so() {
     submit(&mut world, Deployment { secrets: secret("ada:long-password"), ..with_login }).unwrap();
     watch(&mut world, 310);
     let found = crate::problems::find(&world.tables, &[].into(), world.now);
-    assert!(found.iter().any(|it| it.evidence.contains(&"The route shop.test keeps its login.".into())), "{found:?}");
+    assert!(
+        found.iter().any(|it| it.evidence.contains(&"The route shop.test keeps its current login.".into())),
+        "{found:?}"
+    );
 
     // Deploy until release 2 is deleted from the history. Its secret must stay, because the login still uses it.
     for _ in 0..=skep_model::application::RELEASES_MAX {
@@ -108,28 +248,53 @@ fn release_stays_if_its_rollback_would_remove_the_service_that_checks_logins() {
     let forward_auth = Some(ForwardAuth { service: "login".into(), port: 80, ..ForwardAuth::default() });
     let routes = vec![Route { forward_auth, ..open_route() }];
     up(&mut world, vec![with_route(service("login", "1"), "login.test:80"), api("bad", routes.clone())]);
-    assert!(state(&world).starts_with("at 2;") && state(&world).contains("--yes 1"), "{}", state(&world));
+    assert!(state(&world).starts_with("at 2;") && state(&world).contains("--restore-access 1"), "{}", state(&world));
     assert_eq!(spec_of_api(&world).routes, routes);
 }
 
 #[test]
-fn automatic_rollback_opens_no_restricted_port_and_no_database() {
-    let port = |target_port| PortConfig { target_port, published_port: 8000, ..PortConfig::default() };
-    let for_office = PortConfig { allow: office_route("").allow, ..port(80) };
-    let with_ports = |image, ports| {
-        let mut spec = service("api", image);
-        spec.endpoint_spec.get_or_insert_default().ports = ports;
+fn rollback_admits_no_further_address_to_a_port() {
+    // The last two columns have the ports after a failed rollout, and after the other rollbacks.
+    for (first, second, early, late) in [
+        ("8000:80 10.0.0.0/8", "8000:80 10.0.0.1", "8000:80 10.0.0.1", "8000:80 10.0.0.1"),
+        ("8000:80", "8000:81 10.0.0.1", "8000:80 10.0.0.1", "8000:80 10.0.0.1"),
+        ("8000:80", "9000:80 10.0.0.1", "8000:80 10.0.0.1", "8000:80 10.0.0.1"),
+        ("8000:80", "8000:80 @127.0.0.1", "8000:80 @127.0.0.1", "8000:80 @127.0.0.1"),
+        ("8000:80", "8000:80 @10.0.0.5", "8000:80 @10.0.0.5", "8000:80 @10.0.0.5"),
+        ("8000:80 @127.0.0.1", "8000:80 10.0.0.1", "8000:80 @127.0.0.1", "8000:80 @127.0.0.1"),
+        ("8000:80 10.0.0.1", "8000:80", "8000:80 10.0.0.1", "8000:80 10.0.0.1"),
+        ("8000:80", "9000:80", "8000:80", "8000:80"),
+        ("8000:80", "", "8000:80", ""),
+        ("8000:5432", "", "", ""),
+    ] {
+        for cause in CAUSES {
+            let world = rolled_back(with_ports(api("1", vec![]), first), with_ports(api("2", vec![]), second), cause);
+            let expected = ports(if cause == Cause::FailedRollout { early } else { late });
+            assert_eq!(
+                Vec::from_iter(spec_of_api(&world).ports().cloned()),
+                expected,
+                "{first} to {second}: {cause:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn failed_rollout_does_not_keep_a_host_address_with_which_no_task_may_start() {
+    let in_host_mode = |text| {
+        let mut spec = with_ports(api("1", vec![]), text);
+        spec.endpoint_spec.as_mut().unwrap().ports[0].publish_mode = skep_model::port::PublishMode::Host;
         spec
     };
-    for (before, failed, expected) in [
-        (port(80), vec![for_office.clone()], vec![for_office]),
-        (port(5432), vec![], vec![]),
-        (port(80), vec![], vec![port(80)]),
-    ] {
-        let mut world = cluster_with(with_ports("1", vec![before]));
-        up(&mut world, vec![with_ports("bad", failed)]);
-        assert!(state(&world).ends_with("; api:1"), "{}", state(&world));
-        assert_eq!(Vec::from_iter(spec_of_api(&world).ports().cloned()), expected);
+    let world = rolled_back(in_host_mode("8000:80"), in_host_mode("8000:80 @10.0.0.5"), Cause::FailedRollout);
+    assert_eq!(notes_of_release_2(&world), "Port 8000 of service api is open again.");
+}
+
+#[test]
+fn port_that_a_route_has_replaced_only_returns_if_that_route_is_open() {
+    for (route, expected) in [(office_route(""), 0), (open_route(), 1)] {
+        let world = rolled_back(with_ports(api("1", vec![]), "8000:80"), api("2", vec![route]), Cause::Command);
+        assert_eq!(spec_of_api(&world).ports().count(), expected);
     }
 }
 
@@ -146,4 +311,13 @@ fn rollback_of_a_single_service_keeps_the_allowed_addresses() {
         let spec = spec_of_api(&world);
         assert_eq!((spec.task_template.container.image.as_str(), &spec.routes), ("1", &vec![office_route("")]));
     }
+}
+
+#[test]
+fn rollback_of_a_single_service_restores_a_port_as_in_docker_and_says_so() {
+    let mut world = cluster_with(with_ports(api("1", vec![]), "8000:80"));
+    change_api(&mut world, ServiceChange::Spec(Box::new(api("2", vec![]))));
+    change_api(&mut world, ServiceChange::RollBack);
+    let status = world.tables.services.by_name("api").unwrap().update_status.clone().unwrap();
+    assert_eq!(status.message, "rollback completed. Port 8000 of service api is open again.");
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use skep_model::backup::Location;
 use skep_model::managed_volume::VolumeSharing;
-use skep_model::port::{PortConfig, PublishMode};
 use skep_model::service::Dependency;
 use skep_model::task::{NetworkAttachmentConfig, StartSign};
 
@@ -241,30 +240,6 @@ fn renamed_service_keeps_the_host_name_of_its_data() {
     let first = name(&lab);
     lab.deploy(Deployment { remove_orphans: true, ..compose(&[writer("queue", 1)]) }).unwrap();
     assert_eq!(name(&lab), first);
-}
-
-#[test]
-fn rollback_that_opens_a_port_needs_an_answer() {
-    let with_clients = |allow: &str| {
-        let allow = allow.parse().into_iter().collect();
-        let port = PortConfig {
-            target_port: 9000,
-            published_port: 9000,
-            publish_mode: PublishMode::Host,
-            allow,
-            ..PortConfig::default()
-        };
-        let mut spec = service("admin", &[]);
-        spec.endpoint_spec.get_or_insert_default().ports.push(port);
-        compose(&[spec])
-    };
-    let mut lab = deployed(with_clients(""));
-    lab.deploy(with_clients("10.0.0.0/8")).unwrap();
-    for accepts_risks in [false, true] {
-        let options = crate::applications::RolloutOptions { accepts_risks, ..Default::default() };
-        let outcome = lab.execute(Command::RollBackApplication { name: "shop".into(), to: Some(1), options });
-        assert_eq!(outcome.is_ok(), accepts_risks, "{outcome:?}");
-    }
 }
 
 #[test]

@@ -26,7 +26,7 @@ use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::ControlError;
 use crate::services::listening::closed_route_port;
 use crate::services::references::check_rollback;
-use crate::services::restrictions;
+use crate::services::restrictions::{self, Removals};
 
 /// The progress of an update.
 #[derive(Default)]
@@ -361,7 +361,7 @@ fn check_automatic_rollback(
 fn restored_spec(service: &Service) -> Option<ServiceSpec> {
     let mut previous = service.previous_spec.clone()?;
     previous.keep_scaled_replicas(service.spec.mode);
-    restrictions::keep(&[&service.spec], &mut [&mut previous]);
+    restrictions::keep(&[&service.spec], &mut [&mut previous], Removals::Undo);
     Some(previous)
 }
 
@@ -416,7 +416,7 @@ fn finish(
     let (state, message) = match (rolling_back, still_on_old_task) {
         _ if !plan.service.moving.is_empty() => (UpdateState::Completed, "rebalancing completed".to_owned()),
         (false, 0) => (UpdateState::Completed, "update completed".to_owned()),
-        (true, 0) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
+        (true, 0) => (UpdateState::RollbackCompleted, completed_rollback_message(&plan.service)),
         (_, still_on_old_task) => {
             let (state, name) =
                 if rolling_back { (UpdateState::RollbackPaused, "rollback") } else { (UpdateState::Paused, "update") };
@@ -430,6 +430,17 @@ fn finish(
         }
     };
     set_status(plan, cluster, state, &message);
+}
+
+/// Returns Docker's message, and a sentence for each route, port or secret that the rollback has brought back.
+fn completed_rollback_message(service: &Service) -> String {
+    let undone = Vec::from_iter(&service.previous_spec);
+    let notes = restrictions::keep(&undone, &mut [&mut service.spec.clone()], Removals::Undo);
+    let sentences = Vec::from_iter(notes.iter().filter(|note| !note.is_restriction()).map(ToString::to_string));
+    if undone.is_empty() || sentences.is_empty() {
+        return "rollback completed".to_owned();
+    }
+    format!("rollback completed. {}", sentences.join(" "))
 }
 
 /// Returns why a slot does not run the current spec, although the update has done all that it can.
