@@ -280,6 +280,7 @@ fn reset_services(services: &mut [Service], now: Timestamp, report: &mut Recover
 /// Ends the rollout of a release. It would otherwise time out while the volumes are restored, and
 /// return to an older release.
 fn end_release(mut release: Release) -> Release {
+    release.original_meta.get_or_insert(release.meta);
     if release.state == ReleaseState::Deploying {
         let cause = "the cluster was restored from a backup that was made during this rollout".to_owned();
         release.state = ReleaseState::Failed(ReleaseFailure { cause, ..ReleaseFailure::default() });

@@ -113,3 +113,27 @@ fn only_jobs_that_services_wait_for_run_again() {
     assert_eq!(report.unplaced_services, [("pinned".into(), "node.hostname==n1".into())].into());
     assert_eq!(report.batch, None);
 }
+
+#[test]
+fn release_keeps_its_dates_through_two_recoveries() {
+    let at = Timestamp::from_nanos;
+    let mut release = Release {
+        id: skep_model::ReleaseId::from_u128(1),
+        meta: Meta { created_at: at(10), updated_at: at(20), ..Meta::default() },
+        application: skep_model::ApplicationId::from_u128(1),
+        number: 1,
+        spec: Arc::default(),
+        origin: skep_model::application::Origin::default(),
+        reason: skep_model::application::ReleaseReason::Deployment,
+        state: ReleaseState::Succeeded,
+        original_meta: None,
+    };
+    for now in [at(1000), at(2000)] {
+        let (mut objects, _) = plan(vec![release.into()], Vec::new());
+        let Some(Object::Release(planned)) = objects.pop() else { panic!("the release is missing") };
+        // The store sets these times when it creates an object.
+        let meta = Meta { created_at: now, updated_at: now, ..Meta::default() };
+        release = Release { meta, ..Arc::unwrap_or_clone(planned) };
+        assert_eq!((release.created_at(), release.updated_at()), (at(10), at(20)));
+    }
+}
