@@ -21,6 +21,9 @@ const SOCKET: &str = "/run/skep/skep.sock";
 /// Log of a daemon that was started without systemd.
 const LOG: &str = "/var/log/skep.log";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for a restart under systemd, whose own limit is turned off. It exceeds the 3 minutes of an upgrade's installer, so
+/// that only one of the two returns to the previous binary.
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(240);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,14 +57,24 @@ pub(super) fn start(program: &Path, restart: bool) -> anyhow::Result<()> {
 fn start_with_systemd(restart: bool) -> anyhow::Result<()> {
     let start = if restart { "restart" } else { "start" };
     for arguments in [&["daemon-reload"][..], &["enable", "skep.service"], &[start, "skep.service"]] {
-        let output = Command::new("systemctl").args(arguments).output().context("cannot run systemctl")?;
-        ensure!(
-            output.status.success(),
-            "'systemctl {}' failed: {}\nSee 'journalctl -u skep'.",
-            arguments.join(" "),
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
+        systemctl(arguments)?;
     }
+    Ok(())
+}
+
+fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
+    let command = format!("systemctl {}", arguments.join(" "));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(async {
+        let output = tokio::process::Command::new("systemctl").args(arguments).kill_on_drop(true).output();
+        tokio::time::timeout(SYSTEMD_TIMEOUT, output).await
+    });
+    let Ok(output) = result else {
+        bail!("'{command}' has not finished within {SYSTEMD_TIMEOUT:?}\nSee 'journalctl -u skep'.");
+    };
+    let output = output.context("cannot run systemctl")?;
+    let message = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "'{command}' failed: {}\nSee 'journalctl -u skep'.", message.trim());
     Ok(())
 }
 
