@@ -207,14 +207,23 @@ def log_in_as_a_viewer_through_a_route():
     see("Your token")
 
 
+def shows_green():
+    return browser.execute_script("""
+        const value = (element, name) => getComputedStyle(element).getPropertyValue(name);
+        return [...document.querySelectorAll("#live .good")].some((mark) => value(mark, "--tone") === value(document.body, "--good"));
+    """)
+
+
 def lose_managers_while_looking():
     browser.get(site)
     # This note takes the place of "No problems".
     see("This volume has no backup: shop_data")
     os.kill(DAEMONS[2], signal.SIGKILL)
     see("ode n3 is down")
+    assert shows_green()
     os.kill(DAEMONS[1], signal.SIGSTOP)
     see("cannot reach a leader")
+    assert not shows_green()
     screenshot("stale")
     os.kill(DAEMONS[1], signal.SIGCONT)
     wait("the notice is gone", lambda: "cannot reach a leader" not in text())
