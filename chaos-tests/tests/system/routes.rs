@@ -201,7 +201,7 @@ fn check_options(shop: &Shop) {
     // The old password only returns on request.
     let report = manager.run(&["rollback", "-p", "shop"]).stderr;
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 401");
-    assert!(report.contains("shop.test/admin keeps its current login"), "{report}");
+    assert!(report.contains("shop.test/admin keeps its newer login"), "{report}");
     manager.ok(&["rollback", "-p", "shop", "--restore-access", "1"]);
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 200");
     shop.up("one", "1");

@@ -109,8 +109,14 @@ pub(crate) struct RollbackArgs {
     /// Go on even if a service would no longer mount its data
     #[arg(short, long)]
     yes: bool,
-    /// Also restore older logins of routes, wider address lists, and removed routes and ports
-    #[arg(long)]
+    /// Restore the routes and ports that were removed since that release
+    #[arg(long, group = "access")]
+    reopen: bool,
+    /// Leave out the routes and ports that were removed since that release
+    #[arg(long, group = "access")]
+    keep_closed: bool,
+    /// Restore routes and ports exactly as they were, with their older logins and wider address lists
+    #[arg(long, group = "access", requires = "release")]
     restore_access: bool,
     #[command(flatten)]
     pub(crate) application: ApplicationArg,
@@ -128,6 +134,7 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs) -> anyhow::Re
         options: args.rollout.options(None)?,
         accepts_risks: args.yes,
         restores_access: args.restore_access,
+        reopens: (args.reopen || args.keep_closed).then_some(args.reopen),
     };
     let path = format!("{}/rollback?{}", application_path(&name), args.values.query());
     let changes: Changes = client.post_json(&path, &request).await?;

@@ -149,7 +149,7 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
     let Application { name, current, releases, .. } = application;
     let has_good_release = releases.iter().any(|release| release.state == ReleaseState::Succeeded);
     let state = if let Some(error) = &failure.rollback_error {
-        format!("The rollback has failed, too: {error}")
+        format!("It could not be rolled back: {error}")
     } else if *current < number {
         format!("{name} runs release {current} again. Volumes keep their current data.")
     } else if has_good_release {

@@ -155,6 +155,8 @@ pub struct RollbackRequest {
     pub accepts_risks: bool,
     /// Whether to restore the release's logins, allowed addresses, routes and ports even if they admit more clients.
     pub restores_access: bool,
+    /// Whether to restore the routes and ports that were removed since the release. Required if there are any.
+    pub reopens: Option<bool>,
 }
 
 /// The request for `POST /skep/v1/secrets/{id}/rotate`. The response is a list of service names.

@@ -22,7 +22,7 @@ use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::{Command, ServiceChange};
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{TaskCounts, task_counts};
-use skep_manager_core::services::restrictions::{self, Removals};
+use skep_manager_core::services::restrictions;
 use skep_model::container::Mount;
 use skep_model::owner::requested_application;
 use skep_model::port::{PortConfig, Protocol};
@@ -340,8 +340,7 @@ pub(super) async fn update(
             ServiceChange::Spec(Box::new(spec))
         }
         "previous" => {
-            if let Some(mut previous) = before.previous_spec.clone() {
-                let notes = restrictions::keep(&[&before.spec], &mut [&mut previous], Removals::Undo);
+            if let Some((_, notes)) = restrictions::previous_spec(&tables, before) {
                 warnings.extend(notes.iter().map(|note| format!("{note} To change that, update the service.")));
             }
             ServiceChange::RollBack

@@ -29,7 +29,7 @@ use skep_manager_core::applications::{
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::Outcome;
 use skep_manager_core::problems::{socket_warning, waiting_reason};
-use skep_manager_core::services::restrictions::Removals;
+use skep_manager_core::services::restrictions::Policy;
 use skep_model::application::{ApplicationSpec, ReleaseReason};
 use skep_model::owned_image::OwnedImage;
 use skep_model::owner::NAMESPACE_LABEL;
@@ -475,12 +475,13 @@ fn created_release(tables: &Tables, outcome: Outcome) -> Option<&Arc<Release>> {
 }
 
 /// Returns the sentences about who has access after a rollback. `before` is the state in which it has begun.
-fn access_warnings(before: &Tables, rollback: &Release, restores_access: bool) -> Vec<String> {
+fn access_warnings(before: &Tables, rollback: &Release, request: &api::RollbackRequest) -> Vec<String> {
     let ReleaseReason::Rollback(number) = rollback.reason else { return Vec::new() };
     let Some(application) = before.applications.get(rollback.application) else { return Vec::new() };
     let Some(target) = applications::release(before, application, number) else { return Vec::new() };
-    let restricted = applications::RestrictedSpec::new(before, application, &target.spec, Removals::Keep);
-    if restores_access { restricted.report_secrets() } else { restricted.report(application, number) }
+    let policy = if request.reopens == Some(true) { Policy::Reopen } else { Policy::KeepClosed };
+    let restricted = applications::RestrictedSpec::new(before, application, &target.spec, policy);
+    if request.restores_access { restricted.report_secrets() } else { restricted.report(application, number) }
 }
 
 pub(super) async fn roll_back(
@@ -498,7 +499,8 @@ pub(super) async fn roll_back(
     let mut options = RolloutOptions {
         accepts_risks: request.accepts_risks,
         restores_access: request.restores_access,
-        ..options(request.options)
+        reopens: request.reopens,
+        ..options(request.options.clone())
     };
     sign(&mut options.origin, &caller);
     let command = Command::RollBackApplication { name: name.clone(), to: request.to, options };
@@ -509,7 +511,7 @@ pub(super) async fn roll_back(
     let release = created_release(&tables, outcome).ok_or_else(removed)?;
     let services = differences::compare(&before.unwrap_or_default(), &release.spec, query.values());
     let mut warnings = services::warnings::trust_warnings(&earlier, &tables);
-    warnings.extend(access_warnings(&earlier, release, request.restores_access));
+    warnings.extend(access_warnings(&earlier, release, &request));
     let paused = applications::git::source_of(&tables, release.application)
         .map(|_| format!("Pushes are not deployed until you run 'skep git resume -p {name}'."));
     let notes = Vec::from_iter(paused);

@@ -12,7 +12,7 @@ use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task
 use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions};
-use super::rollback_access::RestrictedSpec;
+use super::rollback_access::{RestrictedSpec, update_fallback};
 use super::services::{self, Direction};
 use super::{directories, predecessors, probation, risks, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
@@ -23,7 +23,7 @@ use crate::plan::draft::Draft;
 use crate::queries::releases::{release, releases, services_of};
 use crate::services::host_names;
 use crate::services::orchestrator::readiness::{self, Readiness};
-use crate::services::restrictions::Removals;
+use crate::services::restrictions::Policy;
 
 /// Creates the release `id`, unless the application already runs this spec, or is on its way to it.
 pub(crate) fn deploy(
@@ -339,7 +339,11 @@ pub(crate) fn roll_back(
     let services = if options.restores_access {
         return_to(draft, application, &target.spec)?
     } else {
-        let restricted = RestrictedSpec::new(tables, application, &target.spec, Removals::Keep);
+        let policy = if options.reopens == Some(true) { Policy::Reopen } else { Policy::KeepClosed };
+        let restricted = RestrictedSpec::new(tables, application, &target.spec, policy);
+        if let Some(question) = restricted.question(application, target.number).filter(|_| options.reopens.is_none()) {
+            return Err(ControlError::invalid(format!("nothing was changed, because {question}")));
+        }
         restricted.check(tables, application, target.number).map_err(ControlError::invalid)?;
         return_to(draft, application, &restricted.spec)?
     };
@@ -430,7 +434,7 @@ pub(super) fn start_release(
             fail_doubtful_release(draft, application, &services)?
         }
     }
-    .or_else(|| fallback(before, application, draft.now()));
+    .or_else(|| fallback(draft, application));
     let rollout = Rollout {
         started_at: draft.now(),
         timeout: options.timeout.unwrap_or(TIMEOUT_DEFAULT),
@@ -438,6 +442,8 @@ pub(super) fn start_release(
         fallback: fallback.filter(|_| !options.no_rollback),
         undoes: None,
     };
+    // The user may repeat the rollback with other options.
+    let target = if let ReleaseReason::Rollback(target) = reason { Some(target) } else { None };
     draft.create(Release {
         id,
         meta: Meta::default(),
@@ -462,7 +468,7 @@ pub(super) fn start_release(
 
     let last_good = earlier.iter().rfind(|release| release.state == ReleaseState::Succeeded).map(|good| good.number);
     let old = &earlier[..earlier.len().saturating_sub(RELEASES_MAX - 1)];
-    for release in old.iter().filter(|release| ![last_good, needed].contains(&Some(release.number))) {
+    for release in old.iter().filter(|release| ![last_good, needed, target].contains(&Some(release.number))) {
         draft.delete(ObjectKey::Release(release.id))?;
         versions::delete_unused(draft, application.owner(), &release.spec);
         owned_images::forget(draft, application.id, &release.spec)?;
@@ -494,15 +500,12 @@ fn fail_doubtful_release(
     let mut ended = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref).clone();
     ended.probations.retain(|probation| probation.release != current.number);
     draft.put(ended)?;
-    // The release has been reported as a success, so the access that it has revoked must not return.
-    Ok(on_probation.fallback.clone().map(|fallback| {
-        let restricted = RestrictedSpec::new(before, application, &fallback.spec, Removals::Keep);
-        Fallback { spec: Arc::new(restricted.spec), ..fallback }
-    }))
+    Ok(on_probation.fallback.clone().map(|fallback| update_fallback(before, draft.tables(), application, fallback)))
 }
 
 /// Returns the last state of an application that is known to have worked.
-fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Option<Fallback> {
+fn fallback(draft: &Draft<'_>, application: &Application) -> Option<Fallback> {
+    let tables = draft.base();
     if let Some(inherited) = application.rollout.as_ref().and_then(|rollout| rollout.fallback.clone()) {
         return Some(inherited);
     }
@@ -511,8 +514,13 @@ fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Optio
     let is_good = |release: &&Arc<Release>| release.state == ReleaseState::Succeeded;
     let good = releases(tables, application).into_iter().rfind(is_good)?;
     if good.number != application.current {
-        return Some(Fallback { release: good.number, spec: good.spec.clone(), failing: BTreeSet::new() });
+        let fallback = Fallback { release: good.number, spec: good.spec.clone(), failing: BTreeSet::new() };
+        return Some(update_fallback(tables, draft.tables(), application, fallback));
     }
     let spec = Arc::new(services::snapshot(tables, application, &[&good.spec]));
-    Some(Fallback { release: good.number, spec, failing: probation::failing_services(tables, application, now) })
+    Some(Fallback {
+        release: good.number,
+        spec,
+        failing: probation::failing_services(tables, application, draft.now()),
+    })
 }

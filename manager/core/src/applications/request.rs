@@ -119,6 +119,9 @@ pub struct RolloutOptions {
     /// Whether a rollback restores logins, allowed addresses, routes and ports even if they admit more clients.
     #[added]
     pub restores_access: bool,
+    /// Whether a rollback restores the routes and ports that were removed since. `None` refuses it if there are any.
+    #[added]
+    pub reopens: Option<bool>,
 }
 
 /// The leader's messages to the user about a deployment.

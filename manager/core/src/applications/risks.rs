@@ -52,7 +52,7 @@ pub(super) fn check_rollback(tables: &Tables, application: &Application, target:
         return Ok(());
     }
     Err(ControlError::invalid(format!(
-        "nothing was changed. {} If you mean it, run 'skep rollback -p {} --yes {}'",
+        "nothing was changed. {} If you mean it, add --yes to 'skep rollback -p {} {}'",
         risks.join(" "),
         application.name,
         target.number

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use skep_model::application::ApplicationSpec;
+use skep_model::application::{ApplicationSpec, Fallback, ReleaseState};
 use skep_model::{Application, Service, ServiceSpec};
 use skep_tables::Tables;
 
-use crate::queries::releases::{release, services_of};
-use crate::services::restrictions::{self, AccessNote, Removals};
+use crate::queries::releases::{release, releases, services_of};
+use crate::services::restrictions::{self, AccessNote, Policy, Present};
 
 /// An earlier spec with the access restrictions that its application has now.
 #[derive(Debug)]
@@ -17,20 +17,62 @@ pub struct RestrictedSpec {
 }
 
 impl RestrictedSpec {
+    /// Applies `policy` to the changes that have succeeded since `earlier`, and [`Policy::UndoFailure`] to the others.
     #[must_use]
-    pub fn new(tables: &Tables, application: &Application, earlier: &ApplicationSpec, removals: Removals) -> Self {
-        let mut present =
+    pub fn new(tables: &Tables, application: &Application, earlier: &ApplicationSpec, policy: Policy) -> Self {
+        let mut restricted = Self { spec: earlier.clone(), notes: Vec::new() };
+        let running =
             Vec::from_iter(services_of(tables, application).map(|service| requested_spec(application, service)));
-        // After `docker stack rm`, only the last release says who had access.
-        if present.is_empty()
-            && let Some(last) = release(tables, application, application.current)
-        {
-            present.extend(last.spec.services.iter().map(|service| &service.spec));
+        let current = release(tables, application, application.current);
+        let is_deploying = current.is_some_and(|current| current.state == ReleaseState::Deploying);
+        let fallback = application.rollout.as_ref().and_then(|rollout| rollout.fallback.as_ref());
+
+        if running.is_empty() {
+            // After `docker stack rm`, only the releases say who had access.
+            for later in releases(tables, application).into_iter().filter(|later| later.number >= application.current) {
+                let policy = if later.number == application.current { policy } else { Policy::UndoFailure };
+                restricted.add(&Present { tables, services: services(&later.spec), policy });
+            }
+        } else if let Some(last_good) = fallback.filter(|_| is_deploying) {
+            restricted.add(&Present { tables, services: services(&last_good.spec), policy });
+            restricted.add(&Present { tables, services: running, policy: Policy::UndoFailure });
+        } else {
+            restricted.add(&Present { tables, services: running, policy });
         }
-        let mut spec = earlier.clone();
-        let mut services = Vec::from_iter(spec.services.iter_mut().map(|service| &mut service.spec));
-        let notes = restrictions::keep(&present, &mut services, removals);
-        Self { spec, notes }
+        restricted
+    }
+
+    fn add(&mut self, present: &Present<'_>) {
+        let mut earlier = Vec::from_iter(self.spec.services.iter_mut().map(|service| &mut service.spec));
+        self.notes.extend(restrictions::keep(present, &mut earlier));
+        self.notes.sort();
+        self.notes.dedup();
+    }
+
+    /// Returns whether an old address stays closed while a new one is removed, which may leave a service unreachable.
+    pub(super) fn loses_address(&self) -> bool {
+        self.notes.iter().any(|note| matches!(note, AccessNote::Lost(_)))
+    }
+
+    /// Returns the routes and ports that stay closed, each with its article.
+    fn closed(&self) -> Vec<String> {
+        let describe = |note: &AccessNote| match note {
+            AccessNote::StaysClosed(entry) => Some(format!("the {entry}")),
+            _ => None,
+        };
+        self.notes.iter().filter_map(describe).collect()
+    }
+
+    /// Returns the question for the user if release `number` has routes or ports that are closed now.
+    pub(super) fn question(&self, application: &Application, number: u64) -> Option<String> {
+        let closed = self.closed().join(", ");
+        let name = &application.name;
+        (!closed.is_empty()).then(|| {
+            format!(
+                "release {number} would open what was closed since: {closed}. Choose with 'skep rollback -p {name} \
+                 --reopen {number}' or 'skep rollback -p {name} --keep-closed {number}'"
+            )
+        })
     }
 
     /// Fails if the spec, which is that of release `number`, lacks a service that checks the logins of its routes.
@@ -65,6 +107,26 @@ impl RestrictedSpec {
         let of_secrets = self.notes.iter().filter(|note| matches!(note, AccessNote::SecretRestored { .. }));
         of_secrets.map(ToString::to_string).collect()
     }
+}
+
+/// Adds the restrictions that are in force `before` a deployment to a fallback that is older than the running services.
+/// Routes and ports only stay closed if they are also closed `after` it.
+pub(super) fn update_fallback(
+    before: &Tables,
+    after: &Tables,
+    application: &Application,
+    fallback: Fallback,
+) -> Fallback {
+    let restrict = |tables, policy| RestrictedSpec::new(tables, application, &fallback.spec, policy);
+    let mut restricted = restrict(before, Policy::KeepClosed);
+    if restricted.loses_address() || restricted.closed() != restrict(after, Policy::KeepClosed).closed() {
+        restricted = restrict(before, Policy::Reopen);
+    }
+    Fallback { spec: Arc::new(restricted.spec), ..fallback }
+}
+
+fn services(spec: &ApplicationSpec) -> Vec<&ServiceSpec> {
+    spec.services.iter().map(|service| &service.spec).collect()
 }
 
 fn restore_command(application: &Application, number: u64) -> String {

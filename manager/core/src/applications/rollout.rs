@@ -24,7 +24,7 @@ use crate::queries::releases::{release, services_of};
 use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME};
 use crate::services::orchestrator::readiness::{self, ServiceProgress};
 use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
-use crate::services::restrictions::Removals;
+use crate::services::restrictions::Policy;
 use crate::{problems, routes};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
@@ -295,11 +295,14 @@ fn start_rollback(
         ));
         return;
     }
-    // Once a release has succeeded, the team relies on what it has removed.
-    let removals = if failure.late_rollback_to.is_some() { Removals::Keep } else { Removals::Undo };
     let target = failure.late_rollback_to.unwrap_or(fallback.release);
     let stored = draft.tables().applications.get(application.id).map_or(&*application, AsRef::as_ref);
-    let restricted = RestrictedSpec::new(draft.tables(), stored, &fallback.spec, removals);
+    let restricted = RestrictedSpec::new(draft.tables(), stored, &fallback.spec, Policy::KeepClosed);
+    // Only the user knows whether a service has moved, or whether its old address must stay closed.
+    if restricted.loses_address() {
+        failure.rollback_error = restricted.question(application, target);
+        return;
+    }
     if let Err(error) = restricted.check(draft.tables(), application, target) {
         failure.rollback_error = Some(error);
         return;

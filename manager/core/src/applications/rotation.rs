@@ -27,16 +27,20 @@ pub(crate) fn rotate(
 ) -> Result<(), ControlError> {
     let tables = draft.base();
     let old = tables.secrets.get(id).ok_or_else(|| ControlError::not_found("secret", id))?;
-    if old.spec.data == data {
+    let is_version = |id: SecretId| {
+        tables.secrets.get(id).is_some_and(|secret| secret.owner == old.owner && secret.series == old.series)
+    };
+    // After a rollback, services have an earlier version, and may need the same value once more.
+    let is_outdated = |service: &Arc<Service>| {
+        !service.removed && versions::secrets_of_service(&service.spec).any(|used| used != id && is_version(used))
+    };
+    if old.spec.data == data && !tables.services.iter().any(is_outdated) {
         return Err(ControlError::invalid(format!("secret {} already has this value", old.spec.name)));
     }
     let spec = SecretSpec { name: old.series.clone(), data, ..old.spec.clone() };
     spec.validate()?;
     versions::add(draft, Secret { is_external: old.is_external, ..Secret::new(new, old.owner, author, spec) })?;
 
-    let is_version = |id: SecretId| {
-        tables.secrets.get(id).is_some_and(|secret| secret.owner == old.owner && secret.series == old.series)
-    };
     let mut users: BTreeMap<Owner, BTreeSet<String>> = BTreeMap::new();
     for before in tables.services.iter().filter(|service| !service.removed && service.one_off.is_none()) {
         let mut spec = before.spec.clone();

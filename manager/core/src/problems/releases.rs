@@ -16,11 +16,11 @@ pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure:
     let reason = failure.problem.as_deref().cloned().unwrap_or_default();
     let further_cause = Some(reason.to_string()).filter(|cause| !cause.is_empty() && *cause != failure.cause);
     let mut evidence: Vec<String> = further_cause.into_iter().chain(reason.evidence).collect();
-    evidence.extend(failure.rollback_error.iter().map(|error| format!("during the rollback: {error}")));
+    evidence.extend(failure.rollback_error.iter().map(|error| format!("rollback: {error}")));
     evidence.extend(failure.access_notes.iter().cloned());
     let title = match failure.rollback_error {
         None => format!("release {number} of {name} was rolled back to release {to}"),
-        Some(_) => format!("release {number} of {name} has failed, and so has its rollback"),
+        Some(_) => format!("release {number} of {name} has failed, and could not be rolled back"),
     };
     Problem {
         key: ProblemKey::new(ProblemSubject::Application(application.id), ProblemKind::Rollback(number)),

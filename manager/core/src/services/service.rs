@@ -173,7 +173,7 @@ pub(crate) fn update(
                 ));
             }
             service.awaits_dependencies = false;
-            roll_back(&mut service, tx.at, "manually requested rollback");
+            roll_back(tables, &mut service, tx.at, "manually requested rollback");
             check_rollback(tables, &service.spec)?;
         }
         ServiceChange::Spec(mut spec) => {

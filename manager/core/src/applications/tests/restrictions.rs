@@ -83,23 +83,38 @@ enum Cause {
 
 const CAUSES: [Cause; 3] = [Cause::FailedRollout, Cause::LateCrash, Cause::Command];
 
-/// Deploys two versions of `api`, each with another value of the secret `key`, and returns to the first.
-fn rolled_back(first: ServiceSpec, mut second: ServiceSpec, cause: Cause) -> World {
+/// Deploys two versions of `api`, with these values of the secret `key`. The second one fails as `cause` says.
+fn two_releases(first: ServiceSpec, mut second: ServiceSpec, values: [&str; 2], cause: Cause) -> World {
     Arc::make_mut(&mut second.task_template).container.image = match cause {
         Cause::FailedRollout => "bad".into(),
         Cause::LateCrash => "dies-after-8".into(),
         Cause::Command => "2".into(),
     };
     let mut world = listening_cluster();
-    for (spec, users) in [(first, "ada:old-password"), (second, "ada:new-password")] {
+    for (spec, users) in [first, second].into_iter().zip(values) {
         let deployment = Deployment { secrets: secret(users), ..deployment(&world, vec![spec]) };
         submit(&mut world, deployment).unwrap();
         finish(&mut world);
     }
-    match cause {
-        Cause::FailedRollout => {}
-        Cause::LateCrash => watch(&mut world, 120),
-        Cause::Command => roll_back(&mut world, None),
+    if cause == Cause::LateCrash {
+        watch(&mut world, 120);
+    }
+    world
+}
+
+const PASSWORDS: [&str; 2] = ["ada:old-password", "ada:new-password"];
+
+fn return_to_first(world: &mut World, reopens: Option<bool>) -> Result<(), ControlError> {
+    let options = RolloutOptions { reopens, ..RolloutOptions::default() };
+    execute(world, Command::RollBackApplication { name: "shop".into(), to: Some(1), options })?;
+    finish(world);
+    Ok(())
+}
+
+fn rolled_back(first: ServiceSpec, second: ServiceSpec, cause: Cause) -> World {
+    let mut world = two_releases(first, second, PASSWORDS, cause);
+    if cause == Cause::Command {
+        return_to_first(&mut world, Some(false)).unwrap();
     }
     assert!(state(&world).ends_with("; api:1"), "{cause:?}: {}", state(&world));
     world
@@ -123,13 +138,10 @@ fn rollback_admits_no_further_address_to_a_route() {
     for (first, second, expected) in [
         ("a.test:80 10.0.0.0/8", "a.test:80 10.0.0.0/24", "a.test:80 10.0.0.0/24"),
         ("a.test:80 10.0.0.1 10.0.0.2", "a.test:80 10.0.0.1", "a.test:80 10.0.0.1"),
-        ("a.test:80 10.0.0.1", "a.test:80 10.0.0.2", "a.test:80 10.0.0.2"),
+        ("a.test:80 10.0.0.1 10.0.0.2", "a.test:80 10.0.0.2 10.0.0.3", "a.test:80 10.0.0.2"),
         ("a.test:80", "a.test:81 10.0.0.1", "a.test:80 10.0.0.1"),
         ("a.test:80", "a.test:80, a.test/admin:80 10.0.0.1", "a.test:80, a.test/admin:80 10.0.0.1"),
         ("a.test:80, a.test/hooks:80", "a.test:80 10.0.0.1", "a.test:80 10.0.0.1, a.test/hooks:80 10.0.0.1"),
-        ("a.test:80", "b.test:80 10.0.0.1", "a.test:80 10.0.0.1"),
-        ("a.test:80", "b.test:80, b.test/admin:80 10.0.0.1", "a.test:80, a.test/admin:80 10.0.0.1"),
-        ("a.test:80, a.test/x:80 10.0.0.1", "b.test:80, b.test/x:80 10.0.0.2", "a.test:80, a.test/x:80 10.0.0.2"),
         // A stricter list returns.
         ("a.test:80 10.0.0.1", "a.test:80 10.0.0.0/8", "a.test:80 10.0.0.1"),
         ("a.test:80, a.test/admin:80 10.0.0.1", "a.test:81", "a.test:80, a.test/admin:80 10.0.0.1"),
@@ -143,19 +155,76 @@ fn rollback_admits_no_further_address_to_a_route() {
     }
 }
 
+fn with_login(address: &str) -> Route {
+    Route { basic_auth: Some(RouteSecret { name: "key".into(), id: None }), port: 80, ..Route::at(address) }
+}
+
+fn has_users(world: &World, users: &str) -> bool {
+    let id = spec_of_api(world).routes[0].basic_auth.as_ref().unwrap().id.unwrap();
+    world.tables.secrets.get(id).unwrap().spec.data == SecretBytes::new(users.into())
+}
+
 #[test]
-fn rollback_keeps_the_current_password_of_a_route() {
-    let route = Route { basic_auth: Some(RouteSecret { name: "key".into(), id: None }), ..open_route() };
-    let users = |world: &World| {
-        let id = spec_of_api(world).routes[0].basic_auth.as_ref().unwrap().id.unwrap();
-        world.tables.secrets.get(id).unwrap().spec.data.clone()
-    };
-    for cause in CAUSES {
-        let mut world = rolled_back(api("1", vec![route.clone()]), api("2", vec![route.clone()]), cause);
-        assert!(users(&world) == SecretBytes::new("ada:new-password".into()), "{cause:?}");
-        restore_access(&mut world);
-        assert!(users(&world) == SecretBytes::new("ada:old-password".into()));
+fn rollback_admits_no_revoked_user_and_none_that_a_failed_release_has_added() {
+    // The last two columns have the users after a failed rollout, and after the other rollbacks.
+    for (values, early, late) in [
+        (["ada:a\neve:e", "ada:a"], "ada:a", "ada:a"),
+        (["ada:a", "ada:a\neve:e"], "ada:a", "ada:a"),
+        (["ada:a", "ada:b"], "ada:a", "ada:b"),
+    ] {
+        for cause in CAUSES {
+            let spec = api("1", vec![with_login("a.test")]);
+            let mut world = two_releases(spec.clone(), spec, values, cause);
+            if cause == Cause::Command {
+                return_to_first(&mut world, None).unwrap();
+            }
+            assert!(
+                has_users(&world, if cause == Cause::FailedRollout { early } else { late }),
+                "{values:?}: {cause:?}"
+            );
+            if cause == Cause::FailedRollout {
+                assert_eq!(notes_of_release_2(&world).contains("accepts its earlier logins again"), early != late);
+            }
+            restore_access(&mut world);
+            assert!(has_users(&world, values[0]));
+        }
     }
+}
+
+#[test]
+fn login_that_returns_has_the_last_password() {
+    for third in [None, Some(vec![]), Some(routes("a.test:80"))] {
+        let [first, second] = ["a.test", "b.test"].map(|host| api("1", vec![with_login(host)]));
+        let mut world = two_releases(first, second, PASSWORDS, Cause::Command);
+        if let Some(routes) = third {
+            up(&mut world, vec![api("3", routes)]);
+        }
+        return_to_first(&mut world, Some(true)).unwrap();
+        assert!(has_users(&world, PASSWORDS[1]));
+    }
+}
+
+#[test]
+fn secret_can_get_the_same_value_again_after_a_rollback() {
+    let spec = with_secret(api("1", vec![]));
+    let mut world = rolled_back(spec.clone(), spec, Cause::Command);
+    for is_accepted in [true, false] {
+        let id = world.tables.secrets.by_name("key").unwrap().id;
+        let command =
+            Command::RotateSecret { id, data: SecretBytes::new(PASSWORDS[1].into()), origin: Origin::default() };
+        assert_eq!(execute(&mut world, command).is_ok(), is_accepted);
+        finish(&mut world);
+    }
+}
+
+#[test]
+fn rollback_to_the_oldest_release_can_be_repeated() {
+    let mut world = listening_cluster();
+    for version in 1..=skep_model::application::RELEASES_MAX {
+        up(&mut world, vec![api(&version.to_string(), vec![])]);
+    }
+    return_to_first(&mut world, None).unwrap();
+    restore_access(&mut world);
 }
 
 #[test]
@@ -166,7 +235,7 @@ fn rollback_keeps_the_current_check_of_a_login_service() {
         vec![Route { forward_auth, ..open_route() }]
     };
     let second = api("2", checked(81, "/?group=admins", &["X-User"]));
-    let world = rolled_back(api("1", checked(80, "/", &["Remote-User"])), second, Cause::FailedRollout);
+    let world = rolled_back(api("1", checked(80, "/", &["Remote-User"])), second, Cause::Command);
     assert_eq!(spec_of_api(&world).routes, checked(80, "/?group=admins", &["Remote-User"]));
 }
 
@@ -175,15 +244,12 @@ fn route_stays_removed_once_its_removal_has_succeeded() {
     for (first, second, expected) in [
         ("a.test:80, admin.test:80", "a.test:80", "a.test:80"),
         ("a.test:80, a.test/metrics:81", "a.test:80", "a.test:80"),
-        ("a.test:80, admin.test:80", "a.test:80, b.test:80", "a.test:80"),
+        ("a.test:80, admin.test:80", "a.test:80, b.test>a.test", "a.test:80"),
         ("a.test:80", "", ""),
         ("a.test:80", "a.test/hooks:80", "a.test/hooks:80"),
         ("*.a.test:80", "b.a.test:80", "b.a.test:80"),
         ("a.test:80, admin.test:81", "a.test:80, admin.test>a.test", "a.test:80, admin.test>a.test"),
-        // The rollback removes the new address of these routes, so their old address returns.
-        ("a.test:80", "b.test:80", "a.test:80"),
-        ("a.test/v1:80", "a.test/v2:80", "a.test/v1:80"),
-        ("a.test:80, b.test>a.test", "b.test:80, a.test>b.test", "a.test:80, b.test>a.test"),
+        ("a.test:80", "a.test:80, a.test/admin>b.test", "a.test:80, a.test/admin>b.test"),
     ] {
         for cause in [Cause::LateCrash, Cause::Command] {
             let world = rolled_back(api("1", routes(first)), api("2", routes(second)), cause);
@@ -202,22 +268,24 @@ fn failed_rollout_names_the_routes_ports_and_secrets_that_are_back() {
         assert_eq!(spec_of_api(&world).routes, [open_route()]);
         assert_eq!(
             notes_of_release_2(&world),
-            "The route shop.test is served again. Port 8000 of service api is open again. Service api has the earlier \
+            "The route shop.test is open again. The port 8000 of service api is open again. Service api has the earlier \
              value of secret key again."
         );
     }
 }
 
 #[test]
-fn failed_hotfix_does_not_restore_a_route_that_the_release_before_it_has_removed() {
-    let mut world = cluster_with(api("1", routes("a.test:80, admin.test:81")));
-    up(&mut world, vec![api("dies-after-8", routes("a.test:80"))]);
-    while world.tables.tasks.iter().filter(|task| task.status.state == TaskState::Failed).count() < 2 {
-        watch(&mut world, 1);
+fn failed_hotfix_only_restores_a_removed_route_if_it_has_that_route_itself() {
+    for hotfix in ["a.test:80", "a.test:80, admin.test:81"] {
+        let mut world = cluster_with(api("1", routes("a.test:80, admin.test:81")));
+        up(&mut world, vec![api("dies-after-8", routes("a.test:80"))]);
+        while world.tables.tasks.iter().filter(|task| task.status.state == TaskState::Failed).count() < 2 {
+            watch(&mut world, 1);
+        }
+        up(&mut world, vec![api("bad", routes(hotfix))]);
+        assert!(state(&world).starts_with("at 1;") && state(&world).contains("was crashing"), "{}", state(&world));
+        assert_eq!(spec_of_api(&world).routes, routes(hotfix));
     }
-    up(&mut world, vec![api("bad", routes("a.test:80"))]);
-    assert!(state(&world).starts_with("at 1;") && state(&world).contains("was crashing"), "{}", state(&world));
-    assert_eq!(spec_of_api(&world).routes, routes("a.test:80"));
 }
 
 #[test]
@@ -229,7 +297,7 @@ fn automatic_rollback_keeps_a_login_with_its_secret_and_says_so() {
     watch(&mut world, 310);
     let found = crate::problems::find(&world.tables, &[].into(), world.now);
     assert!(
-        found.iter().any(|it| it.evidence.contains(&"The route shop.test keeps its current login.".into())),
+        found.iter().any(|it| it.evidence.contains(&"The route shop.test keeps its newer login.".into())),
         "{found:?}"
     );
 
@@ -259,8 +327,11 @@ fn rollback_admits_no_further_address_to_a_port() {
         ("8000:80 10.0.0.0/8", "8000:80 10.0.0.1", "8000:80 10.0.0.1", "8000:80 10.0.0.1"),
         ("8000:80", "8000:81 10.0.0.1", "8000:80 10.0.0.1", "8000:80 10.0.0.1"),
         ("8000:80", "9000:80 10.0.0.1", "8000:80 10.0.0.1", "8000:80 10.0.0.1"),
-        ("8000:80", "8000:80 @127.0.0.1", "8000:80 @127.0.0.1", "8000:80 @127.0.0.1"),
-        ("8000:80", "8000:80 @10.0.0.5", "8000:80 @10.0.0.5", "8000:80 @10.0.0.5"),
+        ("8000:80", "8000:80 @127.0.0.1", "8000:80", "8000:80 @127.0.0.1"),
+        ("8000:5432", "8000:5432 @127.0.0.1", "8000:5432 @127.0.0.1", "8000:5432 @127.0.0.1"),
+        ("8000:80 10.0.0.1", "8000:80 10.0.0.2", "8000:80 10.0.0.1", "8000:80 10.0.0.2"),
+        ("8000:80, 8001:80", "8000:80", "8000:80, 8001:80", "8000:80"),
+        ("8000:80", "8000:80 @10.0.0.5", "8000:80", "8000:80 @10.0.0.5"),
         ("8000:80 @127.0.0.1", "8000:80 10.0.0.1", "8000:80 @127.0.0.1", "8000:80 @127.0.0.1"),
         ("8000:80 10.0.0.1", "8000:80", "8000:80 10.0.0.1", "8000:80 10.0.0.1"),
         ("8000:80", "9000:80", "8000:80", "8000:80"),
@@ -280,22 +351,40 @@ fn rollback_admits_no_further_address_to_a_port() {
 }
 
 #[test]
-fn failed_rollout_does_not_keep_a_host_address_with_which_no_task_may_start() {
-    let in_host_mode = |text| {
-        let mut spec = with_ports(api("1", vec![]), text);
-        spec.endpoint_spec.as_mut().unwrap().ports[0].publish_mode = skep_model::port::PublishMode::Host;
-        spec
-    };
-    let world = rolled_back(in_host_mode("8000:80"), in_host_mode("8000:80 @10.0.0.5"), Cause::FailedRollout);
-    assert_eq!(notes_of_release_2(&world), "Port 8000 of service api is open again.");
+fn user_decides_if_a_service_may_have_moved() {
+    let routed = |text| api("1", routes(text));
+    let published = |text| with_ports(routed(""), text);
+    for (first, second) in [
+        (routed("a.test:80, admin.test:80"), routed("b.test:80")),
+        (routed("a.test:80, b.test>a.test"), routed("b.test:81, a.test>b.test")),
+        (published("8000:80"), published("8001:81")),
+        (published("8000:80"), routed("a.test:80 10.0.0.1")),
+    ] {
+        let mut world = two_releases(first.clone(), second, PASSWORDS, Cause::LateCrash);
+        assert!(state(&world).starts_with("at 2;") && state(&world).contains("--reopen 1"), "{}", state(&world));
+        let found = crate::problems::find(&world.tables, &[].into(), world.now);
+        assert!(found.iter().any(|problem| problem.title.ends_with("could not be rolled back")), "{found:?}");
+        assert!(return_to_first(&mut world, None).unwrap_err().message.contains("--keep-closed 1"));
+        return_to_first(&mut world, Some(true)).unwrap();
+        assert!(spec_of_api(&world).routes == first.routes && spec_of_api(&world).ports().eq(first.ports()));
+    }
 }
 
 #[test]
-fn port_that_a_route_has_replaced_only_returns_if_that_route_is_open() {
-    for (route, expected) in [(office_route(""), 0), (open_route(), 1)] {
-        let world = rolled_back(with_ports(api("1", vec![]), "8000:80"), api("2", vec![route]), Cause::Command);
-        assert_eq!(spec_of_api(&world).ports().count(), expected);
-    }
+fn rollback_asks_before_it_bypasses_a_gateway() {
+    let mut world = cluster_with(with_ports(api("1", vec![open_route()]), "8000:80"));
+    up(&mut world, vec![api("1", vec![]), with_ports(with_route(service("gateway", "1"), "shop.test:80"), "8000:80")]);
+    let question = return_to_first(&mut world, None).unwrap_err().message;
+    assert!(question.contains("the route shop.test, the port 8000 of service api"), "{question}");
+}
+
+#[test]
+fn rollback_of_an_unfinished_release_restores_its_routes_without_a_question() {
+    let mut world = cluster_with(api("1", vec![open_route()]));
+    let wrong_file = deployment(&world, vec![api("2", vec![])]);
+    submit(&mut world, wrong_file).unwrap();
+    return_to_first(&mut world, None).unwrap();
+    assert_eq!(spec_of_api(&world).routes, [open_route()]);
 }
 
 #[test]
@@ -319,5 +408,5 @@ fn rollback_of_a_single_service_restores_a_port_as_in_docker_and_says_so() {
     change_api(&mut world, ServiceChange::Spec(Box::new(api("2", vec![]))));
     change_api(&mut world, ServiceChange::RollBack);
     let status = world.tables.services.by_name("api").unwrap().update_status.clone().unwrap();
-    assert_eq!(status.message, "rollback completed. Port 8000 of service api is open again.");
+    assert_eq!(status.message, "rollback completed. The port 8000 of service api is open again.");
 }

@@ -13,7 +13,7 @@ use skep_model::resources::Resources;
 use skep_model::service::{FailureAction, UpdateConfig, UpdateObstacle, UpdateOrder, UpdateState, UpdateStatus};
 use skep_model::task::{RestartCondition, Slot};
 use skep_model::{Service, ServiceSpec, Task, TaskState, Timestamp};
-use skep_tables::Transaction;
+use skep_tables::{Tables, Transaction};
 
 use super::readiness::has_health_check;
 use super::restart::{assign_global_task, may_restart};
@@ -26,7 +26,7 @@ use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::ControlError;
 use crate::services::listening::closed_route_port;
 use crate::services::references::check_rollback;
-use crate::services::restrictions::{self, Removals};
+use crate::services::restrictions::{self, Policy, Present};
 
 /// The progress of an update.
 #[derive(Default)]
@@ -320,7 +320,7 @@ fn handle_failure(
         set_status_with(plan, cluster, UpdateState::Completed, &message, Some(UpdateObstacle::FailedMoves));
         return true;
     }
-    let restored = restored_spec(&plan.service);
+    let restored = restored_spec(cluster.tables, &plan.service);
     let rollback_error = restored.and_then(|spec| check_automatic_rollback(cluster, &plan.service, &spec).err());
     match (config.failure_action, rolling_back) {
         (FailureAction::Rollback, false) if rollback_error.is_some() => {
@@ -331,7 +331,12 @@ fn handle_failure(
         }
         (FailureAction::Continue, _) => false,
         (FailureAction::Rollback, false) if plan.service.previous_spec.is_some() => {
-            roll_back(Arc::make_mut(&mut plan.service), cluster.now, &format!("update rolled back: {reason}"));
+            roll_back(
+                cluster.tables,
+                Arc::make_mut(&mut plan.service),
+                cluster.now,
+                &format!("update rolled back: {reason}"),
+            );
             true
         }
         (_, true) => {
@@ -358,16 +363,15 @@ fn check_automatic_rollback(
 }
 
 /// Returns the previous spec, with the settings that a rollback does not undo.
-fn restored_spec(service: &Service) -> Option<ServiceSpec> {
-    let mut previous = service.previous_spec.clone()?;
+fn restored_spec(tables: &Tables, service: &Service) -> Option<ServiceSpec> {
+    let (mut previous, _) = restrictions::previous_spec(tables, service)?;
     previous.keep_scaled_replicas(service.spec.mode);
-    restrictions::keep(&[&service.spec], &mut [&mut previous], Removals::Undo);
     Some(previous)
 }
 
 /// Restores the previous spec and starts a rollback to it.
-pub(crate) fn roll_back(service: &mut Service, now: Timestamp, message: &str) {
-    if let Some(restored) = restored_spec(service) {
+pub(crate) fn roll_back(tables: &Tables, service: &mut Service, now: Timestamp, message: &str) {
+    if let Some(restored) = restored_spec(tables, service) {
         service.previous_spec = Some(std::mem::replace(&mut service.spec, restored));
         start_rollback(service, now, message);
     }
@@ -416,7 +420,7 @@ fn finish(
     let (state, message) = match (rolling_back, still_on_old_task) {
         _ if !plan.service.moving.is_empty() => (UpdateState::Completed, "rebalancing completed".to_owned()),
         (false, 0) => (UpdateState::Completed, "update completed".to_owned()),
-        (true, 0) => (UpdateState::RollbackCompleted, completed_rollback_message(&plan.service)),
+        (true, 0) => (UpdateState::RollbackCompleted, completed_rollback_message(cluster.tables, &plan.service)),
         (_, still_on_old_task) => {
             let (state, name) =
                 if rolling_back { (UpdateState::RollbackPaused, "rollback") } else { (UpdateState::Paused, "update") };
@@ -433,11 +437,11 @@ fn finish(
 }
 
 /// Returns Docker's message, and a sentence for each route, port or secret that the rollback has brought back.
-fn completed_rollback_message(service: &Service) -> String {
-    let undone = Vec::from_iter(&service.previous_spec);
-    let notes = restrictions::keep(&undone, &mut [&mut service.spec.clone()], Removals::Undo);
+fn completed_rollback_message(tables: &Tables, service: &Service) -> String {
+    let undone = Present { tables, services: Vec::from_iter(&service.previous_spec), policy: Policy::UndoFailure };
+    let notes = restrictions::keep(&undone, &mut [&mut service.spec.clone()]);
     let sentences = Vec::from_iter(notes.iter().filter(|note| !note.is_restriction()).map(ToString::to_string));
-    if undone.is_empty() || sentences.is_empty() {
+    if undone.services.is_empty() || sentences.is_empty() {
         return "rollback completed".to_owned();
     }
     format!("rollback completed. {}", sentences.join(" "))

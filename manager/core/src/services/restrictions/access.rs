@@ -1,65 +1,126 @@
-//! The terms in which routes and ports are compared.
+//! The inputs and the results of the comparison between an earlier version and the present one.
 
 use std::fmt;
 
+use skep_model::ServiceSpec;
 use skep_model::route::{AddressRange, Route};
+use skep_tables::Tables;
 
-/// What a rollback does with the routes and ports that were removed since the earlier version.
+/// How much of the present access rules a rollback keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Removals {
-    /// They stay removed. The team may rely on that once a release has succeeded.
-    Keep,
-    /// They return, apart from the public port of a database. A deployment with the wrong file must not leave a site offline.
-    Undo,
+pub enum Policy {
+    /// The present logins and address lists stay, and so does the removal of routes and ports.
+    KeepClosed,
+    /// The present logins and address lists stay. Removed routes and ports return, but not the public port of a database.
+    Reopen,
+    /// Like `Reopen`, after an update that never succeeded. It may come from the wrong file, so its logins and address
+    /// lists only stay if they admit nobody new.
+    UndoFailure,
 }
 
-/// An effect of a rollback on who has access. It prints as a sentence. Routes are given by their address.
+/// The version that a rollback leaves.
+#[derive(Debug)]
+pub struct Present<'a> {
+    pub tables: &'a Tables,
+    pub services: Vec<&'a ServiceSpec>,
+    pub policy: Policy,
+}
+
+impl<'a> Present<'a> {
+    pub(super) fn has_succeeded(&self) -> bool {
+        self.policy != Policy::UndoFailure
+    }
+
+    pub(super) fn service(&self, name: &str) -> Option<&'a ServiceSpec> {
+        self.services.iter().copied().find(|spec| spec.name == name)
+    }
+
+    pub(super) fn routes(&self) -> impl Iterator<Item = &'a Route> {
+        self.services.iter().flat_map(|spec| &spec.routes)
+    }
+
+    /// Returns the addresses that both lists allow. If there are none, returns the list that last succeeded.
+    pub(super) fn common_addresses(&self, old: &[AddressRange], new: &[AddressRange]) -> Vec<AddressRange> {
+        if covers(new, old) {
+            return old.to_vec();
+        }
+        let mut common = Vec::from_iter(new.iter().copied().filter(|&range| covers(old, &[range])));
+        common.extend(old.iter().filter(|&&range| covers(new, &[range]) && !new.contains(&range)));
+        if !common.is_empty() {
+            return common;
+        }
+        if self.has_succeeded() { new.to_vec() } else { old.to_vec() }
+    }
+}
+
+/// Returns whether the list `all` allows each address that `some` allows. An empty list allows every address.
+pub(super) fn covers(all: &[AddressRange], some: &[AddressRange]) -> bool {
+    let is_covered = |inner: &AddressRange| all.iter().any(|range| range.covers(inner));
+    all.is_empty() || (!some.is_empty() && some.iter().all(is_covered))
+}
+
+/// A route, by its address, or a published port.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EntryPoint {
+    Route(String),
+    Port { service: String, port: u16 },
+}
+
+impl fmt::Display for EntryPoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Route(address) => write!(f, "route {address}"),
+            Self::Port { service, port } => write!(f, "port {port} of service {service}"),
+        }
+    }
+}
+
+/// An effect of a rollback on who has access. It prints as a sentence.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AccessNote {
+    /// Has the address of the route.
     LoginKept(String),
-    AddressesKept(String),
-    RouteStaysRemoved(String),
-    PortStaysRestricted { service: String, port: u16 },
-    PortStaysClosed { service: String, port: u16 },
-    RouteRestored(String),
-    PortRestored { service: String, port: u16 },
-    SecretRestored { service: String, secret: String },
+    AddressesKept(EntryPoint),
+    StaysClosed(EntryPoint),
+    /// The rollback removes this address while another one stays closed. The service may have moved between the two.
+    Lost(EntryPoint),
+    Reopened(EntryPoint),
+    /// Has the address of the route.
+    LoginRestored(String),
+    AddressesRestored(EntryPoint),
+    HostNetworkRestored {
+        service: String,
+    },
+    SecretRestored {
+        service: String,
+        secret: String,
+    },
 }
 
 impl AccessNote {
-    /// Returns whether the result differs from the earlier version in this point.
+    /// Returns whether the result is stricter than the earlier version in this point.
     #[must_use]
     pub const fn is_restriction(&self) -> bool {
-        !matches!(self, Self::RouteRestored(_) | Self::PortRestored { .. } | Self::SecretRestored { .. })
+        matches!(self, Self::LoginKept(_) | Self::AddressesKept(_) | Self::StaysClosed(_))
     }
 }
 
 impl fmt::Display for AccessNote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::LoginKept(route) => write!(f, "The route {route} keeps its current login."),
-            Self::AddressesKept(route) => write!(f, "The route {route} keeps its current list of allowed addresses."),
-            Self::RouteStaysRemoved(route) => write!(f, "The route {route} stays removed."),
-            Self::PortStaysRestricted { service, port } => {
-                write!(f, "Port {port} of service {service} keeps its current restriction.")
+            Self::LoginKept(route) => write!(f, "The route {route} keeps its newer login."),
+            Self::AddressesKept(entry) => write!(f, "The {entry} keeps its newer restriction of addresses."),
+            Self::StaysClosed(entry) => write!(f, "The {entry} stays closed."),
+            Self::Lost(entry) => write!(f, "The {entry} is no longer served."),
+            Self::Reopened(entry) => write!(f, "The {entry} is open again."),
+            Self::LoginRestored(route) => write!(f, "The route {route} accepts its earlier logins again."),
+            Self::AddressesRestored(entry) => write!(f, "The {entry} is open to its earlier addresses again."),
+            Self::HostNetworkRestored { service } => {
+                write!(f, "Service {service} uses the host's network again, where all of its ports are open.")
             }
-            Self::PortStaysClosed { service, port } => write!(f, "Port {port} of service {service} stays closed."),
-            Self::RouteRestored(route) => write!(f, "The route {route} is served again."),
-            Self::PortRestored { service, port } => write!(f, "Port {port} of service {service} is open again."),
             Self::SecretRestored { service, secret } => {
                 write!(f, "Service {service} has the earlier value of secret {secret} again.")
             }
         }
     }
-}
-
-/// Returns whether the list `present` allows each address that `earlier` allows. An empty list allows all.
-pub(super) fn covers(present: &[AddressRange], earlier: &[AddressRange]) -> bool {
-    let is_covered = |old: &AddressRange| present.iter().any(|range| range.covers(old));
-    present.is_empty() || (!earlier.is_empty() && earlier.iter().all(is_covered))
-}
-
-/// Returns whether a route has a login or a list of allowed addresses.
-pub(super) fn is_protected(route: &Route) -> bool {
-    route.basic_auth.is_some() || route.forward_auth.is_some() || !route.allow.is_empty()
 }

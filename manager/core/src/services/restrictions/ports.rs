@@ -1,38 +1,45 @@
 //! Restricts the published ports that a rollback restores.
 
+use std::net::Ipv4Addr;
+
 use skep_model::ServiceSpec;
-use skep_model::port::{PortConfig, Protocol, PublishMode};
-use skep_model::route::Route;
+use skep_model::port::PortConfig;
 
-use super::access::{AccessNote, Removals, covers, is_protected};
+use super::access::{AccessNote, EntryPoint, Policy, Present, covers};
 
-/// Limits each port of `earlier` to the clients that the `present` services admit.
-pub(super) fn restrict(present: &[&ServiceSpec], earlier: &mut ServiceSpec, removals: Removals) -> Vec<AccessNote> {
+/// Limits each port of `earlier` to the clients that the present services admit.
+pub(super) fn restrict(present: &Present<'_>, earlier: &mut ServiceSpec) -> Vec<AccessNote> {
     let mut notes = Vec::new();
     let mut ports: Vec<PortConfig> = Vec::new();
     for old in earlier.ports() {
-        let service = earlier.name.clone();
-        let port = if old.published_port == 0 { old.target_port } else { old.published_port };
-        let mut successors = successors(present, earlier, old);
-        successors.retain(|new| removals == Removals::Keep || !may_prevent_start(old, new));
-        let limited = Vec::from_iter(successors.into_iter().map(|new| limit(old, new)));
+        let entry = entry_point(earlier, old);
+        let is_public_database = old.exposure(&earlier.name).is_some();
+        let successors = successors(present, earlier, old);
 
-        if is_local(old) || limited.contains(old) {
+        if is_local(old) || successors.iter().any(|new| admits_all(new, old)) {
             ports.push(old.clone());
-        } else if !limited.is_empty() {
-            notes.push(AccessNote::PortStaysRestricted { service, port });
-            for candidate in limited {
+        } else if !successors.is_empty() {
+            for new in successors {
+                let mut port = PortConfig { allow: present.common_addresses(&old.allow, &new.allow), ..old.clone() };
+                // The host address of a failed update may be 127.0.0.1 from a file for development, or the cause of the failure.
+                if present.has_succeeded() || (is_public_database && is_local(new)) {
+                    port.host_ip = host_address(new).or(old.host_ip);
+                }
+                notes.push(match admits_all(new, &port) {
+                    true => AccessNote::AddressesKept(entry.clone()),
+                    false => AccessNote::AddressesRestored(entry.clone()),
+                });
                 // Another port of the earlier spec may already have this address.
                 let others = earlier.ports().filter(|&other| other != old);
-                if !others.chain(&ports).any(|other| is_same_socket(other, &candidate)) {
-                    ports.push(candidate);
+                if !others.chain(&ports).any(|other| has_same_number(other, &port) && other.addresses_overlap(&port)) {
+                    ports.push(port);
                 }
             }
-        } else if may_return(present, earlier, old, removals) {
-            notes.push(AccessNote::PortRestored { service, port });
-            ports.push(old.clone());
+        } else if present.policy == Policy::KeepClosed || is_public_database {
+            notes.push(AccessNote::StaysClosed(entry));
         } else {
-            notes.push(AccessNote::PortStaysClosed { service, port });
+            notes.push(AccessNote::Reopened(entry));
+            ports.push(old.clone());
         }
     }
     if let Some(endpoint) = &mut earlier.endpoint_spec {
@@ -41,58 +48,53 @@ pub(super) fn restrict(present: &[&ServiceSpec], earlier: &mut ServiceSpec, remo
     notes
 }
 
+/// Names the present ports that the `restored` specs do not publish.
+pub(super) fn lost(present: &Present<'_>, restored: &[&mut ServiceSpec]) -> Vec<AccessNote> {
+    let is_lost =
+        |new: &&PortConfig| !restored.iter().flat_map(|spec| spec.ports()).any(|old| has_same_number(old, new));
+    let mut notes = Vec::new();
+    for spec in &present.services {
+        notes.extend(spec.ports().filter(is_lost).map(|port| AccessNote::Lost(entry_point(spec, port))));
+    }
+    notes
+}
+
+fn entry_point(spec: &ServiceSpec, port: &PortConfig) -> EntryPoint {
+    let number = if port.published_port == 0 { port.target_port } else { port.published_port };
+    EntryPoint::Port { service: spec.name.clone(), port: number }
+}
+
+/// Returns `None` for a port on all addresses.
+fn host_address(port: &PortConfig) -> Option<Ipv4Addr> {
+    port.host_ip.filter(|address| !address.is_unspecified())
+}
+
 fn is_local(port: &PortConfig) -> bool {
     port.host_ip.is_some_and(|address| address.is_loopback())
 }
 
+/// Returns whether `new` admits each client of `old`.
+fn admits_all(new: &PortConfig, old: &PortConfig) -> bool {
+    covers(&new.allow, &old.allow) && (host_address(new).is_none() || new.host_ip == old.host_ip)
+}
+
+/// Compares the published numbers. Ports whose number is chosen automatically are compared by their target.
 fn has_same_number(a: &PortConfig, b: &PortConfig) -> bool {
-    a.published_port != 0 && a.published_port == b.published_port && a.protocol == b.protocol
+    a.protocol == b.protocol
+        && a.published_port == b.published_port
+        && (a.published_port != 0 || a.target_port == b.target_port)
 }
 
-fn is_same_socket(a: &PortConfig, b: &PortConfig) -> bool {
-    a == b || (has_same_number(a, b) && a.addresses_overlap(b))
-}
-
-/// Returns the present ports that have taken the place of `old`: those that lead to the same port of the same service, or
-/// else those with its published number.
-fn successors<'a>(present: &[&'a ServiceSpec], earlier: &ServiceSpec, old: &PortConfig) -> Vec<&'a PortConfig> {
-    let of_service = present.iter().filter(|spec| spec.name == earlier.name).flat_map(|spec| spec.ports());
-    let same_target =
-        Vec::from_iter(of_service.filter(|new| new.target_port == old.target_port && new.protocol == old.protocol));
-    if !same_target.is_empty() {
-        return same_target;
+/// Returns the present ports that have taken the place of `old`: those of its service with the same published number, or
+/// else with a new number and the same target. If the service no longer exists, any service's port with that number counts.
+fn successors<'a>(present: &Present<'a>, earlier: &ServiceSpec, old: &PortConfig) -> Vec<&'a PortConfig> {
+    let Some(service) = present.service(&earlier.name) else {
+        return present.services.iter().flat_map(|spec| spec.ports()).filter(|new| has_same_number(new, old)).collect();
+    };
+    let same_number = Vec::from_iter(service.ports().filter(|new| has_same_number(new, old)));
+    if !same_number.is_empty() {
+        return same_number;
     }
-    present.iter().flat_map(|spec| spec.ports()).filter(|new| has_same_number(new, old)).collect()
-}
-
-/// Returns whether the only restriction of `new` is a host address that the nodes may lack. In host mode, the earlier
-/// version could not start with that address either.
-fn may_prevent_start(old: &PortConfig, new: &PortConfig) -> bool {
-    old.publish_mode == PublishMode::Host && new.is_public() && limit(old, new).host_ip != old.host_ip
-}
-
-/// Returns `old` with the host address and the allowed clients of `new`, unless its own are stricter.
-fn limit(old: &PortConfig, new: &PortConfig) -> PortConfig {
-    let mut limited = old.clone();
-    if new.host_ip.is_some_and(|address| !address.is_unspecified()) {
-        limited.host_ip = new.host_ip;
-    }
-    if !covers(&new.allow, &old.allow) {
-        limited.allow.clone_from(&new.allow);
-    }
-    limited
-}
-
-/// Returns whether a removed port is published again.
-fn may_return(present: &[&ServiceSpec], earlier: &ServiceSpec, old: &PortConfig, removals: Removals) -> bool {
-    if old.exposure(&earlier.name).is_some() {
-        return false;
-    }
-    // If open routes have replaced the port, the rollback removes them, and visitors need the port again.
-    let has_same_target = |route: &&Route| route.port == old.target_port && old.protocol == Protocol::Tcp;
-    let of_service = present.iter().filter(|spec| spec.name == earlier.name).flat_map(|spec| &spec.routes);
-    let routes = Vec::from_iter(of_service.filter(has_same_target));
-    let is_open = routes.iter().any(|route| route.path.is_empty()) && !routes.iter().any(|route| is_protected(route));
-    let had_route = earlier.routes.iter().any(|route| has_same_target(&route));
-    removals == Removals::Undo || (is_open && !had_route)
+    let added = service.ports().filter(|new| !earlier.ports().any(|other| has_same_number(other, new)));
+    added.filter(|new| new.target_port == old.target_port && new.protocol == old.protocol).collect()
 }
