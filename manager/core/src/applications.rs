@@ -48,7 +48,7 @@ pub(crate) use self::dry_run::transaction_for;
 pub use self::dry_run::{DryRun, dry_run};
 pub use self::removal::volumes_of;
 pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, WantedImage, kept_image};
-pub use self::rollback_access::RestrictedSpec;
+pub use self::rollback_access::{RestrictedSpec, RollbackTarget};
 pub use self::rollout::progress;
 pub use crate::queries::releases::{changes_since, release, releases, services_of};
 pub use crate::services::orchestrator::forecast::ServiceForecast;

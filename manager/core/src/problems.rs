@@ -50,7 +50,7 @@ pub use undecided::Undecided;
 #[must_use]
 pub fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = current(tables, reachable, now);
-    problems.extend(releases::late_rollbacks(tables, now));
+    problems.extend(releases::notable_rollbacks(tables, now));
     problems
 }
 

@@ -209,6 +209,17 @@ pub struct Release {
 }
 
 impl Release {
+    /// Returns whether the rollout has succeeded, even if the release has failed since.
+    #[must_use]
+    pub const fn has_ever_succeeded(&self) -> bool {
+        match &self.state {
+            ReleaseState::Succeeded => true,
+            // Earlier versions did not record `is_late`.
+            ReleaseState::Failed(failure) => failure.is_late || failure.late_rollback_to.is_some(),
+            ReleaseState::Deploying | ReleaseState::Replaced => false,
+        }
+    }
+
     /// Returns the time at which the deployment began, also if that was in a lost cluster.
     #[must_use]
     pub fn created_at(&self) -> Timestamp {
@@ -310,6 +321,9 @@ pub struct ReleaseFailure {
     /// A sentence for each access restriction that the rollback has kept, and each route, port or secret that is back.
     #[added]
     pub access_notes: Vec<String>,
+    /// Whether the release had succeeded before it failed.
+    #[added]
+    pub is_late: bool,
 }
 
 impl ApplicationSpec {

@@ -12,7 +12,7 @@ use skep_model::{Application, Meta, ObjectKey, Release, ReleaseId, Service, Task
 use skep_tables::Tables;
 
 use super::request::{self, Deployment, Notes, RolloutOptions};
-use super::rollback_access::{RestrictedSpec, update_fallback};
+use super::rollback_access::RestrictedSpec;
 use super::services::{self, Direction};
 use super::{directories, predecessors, probation, risks, sharing, versions};
 use crate::access::ownership::{deployers, ensure_application};
@@ -340,11 +340,11 @@ pub(crate) fn roll_back(
         return_to(draft, application, &target.spec)?
     } else {
         let policy = if options.reopens == Some(true) { Policy::Reopen } else { Policy::KeepClosed };
-        let restricted = RestrictedSpec::new(tables, application, &target.spec, policy);
-        if let Some(question) = restricted.question(application, target.number).filter(|_| options.reopens.is_none()) {
+        let restricted = RestrictedSpec::new(tables, application, target.into(), policy);
+        if let Some(question) = restricted.question().filter(|_| options.reopens.is_none()) {
             return Err(ControlError::invalid(format!("nothing was changed, because {question}")));
         }
-        restricted.check(tables, application, target.number).map_err(ControlError::invalid)?;
+        restricted.check(tables, application).map_err(ControlError::invalid)?;
         return_to(draft, application, &restricted.spec)?
     };
     if !options.accepts_risks {
@@ -434,7 +434,7 @@ pub(super) fn start_release(
             fail_doubtful_release(draft, application, &services)?
         }
     }
-    .or_else(|| fallback(draft, application));
+    .or_else(|| fallback(before, application, draft.now()));
     let rollout = Rollout {
         started_at: draft.now(),
         timeout: options.timeout.unwrap_or(TIMEOUT_DEFAULT),
@@ -467,8 +467,12 @@ pub(super) fn start_release(
     })?;
 
     let last_good = earlier.iter().rfind(|release| release.state == ReleaseState::Succeeded).map(|good| good.number);
+    // This release says who has access after a rollback.
+    let last_success = earlier.iter().rfind(|release| release.has_ever_succeeded()).map(|release| release.number);
     let old = &earlier[..earlier.len().saturating_sub(RELEASES_MAX - 1)];
-    for release in old.iter().filter(|release| ![last_good, needed, target].contains(&Some(release.number))) {
+    for release in
+        old.iter().filter(|release| ![last_good, last_success, needed, target].contains(&Some(release.number)))
+    {
         draft.delete(ObjectKey::Release(release.id))?;
         versions::delete_unused(draft, application.owner(), &release.spec);
         owned_images::forget(draft, application.id, &release.spec)?;
@@ -495,17 +499,16 @@ fn fail_doubtful_release(
         return Ok(None);
     };
 
-    let state = ReleaseState::Failed(ReleaseFailure { cause, ..ReleaseFailure::default() });
+    let state = ReleaseState::Failed(ReleaseFailure { cause, is_late: true, ..ReleaseFailure::default() });
     draft.put(Release { state, ..Release::clone(current) })?;
     let mut ended = draft.tables().applications.get(application.id).map_or(application, AsRef::as_ref).clone();
     ended.probations.retain(|probation| probation.release != current.number);
     draft.put(ended)?;
-    Ok(on_probation.fallback.clone().map(|fallback| update_fallback(before, draft.tables(), application, fallback)))
+    Ok(on_probation.fallback.clone())
 }
 
 /// Returns the last state of an application that is known to have worked.
-fn fallback(draft: &Draft<'_>, application: &Application) -> Option<Fallback> {
-    let tables = draft.base();
+fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Option<Fallback> {
     if let Some(inherited) = application.rollout.as_ref().and_then(|rollout| rollout.fallback.clone()) {
         return Some(inherited);
     }
@@ -514,13 +517,8 @@ fn fallback(draft: &Draft<'_>, application: &Application) -> Option<Fallback> {
     let is_good = |release: &&Arc<Release>| release.state == ReleaseState::Succeeded;
     let good = releases(tables, application).into_iter().rfind(is_good)?;
     if good.number != application.current {
-        let fallback = Fallback { release: good.number, spec: good.spec.clone(), failing: BTreeSet::new() };
-        return Some(update_fallback(tables, draft.tables(), application, fallback));
+        return Some(Fallback { release: good.number, spec: good.spec.clone(), failing: BTreeSet::new() });
     }
     let spec = Arc::new(services::snapshot(tables, application, &[&good.spec]));
-    Some(Fallback {
-        release: good.number,
-        spec,
-        failing: probation::failing_services(tables, application, draft.now()),
-    })
+    Some(Fallback { release: good.number, spec, failing: probation::failing_services(tables, application, now) })
 }

@@ -1,45 +1,95 @@
 //! Applies the rules of `services::restrictions` to the rollback of a whole application.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_model::application::{ApplicationSpec, Fallback, ReleaseState};
-use skep_model::{Application, Service, ServiceSpec};
+use skep_model::application::ApplicationSpec;
+use skep_model::{Application, Release, Service, ServiceSpec};
 use skep_tables::Tables;
 
-use crate::queries::releases::{release, releases, services_of};
+use crate::queries::releases::{releases, services_of};
 use crate::services::restrictions::{self, AccessNote, Policy, Present};
+
+/// The version to which a rollback returns.
+#[derive(Clone, Copy, Debug)]
+pub struct RollbackTarget<'a> {
+    /// The number of the release.
+    pub number: u64,
+    pub spec: &'a ApplicationSpec,
+    /// The service whose failure causes the rollback.
+    pub failed_service: Option<&'a str>,
+}
+
+impl<'a> From<&'a Arc<Release>> for RollbackTarget<'a> {
+    fn from(release: &'a Arc<Release>) -> Self {
+        Self { number: release.number, spec: &release.spec, failed_service: None }
+    }
+}
 
 /// An earlier spec with the access restrictions that its application has now.
 #[derive(Debug)]
 pub struct RestrictedSpec {
     pub(super) spec: ApplicationSpec,
+    /// The application's name and the number of the release, for the commands in messages.
+    application: String,
+    number: u64,
     notes: Vec<AccessNote>,
 }
 
 impl RestrictedSpec {
-    /// Applies `policy` to the changes that have succeeded since `earlier`, and [`Policy::UndoFailure`] to the others.
+    /// Applies `policy` to the changes that have succeeded since `target`, and [`Policy::UndoFailure`] to the others.
     #[must_use]
-    pub fn new(tables: &Tables, application: &Application, earlier: &ApplicationSpec, policy: Policy) -> Self {
-        let mut restricted = Self { spec: earlier.clone(), notes: Vec::new() };
+    pub fn new(tables: &Tables, application: &Application, target: RollbackTarget<'_>, policy: Policy) -> Self {
+        let mut restricted = Self {
+            spec: target.spec.clone(),
+            application: application.name.clone(),
+            number: target.number,
+            notes: Vec::new(),
+        };
+        let all = releases(tables, application);
+        let successful = Vec::from_iter(all.iter().rev().filter(|release| release.has_ever_succeeded()));
+        let since_target = successful.iter().filter(|release| release.number > target.number);
+        let history = since_target.map(|release| services(&release.spec)).collect();
         let running =
             Vec::from_iter(services_of(tables, application).map(|service| requested_spec(application, service)));
-        let current = release(tables, application, application.current);
-        let is_deploying = current.is_some_and(|current| current.state == ReleaseState::Deploying);
-        let fallback = application.rollout.as_ref().and_then(|rollout| rollout.fallback.as_ref());
+
+        if !running.is_empty() && successful.iter().any(|release| release.number == application.current) {
+            restricted.add(&Present { tables, services: running, history, policy });
+            return restricted;
+        }
+
+        let last_success = successful.first();
+        if let Some(last) = last_success {
+            // Unlike the release, its fallback includes later updates of single services.
+            let fallback = application.rollout.as_ref().and_then(|rollout| rollout.fallback.as_ref());
+            let spec = fallback
+                .filter(|fallback| fallback.release >= last.number)
+                .map_or(&last.spec, |fallback| &fallback.spec);
+            restricted.add(&Present { tables, services: services(spec), history, policy });
+        }
 
         if running.is_empty() {
             // After `docker stack rm`, only the releases say who had access.
-            for later in releases(tables, application).into_iter().filter(|later| later.number >= application.current) {
-                let policy = if later.number == application.current { policy } else { Policy::UndoFailure };
-                restricted.add(&Present { tables, services: services(&later.spec), policy });
+            for failed in all.iter().filter(|release| last_success.is_none_or(|last| release.number > last.number)) {
+                restricted.add(&Present::new(tables, services(&failed.spec), Policy::UndoFailure));
             }
-        } else if let Some(last_good) = fallback.filter(|_| is_deploying) {
-            restricted.add(&Present { tables, services: services(&last_good.spec), policy });
-            restricted.add(&Present { tables, services: running, policy: Policy::UndoFailure });
         } else {
-            restricted.add(&Present { tables, services: running, policy });
+            let mut running = Vec::from_iter(running.into_iter().cloned());
+            if let Some(failed) = target.failed_service.filter(|&name| target.spec.service(name).is_none()) {
+                restricted.remove_login_service(&mut running, failed);
+            }
+            restricted.add(&Present::new(tables, running.iter().collect(), Policy::UndoFailure));
         }
         restricted
+    }
+
+    /// Removes the checks by the new service `failed` from `running`. They would lock out everybody.
+    fn remove_login_service(&mut self, running: &mut [ServiceSpec], failed: &str) {
+        for route in running.iter_mut().flat_map(|spec| &mut spec.routes) {
+            if let Some(check) = route.forward_auth.take_if(|check| check.service == failed) {
+                self.notes.push(AccessNote::LoginServiceRemoved { route: route.address(), service: check.service });
+            }
+        }
     }
 
     fn add(&mut self, present: &Present<'_>) {
@@ -54,83 +104,76 @@ impl RestrictedSpec {
         self.notes.iter().any(|note| matches!(note, AccessNote::Lost(_)))
     }
 
-    /// Returns the routes and ports that stay closed, each with its article.
-    fn closed(&self) -> Vec<String> {
-        let describe = |note: &AccessNote| match note {
-            AccessNote::StaysClosed(entry) => Some(format!("the {entry}")),
-            _ => None,
-        };
-        self.notes.iter().filter_map(describe).collect()
+    /// Returns the question for the user if the release has routes or ports that are closed now.
+    pub(super) fn question(&self) -> Option<String> {
+        let mut closed = Vec::new();
+        let mut lost = Vec::new();
+        for note in &self.notes {
+            match note {
+                AccessNote::StaysClosed(entry) => closed.push(format!("the {entry}")),
+                AccessNote::Lost(entry) => lost.push(format!("the {entry}")),
+                _ => {}
+            }
+        }
+        if closed.is_empty() {
+            return None;
+        }
+        let loss = if lost.is_empty() { String::new() } else { format!(", which also removes {}", lost.join(", ")) };
+        Some(format!(
+            "release {} has what was removed, renamed or moved to another service since: {}. To get that back, run '{}'. \
+             To go without it, run '{}'{loss}",
+            self.number,
+            closed.join(", "),
+            self.command("--reopen"),
+            self.command("--keep-closed")
+        ))
     }
 
-    /// Returns the question for the user if release `number` has routes or ports that are closed now.
-    pub(super) fn question(&self, application: &Application, number: u64) -> Option<String> {
-        let closed = self.closed().join(", ");
-        let name = &application.name;
-        (!closed.is_empty()).then(|| {
-            format!(
-                "release {number} would open what was closed since: {closed}. Choose with 'skep rollback -p {name} \
-                 --reopen {number}' or 'skep rollback -p {name} --keep-closed {number}'"
-            )
-        })
-    }
-
-    /// Fails if the spec, which is that of release `number`, lacks a service that checks the logins of its routes.
-    pub(super) fn check(&self, tables: &Tables, application: &Application, number: u64) -> Result<(), String> {
+    /// Fails if the spec lacks a service that checks the logins of its routes.
+    pub(super) fn check(&self, tables: &Tables, application: &Application) -> Result<(), String> {
         let routes = self.spec.services.iter().flat_map(|service| &service.spec.routes);
         for name in routes.filter_map(|route| Some(&route.forward_auth.as_ref()?.service)) {
             if tables.service_of(application.owner(), name).is_some() && self.spec.service(name).is_none() {
                 return Err(format!(
-                    "release {number} lacks service {name}, which checks the logins of a route, so Skep has not returned \
-                     to it. To give up that check, run '{}'",
-                    restore_command(application, number)
+                    "release {} lacks service {name}, which checks the logins of a route, so Skep has not returned to \
+                     it. To give up that check, run '{}'",
+                    self.number,
+                    self.command("--restore-access")
                 ));
             }
         }
         Ok(())
     }
 
-    /// Returns the sentences for the user after a rollback to release `number`.
+    /// Returns the sentences for the user after the rollback.
     #[must_use]
-    pub fn report(&self, application: &Application, number: u64) -> Vec<String> {
+    pub fn report(&self) -> Vec<String> {
+        let is_closed = |note: &AccessNote| matches!(note, AccessNote::StaysClosed(_));
         let mut sentences = Vec::from_iter(self.notes.iter().map(ToString::to_string));
-        if self.notes.iter().any(AccessNote::is_restriction) {
-            let command = restore_command(application, number);
-            sentences.push(format!("To restore the access that release {number} gave, run '{command}'."));
+        if self.notes.iter().any(is_closed) {
+            sentences.push(format!("To reopen routes and ports, run '{}'.", self.command("--reopen")));
+        }
+        if self.notes.iter().any(|note| note.is_restriction() && !is_closed(note)) {
+            let command = self.command("--restore-access");
+            sentences.push(format!("To admit everybody whom release {} admitted, run '{command}'.", self.number));
         }
         sentences
     }
 
-    /// Returns the sentences for the user after a rollback with `--restore-access`, which only concern secrets.
+    /// Returns the sentences for the user after a rollback with `--restore-access`.
     #[must_use]
-    pub fn report_secrets(&self) -> Vec<String> {
-        let of_secrets = self.notes.iter().filter(|note| matches!(note, AccessNote::SecretRestored { .. }));
-        of_secrets.map(ToString::to_string).collect()
+    pub fn report_restored_access(&self) -> Vec<String> {
+        let notes = BTreeSet::from_iter(self.notes.iter().filter_map(AccessNote::without_restriction));
+        notes.iter().map(ToString::to_string).collect()
     }
-}
 
-/// Adds the restrictions that are in force `before` a deployment to a fallback that is older than the running services.
-/// Routes and ports only stay closed if they are also closed `after` it.
-pub(super) fn update_fallback(
-    before: &Tables,
-    after: &Tables,
-    application: &Application,
-    fallback: Fallback,
-) -> Fallback {
-    let restrict = |tables, policy| RestrictedSpec::new(tables, application, &fallback.spec, policy);
-    let mut restricted = restrict(before, Policy::KeepClosed);
-    if restricted.loses_address() || restricted.closed() != restrict(after, Policy::KeepClosed).closed() {
-        restricted = restrict(before, Policy::Reopen);
+    fn command(&self, option: &str) -> String {
+        format!("skep rollback -p {} {option} {}", self.application, self.number)
     }
-    Fallback { spec: Arc::new(restricted.spec), ..fallback }
 }
 
 fn services(spec: &ApplicationSpec) -> Vec<&ServiceSpec> {
     spec.services.iter().map(|service| &service.spec).collect()
-}
-
-fn restore_command(application: &Application, number: u64) -> String {
-    format!("skep rollback -p {} --restore-access {number}", application.name)
 }
 
 /// Returns the spec that the user has last asked for.

@@ -13,7 +13,7 @@ use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::deployment::return_to;
-use super::rollback_access::{RestrictedSpec, has_rolled_itself_back};
+use super::rollback_access::{RestrictedSpec, RollbackTarget, has_rolled_itself_back};
 use super::{probation, removal};
 use crate::access::confinement;
 use crate::outcome::ControlError;
@@ -272,7 +272,7 @@ fn record_result(
             let rollback_error = second.map(|second| second.cause);
             ReleaseState::Failed(ReleaseFailure { rollback_error, ..first.clone() })
         }
-        (_, Some(failure)) => ReleaseState::Failed(failure),
+        (_, Some(failure)) => ReleaseState::Failed(ReleaseFailure { is_late: found.has_ever_succeeded(), ..failure }),
         (_, None) => ReleaseState::Succeeded,
     };
     draft.put(Release { state, ..Release::clone(found) })
@@ -295,15 +295,19 @@ fn start_rollback(
         ));
         return;
     }
-    let target = failure.late_rollback_to.unwrap_or(fallback.release);
+    let target = RollbackTarget {
+        number: failure.late_rollback_to.unwrap_or(fallback.release),
+        spec: &fallback.spec,
+        failed_service: failure.service.as_deref(),
+    };
     let stored = draft.tables().applications.get(application.id).map_or(&*application, AsRef::as_ref);
-    let restricted = RestrictedSpec::new(draft.tables(), stored, &fallback.spec, Policy::KeepClosed);
+    let restricted = RestrictedSpec::new(draft.tables(), stored, target, Policy::KeepClosed);
     // Only the user knows whether a service has moved, or whether its old address must stay closed.
     if restricted.loses_address() {
-        failure.rollback_error = restricted.question(application, target);
+        failure.rollback_error = restricted.question();
         return;
     }
-    if let Err(error) = restricted.check(draft.tables(), application, target) {
+    if let Err(error) = restricted.check(draft.tables(), application) {
         failure.rollback_error = Some(error);
         return;
     }
@@ -315,7 +319,7 @@ fn start_rollback(
     match returned {
         Ok(services) => {
             *draft = attempt;
-            failure.access_notes = restricted.report(application, target);
+            failure.access_notes = restricted.report();
             application.current = fallback.release;
             application.rollout = Some(Rollout {
                 started_at: draft.now(),

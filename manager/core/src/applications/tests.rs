@@ -431,7 +431,9 @@ fn routes_can_be_swapped_but_not_shared_and_return_with_a_rollback() {
     up(&mut world, both("shop.test/api:80", "shop.test:80"));
     let path = |world: &World| world.tables.services.by_name("a").unwrap().spec.routes[0].path.clone();
     assert_eq!((path(&world).as_str(), world.tables.tasks.len()), ("/api", tasks));
-    roll_back(&mut world, None);
+    let options = RolloutOptions { reopens: Some(true), ..RolloutOptions::default() };
+    execute(&mut world, Command::RollBackApplication { name: "shop".into(), to: None, options }).unwrap();
+    finish(&mut world);
     assert_eq!(path(&world), "");
 
     let mut published = service("c", "1");

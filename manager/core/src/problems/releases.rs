@@ -22,31 +22,36 @@ pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure:
         None => format!("release {number} of {name} was rolled back to release {to}"),
         Some(_) => format!("release {number} of {name} has failed, and could not be rolled back"),
     };
+    let remedy = match failure.rollback_error {
+        None => "Fix the cause, and run 'skep up' again.".to_owned(),
+        Some(_) => format!("Go back with 'skep rollback -p {name}', or fix the cause and run 'skep up' again."),
+    };
     Problem {
         key: ProblemKey::new(ProblemSubject::Application(application.id), ProblemKind::Rollback(number)),
         title,
         cause: failure.cause.clone(),
         evidence,
-        remedy: "Fix the cause, and run 'skep up' again.".to_owned(),
+        remedy,
         services: reason.services,
         task: failure.task.map(|task| task.to_string()).unwrap_or_default(),
         ..Problem::default()
     }
 }
 
-/// Returns the rollbacks that happened after `skep up` had reported success.
-pub(super) fn late_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
+/// Returns the rollbacks that happened after `skep up` had reported success, or have changed who has access.
+pub(super) fn notable_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
     for application in tables.applications.iter().filter(|application| application.preview.is_none()) {
         let releases = || tables.releases.find(Key::Owner(application.owner()));
         for release in releases() {
-            let ReleaseState::Failed(failure @ ReleaseFailure { late_rollback_to: Some(to), .. }) = &release.state
-            else {
+            let ReleaseState::Failed(failure) = &release.state else { continue };
+            if failure.late_rollback_to.is_none() && failure.access_notes.is_empty() {
                 continue;
-            };
+            }
+            let to = failure.late_rollback_to.unwrap_or(application.current);
             let is_followed = releases().any(|other| other.meta.spec_version > release.meta.version);
             if !is_followed && now.since(release.updated_at()) < VISIBLE_PERIOD {
-                let mut problem = rollback(application, release.number, *to, failure);
+                let mut problem = rollback(application, release.number, to, failure);
                 // The rollback may have removed the service that has crashed.
                 problem.services.retain(|name| tables.services.by_name(name).is_some());
                 if problem.services.is_empty() {

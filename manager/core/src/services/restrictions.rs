@@ -8,7 +8,7 @@ mod ports;
 mod routes;
 
 use skep_model::service::UpdateState;
-use skep_model::{Service, ServiceSpec};
+use skep_model::{SecretId, Service, ServiceSpec};
 use skep_tables::Tables;
 
 pub use self::access::{AccessNote, EntryPoint, Policy, Present};
@@ -18,7 +18,7 @@ pub fn keep(present: &Present<'_>, earlier: &mut [&mut ServiceSpec]) -> Vec<Acce
     let mut notes = routes::restrict(present, earlier);
     for spec in earlier.iter_mut() {
         notes.extend(ports::restrict(present, spec));
-        notes.extend(container_notes(present, spec));
+        notes.extend(other_notes(present, spec));
     }
     if present.policy == Policy::KeepClosed && notes.iter().any(|note| matches!(note, AccessNote::StaysClosed(_))) {
         notes.extend(routes::lost(present, earlier));
@@ -37,24 +37,30 @@ pub fn previous_spec(tables: &Tables, service: &Service) -> Option<(ServiceSpec,
     let is_unfinished = matches!(state, Some(UpdateState::Updating | UpdateState::Paused));
     let policy = if is_unfinished { Policy::UndoFailure } else { Policy::Reopen };
     let mut previous = service.previous_spec.clone()?;
-    let notes = keep(&Present { tables, services: vec![&service.spec], policy }, &mut [&mut previous]);
+    let notes = keep(&Present::new(tables, vec![&service.spec], policy), &mut [&mut previous]);
     Some((previous, notes))
 }
 
-/// Names the settings of a container that can let someone in. These always return, because the earlier program may need them.
-fn container_notes(present: &Present<'_>, earlier: &ServiceSpec) -> Vec<AccessNote> {
-    let Some(running) = present.service(&earlier.name) else { return Vec::new() };
+/// Names the other settings that can let someone in. These always return, because the earlier program may need them.
+fn other_notes(present: &Present<'_>, earlier: &ServiceSpec) -> Vec<AccessNote> {
+    let in_use = Vec::from_iter(present.services.iter().flat_map(|spec| secrets(spec)).map(|(id, _)| id));
     let mut notes = Vec::new();
-    for old in &earlier.task_template.container.secrets {
-        let mut mounted = running.task_template.container.secrets.iter();
-        if mounted.any(|new| new.file.name == old.file.name && new.secret_id != old.secret_id) {
-            notes.push(AccessNote::SecretRestored { service: earlier.name.clone(), secret: old.secret_name.clone() });
-        }
+    for (_, name) in secrets(earlier).filter(|(id, _)| !in_use.contains(id)) {
+        notes.push(AccessNote::SecretRestored { service: earlier.name.clone(), secret: name.to_owned() });
     }
+
     let uses_host_network =
         |spec: &ServiceSpec| spec.task_template.networks.iter().any(|network| network.target == "host");
-    if uses_host_network(earlier) && !uses_host_network(running) {
+    if uses_host_network(earlier) && !present.service(&earlier.name).is_some_and(uses_host_network) {
         notes.push(AccessNote::HostNetworkRestored { service: earlier.name.clone() });
     }
     notes
+}
+
+/// Returns the ID and the name of each secret that a service mounts, or uses as a certificate.
+fn secrets(spec: &ServiceSpec) -> impl Iterator<Item = (SecretId, &str)> {
+    let mounted =
+        spec.task_template.container.secrets.iter().map(|secret| (secret.secret_id, secret.secret_name.as_str()));
+    let certificates = spec.routes.iter().filter_map(|route| route.certificate.as_ref());
+    mounted.chain(certificates.filter_map(|secret| Some((secret.id?, secret.name.as_str()))))
 }

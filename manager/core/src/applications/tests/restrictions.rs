@@ -144,7 +144,7 @@ fn rollback_admits_no_further_address_to_a_route() {
         ("a.test:80, a.test/hooks:80", "a.test:80 10.0.0.1", "a.test:80 10.0.0.1, a.test/hooks:80 10.0.0.1"),
         // A stricter list returns.
         ("a.test:80 10.0.0.1", "a.test:80 10.0.0.0/8", "a.test:80 10.0.0.1"),
-        ("a.test:80, a.test/admin:80 10.0.0.1", "a.test:81", "a.test:80, a.test/admin:80 10.0.0.1"),
+        ("a.test:80, a.test/admin:80 10.0.0.1", "a.test:80, a.test/admin:80", "a.test:80, a.test/admin:80 10.0.0.1"),
     ] {
         for cause in CAUSES {
             let mut world = rolled_back(api("1", routes(first)), api("2", routes(second)), cause);
@@ -183,7 +183,7 @@ fn rollback_admits_no_revoked_user_and_none_that_a_failed_release_has_added() {
                 "{values:?}: {cause:?}"
             );
             if cause == Cause::FailedRollout {
-                assert_eq!(notes_of_release_2(&world).contains("accepts its earlier logins again"), early != late);
+                assert_eq!(notes_of_release_2(&world).contains("admits its earlier users again"), early != late);
             }
             restore_access(&mut world);
             assert!(has_users(&world, values[0]));
@@ -250,6 +250,11 @@ fn route_stays_removed_once_its_removal_has_succeeded() {
         ("*.a.test:80", "b.a.test:80", "b.a.test:80"),
         ("a.test:80, admin.test:81", "a.test:80, admin.test>a.test", "a.test:80, admin.test>a.test"),
         ("a.test:80", "a.test:80, a.test/admin>b.test", "a.test:80, a.test/admin>b.test"),
+        (
+            "a.test:80, a.test/x:80 ::1",
+            "a.test:80, a.test/x/y>b.test",
+            "a.test:80, a.test/x:80 0.0.0.0, a.test/x/y>b.test",
+        ),
     ] {
         for cause in [Cause::LateCrash, Cause::Command] {
             let world = rolled_back(api("1", routes(first)), api("2", routes(second)), cause);
@@ -268,38 +273,146 @@ fn failed_rollout_names_the_routes_ports_and_secrets_that_are_back() {
         assert_eq!(spec_of_api(&world).routes, [open_route()]);
         assert_eq!(
             notes_of_release_2(&world),
-            "The route shop.test is open again. The port 8000 of service api is open again. Service api has the earlier \
-             value of secret key again."
+            "The route shop.test is served again. The port 8000 of service api is open again. Service api has the \
+             earlier value of secret key again."
         );
     }
 }
 
-#[test]
-fn failed_hotfix_only_restores_a_removed_route_if_it_has_that_route_itself() {
-    for hotfix in ["a.test:80", "a.test:80, admin.test:81"] {
-        let mut world = cluster_with(api("1", routes("a.test:80, admin.test:81")));
-        up(&mut world, vec![api("dies-after-8", routes("a.test:80"))]);
-        while world.tables.tasks.iter().filter(|task| task.status.state == TaskState::Failed).count() < 2 {
-            watch(&mut world, 1);
-        }
-        up(&mut world, vec![api("bad", routes(hotfix))]);
-        assert!(state(&world).starts_with("at 1;") && state(&world).contains("was crashing"), "{}", state(&world));
-        assert_eq!(spec_of_api(&world).routes, routes(hotfix));
+/// Deploys `second`, which succeeds and then crashes, and a hotfix with the same routes, which fails.
+fn after_failed_hotfix(first: &str, second: &str) -> World {
+    let mut world = cluster_with(api("1", routes(first)));
+    up(&mut world, vec![api("dies-after-8", routes(second))]);
+    while world.tables.tasks.iter().filter(|task| task.status.state == TaskState::Failed).count() < 2 {
+        watch(&mut world, 1);
     }
+    up(&mut world, vec![api("bad", routes(second))]);
+    assert!(state(&world).contains("was crashing"), "{}", state(&world));
+    world
+}
+
+fn reported(world: &World) -> String {
+    let found = crate::problems::find(&world.tables, &[].into(), world.now);
+    Vec::from_iter(found.into_iter().flat_map(|problem| problem.evidence)).join(" ")
+}
+
+#[test]
+fn failed_hotfix_keeps_a_route_closed_and_says_how_to_reopen_it() {
+    let world = after_failed_hotfix("a.test:80, admin.test:81", "a.test:80");
+    assert!(state(&world).starts_with("at 1;"), "{}", state(&world));
+    assert_eq!(spec_of_api(&world).routes, routes("a.test:80"));
+    let report = reported(&world);
+    assert!(report.contains("admin.test stays closed") && report.contains("--reopen 1"), "{report}");
+    assert!(!report.contains("--restore-access"), "{report}");
+}
+
+#[test]
+fn failed_hotfix_asks_if_a_service_may_have_moved() {
+    let world = after_failed_hotfix("a.test:80, admin.test:81", "a.test:80, docs.test:80");
+    assert!(state(&world).starts_with("at 3;") && state(&world).contains("--reopen 1"), "{}", state(&world));
+    assert_eq!(spec_of_api(&world).routes, routes("a.test:80, docs.test:80"));
+}
+
+#[test]
+fn release_that_was_left_failed_does_not_decide_who_has_access() {
+    let good = with_ports(api("1", [vec![with_login("a.test")], routes("b.test:80 10.0.0.1")].concat()), "8000:81");
+    let wrong = api("bad", [vec![with_login("a.test")], routes("b.test:80 10.0.0.2")].concat());
+    for deploys_again in [false, true] {
+        let mut world = listening_cluster();
+        for (spec, users, no_rollback) in [(&good, "ada:production", false), (&wrong, "dev:dev", true)] {
+            let mut deployment = Deployment { secrets: secret(users), ..deployment(&world, vec![spec.clone()]) };
+            deployment.options.no_rollback = no_rollback;
+            submit(&mut world, deployment).unwrap();
+            finish(&mut world);
+        }
+        assert!(state(&world).starts_with("at 2;"), "{}", state(&world));
+
+        if deploys_again {
+            up(&mut world, vec![api("bad", vec![])]);
+        } else {
+            return_to_first(&mut world, None).unwrap();
+        }
+        assert!(has_users(&world, "ada:production"), "{deploys_again}");
+        assert_eq!(spec_of_api(&world).routes[1..], good.routes[1..]);
+        assert!(spec_of_api(&world).ports().eq(good.ports()));
+    }
+}
+
+#[test]
+fn reopened_routes_and_ports_have_their_last_restrictions() {
+    let spec = |image, routed, published| with_ports(api(image, routes(routed)), published);
+    let mut world = cluster_with(spec("1", "a.test:80, b.test:80, c.test:80", "8000:80, 8001:81"));
+    up(&mut world, vec![spec("2", "a.test:80 10.0.0.9, b.test:80 10.0.0.9, c.test:80", "8000:80 10.0.0.9")]);
+    let last = "a.test:80 10.0.0.1, b.test:80, c.test:80, c.test/admin:80 10.0.0.1";
+    up(&mut world, vec![spec("3", last, "8000:80 @127.0.0.1")]);
+    up(&mut world, vec![spec("4", "d.test:80", "")]);
+    return_to_first(&mut world, Some(true)).unwrap();
+    assert_eq!(spec_of_api(&world).routes, routes(last));
+    assert_eq!(Vec::from_iter(spec_of_api(&world).ports().cloned()), ports("8000:80 @127.0.0.1, 8001:81"));
+}
+
+#[test]
+fn renamed_path_does_not_admit_its_earlier_clients() {
+    let first = api("1", routes("a.test:80, a.test/admin:80 10.0.0.1 10.0.0.2"));
+    let second = api("2", routes("a.test:80, a.test/manage:80 10.0.0.1"));
+    let mut world = two_releases(first.clone(), second.clone(), PASSWORDS, Cause::Command);
+    assert!(return_to_first(&mut world, None).unwrap_err().message.contains("the route a.test/admin"));
+
+    for cause in [Cause::LateCrash, Cause::Command] {
+        let mut world = rolled_back(first.clone(), second.clone(), cause);
+        // Without a route for /admin, the route for the whole host would serve these pages.
+        assert_eq!(spec_of_api(&world).routes, routes("a.test:80, a.test/admin:80 0.0.0.0, a.test/manage:80 10.0.0.1"));
+        return_to_first(&mut world, Some(true)).unwrap();
+        assert_eq!(spec_of_api(&world).routes[..2], first.routes);
+    }
+}
+
+#[test]
+fn rollback_names_the_secrets_and_the_host_network_of_a_service_that_returns() {
+    let mut world = listening_cluster();
+    let mut debug = with_secret(service("debug", "1"));
+    Arc::make_mut(&mut debug.task_template).networks =
+        vec![NetworkAttachmentConfig { target: "host".into(), ..NetworkAttachmentConfig::default() }];
+    let first = Deployment { secrets: secret("leaked"), ..deployment(&world, vec![api("1", vec![]), debug]) };
+    submit(&mut world, first).unwrap();
+    finish(&mut world);
+    let second = Deployment { remove_orphans: true, ..deployment(&world, vec![api("dies-after-8", vec![])]) };
+    submit(&mut world, second).unwrap();
+    watch(&mut world, 200);
+    assert_eq!(
+        notes_of_release_2(&world),
+        "Service debug uses the host's network again, where all of its ports are open. Service debug has the earlier \
+         value of secret key again."
+    );
+}
+
+#[test]
+fn login_service_that_has_never_worked_is_rolled_back() {
+    let mut world = cluster_with(api("1", vec![open_route()]));
+    let forward_auth = Some(ForwardAuth { service: "login".into(), port: 80, ..ForwardAuth::default() });
+    let routes = vec![Route { forward_auth, ..open_route() }];
+    up(&mut world, vec![with_route(service("login", "bad"), "login.test:80"), api("1", routes)]);
+    assert!(state(&world).starts_with("at 1;"), "{}", state(&world));
+    assert_eq!(spec_of_api(&world).routes, [open_route()]);
+    assert_eq!(notes_of_release_2(&world), "The route shop.test no longer has the login of service login.");
+}
+
+#[test]
+fn rollback_does_not_offer_to_reopen_the_port_of_a_database() {
+    let [first, second] = ["8000:5432", ""].map(|text| with_ports(api("1", vec![]), text));
+    let mut world = two_releases(first, second, PASSWORDS, Cause::Command);
+    return_to_first(&mut world, None).unwrap();
+    assert_eq!(spec_of_api(&world).ports().count(), 0);
 }
 
 #[test]
 fn automatic_rollback_keeps_a_login_with_its_secret_and_says_so() {
     let mut world = cluster_with(api("1", vec![open_route()]));
     let route = Route { basic_auth: Some(RouteSecret { name: "key".into(), id: None }), ..open_route() };
-    let with_login = deployment(&world, vec![api("dies-after-8", vec![route])]);
+    let with_login = deployment(&world, vec![api("bad", vec![route])]);
     submit(&mut world, Deployment { secrets: secret("ada:long-password"), ..with_login }).unwrap();
-    watch(&mut world, 310);
-    let found = crate::problems::find(&world.tables, &[].into(), world.now);
-    assert!(
-        found.iter().any(|it| it.evidence.contains(&"The route shop.test keeps its newer login.".into())),
-        "{found:?}"
-    );
+    finish(&mut world);
+    assert!(reported(&world).contains("The route shop.test keeps its newer login."), "{}", reported(&world));
 
     // Deploy until release 2 is deleted from the history. Its secret must stay, because the login still uses it.
     for _ in 0..=skep_model::application::RELEASES_MAX {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use skep_model::ServiceSpec;
-use skep_model::route::{AddressRange, Route};
+use skep_model::route::AddressRange;
 use skep_tables::Tables;
 
 /// How much of the present access rules a rollback keeps.
@@ -23,20 +23,24 @@ pub enum Policy {
 pub struct Present<'a> {
     pub tables: &'a Tables,
     pub services: Vec<&'a ServiceSpec>,
+    /// The services of the successful releases since the earlier version, newest first. They have the last restrictions of
+    /// the routes and ports that no longer exist.
+    pub history: Vec<Vec<&'a ServiceSpec>>,
     pub policy: Policy,
 }
 
 impl<'a> Present<'a> {
+    #[must_use]
+    pub const fn new(tables: &'a Tables, services: Vec<&'a ServiceSpec>, policy: Policy) -> Self {
+        Self { tables, services, history: Vec::new(), policy }
+    }
+
     pub(super) fn has_succeeded(&self) -> bool {
         self.policy != Policy::UndoFailure
     }
 
     pub(super) fn service(&self, name: &str) -> Option<&'a ServiceSpec> {
         self.services.iter().copied().find(|spec| spec.name == name)
-    }
-
-    pub(super) fn routes(&self) -> impl Iterator<Item = &'a Route> {
-        self.services.iter().flat_map(|spec| &spec.routes)
     }
 
     /// Returns the addresses that both lists allow. If there are none, returns the list that last succeeded.
@@ -82,12 +86,18 @@ pub enum AccessNote {
     LoginKept(String),
     AddressesKept(EntryPoint),
     StaysClosed(EntryPoint),
+    DatabaseStaysClosed(EntryPoint),
     /// The rollback removes this address while another one stays closed. The service may have moved between the two.
     Lost(EntryPoint),
     Reopened(EntryPoint),
     /// Has the address of the route.
     LoginRestored(String),
     AddressesRestored(EntryPoint),
+    /// The failed release has added this service to check the logins of a route, and the service has never worked.
+    LoginServiceRemoved {
+        route: String,
+        service: String,
+    },
     HostNetworkRestored {
         service: String,
     },
@@ -101,7 +111,22 @@ impl AccessNote {
     /// Returns whether the result is stricter than the earlier version in this point.
     #[must_use]
     pub const fn is_restriction(&self) -> bool {
-        matches!(self, Self::LoginKept(_) | Self::AddressesKept(_) | Self::StaysClosed(_))
+        matches!(
+            self,
+            Self::LoginKept(_) | Self::AddressesKept(_) | Self::StaysClosed(_) | Self::DatabaseStaysClosed(_)
+        )
+    }
+
+    /// Returns the note for a rollback that restores the earlier access instead.
+    #[must_use]
+    pub fn without_restriction(&self) -> Option<Self> {
+        match self.clone() {
+            Self::LoginKept(route) => Some(Self::LoginRestored(route)),
+            Self::AddressesKept(entry) => Some(Self::AddressesRestored(entry)),
+            Self::StaysClosed(entry) | Self::DatabaseStaysClosed(entry) => Some(Self::Reopened(entry)),
+            Self::Lost(_) => None,
+            other => Some(other),
+        }
     }
 }
 
@@ -110,10 +135,14 @@ impl fmt::Display for AccessNote {
         match self {
             Self::LoginKept(route) => write!(f, "The route {route} keeps its newer login."),
             Self::AddressesKept(entry) => write!(f, "The {entry} keeps its newer restriction of addresses."),
-            Self::StaysClosed(entry) => write!(f, "The {entry} stays closed."),
+            Self::StaysClosed(entry) | Self::DatabaseStaysClosed(entry) => write!(f, "The {entry} stays closed."),
             Self::Lost(entry) => write!(f, "The {entry} is no longer served."),
+            Self::Reopened(entry @ EntryPoint::Route(_)) => write!(f, "The {entry} is served again."),
             Self::Reopened(entry) => write!(f, "The {entry} is open again."),
-            Self::LoginRestored(route) => write!(f, "The route {route} accepts its earlier logins again."),
+            Self::LoginRestored(route) => write!(f, "The route {route} admits its earlier users again."),
+            Self::LoginServiceRemoved { route, service } => {
+                write!(f, "The route {route} no longer has the login of service {service}.")
+            }
             Self::AddressesRestored(entry) => write!(f, "The {entry} is open to its earlier addresses again."),
             Self::HostNetworkRestored { service } => {
                 write!(f, "Service {service} uses the host's network again, where all of its ports are open.")

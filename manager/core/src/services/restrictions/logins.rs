@@ -1,6 +1,5 @@
 //! Chooses the login that a route has after a rollback.
 
-use skep_model::application::{ReleaseFailure, ReleaseState};
 use skep_model::route::{ForwardAuth, Route, RouteSecret, parse_users};
 use skep_model::{Secret, SecretId, ServiceSpec};
 use skep_tables::Tables;
@@ -59,12 +58,11 @@ fn last_version(tables: &Tables, secret: &Secret) -> Option<SecretId> {
             .filter(|other| is_version_of(secret, other))
             .map(|other| other.id);
     }
-    releases(tables, tables.application(secret.owner)?).into_iter().rev().find_map(|release| match release.state {
-        ReleaseState::Succeeded | ReleaseState::Failed(ReleaseFailure { late_rollback_to: Some(_), .. }) => {
-            version_in(tables, secret, release.spec.services.iter().map(|service| &service.spec))
-        }
-        ReleaseState::Deploying | ReleaseState::Replaced | ReleaseState::Failed(_) => None,
-    })
+    let successful =
+        releases(tables, tables.application(secret.owner)?).into_iter().filter(|release| release.has_ever_succeeded());
+    successful
+        .rev()
+        .find_map(|release| version_in(tables, secret, release.spec.services.iter().map(|service| &service.spec)))
 }
 
 fn keep_users(present: &Present<'_>, route: &mut Route, new: &RouteSecret) -> Option<AccessNote> {

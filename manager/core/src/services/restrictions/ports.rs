@@ -14,32 +14,42 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut ServiceSpec) -> Vec<
     for old in earlier.ports() {
         let entry = entry_point(earlier, old);
         let is_public_database = old.exposure(&earlier.name).is_some();
-        let successors = successors(present, earlier, old);
+        let mut limits = successors(&present.services, earlier, old);
 
-        if is_local(old) || successors.iter().any(|new| admits_all(new, old)) {
-            ports.push(old.clone());
-        } else if !successors.is_empty() {
-            for new in successors {
-                let mut port = PortConfig { allow: present.common_addresses(&old.allow, &new.allow), ..old.clone() };
-                // The host address of a failed update may be 127.0.0.1 from a file for development, or the cause of the failure.
-                if present.has_succeeded() || (is_public_database && is_local(new)) {
-                    port.host_ip = host_address(new).or(old.host_ip);
-                }
-                notes.push(match admits_all(new, &port) {
-                    true => AccessNote::AddressesKept(entry.clone()),
-                    false => AccessNote::AddressesRestored(entry.clone()),
-                });
-                // Another port of the earlier spec may already have this address.
-                let others = earlier.ports().filter(|&other| other != old);
-                if !others.chain(&ports).any(|other| has_same_number(other, &port) && other.addresses_overlap(&port)) {
-                    ports.push(port);
-                }
+        if limits.is_empty() && !is_local(old) {
+            if is_public_database {
+                notes.push(AccessNote::DatabaseStaysClosed(entry));
+                continue;
             }
-        } else if present.policy == Policy::KeepClosed || is_public_database {
-            notes.push(AccessNote::StaysClosed(entry));
-        } else {
-            notes.push(AccessNote::Reopened(entry));
+            if present.policy == Policy::KeepClosed {
+                notes.push(AccessNote::StaysClosed(entry));
+                continue;
+            }
+            notes.push(AccessNote::Reopened(entry.clone()));
+            let mut past = present.history.iter().map(|services| successors(services, earlier, old));
+            limits = past.find(|found| !found.is_empty()).unwrap_or_default();
+        }
+
+        if is_local(old) || limits.is_empty() || limits.iter().any(|new| admits_all(new, old)) {
             ports.push(old.clone());
+            continue;
+        }
+
+        for new in limits {
+            let mut port = PortConfig { allow: present.common_addresses(&old.allow, &new.allow), ..old.clone() };
+            // The host address of a failed update may be 127.0.0.1 from a file for development, or the cause of the failure.
+            if present.has_succeeded() || (is_public_database && is_local(new)) {
+                port.host_ip = host_address(new).or(old.host_ip);
+            }
+            notes.push(match admits_all(new, &port) {
+                true => AccessNote::AddressesKept(entry.clone()),
+                false => AccessNote::AddressesRestored(entry.clone()),
+            });
+            // Another port of the earlier spec may already have this address.
+            let others = earlier.ports().filter(|&other| other != old);
+            if !others.chain(&ports).any(|other| has_same_number(other, &port) && other.addresses_overlap(&port)) {
+                ports.push(port);
+            }
         }
     }
     if let Some(endpoint) = &mut earlier.endpoint_spec {
@@ -85,11 +95,11 @@ fn has_same_number(a: &PortConfig, b: &PortConfig) -> bool {
         && (a.published_port != 0 || a.target_port == b.target_port)
 }
 
-/// Returns the present ports that have taken the place of `old`: those of its service with the same published number, or
+/// Returns the ports of `later` that have taken the place of `old`: those of its service with the same published number, or
 /// else with a new number and the same target. If the service no longer exists, any service's port with that number counts.
-fn successors<'a>(present: &Present<'a>, earlier: &ServiceSpec, old: &PortConfig) -> Vec<&'a PortConfig> {
-    let Some(service) = present.service(&earlier.name) else {
-        return present.services.iter().flat_map(|spec| spec.ports()).filter(|new| has_same_number(new, old)).collect();
+fn successors<'a>(later: &[&'a ServiceSpec], earlier: &ServiceSpec, old: &PortConfig) -> Vec<&'a PortConfig> {
+    let Some(service) = later.iter().find(|spec| spec.name == earlier.name) else {
+        return later.iter().flat_map(|spec| spec.ports()).filter(|new| has_same_number(new, old)).collect();
     };
     let same_number = Vec::from_iter(service.ports().filter(|new| has_same_number(new, old)));
     if !same_number.is_empty() {

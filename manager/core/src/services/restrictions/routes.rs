@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use skep_model::ServiceSpec;
-use skep_model::route::Route;
+use skep_model::route::{AddressRange, Route};
 
 use super::access::{AccessNote, EntryPoint, Policy, Present, covers};
 use super::logins;
@@ -17,8 +17,8 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut [&mut ServiceSpec]) 
     for spec in earlier.iter_mut() {
         let mut routes = Vec::new();
         for old in &spec.routes {
-            let parts =
-                present.routes().filter(|new| !is_redirect(old) && route_serving(&earlier_routes, new) == Some(old));
+            let parts = open_routes(&present.services)
+                .filter(|new| !is_redirect(old) && route_serving(&earlier_routes, new) == Some(old));
             // A redirect hides the pages at its address.
             let (redirects, remaining): (Vec<_>, Vec<_>) = parts.partition(|new| is_redirect(new));
             let is_removed = is_removed(present, spec, old);
@@ -33,6 +33,11 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut [&mut ServiceSpec]) 
             if is_removed {
                 let own = remaining.into_iter().filter(|new| belongs_to(present, spec, new));
                 routes.extend(own.map(|new| at_address_of(new, old)));
+                // Without a route at this address, a wider one would serve its pages.
+                let is_hidden = redirects.iter().any(|redirect| redirect.address() == old.address());
+                if !is_hidden && has_wider_route(present, spec, old) {
+                    routes.push(Route { allow: nobody(), ..old.clone() });
+                }
             } else {
                 routes.push(old.clone());
             }
@@ -41,9 +46,10 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut [&mut ServiceSpec]) 
         spec.routes = routes;
     }
 
-    // Give each address the protection that it has now.
-    for route in earlier.iter_mut().flat_map(|spec| &mut spec.routes) {
-        let serving = route_serving(present.routes(), route);
+    // Give each address the protection that it has now, or had last.
+    let last_routes = last_routes(present);
+    for route in earlier.iter_mut().flat_map(|spec| &mut spec.routes).filter(|route| !is_closed(route)) {
+        let serving = route_serving(last_routes.iter().copied(), route);
         if serving.is_none_or(|new| new.basic_auth.is_none()) {
             notes.extend(logins::update_users(present, route));
         }
@@ -51,10 +57,35 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut [&mut ServiceSpec]) 
             notes.extend(protect(present, route, new));
         }
     }
-    for new in present.routes() {
+    for new in last_routes {
         notes.extend(add_narrower_route(present, earlier, new));
     }
     notes
+}
+
+/// Returns the routes that show pages now, and the last version of those that have been removed.
+fn last_routes<'a>(present: &Present<'a>) -> Vec<&'a Route> {
+    let mut found: Vec<&Route> = Vec::new();
+    for services in std::iter::once(&present.services).chain(&present.history) {
+        let is_gone = |route: &&Route| !is_redirect(route) && route_serving(found.iter().copied(), route).is_none();
+        let further = Vec::from_iter(open_routes(services).filter(is_gone));
+        found.extend(further);
+    }
+    found
+}
+
+/// Returns the routes of `services`, without those that an earlier rollback has closed.
+fn open_routes<'a>(services: &[&'a ServiceSpec]) -> impl Iterator<Item = &'a Route> {
+    services.iter().flat_map(|spec| &spec.routes).filter(|route| !is_closed(route))
+}
+
+/// Returns a list of allowed addresses that no client is on.
+fn nobody() -> Vec<AddressRange> {
+    vec!["0.0.0.0".parse().expect("this is an IP address")]
+}
+
+fn is_closed(route: &Route) -> bool {
+    route.allow == nobody()
 }
 
 /// Names the present routes whose pages the `restored` specs do not serve.
@@ -62,7 +93,7 @@ pub(super) fn lost(present: &Present<'_>, restored: &[&mut ServiceSpec]) -> Vec<
     let is_lost = |new: &&Route| {
         !is_redirect(new) && route_serving(restored.iter().flat_map(|spec| &spec.routes), new).is_none_or(is_redirect)
     };
-    present.routes().filter(is_lost).map(entry_point).map(AccessNote::Lost).collect()
+    open_routes(&present.services).filter(is_lost).map(entry_point).map(AccessNote::Lost).collect()
 }
 
 fn entry_point(route: &Route) -> EntryPoint {
@@ -93,23 +124,35 @@ fn belongs_to(present: &Present<'_>, earlier: &ServiceSpec, new: &Route) -> bool
 
 /// Returns whether the route `old` of the service `earlier` would show pages that nobody can reach at its address now.
 fn is_removed(present: &Present<'_>, earlier: &ServiceSpec, old: &Route) -> bool {
-    if is_redirect(old) {
+    if is_redirect(old) || is_closed(old) {
         return false;
     }
-    let has_same_pages = |wider: &&Route| wider.port == old.port && !old.strip_prefix;
-    if let Some(new) = route_serving(present.routes(), old) {
+    if let Some(new) = route_serving(open_routes(&present.services), old) {
         let is_own = belongs_to(present, earlier, new);
         if new.address() == old.address() {
             // Another service with this address may be a gateway that checks logins.
             return is_redirect(new) || (!is_own && present.service(&earlier.name).is_some());
         }
-        if is_own && has_same_pages(&new) {
+        // Protected pages have probably been removed or renamed, rather than opened to everybody.
+        if old.is_restricted() && !new.is_restricted() {
+            return true;
+        }
+        if is_own && has_same_pages(old, new) {
             return false;
         }
     }
-    // A route such as /admin may only add a login to a wider route. It must return whenever the wider one does.
+    !has_wider_route(present, earlier, old)
+}
+
+/// Returns whether another route of the service `earlier` returns, and would serve the same pages at the address of `old`.
+/// A route such as /admin may only add a login to the route for the whole host.
+fn has_wider_route(present: &Present<'_>, earlier: &ServiceSpec, old: &Route) -> bool {
     let wider = route_serving(earlier.routes.iter().filter(|other| other.address() != old.address()), old);
-    wider.filter(has_same_pages).is_none_or(|wider| is_removed(present, earlier, wider))
+    wider.is_some_and(|wider| has_same_pages(old, wider) && !is_removed(present, earlier, wider))
+}
+
+fn has_same_pages(route: &Route, wider: &Route) -> bool {
+    wider.port == route.port && !route.strip_prefix
 }
 
 /// Adds the logins and the allowed addresses of `new` to `route`.
