@@ -95,6 +95,8 @@ impl RestrictedSpec {
     fn add(&mut self, present: &Present<'_>) {
         let mut earlier = Vec::from_iter(self.spec.services.iter_mut().map(|service| &mut service.spec));
         self.notes.extend(restrictions::keep(present, &mut earlier));
+        let kept = BTreeSet::from_iter(earlier.iter().map(|spec| spec.name.clone()));
+        self.spec.services.retain(|service| kept.contains(&service.spec.name));
         self.notes.sort();
         self.notes.dedup();
     }

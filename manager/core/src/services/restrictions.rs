@@ -13,16 +13,28 @@ use skep_tables::Tables;
 
 pub use self::access::{AccessNote, EntryPoint, Policy, Present};
 
-/// Adds the present restrictions to the `earlier` specs. Returns what the user should know about the result.
-pub fn keep(present: &Present<'_>, earlier: &mut [&mut ServiceSpec]) -> Vec<AccessNote> {
-    let mut notes = routes::restrict(present, earlier);
+/// Adds the present restrictions to the `earlier` specs, and drops those of services that must not return. Returns what the
+/// user should know about the result.
+pub fn keep(present: &Present<'_>, earlier: &mut Vec<&mut ServiceSpec>) -> Vec<AccessNote> {
+    let mut notes = Vec::new();
+    for spec in earlier.extract_if(.., |spec| stays_removed(present, spec)) {
+        notes.push(AccessNote::StaysClosed(EntryPoint::HostService(spec.name.clone())));
+    }
+
+    notes.extend(routes::restrict(present, earlier));
     for spec in earlier.iter_mut() {
         notes.extend(ports::restrict(present, spec));
         notes.extend(other_notes(present, spec));
     }
-    if present.policy == Policy::KeepClosed && notes.iter().any(|note| matches!(note, AccessNote::StaysClosed(_))) {
+
+    if notes.iter().any(|note| matches!(note, AccessNote::StaysClosed(_))) {
         notes.extend(routes::lost(present, earlier));
         notes.extend(ports::lost(present, earlier));
+        for new in present.services.iter().filter(|spec| listens_on_host(spec)) {
+            if earlier.iter().all(|old| old.name != new.name) {
+                notes.push(AccessNote::Lost(EntryPoint::HostService(new.name.clone())));
+            }
+        }
     }
     notes.sort();
     notes.dedup();
@@ -37,8 +49,18 @@ pub fn previous_spec(tables: &Tables, service: &Service) -> Option<(ServiceSpec,
     let is_unfinished = matches!(state, Some(UpdateState::Updating | UpdateState::Paused));
     let policy = if is_unfinished { Policy::UndoFailure } else { Policy::Reopen };
     let mut previous = service.previous_spec.clone()?;
-    let notes = keep(&Present::new(tables, vec![&service.spec], policy), &mut [&mut previous]);
+    let notes = keep(&Present::new(tables, vec![&service.spec], policy), &mut vec![&mut previous]);
     Some((previous, notes))
+}
+
+/// Returns whether a service can open ports on its node without publishing them.
+fn listens_on_host(spec: &ServiceSpec) -> bool {
+    !spec.mode.is_job() && spec.task_template.networks.iter().any(|network| network.target == "host")
+}
+
+/// Returns whether a removed service must be left out, because there is no other way to keep its ports closed.
+fn stays_removed(present: &Present<'_>, earlier: &ServiceSpec) -> bool {
+    present.policy == Policy::KeepClosed && listens_on_host(earlier) && present.service(&earlier.name).is_none()
 }
 
 /// Names the other settings that can let someone in. These always return, because the earlier program may need them.
@@ -49,9 +71,7 @@ fn other_notes(present: &Present<'_>, earlier: &ServiceSpec) -> Vec<AccessNote> 
         notes.push(AccessNote::SecretRestored { service: earlier.name.clone(), secret: name.to_owned() });
     }
 
-    let uses_host_network =
-        |spec: &ServiceSpec| spec.task_template.networks.iter().any(|network| network.target == "host");
-    if uses_host_network(earlier) && !present.service(&earlier.name).is_some_and(uses_host_network) {
+    if listens_on_host(earlier) && !present.service(&earlier.name).is_some_and(listens_on_host) {
         notes.push(AccessNote::HostNetworkRestored { service: earlier.name.clone() });
     }
     notes

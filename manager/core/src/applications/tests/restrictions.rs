@@ -3,6 +3,7 @@
 use skep_model::route::{ForwardAuth, Route, RouteSecret};
 
 use super::*;
+use crate::services::restrictions::Policy;
 use crate::services::service::ServiceChange;
 
 fn open_route() -> Route {
@@ -368,7 +369,7 @@ fn renamed_path_does_not_admit_its_earlier_clients() {
 }
 
 #[test]
-fn rollback_names_the_secrets_and_the_host_network_of_a_service_that_returns() {
+fn removed_service_on_the_host_network_only_returns_on_request() {
     let mut world = listening_cluster();
     let mut debug = with_secret(service("debug", "1"));
     Arc::make_mut(&mut debug.task_template).networks =
@@ -379,11 +380,20 @@ fn rollback_names_the_secrets_and_the_host_network_of_a_service_that_returns() {
     let second = Deployment { remove_orphans: true, ..deployment(&world, vec![api("dies-after-8", vec![])]) };
     submit(&mut world, second).unwrap();
     watch(&mut world, 200);
+    assert!(state(&world).ends_with("; api:1"), "{}", state(&world));
+    let notes = notes_of_release_2(&world);
+    assert!(notes.starts_with("The service debug on the host's network stays closed. To reopen"), "{notes}");
+
+    let application = world.tables.applications.by_name("shop").unwrap();
+    let first = release(&world.tables, application, 1).unwrap();
+    let report = RestrictedSpec::new(&world.tables, application, first.into(), Policy::Reopen).report();
     assert_eq!(
-        notes_of_release_2(&world),
+        report.join(" "),
         "Service debug uses the host's network again, where all of its ports are open. Service debug has the earlier \
          value of secret key again."
     );
+    return_to_first(&mut world, Some(true)).unwrap();
+    assert!(state(&world).ends_with("debug:1"), "{}", state(&world));
 }
 
 #[test]

@@ -439,7 +439,7 @@ fn finish(
 /// Returns Docker's message, and a sentence for each route, port or secret that the rollback has brought back.
 fn completed_rollback_message(tables: &Tables, service: &Service) -> String {
     let undone = Present::new(tables, Vec::from_iter(&service.previous_spec), Policy::UndoFailure);
-    let notes = restrictions::keep(&undone, &mut [&mut service.spec.clone()]);
+    let notes = restrictions::keep(&undone, &mut vec![&mut service.spec.clone()]);
     let sentences = Vec::from_iter(notes.iter().filter(|note| !note.is_restriction()).map(ToString::to_string));
     if undone.services.is_empty() || sentences.is_empty() {
         return "rollback completed".to_owned();

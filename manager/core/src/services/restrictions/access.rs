@@ -63,11 +63,17 @@ pub(super) fn covers(all: &[AddressRange], some: &[AddressRange]) -> bool {
     all.is_empty() || (!some.is_empty() && some.iter().all(is_covered))
 }
 
-/// A route, by its address, or a published port.
+/// A way in which clients reach a service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EntryPoint {
+    /// Has the address of the route.
     Route(String),
-    Port { service: String, port: u16 },
+    Port {
+        service: String,
+        port: u16,
+    },
+    /// Has the name of a service on the host's network.
+    HostService(String),
 }
 
 impl fmt::Display for EntryPoint {
@@ -75,6 +81,7 @@ impl fmt::Display for EntryPoint {
         match self {
             Self::Route(address) => write!(f, "route {address}"),
             Self::Port { service, port } => write!(f, "port {port} of service {service}"),
+            Self::HostService(name) => write!(f, "service {name} on the host's network"),
         }
     }
 }
