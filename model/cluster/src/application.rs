@@ -84,6 +84,10 @@ pub struct Application {
     /// The jobs whose work a restore or a promotion may have undone. The next deployment runs them again.
     #[added]
     pub undone_jobs: BTreeSet<crate::id::ServiceId>,
+    /// The services as they last ran in a release that had succeeded, including updates of single services. It says who has
+    /// access after a rollback, as long as the current release has never succeeded.
+    #[added]
+    pub last_successful_state: Option<Arc<ApplicationSpec>>,
 }
 
 impl Application {
@@ -110,6 +114,7 @@ impl Application {
             registry_logins: Vec::new(),
             unavailable_services: BTreeSet::new(),
             undone_jobs: BTreeSet::new(),
+            last_successful_state: None,
             host_names: HostNames::PerTask,
         }
     }

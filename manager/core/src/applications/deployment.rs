@@ -463,11 +463,12 @@ pub(super) fn start_release(
         rollout: Some(rollout),
         removal: None,
         unavailable_services: BTreeSet::new(),
+        last_successful_state: last_successful_state(before, application),
         ..changed.clone()
     })?;
 
     let last_good = earlier.iter().rfind(|release| release.state == ReleaseState::Succeeded).map(|good| good.number);
-    // This release says who has access after a rollback.
+    // Once the services are removed, only this release says who has access after a rollback.
     let last_success = earlier.iter().rfind(|release| release.has_ever_succeeded()).map(|release| release.number);
     let old = &earlier[..earlier.len().saturating_sub(RELEASES_MAX - 1)];
     for release in
@@ -478,6 +479,17 @@ pub(super) fn start_release(
         owned_images::forget(draft, application.id, &release.spec)?;
     }
     Ok(())
+}
+
+/// Returns the value of [`Application::last_successful_state`] for the time after the current release.
+fn last_successful_state(tables: &Tables, application: &Application) -> Option<Arc<ApplicationSpec>> {
+    match release(tables, application, application.current) {
+        Some(current) if current.has_ever_succeeded() => {
+            let state = services::snapshot(tables, application, &[&current.spec]);
+            (!state.services.is_empty()).then(|| Arc::new(state))
+        }
+        _ => application.last_successful_state.clone(),
+    }
 }
 
 /// Fails the current release if it is on probation and does not work, so that a failed hotfix goes further back. Returns

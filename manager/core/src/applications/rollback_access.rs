@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_model::application::ApplicationSpec;
-use skep_model::{Application, Release, Service, ServiceSpec};
-use skep_tables::Tables;
+use skep_model::application::{ApplicationSpec, ReleaseReason};
+use skep_model::{Application, Release, Service, ServiceSpec, TaskState};
+use skep_tables::{Key, Tables};
 
-use crate::queries::releases::{releases, services_of};
+use crate::queries::releases::{release, releases, services_of};
 use crate::services::restrictions::{self, AccessNote, Policy, Present};
 
 /// The version to which a rollback returns.
@@ -60,11 +60,7 @@ impl RestrictedSpec {
 
         let last_success = successful.first();
         if let Some(last) = last_success {
-            // Unlike the release, its fallback includes later updates of single services.
-            let fallback = application.rollout.as_ref().and_then(|rollout| rollout.fallback.as_ref());
-            let spec = fallback
-                .filter(|fallback| fallback.release >= last.number)
-                .map_or(&last.spec, |fallback| &fallback.spec);
+            let spec = application.last_successful_state.as_ref().unwrap_or(&last.spec);
             restricted.add(&Present { tables, services: services(spec), history, policy });
         }
 
@@ -73,20 +69,25 @@ impl RestrictedSpec {
             for failed in all.iter().filter(|release| last_success.is_none_or(|last| release.number > last.number)) {
                 restricted.add(&Present::new(tables, services(&failed.spec), Policy::UndoFailure));
             }
-        } else {
+        } else if !is_leaving_older_rollback(tables, application, target) {
             let mut running = Vec::from_iter(running.into_iter().cloned());
-            if let Some(failed) = target.failed_service.filter(|&name| target.spec.service(name).is_none()) {
-                restricted.remove_login_service(&mut running, failed);
-            }
+            restricted.remove_broken_checks(tables, target, &mut running);
             restricted.add(&Present::new(tables, running.iter().collect(), Policy::UndoFailure));
         }
         restricted
     }
 
-    /// Removes the checks by the new service `failed` from `running`. They would lock out everybody.
-    fn remove_login_service(&mut self, running: &mut [ServiceSpec], failed: &str) {
+    /// Removes the checks by new login services that do not work from `running`. They would lock out everybody.
+    fn remove_broken_checks(&mut self, tables: &Tables, target: RollbackTarget<'_>, running: &mut [ServiceSpec]) {
+        let checks =
+            self.spec.services.iter().flat_map(|service| &service.spec.routes).flat_map(|route| &route.forward_auth);
+        let needed = BTreeSet::from_iter(checks.map(|check| check.service.as_str()));
+        let is_broken = |name: &str| target.failed_service == Some(name) || !has_running_task(tables, name);
+
         for route in running.iter_mut().flat_map(|spec| &mut spec.routes) {
-            if let Some(check) = route.forward_auth.take_if(|check| check.service == failed) {
+            let is_new = |name: &str| target.spec.service(name).is_none() && !needed.contains(name);
+            if let Some(check) = route.forward_auth.take_if(|check| is_new(&check.service) && is_broken(&check.service))
+            {
                 self.notes.push(AccessNote::LoginServiceRemoved { route: route.address(), service: check.service });
             }
         }
@@ -172,6 +173,18 @@ impl RestrictedSpec {
     fn command(&self, option: &str) -> String {
         format!("skep rollback -p {} {option} {}", self.application, self.number)
     }
+}
+
+/// Returns whether the current release is a rollback to a release before `target`. Its restrictions are then old ones,
+/// which the team has lifted since.
+fn is_leaving_older_rollback(tables: &Tables, application: &Application, target: RollbackTarget<'_>) -> bool {
+    let current = release(tables, application, application.current);
+    current.is_some_and(|current| matches!(current.reason, ReleaseReason::Rollback(to) if to < target.number))
+}
+
+fn has_running_task(tables: &Tables, service: &str) -> bool {
+    let Some(service) = tables.services.by_name(service) else { return false };
+    tables.tasks.find(Key::Service(service.id)).any(|task| task.status.state == TaskState::Running)
 }
 
 fn services(spec: &ApplicationSpec) -> Vec<&ServiceSpec> {

@@ -241,6 +241,7 @@ fn end(
             None
         }
         RolloutResult::Succeeded => {
+            ended.last_successful_state = None;
             start_probation(draft, &mut ended, rollout);
             None
         }

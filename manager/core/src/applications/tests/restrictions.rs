@@ -184,7 +184,10 @@ fn rollback_admits_no_revoked_user_and_none_that_a_failed_release_has_added() {
                 "{values:?}: {cause:?}"
             );
             if cause == Cause::FailedRollout {
-                assert_eq!(notes_of_release_2(&world).contains("admits its earlier users again"), early != late);
+                assert_eq!(
+                    notes_of_release_2(&world).contains("has the login of the restored version again"),
+                    early != late
+                );
             }
             restore_access(&mut world);
             assert!(has_users(&world, values[0]));
@@ -274,8 +277,8 @@ fn failed_rollout_names_the_routes_ports_and_secrets_that_are_back() {
         assert_eq!(spec_of_api(&world).routes, [open_route()]);
         assert_eq!(
             notes_of_release_2(&world),
-            "The route shop.test is served again. The port 8000 of service api is open again. Service api has the \
-             earlier value of secret key again."
+            "The port 8000 of service api is open again. The route shop.test is served again, to everybody. Service api \
+             has the earlier value of secret key again."
         );
     }
 }
@@ -339,6 +342,49 @@ fn release_that_was_left_failed_does_not_decide_who_has_access() {
     }
 }
 
+fn up_without_rollback(world: &mut World, services: Vec<ServiceSpec>) {
+    let mut deployment = deployment(world, services);
+    deployment.options.no_rollback = true;
+    submit(world, deployment).unwrap();
+    finish(world);
+}
+
+#[test]
+fn restriction_from_a_service_update_outlasts_failed_releases() {
+    let mut world = cluster_with(api("1", vec![open_route()]));
+    change_api(&mut world, ServiceChange::Spec(Box::new(api("1", vec![office_route("")]))));
+    up_without_rollback(&mut world, vec![api("bad", vec![open_route()])]);
+    up_without_rollback(&mut world, vec![api("bad", vec![])]);
+    return_to_first(&mut world, None).unwrap();
+    assert_eq!(spec_of_api(&world).routes, [office_route("")]);
+}
+
+#[test]
+fn failed_rollback_leaves_none_of_its_restrictions() {
+    let mut world = cluster_with(api("1", vec![office_route("")]));
+    up(&mut world, vec![api("2", vec![open_route()])]);
+    // As after a migration that the first release cannot read.
+    world.on_start = |task| {
+        task.status.listening_ports = [80].into();
+        if task.spec.container.image == "1" {
+            task.status.state = TaskState::Failed;
+        }
+    };
+    return_to_first(&mut world, None).unwrap();
+    assert!(state(&world).starts_with("at 2;"), "{}", state(&world));
+    assert_eq!(spec_of_api(&world).routes, [open_route()]);
+}
+
+#[test]
+fn rollback_says_that_an_open_route_replaces_a_restricted_one() {
+    let mut world = cluster_with(api("1", routes("a.test:80")));
+    up(&mut world, vec![api("2", routes("b.test:80 10.0.0.1"))]);
+    let application = world.tables.applications.by_name("shop").unwrap();
+    let first = release(&world.tables, application, 1).unwrap();
+    let report = RestrictedSpec::new(&world.tables, application, first.into(), Policy::Reopen).report();
+    assert_eq!(report, ["The route a.test is served again, to everybody."]);
+}
+
 #[test]
 fn reopened_routes_and_ports_have_their_last_restrictions() {
     let spec = |image, routed, published| with_ports(api(image, routes(routed)), published);
@@ -398,13 +444,21 @@ fn removed_service_on_the_host_network_only_returns_on_request() {
 
 #[test]
 fn login_service_that_has_never_worked_is_rolled_back() {
-    let mut world = cluster_with(api("1", vec![open_route()]));
     let forward_auth = Some(ForwardAuth { service: "login".into(), port: 80, ..ForwardAuth::default() });
     let routes = vec![Route { forward_auth, ..open_route() }];
-    up(&mut world, vec![with_route(service("login", "bad"), "login.test:80"), api("1", routes)]);
-    assert!(state(&world).starts_with("at 1;"), "{}", state(&world));
-    assert_eq!(spec_of_api(&world).routes, [open_route()]);
-    assert_eq!(notes_of_release_2(&world), "The route shop.test no longer has the login of service login.");
+    for (image, is_automatic) in [("1", true), ("bad", true), ("1", false)] {
+        let mut world = cluster_with(api("1", vec![open_route()]));
+        let services = vec![with_route(service("login", "bad"), "login.test:80"), api(image, routes.clone())];
+        if is_automatic {
+            up(&mut world, services);
+            assert!(state(&world).starts_with("at 1;"), "{}", state(&world));
+            assert_eq!(notes_of_release_2(&world), "The route shop.test no longer has the login of service login.");
+        } else {
+            up_without_rollback(&mut world, services);
+            return_to_first(&mut world, None).unwrap();
+        }
+        assert_eq!(spec_of_api(&world).routes, [open_route()]);
+    }
 }
 
 #[test]

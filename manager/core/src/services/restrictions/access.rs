@@ -97,10 +97,12 @@ pub enum AccessNote {
     /// The rollback removes this address while another one stays closed. The service may have moved between the two.
     Lost(EntryPoint),
     Reopened(EntryPoint),
+    /// Has the address of a reopened route without a login or a list of addresses.
+    ReopenedToAll(String),
     /// Has the address of the route.
     LoginRestored(String),
     AddressesRestored(EntryPoint),
-    /// The failed release has added this service to check the logins of a route, and the service has never worked.
+    /// The failed release has added this service to check the logins of a route, and the service does not work.
     LoginServiceRemoved {
         route: String,
         service: String,
@@ -145,8 +147,9 @@ impl fmt::Display for AccessNote {
             Self::StaysClosed(entry) | Self::DatabaseStaysClosed(entry) => write!(f, "The {entry} stays closed."),
             Self::Lost(entry) => write!(f, "The {entry} is no longer served."),
             Self::Reopened(entry @ EntryPoint::Route(_)) => write!(f, "The {entry} is served again."),
+            Self::ReopenedToAll(route) => write!(f, "The route {route} is served again, to everybody."),
             Self::Reopened(entry) => write!(f, "The {entry} is open again."),
-            Self::LoginRestored(route) => write!(f, "The route {route} admits its earlier users again."),
+            Self::LoginRestored(route) => write!(f, "The route {route} has the login of the restored version again."),
             Self::LoginServiceRemoved { route, service } => {
                 write!(f, "The route {route} no longer has the login of service {service}.")
             }

@@ -60,6 +60,12 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut [&mut ServiceSpec]) 
     for new in last_routes {
         notes.extend(add_narrower_route(present, earlier, new));
     }
+
+    for route in earlier.iter().flat_map(|spec| &spec.routes).filter(|route| !route.is_restricted()) {
+        if let Some(note) = notes.iter_mut().find(|note| **note == AccessNote::Reopened(entry_point(route))) {
+            *note = AccessNote::ReopenedToAll(route.address());
+        }
+    }
     notes
 }
 
