@@ -21,8 +21,8 @@ const SOCKET: &str = "/run/skep/skep.sock";
 /// Log of a daemon that was started without systemd.
 const LOG: &str = "/var/log/skep.log";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for a restart under systemd, whose own limit is turned off. It exceeds the 3 minutes of an upgrade's installer, so
-/// that only one of the two returns to the previous binary.
+/// Maximum time for a `systemctl` command. The unit has no start timeout. During `skep upgrade`, the installer restores the
+/// previous binary after 3 minutes. This timeout is longer, so that `setup` does not restore it at the same time.
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(240);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);

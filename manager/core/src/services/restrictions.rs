@@ -13,8 +13,8 @@ use skep_tables::Tables;
 
 pub use self::access::{AccessNote, EntryPoint, Policy, Present};
 
-/// Adds the present restrictions to the `earlier` specs, and drops those of services that must not return. Returns what the
-/// user should know about the result.
+/// Adds the present restrictions to the `earlier` specs, and returns notes for the user. With [`Policy::KeepClosed`], also
+/// drops the specs of removed services that use the host's network.
 pub fn keep(present: &Present<'_>, earlier: &mut Vec<&mut ServiceSpec>) -> Vec<AccessNote> {
     let mut notes = Vec::new();
     for spec in earlier.extract_if(.., |spec| stays_removed(present, spec)) {

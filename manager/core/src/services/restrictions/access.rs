@@ -13,12 +13,12 @@ pub enum Policy {
     KeepClosed,
     /// The present logins and address lists stay. Removed routes and ports return, but not the public port of a database.
     Reopen,
-    /// Like `Reopen`, after an update that never succeeded. It may come from the wrong file, so its logins and address
-    /// lists only stay if they admit nobody new.
+    /// Like `Reopen`, for an update that never succeeded. Such an update may come from the wrong Compose file, so its logins
+    /// and address lists only stay if they add no user and no address.
     UndoFailure,
 }
 
-/// The version that a rollback leaves.
+/// The current services, whose restrictions a rollback keeps.
 #[derive(Debug)]
 pub struct Present<'a> {
     pub tables: &'a Tables,
@@ -43,7 +43,8 @@ impl<'a> Present<'a> {
         self.services.iter().copied().find(|spec| spec.name == name)
     }
 
-    /// Returns the addresses that both lists allow. If there are none, returns the list that last succeeded.
+    /// Returns the addresses that both lists allow. Without common addresses, returns `new` if its update has
+    /// succeeded, and otherwise `old`.
     pub(super) fn common_addresses(&self, old: &[AddressRange], new: &[AddressRange]) -> Vec<AddressRange> {
         if covers(new, old) {
             return old.to_vec();

@@ -69,7 +69,7 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut [&mut ServiceSpec]) 
     notes
 }
 
-/// Returns the routes that show pages now, and the last version of those that have been removed.
+/// Returns the present routes and the last version of each removed route, without redirects.
 fn last_routes<'a>(present: &Present<'a>) -> Vec<&'a Route> {
     let mut found: Vec<&Route> = Vec::new();
     for services in std::iter::once(&present.services).chain(&present.history) {
