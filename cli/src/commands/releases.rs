@@ -106,13 +106,13 @@ pub(crate) struct RollbackArgs {
     /// Number of the release [default: the last successful one before the current one]
     #[arg(value_name = "NUMBER")]
     release: Option<u64>,
-    /// Go on even if a service would no longer mount its data
+    /// Go on even if a service would no longer mount its data, or the application would go offline
     #[arg(short, long)]
     yes: bool,
-    /// Restore the routes and ports that were removed since that release
+    /// Restore the routes and ports that were removed, or scaled to 0 replicas, since that release
     #[arg(long, group = "access")]
     reopen: bool,
-    /// Leave out the routes and ports that were removed since that release
+    /// Keep those routes and ports closed
     #[arg(long, group = "access")]
     keep_closed: bool,
     /// Restore routes and ports exactly as they were, with their older logins and wider address lists

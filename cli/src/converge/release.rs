@@ -153,7 +153,7 @@ fn describe_failure(application: &Application, number: u64, failure: &ReleaseFai
     } else if *current < number {
         format!("{name} runs release {current} again. Volumes keep their current data.")
     } else if has_good_release {
-        format!("The services stay as they are. 'skep rollback -p {name}' returns to the last good release.")
+        format!("The release was not rolled back. 'skep rollback -p {name}' returns to the last good release.")
     } else {
         "There is no earlier release to return to. Fix the cause, and run 'skep up' again.".to_owned()
     };

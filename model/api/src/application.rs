@@ -151,7 +151,7 @@ pub struct RollbackRequest {
     /// The number of the release. Default: the last successful one before the current one.
     pub to: Option<u64>,
     pub options: RolloutOptions,
-    /// Whether the rollback may take a volume with data from a service.
+    /// Whether the rollback may take a volume with data from a service, or remove the last route or port.
     pub accepts_risks: bool,
     /// Whether to restore the release's logins, allowed addresses, routes and ports even if they admit more clients.
     pub restores_access: bool,

@@ -323,7 +323,7 @@ pub struct ReleaseFailure {
     /// The number of the release to which the cluster has returned after the release had already
     /// succeeded. No client has seen such a rollback.
     pub late_rollback_to: Option<u64>,
-    /// A sentence for each access restriction that the rollback has kept, and each route, port or secret that is back.
+    /// A sentence for each effect that the rollback has on who has access.
     #[added]
     pub access_notes: Vec<String>,
     /// Whether the release had succeeded before it failed.

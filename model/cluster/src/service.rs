@@ -200,6 +200,21 @@ pub struct UpdateStatus {
     pub message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<UpdateObstacle>,
+    /// A sentence for each effect that an automatic rollback has on who has access.
+    #[added]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub access_notes: Vec<String>,
+}
+
+impl UpdateStatus {
+    /// Returns the message, followed by the notes about access.
+    #[must_use]
+    pub fn full_message(&self) -> String {
+        if self.access_notes.is_empty() {
+            return self.message.clone();
+        }
+        format!("{}. {}", self.message, self.access_notes.join(" "))
+    }
 }
 
 /// A reason why an update has not replaced all tasks that its [`UpdateState`] does not show.

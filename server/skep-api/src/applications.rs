@@ -479,7 +479,8 @@ fn access_warnings(before: &Tables, rollback: &Release, request: &api::RollbackR
     let ReleaseReason::Rollback(number) = rollback.reason else { return Vec::new() };
     let Some(application) = before.applications.get(rollback.application) else { return Vec::new() };
     let Some(target) = applications::release(before, application, number) else { return Vec::new() };
-    let policy = if request.reopens == Some(true) { Policy::Reopen } else { Policy::KeepClosed };
+    let policy =
+        if request.restores_access || request.reopens == Some(true) { Policy::Reopen } else { Policy::KeepClosed };
     let restricted = applications::RestrictedSpec::new(before, application, target.into(), policy);
     if request.restores_access { restricted.report_restored_access() } else { restricted.report() }
 }

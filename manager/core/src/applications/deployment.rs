@@ -345,6 +345,10 @@ pub(crate) fn roll_back(
             return Err(ControlError::invalid(format!("nothing was changed, because {question}")));
         }
         restricted.check(tables, application).map_err(ControlError::invalid)?;
+        // The question about closed routes has already named the addresses that go away.
+        if !options.accepts_risks && restricted.question().is_none() {
+            restricted.check_reachable().map_err(ControlError::invalid)?;
+        }
         return_to(draft, application, &restricted.spec)?
     };
     if !options.accepts_risks {

@@ -8,7 +8,7 @@ use skep_model::{Application, Release, Service, ServiceSpec, TaskState};
 use skep_tables::{Key, Tables};
 
 use crate::queries::releases::{release, releases, services_of};
-use crate::services::restrictions::{self, AccessNote, Policy, Present};
+use crate::services::restrictions::{self, AccessNote, EntryPoint, Policy, Present};
 
 /// The version to which a rollback returns.
 #[derive(Clone, Copy, Debug)]
@@ -102,33 +102,48 @@ impl RestrictedSpec {
         self.notes.dedup();
     }
 
-    /// Returns whether an old address stays closed while a new one is removed, which may leave a service unreachable.
-    pub(super) fn loses_address(&self) -> bool {
-        self.notes.iter().any(|note| matches!(note, AccessNote::Lost(_)))
+    /// Returns the routes and ports of the release that stay closed, as a list in a sentence.
+    fn closed(&self) -> Option<String> {
+        list(
+            self.notes
+                .iter()
+                .filter_map(|note| if let AccessNote::StaysClosed(entry) = note { Some(entry) } else { None }),
+        )
+    }
+
+    /// Returns the working routes and ports that the rollback removes, as a list in a sentence.
+    fn lost(&self) -> Option<String> {
+        list(self.notes.iter().filter_map(|note| if let AccessNote::Lost(entry) = note { Some(entry) } else { None }))
+    }
+
+    /// Returns whether an old address stays closed while a new one is removed. A service may have moved between the two.
+    pub(super) fn may_have_moved(&self) -> bool {
+        self.closed().is_some() && self.lost().is_some()
     }
 
     /// Returns the question for the user if the release has routes or ports that are closed now.
     pub(super) fn question(&self) -> Option<String> {
-        let mut closed = Vec::new();
-        let mut lost = Vec::new();
-        for note in &self.notes {
-            match note {
-                AccessNote::StaysClosed(entry) => closed.push(format!("the {entry}")),
-                AccessNote::Lost(entry) => lost.push(format!("the {entry}")),
-                _ => {}
-            }
-        }
-        if closed.is_empty() {
-            return None;
-        }
-        let loss = if lost.is_empty() { String::new() } else { format!(", which also removes {}", lost.join(", ")) };
+        let closed = self.closed()?;
+        let loss = self.lost().map(|lost| format!(", which also removes {lost}")).unwrap_or_default();
         Some(format!(
-            "release {} has what was removed, renamed or moved to another service since: {}. To get that back, run '{}'. \
-             To go without it, run '{}'{loss}",
+            "release {} would reopen what was closed or moved since: {closed}. To reopen it, run '{}'. To keep it \
+             closed, run '{}'{loss}",
             self.number,
-            closed.join(", "),
             self.command("--reopen"),
             self.command("--keep-closed")
+        ))
+    }
+
+    /// Fails if the rollback removes the last route or port of the application.
+    pub(super) fn check_reachable(&self) -> Result<(), String> {
+        let is_reachable = services(&self.spec).into_iter().any(restrictions::is_reachable);
+        let Some(lost) = self.lost().filter(|_| !is_reachable) else { return Ok(()) };
+        Err(format!(
+            "nothing was changed, because {} would go offline: release {} does not serve {lost}, or any other address. \
+             If you mean it, run '{}'",
+            self.application,
+            self.number,
+            self.command("--yes")
         ))
     }
 
@@ -163,16 +178,21 @@ impl RestrictedSpec {
         sentences
     }
 
-    /// Returns the sentences for the user after a rollback with `--restore-access`.
+    /// Returns the sentences for the user after a rollback with `--restore-access`. The policy must be [`Policy::Reopen`].
     #[must_use]
     pub fn report_restored_access(&self) -> Vec<String> {
-        let notes = BTreeSet::from_iter(self.notes.iter().filter_map(AccessNote::without_restriction));
+        let notes = BTreeSet::from_iter(self.notes.iter().map(AccessNote::without_restriction));
         notes.iter().map(ToString::to_string).collect()
     }
 
     fn command(&self, option: &str) -> String {
         format!("skep rollback -p {} {option} {}", self.application, self.number)
     }
+}
+
+fn list<'a>(entries: impl Iterator<Item = &'a EntryPoint>) -> Option<String> {
+    let names = Vec::from_iter(entries.map(|entry| format!("the {entry}")));
+    (!names.is_empty()).then(|| names.join(", "))
 }
 
 /// Returns whether the current release is a rollback to a release before `target`. Its restrictions are then old ones,

@@ -246,6 +246,8 @@ fn end(
             None
         }
         RolloutResult::Failed(mut failure) => {
+            // If the whole application is rolled back, its report replaces these notes.
+            failure.access_notes = notes_of_services(draft.tables(), application);
             if let Some(fallback) = rollout.fallback.as_ref().filter(|_| rollout.undoes.is_none()) {
                 start_rollback(draft, &mut ended, number, &mut failure, fallback, rollout.timeout);
                 announce_rollback(draft, &ended, number, &failure, fallback.release)?;
@@ -258,6 +260,12 @@ fn end(
     };
     record_result(draft, application, number, failure)?;
     draft.put(ended)
+}
+
+/// Returns the notes about access of the services that have rolled themselves back.
+fn notes_of_services(tables: &Tables, application: &Application) -> Vec<String> {
+    let rolled_back = services_of(tables, application).filter(|service| has_rolled_itself_back(application, service));
+    rolled_back.flat_map(|service| &service.update_status).flat_map(|status| status.access_notes.clone()).collect()
 }
 
 /// Stores the result of release `number`. If it has already failed, `failure` is that of its rollback.
@@ -304,7 +312,7 @@ fn start_rollback(
     let stored = draft.tables().applications.get(application.id).map_or(&*application, AsRef::as_ref);
     let restricted = RestrictedSpec::new(draft.tables(), stored, target, Policy::KeepClosed);
     // Only the user knows whether a service has moved, or whether its old address must stay closed.
-    if restricted.loses_address() {
+    if restricted.may_have_moved() {
         failure.rollback_error = restricted.question();
         return;
     }

@@ -215,7 +215,7 @@ pub(super) fn result_of_update(tables: &Tables, id: OperationId) -> Option<Opera
         UpdateState::Paused
         | UpdateState::RollbackStarted
         | UpdateState::RollbackPaused
-        | UpdateState::RollbackCompleted => Some(Failed(status.message.clone())),
+        | UpdateState::RollbackCompleted => Some(Failed(status.full_message())),
     }
 }
 

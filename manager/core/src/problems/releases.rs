@@ -7,6 +7,8 @@ use skep_model::problem::{Problem, ProblemKey, ProblemKind, ProblemSubject};
 use skep_model::{Application, Timestamp};
 use skep_tables::{Key, Tables};
 
+use crate::services::orchestrator::describe_rollback;
+
 /// How long a rollback that no client has seen counts as a problem, unless another release follows.
 const VISIBLE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
@@ -38,6 +40,18 @@ pub(crate) fn rollback(application: &Application, number: u64, to: u64, failure:
     }
 }
 
+/// Returns the rollbacks of single services that have changed who has access.
+pub(super) fn notable_service_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for service in tables.services.iter().filter(|service| !service.removed && !tables.is_temporary(service.owner)) {
+        let Some(status) = &service.update_status else { continue };
+        if !status.access_notes.is_empty() && now.since(status.started_at) < VISIBLE_PERIOD {
+            problems.push(describe_rollback(service, service.meta.spec_version));
+        }
+    }
+    problems
+}
+
 /// Returns the rollbacks that happened after `skep up` had reported success, or have changed who has access.
 pub(super) fn notable_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -45,7 +59,8 @@ pub(super) fn notable_rollbacks(tables: &Tables, now: Timestamp) -> Vec<Problem>
         let releases = || tables.releases.find(Key::Owner(application.owner()));
         for release in releases() {
             let ReleaseState::Failed(failure) = &release.state else { continue };
-            if failure.late_rollback_to.is_none() && failure.access_notes.is_empty() {
+            let has_changed_access = application.current != release.number && !failure.access_notes.is_empty();
+            if failure.late_rollback_to.is_none() && !has_changed_access {
                 continue;
             }
             let to = failure.late_rollback_to.unwrap_or(application.current);

@@ -42,8 +42,9 @@ use crate::managed_volumes::holds::Holds;
 use crate::plan::wakeup::NextWakeup;
 
 pub use planner::Planner;
+pub(crate) use planner::describe_rollback;
 pub(crate) use reaper::CRASHES_MAX;
-pub(crate) use updater::{roll_back, start_rollback, start_update};
+pub(crate) use updater::{resume_rollback, roll_back, start_update};
 
 /// Generates the ids of new tasks. Tests use a fixed sequence to make runs repeatable.
 pub type TaskIdGenerator<'a> = &'a mut dyn FnMut() -> TaskId;

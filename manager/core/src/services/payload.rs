@@ -239,6 +239,7 @@ mod tests {
                     completed_at: None,
                     message: String::new(),
                     obstacle: None,
+                    access_notes: Vec::new(),
                 }),
                 job_status: None,
                 removed: false,

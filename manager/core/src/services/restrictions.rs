@@ -11,6 +11,7 @@ use skep_model::service::UpdateState;
 use skep_model::{SecretId, Service, ServiceSpec};
 use skep_tables::Tables;
 
+use self::access::is_scaled_to_zero;
 pub use self::access::{AccessNote, EntryPoint, Policy, Present};
 
 /// Adds the present restrictions to the `earlier` specs, and returns notes for the user. With [`Policy::KeepClosed`], also
@@ -24,21 +25,23 @@ pub fn keep(present: &Present<'_>, earlier: &mut Vec<&mut ServiceSpec>) -> Vec<A
     notes.extend(routes::restrict(present, earlier));
     for spec in earlier.iter_mut() {
         notes.extend(ports::restrict(present, spec));
+        notes.extend(restrict_replicas(present, spec));
         notes.extend(other_notes(present, spec));
     }
 
-    if notes.iter().any(|note| matches!(note, AccessNote::StaysClosed(_))) {
-        notes.extend(routes::lost(present, earlier));
-        notes.extend(ports::lost(present, earlier));
-        for new in present.services.iter().filter(|spec| listens_on_host(spec)) {
-            if earlier.iter().all(|old| old.name != new.name) {
-                notes.push(AccessNote::Lost(EntryPoint::HostService(new.name.clone())));
-            }
-        }
+    // Nobody depends on the new addresses of an update that has never worked.
+    if present.has_succeeded() {
+        notes.extend(lost(present, earlier).into_iter().map(AccessNote::Lost));
     }
     notes.sort();
     notes.dedup();
     notes
+}
+
+/// Returns whether a service runs, and has a route or a port.
+#[must_use]
+pub fn is_reachable(spec: &ServiceSpec) -> bool {
+    !is_scaled_to_zero(spec) && (routes::has_pages(spec) || spec.ports().next().is_some() || listens_on_host(spec))
 }
 
 /// Returns the previous spec of a service with its present restrictions, and the notes for the user. As in Docker, removed
@@ -61,6 +64,36 @@ fn listens_on_host(spec: &ServiceSpec) -> bool {
 /// Returns whether a removed service must be left out, because there is no other way to keep its ports closed.
 fn stays_removed(present: &Present<'_>, earlier: &ServiceSpec) -> bool {
     present.policy == Policy::KeepClosed && listens_on_host(earlier) && present.service(&earlier.name).is_none()
+}
+
+/// Treats a service without replicas as closed, because its tasks would open its routes and ports again.
+fn restrict_replicas(present: &Present<'_>, earlier: &mut ServiceSpec) -> Option<AccessNote> {
+    let current = present.service(&earlier.name)?;
+    if !is_scaled_to_zero(current) || !is_reachable(earlier) {
+        return None;
+    }
+    let entry = EntryPoint::ScaledService(earlier.name.clone());
+    if present.policy != Policy::KeepClosed {
+        return Some(AccessNote::Reopened(entry));
+    }
+    earlier.mode = current.mode;
+    earlier.autoscale = None;
+    Some(AccessNote::StaysClosed(entry))
+}
+
+/// Returns the addresses that the present services serve, and the `restored` ones do not.
+fn lost(present: &Present<'_>, restored: &[&mut ServiceSpec]) -> Vec<EntryPoint> {
+    let running = Vec::from_iter(present.services.iter().copied().filter(|spec| !is_scaled_to_zero(spec)));
+    let restored = Vec::from_iter(restored.iter().map(|spec| &**spec).filter(|spec| !is_scaled_to_zero(spec)));
+
+    let mut lost = routes::lost(&running, &restored);
+    lost.extend(ports::lost(&running, &restored));
+    for new in running.iter().filter(|spec| listens_on_host(spec)) {
+        if restored.iter().all(|old| old.name != new.name) {
+            lost.push(EntryPoint::HostService(new.name.clone()));
+        }
+    }
+    lost
 }
 
 /// Names the other settings that can let someone in. These always return, because the earlier program may need them.

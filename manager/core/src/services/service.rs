@@ -20,7 +20,7 @@ use crate::managed_volumes::{Catalog, mounts};
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 use crate::routes;
 use crate::services::allocator::endpoint;
-use crate::services::orchestrator::{roll_back, start_rollback, start_update};
+use crate::services::orchestrator::{resume_rollback, roll_back, start_update};
 use crate::services::references::{check_references, check_rollback};
 
 /// Length of a generated service name: the first characters of the service's id.
@@ -267,7 +267,7 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
         // An update with the same spec resumes a paused update, like in Docker.
         match state {
             Some(UpdateState::Paused) => start_update(service, now),
-            Some(UpdateState::RollbackPaused) => start_rollback(service, now, "rollback resumed"),
+            Some(UpdateState::RollbackPaused) => resume_rollback(service, now),
             Some(UpdateState::Updating | UpdateState::RollbackStarted) | None => {}
             // Clear the status of the last, completed update. Otherwise, clients would mistake it
             // for the result of the current request.
@@ -298,6 +298,11 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
         // The task template is unchanged. Reuse the old `Arc`, which existing tasks share, so that
         // the orchestrator can compare templates by pointer.
         spec.task_template = before.task_template.clone();
+        if let Some(status) = &mut service.update_status
+            && (spec.routes != before.routes || spec.ports().ne(before.ports()))
+        {
+            status.access_notes.clear();
+        }
         // An update that is in progress or paused keeps its state.
         if !matches!(state, Some(state) if state.is_in_progress() || state.is_paused()) {
             service.update_status = None;

@@ -382,7 +382,7 @@ fn rollback_says_that_an_open_route_replaces_a_restricted_one() {
     let application = world.tables.applications.by_name("shop").unwrap();
     let first = release(&world.tables, application, 1).unwrap();
     let report = RestrictedSpec::new(&world.tables, application, first.into(), Policy::Reopen).report();
-    assert_eq!(report, ["The route a.test is served again, to everybody."]);
+    assert_eq!(report, ["The route b.test is no longer served.", "The route a.test is served again, to everybody."]);
 }
 
 #[test]
@@ -579,11 +579,112 @@ fn rollback_of_a_single_service_keeps_the_allowed_addresses() {
     }
 }
 
+/// Returns a version of `api` that fails, and whose failure action is `rollback`.
+fn rolling_itself_back(routes: Vec<Route>) -> ServiceSpec {
+    let update_config = Some(UpdateConfig { failure_action: FailureAction::Rollback, ..UpdateConfig::default() });
+    ServiceSpec { update_config, ..api("bad", routes) }
+}
+
+fn update_message(world: &World) -> String {
+    world.tables.services.by_name("api").unwrap().update_status.as_ref().unwrap().full_message()
+}
+
 #[test]
 fn rollback_of_a_single_service_restores_a_port_as_in_docker_and_says_so() {
     let mut world = cluster_with(with_ports(api("1", vec![]), "8000:80"));
-    change_api(&mut world, ServiceChange::Spec(Box::new(api("2", vec![]))));
-    change_api(&mut world, ServiceChange::RollBack);
-    let status = world.tables.services.by_name("api").unwrap().update_status.clone().unwrap();
-    assert_eq!(status.message, "rollback completed. The port 8000 of service api is open again.");
+    change_api(&mut world, ServiceChange::Spec(Box::new(rolling_itself_back(vec![]))));
+    let message = update_message(&world);
+    assert!(message.starts_with("rollback completed. The port 8000 of service api is open again."), "{message}");
+}
+
+#[test]
+fn service_that_rolls_itself_back_reports_the_list_that_it_keeps() {
+    const KEPT: &str = "The route shop.test keeps its newer restriction of addresses.";
+    for is_release in [false, true] {
+        let mut world = cluster_with(api("1", vec![open_route()]));
+        let wrong_list = rolling_itself_back(vec![office_route("")]);
+        if is_release {
+            up_without_rollback(&mut world, vec![wrong_list]);
+            watch(&mut world, 60);
+            assert!(notes_of_release_2(&world).starts_with(KEPT), "{}", notes_of_release_2(&world));
+        } else {
+            change_api(&mut world, ServiceChange::Spec(Box::new(wrong_list)));
+        }
+        assert!(update_message(&world).contains(KEPT), "{}", update_message(&world));
+        assert_eq!(reported(&world).matches(KEPT).count(), 1, "{}", reported(&world));
+
+        change_api(&mut world, ServiceChange::Spec(Box::new(api("1", vec![open_route()]))));
+        assert_eq!(reported(&world), "");
+    }
+}
+
+fn scaled_to_zero(spec: ServiceSpec) -> ServiceSpec {
+    ServiceSpec { mode: ServiceMode::Replicated { replicas: 0 }, ..spec }
+}
+
+fn is_running(world: &World, name: &str) -> bool {
+    crate::problems::task_counts(&world.tables, world.tables.services.by_name(name).unwrap()).running > 0
+}
+
+#[test]
+fn service_that_was_closed_with_zero_replicas_only_starts_on_request() {
+    let worker = service("worker", "1");
+    let admin = service("admin", "1");
+    for admin in [with_ports(admin.clone(), "8000:80"), with_route(admin, "admin.test:80")] {
+        for image in ["2", "dies-after-8"] {
+            let mut world = listening_cluster();
+            up(&mut world, vec![api("1", vec![]), admin.clone(), worker.clone()]);
+            up(&mut world, vec![api(image, vec![]), scaled_to_zero(admin.clone()), scaled_to_zero(worker.clone())]);
+            watch(&mut world, 120);
+            if image == "2" {
+                let question = return_to_first(&mut world, None).unwrap_err().message;
+                assert!(question.contains("service admin") && !question.contains("worker"), "{question}");
+                return_to_first(&mut world, Some(false)).unwrap();
+            } else {
+                let report = reported(&world);
+                assert!(report.contains("Service admin stays at 0 replicas. To reopen"), "{report}");
+            }
+            assert_eq!(spec_of_api(&world).task_template.container.image, "1");
+            assert!(!is_running(&world, "admin") && is_running(&world, "worker"));
+
+            return_to_first(&mut world, Some(true)).unwrap();
+            assert!(is_running(&world, "admin"));
+        }
+    }
+}
+
+#[test]
+fn renamed_service_with_zero_replicas_counts_as_closed() {
+    let mut world = cluster_with(with_ports(api("1", vec![open_route()]), "8000:80"));
+    let renamed = scaled_to_zero(with_ports(with_route(service("old-api", "1"), "shop.test:80"), "8000:80"));
+    let second = Deployment { remove_orphans: true, ..deployment(&world, vec![renamed]) };
+    submit(&mut world, second).unwrap();
+    finish(&mut world);
+    let question = return_to_first(&mut world, None).unwrap_err().message;
+    assert!(question.contains("the route shop.test, the port 8000 of service api"), "{question}");
+}
+
+#[test]
+fn automatic_rollback_names_the_addresses_that_have_worked_and_are_gone() {
+    let first = api("1", routes("a.test:80"));
+    let second = with_ports(api("2", routes("a.test:80, b.test:80")), "8000:81");
+    let late = rolled_back(first.clone(), second.clone(), Cause::LateCrash);
+    assert_eq!(
+        notes_of_release_2(&late),
+        "The route b.test is no longer served. The port 8000 of service api is no longer served."
+    );
+    assert_eq!(notes_of_release_2(&rolled_back(first, second, Cause::FailedRollout)), "");
+}
+
+#[test]
+fn rollback_asks_before_it_makes_an_application_unreachable() {
+    for first in [api("1", vec![]), scaled_to_zero(api("1", vec![open_route()]))] {
+        let mut world = two_releases(first.clone(), api("2", vec![open_route()]), PASSWORDS, Cause::Command);
+        let question = return_to_first(&mut world, None).unwrap_err().message;
+        assert!(question.contains("the route shop.test") && question.contains("--yes"), "{question}");
+
+        let options = RolloutOptions { accepts_risks: true, ..RolloutOptions::default() };
+        execute(&mut world, Command::RollBackApplication { name: "shop".into(), to: Some(1), options }).unwrap();
+        assert_eq!((&spec_of_api(&world).routes, spec_of_api(&world).mode), (&first.routes, first.mode));
+    }
 }

@@ -251,18 +251,25 @@ fn announce_rollback(tables: &Tables, tx: &mut Transaction, before: &Service, af
     }
     let tasks = tables.tasks_of_service(after.id).filter(|task| task.spec == before.spec.task_template);
     let failed = tasks.filter(|task| !task.status.error.is_empty()).max_by_key(|task| task.meta.updated_at);
-    let event = Problem {
-        key: ProblemKey::new(ProblemSubject::Service(after.id), ProblemKind::Rollback(before.meta.version)),
+    let mut event = describe_rollback(after, before.meta.version);
+    if let Some(task) = failed {
+        event.cause = format!("{}: {}", task.slot_name(), task.status.error);
+    }
+    alert_events::queue(tables, tx, &event);
+}
+
+/// Describes the automatic rollback of a single service. `version` tells it from the service's other rollbacks.
+pub(crate) fn describe_rollback(service: &Service, version: u64) -> Problem {
+    let name = &service.spec.name;
+    Problem {
+        key: ProblemKey::new(ProblemSubject::Service(service.id), ProblemKind::Rollback(version)),
         title: format!("the update of service {name} has failed, and was rolled back"),
-        cause: match failed {
-            Some(task) => format!("{}: {}", task.slot_name(), task.status.error),
-            None => "its new tasks did not work".to_owned(),
-        },
+        cause: "its new tasks did not work".to_owned(),
+        evidence: service.update_status.iter().flat_map(|status| status.access_notes.clone()).collect(),
         remedy: format!("Read the log with 'skep logs {name}'."),
         services: vec![name.clone()],
         ..Problem::default()
-    };
-    alert_events::queue(tables, tx, &event);
+    }
 }
 
 /// Writes a service if it has changed, and deletes a removed one once it has no tasks. Returns whether it

@@ -318,7 +318,7 @@ fn constraint_that_no_node_meets_is_rolled_back_without_stopping_a_task() {
     assert_eq!(world.tables.tasks.iter().filter(|task| task.is_runnable() && task.running_since.is_some()).count(), 3);
     let now = world.now;
     let tables = world.tables.clone();
-    world.change(|service| super::roll_back(&tables, service, now, "requested"));
+    world.change(|service| drop(super::roll_back(&tables, service, now, "requested")));
     world.pass(Duration::from_secs(60));
     assert_eq!(
         (world.running().as_str(), world.update_state()),

@@ -26,7 +26,7 @@ use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::ControlError;
 use crate::services::listening::closed_route_port;
 use crate::services::references::check_rollback;
-use crate::services::restrictions::{self, Policy, Present};
+use crate::services::restrictions::{self, AccessNote};
 
 /// The progress of an update.
 #[derive(Default)]
@@ -132,16 +132,29 @@ pub(crate) fn start_update(service: &mut Service, now: Timestamp) {
     start(service, now, UpdateState::Updating, "update in progress");
 }
 
-/// Sets the service's update status to ROLLBACK_STARTED. The previous spec must already be
-/// restored.
-pub(crate) fn start_rollback(service: &mut Service, now: Timestamp, message: &str) {
-    start(service, now, UpdateState::RollbackStarted, message);
+/// Sets the status of a paused rollback to ROLLBACK_STARTED again.
+pub(crate) fn resume_rollback(service: &mut Service, now: Timestamp) {
+    let access_notes = access_notes(service);
+    start(service, now, UpdateState::RollbackStarted, "rollback resumed");
+    if let Some(status) = &mut service.update_status {
+        status.access_notes = access_notes;
+    }
+}
+
+fn access_notes(service: &Service) -> Vec<String> {
+    service.update_status.as_ref().map(|status| status.access_notes.clone()).unwrap_or_default()
 }
 
 pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &str) {
     service.moving.clear();
-    service.update_status =
-        Some(UpdateStatus { state, started_at: now, completed_at: None, message: message.to_owned(), obstacle: None });
+    service.update_status = Some(UpdateStatus {
+        state,
+        started_at: now,
+        completed_at: None,
+        message: message.to_owned(),
+        obstacle: None,
+        access_notes: Vec::new(),
+    });
 }
 
 fn monitor(config: &UpdateConfig) -> Duration {
@@ -321,7 +334,7 @@ fn handle_failure(
         return true;
     }
     let restored = restored_spec(cluster.tables, &plan.service);
-    let rollback_error = restored.and_then(|spec| check_automatic_rollback(cluster, &plan.service, &spec).err());
+    let rollback_error = restored.and_then(|(spec, _)| check_automatic_rollback(cluster, &plan.service, &spec).err());
     match (config.failure_action, rolling_back) {
         (FailureAction::Rollback, false) if rollback_error.is_some() => {
             let rollback_error = rollback_error.map(|error| error.to_string()).unwrap_or_default();
@@ -331,12 +344,13 @@ fn handle_failure(
         }
         (FailureAction::Continue, _) => false,
         (FailureAction::Rollback, false) if plan.service.previous_spec.is_some() => {
-            roll_back(
-                cluster.tables,
-                Arc::make_mut(&mut plan.service),
-                cluster.now,
-                &format!("update rolled back: {reason}"),
-            );
+            let service = Arc::make_mut(&mut plan.service);
+            let notes = roll_back(cluster.tables, service, cluster.now, &format!("update rolled back: {reason}"));
+            // Unlike with `service rollback`, there is no response that could carry the notes.
+            if let Some(status) = service.update_status.as_mut().filter(|_| !notes.is_empty()) {
+                status.access_notes = notes.iter().map(ToString::to_string).collect();
+                status.access_notes.push("To change that, update the service.".to_owned());
+            }
             true
         }
         (_, true) => {
@@ -362,19 +376,19 @@ fn check_automatic_rollback(
     confinement::check(cluster.tables, &transaction).map_err(ControlError::forbidden)
 }
 
-/// Returns the previous spec, with the settings that a rollback does not undo.
-fn restored_spec(tables: &Tables, service: &Service) -> Option<ServiceSpec> {
-    let (mut previous, _) = restrictions::previous_spec(tables, service)?;
+/// Returns the previous spec, with the settings that a rollback does not undo, and the notes about access.
+fn restored_spec(tables: &Tables, service: &Service) -> Option<(ServiceSpec, Vec<AccessNote>)> {
+    let (mut previous, notes) = restrictions::previous_spec(tables, service)?;
     previous.keep_scaled_replicas(service.spec.mode);
-    Some(previous)
+    Some((previous, notes))
 }
 
-/// Restores the previous spec and starts a rollback to it.
-pub(crate) fn roll_back(tables: &Tables, service: &mut Service, now: Timestamp, message: &str) {
-    if let Some(restored) = restored_spec(tables, service) {
-        service.previous_spec = Some(std::mem::replace(&mut service.spec, restored));
-        start_rollback(service, now, message);
-    }
+/// Restores the previous spec and starts a rollback to it. Returns the notes about access.
+pub(crate) fn roll_back(tables: &Tables, service: &mut Service, now: Timestamp, message: &str) -> Vec<AccessNote> {
+    let Some((restored, notes)) = restored_spec(tables, service) else { return Vec::new() };
+    service.previous_spec = Some(std::mem::replace(&mut service.spec, restored));
+    start(service, now, UpdateState::RollbackStarted, message);
+    notes
 }
 
 fn set_status(plan: &mut ServicePlan, cluster: &ClusterSnapshot<'_>, state: UpdateState, message: &str) {
@@ -390,7 +404,9 @@ fn set_status_with(
 ) {
     let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
     let completed_at = (!state.is_in_progress()).then_some(cluster.now);
-    let status = Some(UpdateStatus { state, started_at, completed_at, message: message.to_owned(), obstacle });
+    let access_notes = access_notes(&plan.service);
+    let status =
+        Some(UpdateStatus { state, started_at, completed_at, message: message.to_owned(), obstacle, access_notes });
     if plan.service.update_status != status {
         let service = Arc::make_mut(&mut plan.service);
         service.update_status = status;
@@ -420,7 +436,7 @@ fn finish(
     let (state, message) = match (rolling_back, still_on_old_task) {
         _ if !plan.service.moving.is_empty() => (UpdateState::Completed, "rebalancing completed".to_owned()),
         (false, 0) => (UpdateState::Completed, "update completed".to_owned()),
-        (true, 0) => (UpdateState::RollbackCompleted, completed_rollback_message(cluster.tables, &plan.service)),
+        (true, 0) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
         (_, still_on_old_task) => {
             let (state, name) =
                 if rolling_back { (UpdateState::RollbackPaused, "rollback") } else { (UpdateState::Paused, "update") };
@@ -434,17 +450,6 @@ fn finish(
         }
     };
     set_status(plan, cluster, state, &message);
-}
-
-/// Returns Docker's message, and a sentence for each route, port or secret that the rollback has brought back.
-fn completed_rollback_message(tables: &Tables, service: &Service) -> String {
-    let undone = Present::new(tables, Vec::from_iter(&service.previous_spec), Policy::UndoFailure);
-    let notes = restrictions::keep(&undone, &mut vec![&mut service.spec.clone()]);
-    let sentences = Vec::from_iter(notes.iter().filter(|note| !note.is_restriction()).map(ToString::to_string));
-    if undone.services.is_empty() || sentences.is_empty() {
-        return "rollback completed".to_owned();
-    }
-    format!("rollback completed. {}", sentences.join(" "))
 }
 
 /// Returns why a slot does not run the current spec, although the update has done all that it can.

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use skep_model::ServiceSpec;
 use skep_model::route::AddressRange;
+use skep_model::{ServiceMode, ServiceSpec};
 use skep_tables::Tables;
 
 /// How much of the present access rules a rollback keeps.
@@ -58,6 +58,10 @@ impl<'a> Present<'a> {
     }
 }
 
+pub(super) const fn is_scaled_to_zero(spec: &ServiceSpec) -> bool {
+    matches!(spec.mode, ServiceMode::Replicated { replicas: 0 })
+}
+
 /// Returns whether the list `all` allows each address that `some` allows. An empty list allows every address.
 pub(super) fn covers(all: &[AddressRange], some: &[AddressRange]) -> bool {
     let is_covered = |inner: &AddressRange| all.iter().any(|range| range.covers(inner));
@@ -75,6 +79,8 @@ pub enum EntryPoint {
     },
     /// Has the name of a service on the host's network.
     HostService(String),
+    /// Has the name of a service with routes or ports that was scaled to 0 replicas.
+    ScaledService(String),
 }
 
 impl fmt::Display for EntryPoint {
@@ -83,6 +89,7 @@ impl fmt::Display for EntryPoint {
             Self::Route(address) => write!(f, "route {address}"),
             Self::Port { service, port } => write!(f, "port {port} of service {service}"),
             Self::HostService(name) => write!(f, "service {name} on the host's network"),
+            Self::ScaledService(name) => write!(f, "service {name} (scaled to 0)"),
         }
     }
 }
@@ -95,7 +102,7 @@ pub enum AccessNote {
     AddressesKept(EntryPoint),
     StaysClosed(EntryPoint),
     DatabaseStaysClosed(EntryPoint),
-    /// The rollback removes this address while another one stays closed. The service may have moved between the two.
+    /// The rollback removes an address that has worked.
     Lost(EntryPoint),
     Reopened(EntryPoint),
     /// Has the address of a reopened route without a login or a list of addresses.
@@ -129,13 +136,12 @@ impl AccessNote {
 
     /// Returns the note for a rollback that restores the earlier access instead.
     #[must_use]
-    pub fn without_restriction(&self) -> Option<Self> {
+    pub fn without_restriction(&self) -> Self {
         match self.clone() {
-            Self::LoginKept(route) => Some(Self::LoginRestored(route)),
-            Self::AddressesKept(entry) => Some(Self::AddressesRestored(entry)),
-            Self::StaysClosed(entry) | Self::DatabaseStaysClosed(entry) => Some(Self::Reopened(entry)),
-            Self::Lost(_) => None,
-            other => Some(other),
+            Self::LoginKept(route) => Self::LoginRestored(route),
+            Self::AddressesKept(entry) => Self::AddressesRestored(entry),
+            Self::StaysClosed(entry) | Self::DatabaseStaysClosed(entry) => Self::Reopened(entry),
+            other => other,
         }
     }
 }
@@ -145,6 +151,10 @@ impl fmt::Display for AccessNote {
         match self {
             Self::LoginKept(route) => write!(f, "The route {route} keeps its newer login."),
             Self::AddressesKept(entry) => write!(f, "The {entry} keeps its newer restriction of addresses."),
+            Self::StaysClosed(EntryPoint::ScaledService(name)) => write!(f, "Service {name} stays at 0 replicas."),
+            Self::Reopened(EntryPoint::ScaledService(name)) => {
+                write!(f, "Service {name} had 0 replicas. It runs again, so its routes and ports are open.")
+            }
             Self::StaysClosed(entry) | Self::DatabaseStaysClosed(entry) => write!(f, "The {entry} stays closed."),
             Self::Lost(entry) => write!(f, "The {entry} is no longer served."),
             Self::Reopened(entry @ EntryPoint::Route(_)) => write!(f, "The {entry} is served again."),

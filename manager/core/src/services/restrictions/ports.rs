@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use skep_model::ServiceSpec;
 use skep_model::port::PortConfig;
 
-use super::access::{AccessNote, EntryPoint, Policy, Present, covers};
+use super::access::{AccessNote, EntryPoint, Policy, Present, covers, is_scaled_to_zero};
 
 /// Limits each port of `earlier` to the clients that the present services admit.
 pub(super) fn restrict(present: &Present<'_>, earlier: &mut ServiceSpec) -> Vec<AccessNote> {
@@ -58,15 +58,15 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut ServiceSpec) -> Vec<
     notes
 }
 
-/// Names the present ports that the `restored` specs do not publish.
-pub(super) fn lost(present: &Present<'_>, restored: &[&mut ServiceSpec]) -> Vec<AccessNote> {
+/// Returns the ports of `running` that the `restored` specs do not publish.
+pub(super) fn lost(running: &[&ServiceSpec], restored: &[&ServiceSpec]) -> Vec<EntryPoint> {
     let is_lost =
         |new: &&PortConfig| !restored.iter().flat_map(|spec| spec.ports()).any(|old| has_same_number(old, new));
-    let mut notes = Vec::new();
-    for spec in &present.services {
-        notes.extend(spec.ports().filter(is_lost).map(|port| AccessNote::Lost(entry_point(spec, port))));
+    let mut lost = Vec::new();
+    for spec in running {
+        lost.extend(spec.ports().filter(is_lost).map(|port| entry_point(spec, port)));
     }
-    notes
+    lost
 }
 
 fn entry_point(spec: &ServiceSpec, port: &PortConfig) -> EntryPoint {
@@ -96,10 +96,12 @@ fn has_same_number(a: &PortConfig, b: &PortConfig) -> bool {
 }
 
 /// Returns the ports of `later` that have taken the place of `old`: those of its service with the same published number, or
-/// else with a new number and the same target. If the service no longer exists, any service's port with that number counts.
+/// else with a new number and the same target. If the service no longer exists, the port of any running service
+/// with that number counts.
 fn successors<'a>(later: &[&'a ServiceSpec], earlier: &ServiceSpec, old: &PortConfig) -> Vec<&'a PortConfig> {
     let Some(service) = later.iter().find(|spec| spec.name == earlier.name) else {
-        return later.iter().flat_map(|spec| spec.ports()).filter(|new| has_same_number(new, old)).collect();
+        let running = later.iter().filter(|spec| !is_scaled_to_zero(spec));
+        return running.flat_map(|spec| spec.ports()).filter(|new| has_same_number(new, old)).collect();
     };
     let same_number = Vec::from_iter(service.ports().filter(|new| has_same_number(new, old)));
     if !same_number.is_empty() {

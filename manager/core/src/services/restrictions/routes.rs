@@ -5,7 +5,7 @@ use std::path::Path;
 use skep_model::ServiceSpec;
 use skep_model::route::{AddressRange, Route};
 
-use super::access::{AccessNote, EntryPoint, Policy, Present, covers};
+use super::access::{AccessNote, EntryPoint, Policy, Present, covers, is_scaled_to_zero};
 use super::logins;
 
 /// Limits the routes of the `earlier` specs to the clients that the present services admit.
@@ -94,12 +94,17 @@ fn is_closed(route: &Route) -> bool {
     route.allow == nobody()
 }
 
-/// Names the present routes whose pages the `restored` specs do not serve.
-pub(super) fn lost(present: &Present<'_>, restored: &[&mut ServiceSpec]) -> Vec<AccessNote> {
+/// Returns whether a service has a route that leads to its tasks.
+pub(super) fn has_pages(spec: &ServiceSpec) -> bool {
+    open_routes(&[spec]).any(|route| !is_redirect(route))
+}
+
+/// Returns the routes of `running` whose pages the `restored` specs do not serve.
+pub(super) fn lost(running: &[&ServiceSpec], restored: &[&ServiceSpec]) -> Vec<EntryPoint> {
     let is_lost = |new: &&Route| {
         !is_redirect(new) && route_serving(restored.iter().flat_map(|spec| &spec.routes), new).is_none_or(is_redirect)
     };
-    open_routes(&present.services).filter(is_lost).map(entry_point).map(AccessNote::Lost).collect()
+    open_routes(running).filter(is_lost).map(entry_point).collect()
 }
 
 fn entry_point(route: &Route) -> EntryPoint {
@@ -137,7 +142,9 @@ fn is_removed(present: &Present<'_>, earlier: &ServiceSpec, old: &Route) -> bool
         let is_own = belongs_to(present, earlier, new);
         if new.address() == old.address() {
             // Another service with this address may be a gateway that checks logins.
-            return is_redirect(new) || (!is_own && present.service(&earlier.name).is_some());
+            let may_be_gateway = present.service(&earlier.name).is_some();
+            let has_no_tasks = present.services.iter().any(|spec| is_scaled_to_zero(spec) && spec.routes.contains(new));
+            return is_redirect(new) || (!is_own && (may_be_gateway || has_no_tasks));
         }
         // Protected pages have probably been removed or renamed, rather than opened to everybody.
         if old.is_restricted() && !new.is_restricted() {
