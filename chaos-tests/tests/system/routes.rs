@@ -199,7 +199,10 @@ fn check_options(shop: &Shop) {
     shop.up("one", "1");
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 401");
     // The old password only returns on request.
-    let report = manager.run(&["rollback", "-p", "shop"]).stderr;
+    manager.ok(&["service", "update", "-d", "--label-add", "hotfix=1", "shop_admin"]);
+    let rollback = manager.run(&["rollback", "-p", "shop"]);
+    assert!(rollback.stdout.contains("hotfix"), "the changes must start from the running services: {rollback:?}");
+    let report = rollback.stderr;
     shop.check(worker, &["-u", "ann:honey", "https://shop.test/admin"], "HTTP/2 401");
     assert!(report.contains("shop.test/admin keeps its newer login"), "{report}");
     manager.ok(&["rollback", "-p", "shop", "--restore-access", "1"]);

@@ -47,7 +47,7 @@ pub(crate) enum GitCommand {
     Retry {
         #[command(flatten)]
         branch: BranchArgs,
-        /// Accept that this commit loses a mount or a value, as 'skep up --yes' does
+        /// Accept that this commit loses a mount, a value or the protection of a route, as 'skep up --yes' does
         #[arg(short, long, conflicts_with = "branch")]
         yes: bool,
     },

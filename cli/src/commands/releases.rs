@@ -109,10 +109,10 @@ pub(crate) struct RollbackArgs {
     /// Go on even if a service would no longer mount its data, or the application would go offline
     #[arg(short, long)]
     yes: bool,
-    /// Restore the routes and ports that were removed, or scaled to 0 replicas, since that release
+    /// Restore the routes and ports that were removed since that release, and the services that were scaled to 0
     #[arg(long, group = "access")]
     reopen: bool,
-    /// Keep those routes and ports closed
+    /// Keep those routes, ports and services closed
     #[arg(long, group = "access")]
     keep_closed: bool,
     /// Restore routes and ports exactly as they were, with their older logins and wider address lists

@@ -50,6 +50,7 @@ pub use self::removal::volumes_of;
 pub use self::request::{Deployment, LocalTag, Notes, RolloutOptions, ServiceRequest, WantedImage, kept_image};
 pub use self::rollback_access::{RestrictedSpec, RollbackTarget};
 pub use self::rollout::progress;
+pub use self::services::running_spec;
 pub use crate::queries::releases::{changes_since, release, releases, services_of};
 pub use crate::services::orchestrator::forecast::ServiceForecast;
 pub use crate::services::orchestrator::readiness::{Readiness, ServiceProgress};

@@ -200,6 +200,10 @@ pub struct UpdateStatus {
     pub message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<UpdateObstacle>,
+    /// Whether the service has rolled itself back. Its previous spec is then the one that has failed.
+    #[added]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_automatic_rollback: bool,
     /// A sentence for each effect that an automatic rollback has on who has access.
     #[added]
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -150,6 +150,7 @@ fn service() -> Service {
             completed_at: Some(Timestamp::from_nanos(4)),
             message: "paused".into(),
             obstacle: None,
+            is_automatic_rollback: false,
             access_notes: Vec::new(),
         }),
         job_status: Some(JobStatus { iteration: 2, last_execution: Timestamp::from_nanos(5) }),

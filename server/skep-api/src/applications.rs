@@ -496,7 +496,7 @@ pub(super) async fn roll_back(
     let manager = state.swarm.manager().await?;
     let tables = manager.read().await?;
     let application = find(&tables, &name)?;
-    let before = applications::release(&tables, application, application.current).map(|found| found.spec.clone());
+    let before = applications::running_spec(&tables, application);
     let mut options = RolloutOptions {
         accepts_risks: request.accepts_risks,
         restores_access: request.restores_access,
@@ -510,7 +510,7 @@ pub(super) async fn roll_back(
     let tables = manager.read().await?;
     let removed = || ApiError::conflict(format!("application {name} was removed in the meantime"));
     let release = created_release(&tables, outcome).ok_or_else(removed)?;
-    let services = differences::compare(&before.unwrap_or_default(), &release.spec, query.values());
+    let services = differences::compare(&before, &release.spec, query.values());
     let mut warnings = services::warnings::trust_warnings(&earlier, &tables);
     warnings.extend(access_warnings(&earlier, release, &request));
     let paused = applications::git::source_of(&tables, release.application)

@@ -30,8 +30,8 @@ pub(in crate::commands) struct AnswerArgs {
     /// and the return to an earlier volume
     #[arg(long, conflicts_with = "keep_data")]
     pub(super) new_volumes: bool,
-    /// Do not ask before a service loses a mount or a value, a volume's writer gets a second replica, or an environment
-    /// gets a value of the main application
+    /// Do not ask before a service loses a mount or a value, a route loses its protection, a volume's writer gets a second
+    /// replica, or an environment gets a value of the main application
     #[arg(short, long)]
     pub(super) yes: bool,
 }
@@ -190,7 +190,7 @@ async fn ask(question: &VolumeQuestion) -> anyhow::Result<Option<String>> {
     Ok(Some(chosen.context("cancelled: nothing was deployed")?.source.clone()))
 }
 
-/// Fails unless the user accepts changes that may cost data.
+/// Fails unless the user accepts changes that may cost data, or let someone in.
 pub(super) async fn confirm_risks(risks: &[String]) -> anyhow::Result<()> {
     let text = risks.iter().map(|risk| escape_controls(risk)).collect::<Vec<_>>().join("\n");
     if !io::stdin().is_terminal() {

@@ -23,7 +23,7 @@ use crate::plan::draft::Draft;
 use crate::queries::releases::{release, releases, services_of};
 use crate::services::host_names;
 use crate::services::orchestrator::readiness::{self, Readiness};
-use crate::services::restrictions::Policy;
+use crate::services::restrictions::{Policy, is_scaled_to_zero};
 
 /// Creates the release `id`, unless the application already runs this spec, or is on its way to it.
 pub(crate) fn deploy(
@@ -84,6 +84,7 @@ pub(crate) fn deploy(
             notes.warnings.extend(risks);
         }
     }
+    notes.warnings.extend(risks::early_route_moves(tables, &spec));
 
     if deployment.follows_compose {
         host_names::keep(draft, application.id)?;
@@ -345,9 +346,8 @@ pub(crate) fn roll_back(
             return Err(ControlError::invalid(format!("nothing was changed, because {question}")));
         }
         restricted.check(tables, application).map_err(ControlError::invalid)?;
-        // The question about closed routes has already named the addresses that go away.
-        if !options.accepts_risks && restricted.question().is_none() {
-            restricted.check_reachable().map_err(ControlError::invalid)?;
+        if !options.accepts_risks {
+            restricted.check_online(options.reopens).map_err(ControlError::invalid)?;
         }
         return_to(draft, application, &restricted.spec)?
     };
@@ -432,13 +432,17 @@ pub(super) fn start_release(
     }
     let number = earlier.last().map_or(1, |newest| newest.number + 1);
     services.retain(|name| spec.service(name).is_some());
-    let fallback = match reason {
+    let mut fallback = match reason {
         ReleaseReason::Rollback(_) => None,
         ReleaseReason::Deployment | ReleaseReason::SecretRotation(_) => {
             fail_doubtful_release(draft, application, &services)?
         }
     }
     .or_else(|| fallback(before, application, draft.now()));
+    if let Some(fallback) = &mut fallback {
+        let stopped = services_of(before, application).filter(|service| service.stopped && !service.spec.mode.is_job());
+        fallback.stopped.extend(stopped.map(|service| service.spec.name.clone()));
+    }
     let rollout = Rollout {
         started_at: draft.now(),
         timeout: options.timeout.unwrap_or(TIMEOUT_DEFAULT),
@@ -489,7 +493,13 @@ pub(super) fn start_release(
 fn last_successful_state(tables: &Tables, application: &Application) -> Option<Arc<ApplicationSpec>> {
     match release(tables, application, application.current) {
         Some(current) if current.has_ever_succeeded() => {
-            let state = services::snapshot(tables, application, &[&current.spec]);
+            let mut state = services::snapshot(tables, application, &[&current.spec]);
+            // A snapshot does not show that an autoscaled service was scaled to 0.
+            for service in &mut state.services {
+                if let Some(running) = tables.services.by_name(&service.spec.name) {
+                    service.spec.mode = running.spec.mode;
+                }
+            }
             (!state.services.is_empty()).then(|| Arc::new(state))
         }
         _ => application.last_successful_state.clone(),
@@ -533,8 +543,26 @@ fn fallback(tables: &Tables, application: &Application, now: Timestamp) -> Optio
     let is_good = |release: &&Arc<Release>| release.state == ReleaseState::Succeeded;
     let good = releases(tables, application).into_iter().rfind(is_good)?;
     if good.number != application.current {
-        return Some(Fallback { release: good.number, spec: good.spec.clone(), failing: BTreeSet::new() });
+        return Some(Fallback {
+            release: good.number,
+            spec: good.spec.clone(),
+            failing: BTreeSet::new(),
+            stopped: BTreeSet::new(),
+        });
     }
-    let spec = Arc::new(services::snapshot(tables, application, &[&good.spec]));
-    Some(Fallback { release: good.number, spec, failing: probation::failing_services(tables, application, now) })
+
+    // A deployment ends a manual scale to 0. Until it has succeeded, `RestrictedSpec` keeps such a service closed.
+    let mut spec = services::snapshot(tables, application, &[&good.spec]);
+    for halted in spec.services.iter_mut().filter(|service| is_scaled_to_zero(&service.spec)) {
+        if let Some(released) = good.spec.service(&halted.spec.name) {
+            halted.spec.mode = released.spec.mode;
+        }
+    }
+    let spec = Arc::new(spec);
+    Some(Fallback {
+        release: good.number,
+        spec,
+        failing: probation::failing_services(tables, application, now),
+        stopped: BTreeSet::new(),
+    })
 }

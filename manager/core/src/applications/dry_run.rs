@@ -48,8 +48,8 @@ pub fn dry_run(
     let application = after.applications.by_name(name).ok_or_else(|| ControlError::not_found("application", name))?;
     Ok(DryRun {
         is_needed,
-        before: services::snapshot(tables, application, &[]),
-        after: services::snapshot(&after, application, &[]),
+        before: services::running_spec(tables, application),
+        after: services::running_spec(&after, application),
         notes,
         application: application.clone(),
         tables: after,

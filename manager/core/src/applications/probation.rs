@@ -175,5 +175,5 @@ pub(super) fn state_to_restore(
     let current = release(tables, application, application.current)?;
     let mut spec = services::snapshot(tables, application, &[&current.spec]);
     spec.services.iter_mut().find(|service| service.spec.name == earlier.spec.name)?.clone_from(earlier);
-    Some(Fallback { release: application.current, spec: Arc::new(spec), failing: fallback.failing.clone() })
+    Some(Fallback { release: application.current, spec: Arc::new(spec), ..fallback.clone() })
 }

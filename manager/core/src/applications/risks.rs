@@ -1,10 +1,11 @@
-//! Finds the service changes that can lose data, and need a confirmation (ADR 82).
+//! Finds the service changes that can lose data or let someone in, and need a confirmation (ADR 82).
 
 use std::path::Path;
 
 use skep_model::application::ApplicationSpec;
 use skep_model::container::{Mount, MountKind};
 use skep_model::managed_volume::VolumeSharing;
+use skep_model::route::Route;
 use skep_model::{Application, Release, ServiceMode, ServiceSpec};
 use skep_tables::{Key, Tables};
 
@@ -12,6 +13,8 @@ use super::request::{Deployment, Notes};
 use crate::managed_volumes::{edit, rename, stored};
 use crate::outcome::ControlError;
 use crate::plan::draft::Draft;
+use crate::routes;
+use crate::services::restrictions::{self, is_scaled_to_zero};
 
 /// Returns a few sentences for each risk of a deployment. `after` has its changes.
 pub(super) fn find(
@@ -33,6 +36,7 @@ pub(super) fn find(
         let name = &new.name;
         let old = before.services.by_name(name).map(|service| &service.spec);
         risks.extend(dropped_mounts(before, after, application, new, &has_own_question));
+        risks.extend(exposed_version(before, after, name));
 
         // With 'x-per-replica: false', the file has the answer.
         for volume in with_second_writer(after, old, new).filter(|&volume| !deployment.per_replica.contains_key(volume))
@@ -41,6 +45,45 @@ pub(super) fn find(
         }
     }
     risks
+}
+
+/// Describes the routes and ports that open before the tasks behind them are replaced. The new version may have its own
+/// login, or the file may be the wrong one.
+fn exposed_version(before: &Tables, after: &Tables, name: &str) -> Option<String> {
+    let running =
+        before.services.by_name(name).filter(|service| !service.stopped && !is_scaled_to_zero(&service.spec))?;
+    let old = &running.spec;
+    let new = &after.services.by_name(name)?.spec;
+    if old.task_template == new.task_template {
+        return None;
+    }
+
+    let opened = Vec::from_iter(restrictions::opened(&[old], &[new]).iter().map(|entry| format!("the {entry}")));
+    (!opened.is_empty()).then(|| {
+        format!(
+            "The login or address restriction of {} would end at once, while the present version of service {name} \
+             still answers. To avoid that, deploy the new version first, and remove the restriction afterwards.",
+            opened.join(", ")
+        )
+    })
+}
+
+/// Returns a warning for each route that moves to a service that does not exist yet.
+pub(super) fn early_route_moves(before: &Tables, spec: &ApplicationSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let services = spec.services.iter().map(|service| &service.spec);
+    for new in services.filter(|new| before.services.by_name(&new.name).is_none()) {
+        for address in new.routes.iter().filter(|route| route.redirect.is_empty()).map(Route::address) {
+            if routes::all(before).any(|(_, route)| route.address() == address) {
+                warnings.push(format!(
+                    "route {address} moves to the new service {} at once, so its requests wait or fail until that \
+                     service is ready",
+                    new.name
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 /// Fails if a service would lose the mount of its data by the return to a release.

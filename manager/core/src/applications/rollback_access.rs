@@ -130,20 +130,36 @@ impl RestrictedSpec {
              closed, run '{}'{loss}",
             self.number,
             self.command("--reopen"),
-            self.command("--keep-closed")
+            self.keep_closed_command()
         ))
     }
 
-    /// Fails if the rollback removes the last route or port of the application.
-    pub(super) fn check_reachable(&self) -> Result<(), String> {
-        let is_reachable = services(&self.spec).into_iter().any(restrictions::is_reachable);
-        let Some(lost) = self.lost().filter(|_| !is_reachable) else { return Ok(()) };
+    /// Returns whether the rollback removes the last route of the application, or its last address of any kind.
+    fn goes_offline(&self) -> bool {
+        let restored = services(&self.spec);
+        let loses_route = self.notes.iter().any(|note| matches!(note, AccessNote::Lost(EntryPoint::Route(_))));
+        if loses_route {
+            return !restored.into_iter().any(restrictions::serves_pages);
+        }
+        self.lost().is_some() && !restored.into_iter().any(restrictions::is_reachable)
+    }
+
+    /// Returns the command that confirms this rollback, if its policy is [`Policy::KeepClosed`].
+    fn keep_closed_command(&self) -> String {
+        self.command(if self.goes_offline() { "--keep-closed --yes" } else { "--keep-closed" })
+    }
+
+    /// Fails if the application would go offline. `reopens` is the user's answer to the [question](Self::question).
+    pub(super) fn check_online(&self, reopens: Option<bool>) -> Result<(), String> {
+        let Some(lost) = self.lost().filter(|_| self.goes_offline()) else { return Ok(()) };
+        let command = match reopens {
+            Some(true) => self.command("--reopen --yes"),
+            Some(false) => self.keep_closed_command(),
+            None => self.command("--yes"),
+        };
         Err(format!(
-            "nothing was changed, because {} would go offline: release {} does not serve {lost}, or any other address. \
-             If you mean it, run '{}'",
-            self.application,
-            self.number,
-            self.command("--yes")
+            "nothing was changed, because {} would go offline: the rollback removes {lost}. If you mean it, run '{command}'",
+            self.application
         ))
     }
 
@@ -169,7 +185,7 @@ impl RestrictedSpec {
         let is_closed = |note: &AccessNote| matches!(note, AccessNote::StaysClosed(_));
         let mut sentences = Vec::from_iter(self.notes.iter().map(ToString::to_string));
         if self.notes.iter().any(is_closed) {
-            sentences.push(format!("To reopen routes and ports, run '{}'.", self.command("--reopen")));
+            sentences.push(format!("To reopen closed routes, ports and services, run '{}'.", self.command("--reopen")));
         }
         if self.notes.iter().any(|note| note.is_restriction() && !is_closed(note)) {
             let command = self.command("--restore-access");

@@ -2,14 +2,16 @@
 //! rollout times out, the application returns to its last good release. It also does so if a service
 //! keeps crashing during the probation that follows, or if its requests fail.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::application::{
     Fallback, PROBATION_PERIOD, Probation, ReleaseFailure, ReleaseReason, ReleaseState, Rollout, TIMEOUT_DEFAULT,
 };
+use skep_model::service::UpdateStatus;
 use skep_model::units::Nanos;
-use skep_model::{Application, Release, Service, Task, Timestamp, with_causes};
+use skep_model::{Application, Release, Service, Task, TaskState, Timestamp, with_causes};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::deployment::return_to;
@@ -25,6 +27,7 @@ use crate::services::listening::{ClosedPort, Novelty, PortNeed, START_TIME};
 use crate::services::orchestrator::readiness::{self, ServiceProgress};
 use crate::services::orchestrator::verdict::{Fault, Verdict, verdict};
 use crate::services::restrictions::Policy;
+use crate::services::service_state;
 use crate::{problems, routes};
 
 /// Maximum time to wait until all nodes route to the new tasks. A slow node does not fail a release.
@@ -128,7 +131,7 @@ fn result(
 
     let (service, task, service_error) = match (verdict(tables, &all, is_overdue, wakeup), rolled_back) {
         (Verdict::Failed(Fault { service, detail, task }), _) => (service, task, Some(detail)),
-        (_, Some((service, progress))) => (service.clone(), progress.failed.last().cloned(), None),
+        (_, Some((service, _))) => (service.clone(), failed_task_of_previous_spec(tables, service), None),
         (Verdict::Starting | Verdict::Monitoring, None) => return None,
         (Verdict::Working, None) if all.iter().all(|(service, _)| is_routed(tables, service, routed, now)) => {
             return Some(RolloutResult::Succeeded);
@@ -160,6 +163,16 @@ fn result(
         failure.problem = Some(Box::new(problem));
     }
     Some(RolloutResult::Failed(failure))
+}
+
+/// Returns the task whose failure has made a service roll itself back.
+fn failed_task_of_previous_spec(tables: &Tables, service: &Service) -> Option<Arc<Task>> {
+    let template = &service.previous_spec.as_ref()?.task_template;
+    let tasks = tables.tasks_of_service(service.id).filter(|task| task.spec == *template);
+    tasks
+        .filter(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected))
+        .max_by_key(|task| task.meta.created_at)
+        .cloned()
 }
 
 /// Returns a job of a rollout that a failover or a recovery has interrupted or undone. The new code must not run then.
@@ -322,13 +335,15 @@ fn start_rollback(
     }
     let mut attempt = draft.clone();
     let returned = return_to(&mut attempt, application, &restricted.spec).and_then(|services| {
+        forget_notes_of_services(&mut attempt, application)?;
+        let stop_notes = stop_again(&mut attempt, application, fallback)?;
         confinement::check(attempt.base(), &attempt.transaction()).map_err(ControlError::forbidden)?;
-        Ok(services)
+        Ok((services, stop_notes))
     });
     match returned {
-        Ok(services) => {
+        Ok((services, stop_notes)) => {
             *draft = attempt;
-            failure.access_notes = restricted.report();
+            failure.access_notes = [restricted.report(), stop_notes].concat();
             application.current = fallback.release;
             application.rollout = Some(Rollout {
                 started_at: draft.now(),
@@ -340,6 +355,36 @@ fn start_rollback(
         }
         Err(error) => failure.rollback_error = Some(error.message),
     }
+}
+
+/// Removes the notes of the services that have rolled themselves back, because the release reports them.
+fn forget_notes_of_services(draft: &mut Draft<'_>, application: &Application) -> Result<(), ControlError> {
+    for service in Vec::from_iter(services_of(draft.tables(), application).cloned()) {
+        let Some(status) = service.update_status.clone().filter(|status| !status.access_notes.is_empty()) else {
+            continue;
+        };
+        let update_status = Some(UpdateStatus { access_notes: Vec::new(), ..status });
+        draft.put(Service { update_status, ..Service::clone(&service) })?;
+    }
+    Ok(())
+}
+
+/// Stops the services that were stopped before a failed release started them. Returns a sentence for each one.
+fn stop_again(
+    draft: &mut Draft<'_>,
+    application: &Application,
+    fallback: &Fallback,
+) -> Result<Vec<String>, ControlError> {
+    let mut notes = Vec::new();
+    for name in &fallback.stopped {
+        let found = draft.tables().service_of(application.owner(), name);
+        let Some(id) = found.filter(|service| !service.stopped).map(|service| service.id) else { continue };
+        draft.change(|tables, tx| service_state::stop(tables, tx, id))?;
+        notes.push(format!(
+            "Service {name} is stopped again, as before the release. To start it, run 'skep start {name}'."
+        ));
+    }
+    Ok(notes)
 }
 
 /// Tells the receivers of alerts that release `number` is being rolled back to the release `to`.
@@ -368,6 +413,8 @@ fn start_probation(draft: &Draft<'_>, application: &mut Application, rollout: &R
     // After `skep rollback`, the fallback is the release that the user has just left.
     let current = release(draft.tables(), application, application.current);
     let is_rollback = current.is_some_and(|current| matches!(current.reason, ReleaseReason::Rollback(_)));
+    // The services that a successful release has started keep running.
+    let fallback = rollout.fallback.clone().map(|fallback| Fallback { stopped: BTreeSet::new(), ..fallback });
     if application.probations.len() >= PROBATIONS_MAX {
         application.probations.remove(0);
     }
@@ -375,7 +422,7 @@ fn start_probation(draft: &Draft<'_>, application: &mut Application, rollout: &R
         release: application.current,
         started_at: draft.now(),
         services: rollout.services.clone(),
-        fallback: rollout.fallback.clone().filter(|_| !is_rollback),
+        fallback: fallback.filter(|_| !is_rollback),
         failing_requests: None,
     });
 }

@@ -15,6 +15,7 @@ use crate::access::ownership::check_no_collision;
 use crate::outcome::{ControlError, ControlErrorKind};
 use crate::plan::draft::Draft;
 use crate::queries::releases::services_of;
+use crate::services::restrictions::is_scaled_to_zero;
 use crate::services::service::{self, ServiceChange};
 use crate::services::{csi_volume, network};
 
@@ -190,7 +191,10 @@ pub(super) fn runs_once(spec: &ServiceSpec) -> bool {
 
 /// Copies the settings that are not part of a release.
 fn keep_from_running_service(spec: &mut ServiceSpec, running: &ServiceSpec, direction: Direction) {
-    spec.keep_scaled_replicas(running.mode);
+    // A rollback may leave an autoscaled service at 0 replicas.
+    if direction == Direction::Forward || !is_scaled_to_zero(spec) {
+        spec.keep_scaled_replicas(running.mode);
+    }
     Arc::make_mut(&mut spec.task_template).force_update = running.task_template.force_update;
     if direction == Direction::Back {
         spec.keep_registry_auth(running);
@@ -209,6 +213,12 @@ pub(super) fn stop_unfinished_jobs(draft: &mut Draft<'_>, application: &Applicat
     let jobs = services_of(tables, application).filter(|service| runs_once(&service.spec) && !service.stopped);
     let stopped: Vec<_> = jobs.filter(is_unfinished).map(|job| Service { stopped: true, ..(**job).clone() }).collect();
     stopped.into_iter().try_for_each(|job| draft.put(job))
+}
+
+/// Returns the services that an application has now, in the form of a release.
+#[must_use]
+pub fn running_spec(tables: &Tables, application: &Application) -> ApplicationSpec {
+    snapshot(tables, application, &[])
 }
 
 /// Returns the spec of a release for the services that the application has now. `known` provides the

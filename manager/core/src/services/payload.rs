@@ -239,6 +239,7 @@ mod tests {
                     completed_at: None,
                     message: String::new(),
                     obstacle: None,
+                    is_automatic_rollback: false,
                     access_notes: Vec::new(),
                 }),
                 job_status: None,

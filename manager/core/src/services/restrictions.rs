@@ -11,8 +11,7 @@ use skep_model::service::UpdateState;
 use skep_model::{SecretId, Service, ServiceSpec};
 use skep_tables::Tables;
 
-use self::access::is_scaled_to_zero;
-pub use self::access::{AccessNote, EntryPoint, Policy, Present};
+pub use self::access::{AccessNote, EntryPoint, Policy, Present, is_scaled_to_zero};
 
 /// Adds the present restrictions to the `earlier` specs, and returns notes for the user. With [`Policy::KeepClosed`], also
 /// drops the specs of removed services that use the host's network.
@@ -29,19 +28,38 @@ pub fn keep(present: &Present<'_>, earlier: &mut Vec<&mut ServiceSpec>) -> Vec<A
         notes.extend(other_notes(present, spec));
     }
 
-    // Nobody depends on the new addresses of an update that has never worked.
+    let restored = Vec::from_iter(earlier.iter().map(|spec| &**spec));
+    for entry in opened(&restored, &present.services) {
+        if !notes.contains(&AccessNote::StaysClosed(entry.clone())) {
+            notes.push(AccessNote::ProtectionRestored(entry));
+        }
+    }
+    // Nobody depends on the additions of an update that has never worked.
     if present.has_succeeded() {
-        notes.extend(lost(present, earlier).into_iter().map(AccessNote::Lost));
+        notes.extend(lost(present, &restored).into_iter().map(AccessNote::Lost));
+        notes.extend(routes::without_https(present, &restored));
     }
     notes.sort();
     notes.dedup();
     notes
 }
 
+/// Returns the routes and ports of `old` that `new` serves without their login, or to all addresses.
+#[must_use]
+pub fn opened(old: &[&ServiceSpec], new: &[&ServiceSpec]) -> Vec<EntryPoint> {
+    [routes::opened(old, new), ports::opened(old, new)].concat()
+}
+
+/// Returns whether a service runs, and has a route that leads to its tasks.
+#[must_use]
+pub fn serves_pages(spec: &ServiceSpec) -> bool {
+    !is_scaled_to_zero(spec) && routes::has_pages(spec)
+}
+
 /// Returns whether a service runs, and has a route or a port.
 #[must_use]
 pub fn is_reachable(spec: &ServiceSpec) -> bool {
-    !is_scaled_to_zero(spec) && (routes::has_pages(spec) || spec.ports().next().is_some() || listens_on_host(spec))
+    serves_pages(spec) || (!is_scaled_to_zero(spec) && (spec.ports().next().is_some() || listens_on_host(spec)))
 }
 
 /// Returns the previous spec of a service with its present restrictions, and the notes for the user. As in Docker, removed
@@ -66,25 +84,28 @@ fn stays_removed(present: &Present<'_>, earlier: &ServiceSpec) -> bool {
     present.policy == Policy::KeepClosed && listens_on_host(earlier) && present.service(&earlier.name).is_none()
 }
 
-/// Treats a service without replicas as closed, because its tasks would open its routes and ports again.
+/// Treats a service without replicas as closed. That includes one without a port, because it may be behind another service.
 fn restrict_replicas(present: &Present<'_>, earlier: &mut ServiceSpec) -> Option<AccessNote> {
     let current = present.service(&earlier.name)?;
-    if !is_scaled_to_zero(current) || !is_reachable(earlier) {
+    if earlier.mode.is_job() || is_scaled_to_zero(current) == is_scaled_to_zero(earlier) {
         return None;
     }
+    if is_scaled_to_zero(earlier) {
+        return present.has_succeeded().then(|| AccessNote::ScaledToZero(earlier.name.clone()));
+    }
+
     let entry = EntryPoint::ScaledService(earlier.name.clone());
     if present.policy != Policy::KeepClosed {
         return Some(AccessNote::Reopened(entry));
     }
     earlier.mode = current.mode;
-    earlier.autoscale = None;
     Some(AccessNote::StaysClosed(entry))
 }
 
 /// Returns the addresses that the present services serve, and the `restored` ones do not.
-fn lost(present: &Present<'_>, restored: &[&mut ServiceSpec]) -> Vec<EntryPoint> {
+fn lost(present: &Present<'_>, restored: &[&ServiceSpec]) -> Vec<EntryPoint> {
     let running = Vec::from_iter(present.services.iter().copied().filter(|spec| !is_scaled_to_zero(spec)));
-    let restored = Vec::from_iter(restored.iter().map(|spec| &**spec).filter(|spec| !is_scaled_to_zero(spec)));
+    let restored = Vec::from_iter(restored.iter().copied().filter(|spec| !is_scaled_to_zero(spec)));
 
     let mut lost = routes::lost(&running, &restored);
     lost.extend(ports::lost(&running, &restored));

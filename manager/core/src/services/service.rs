@@ -166,11 +166,11 @@ pub(crate) fn update(
     let mut service = (**before).clone();
     match change {
         ServiceChange::RollBack => {
-            if service.previous_spec.is_none() {
-                return Err(ControlError::new(
-                    ControlErrorKind::Invalid,
-                    format!("service {} was never updated: there is nothing to roll back to", service.spec.name),
-                ));
+            if service.previous_spec.is_none() || has_failed_previous_spec(&service) {
+                return Err(ControlError::invalid(format!(
+                    "service {} was never updated, or has already rolled itself back: there is nothing to roll back to",
+                    service.spec.name
+                )));
             }
             service.awaits_dependencies = false;
             roll_back(tables, &mut service, tx.at, "manually requested rollback");
@@ -257,6 +257,11 @@ fn only_lacks_nodes(tables: &Tables, service: &Service) -> bool {
     has(TaskState::Running) && has(TaskState::Pending) && live().all(|task| task.spec == service.spec.task_template)
 }
 
+/// Returns whether the previous spec is that of a failed update. SwarmKit drops such a spec.
+fn has_failed_previous_spec(service: &Service) -> bool {
+    service.update_status.as_ref().is_some_and(|status| status.is_automatic_rollback)
+}
+
 /// Replaces the spec of a service. Starts a rolling update if the new spec requires new tasks.
 ///
 /// `is_proven` says that the current spec works, even if the update to it has not finished.
@@ -271,7 +276,12 @@ fn replace_spec(service: &mut Service, mut spec: ServiceSpec, is_proven: bool, n
             Some(UpdateState::Updating | UpdateState::RollbackStarted) | None => {}
             // Clear the status of the last, completed update. Otherwise, clients would mistake it
             // for the result of the current request.
-            Some(UpdateState::Completed | UpdateState::RollbackCompleted) => service.update_status = None,
+            Some(UpdateState::Completed | UpdateState::RollbackCompleted) => {
+                if has_failed_previous_spec(service) {
+                    service.previous_spec = None;
+                }
+                service.update_status = None;
+            }
         }
         service.spec = spec;
         return;

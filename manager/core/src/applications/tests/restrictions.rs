@@ -1,5 +1,6 @@
 //! A rollback does not give back access that the team has revoked.
 
+use skep_model::Service;
 use skep_model::route::{ForwardAuth, Route, RouteSecret};
 
 use super::*;
@@ -112,10 +113,17 @@ fn return_to_first(world: &mut World, reopens: Option<bool>) -> Result<(), Contr
     Ok(())
 }
 
+/// Like [`return_to_first`], with `--yes`.
+fn confirm_return_to_first(world: &mut World, reopens: Option<bool>) {
+    let options = RolloutOptions { reopens, accepts_risks: true, ..RolloutOptions::default() };
+    execute(world, Command::RollBackApplication { name: "shop".into(), to: Some(1), options }).unwrap();
+    finish(world);
+}
+
 fn rolled_back(first: ServiceSpec, second: ServiceSpec, cause: Cause) -> World {
     let mut world = two_releases(first, second, PASSWORDS, cause);
     if cause == Cause::Command {
-        return_to_first(&mut world, Some(false)).unwrap();
+        confirm_return_to_first(&mut world, Some(false));
     }
     assert!(state(&world).ends_with("; api:1"), "{cause:?}: {}", state(&world));
     world
@@ -541,8 +549,8 @@ fn user_decides_if_a_service_may_have_moved() {
         assert!(state(&world).starts_with("at 2;") && state(&world).contains("--reopen 1"), "{}", state(&world));
         let found = crate::problems::find(&world.tables, &[].into(), world.now);
         assert!(found.iter().any(|problem| problem.title.ends_with("could not be rolled back")), "{found:?}");
-        assert!(return_to_first(&mut world, None).unwrap_err().message.contains("--keep-closed 1"));
-        return_to_first(&mut world, Some(true)).unwrap();
+        assert!(return_to_first(&mut world, None).unwrap_err().message.contains("--keep-closed"));
+        confirm_return_to_first(&mut world, Some(true));
         assert!(spec_of_api(&world).routes == first.routes && spec_of_api(&world).ports().eq(first.ports()));
     }
 }
@@ -628,24 +636,24 @@ fn is_running(world: &World, name: &str) -> bool {
 
 #[test]
 fn service_that_was_closed_with_zero_replicas_only_starts_on_request() {
-    let worker = service("worker", "1");
+    // Without a route or a port, the service may be behind the team's own proxy.
     let admin = service("admin", "1");
-    for admin in [with_ports(admin.clone(), "8000:80"), with_route(admin, "admin.test:80")] {
+    for admin in [with_ports(admin.clone(), "8000:80"), with_route(admin.clone(), "admin.test:80"), admin] {
         for image in ["2", "dies-after-8"] {
             let mut world = listening_cluster();
-            up(&mut world, vec![api("1", vec![]), admin.clone(), worker.clone()]);
-            up(&mut world, vec![api(image, vec![]), scaled_to_zero(admin.clone()), scaled_to_zero(worker.clone())]);
+            up(&mut world, vec![api("1", vec![]), admin.clone()]);
+            up(&mut world, vec![api(image, vec![]), scaled_to_zero(admin.clone())]);
             watch(&mut world, 120);
             if image == "2" {
                 let question = return_to_first(&mut world, None).unwrap_err().message;
-                assert!(question.contains("service admin") && !question.contains("worker"), "{question}");
+                assert!(question.contains("service admin"), "{question}");
                 return_to_first(&mut world, Some(false)).unwrap();
             } else {
                 let report = reported(&world);
                 assert!(report.contains("Service admin stays at 0 replicas. To reopen"), "{report}");
             }
             assert_eq!(spec_of_api(&world).task_template.container.image, "1");
-            assert!(!is_running(&world, "admin") && is_running(&world, "worker"));
+            assert!(!is_running(&world, "admin"));
 
             return_to_first(&mut world, Some(true)).unwrap();
             assert!(is_running(&world, "admin"));
@@ -678,13 +686,129 @@ fn automatic_rollback_names_the_addresses_that_have_worked_and_are_gone() {
 
 #[test]
 fn rollback_asks_before_it_makes_an_application_unreachable() {
-    for first in [api("1", vec![]), scaled_to_zero(api("1", vec![open_route()]))] {
-        let mut world = two_releases(first.clone(), api("2", vec![open_route()]), PASSWORDS, Cause::Command);
+    let debug_port = |spec| with_ports(spec, "8000:81 @127.0.0.1");
+    for first in [api("1", vec![]), debug_port(api("1", vec![])), scaled_to_zero(api("1", vec![open_route()]))] {
+        let second = debug_port(api("2", vec![open_route()]));
+        let mut world = two_releases(first.clone(), second, PASSWORDS, Cause::Command);
         let question = return_to_first(&mut world, None).unwrap_err().message;
         assert!(question.contains("the route shop.test") && question.contains("--yes"), "{question}");
 
-        let options = RolloutOptions { accepts_risks: true, ..RolloutOptions::default() };
-        execute(&mut world, Command::RollBackApplication { name: "shop".into(), to: Some(1), options }).unwrap();
+        confirm_return_to_first(&mut world, None);
         assert_eq!((&spec_of_api(&world).routes, spec_of_api(&world).mode), (&first.routes, first.mode));
     }
+}
+
+#[test]
+fn keeping_the_old_address_closed_needs_a_confirmation_if_no_address_is_left() {
+    let [first, second] = ["a.test:80", "b.test:80"].map(|text| api("1", routes(text)));
+    let mut world = two_releases(first, second, PASSWORDS, Cause::Command);
+    for reopens in [None, Some(false)] {
+        let question = return_to_first(&mut world, reopens).unwrap_err().message;
+        assert!(question.contains("--keep-closed --yes 1"), "{question}");
+    }
+}
+
+fn change_service(world: &mut World, name: &str, change: impl FnOnce(&mut Service)) {
+    let mut changed = Service::clone(world.tables.services.by_name(name).unwrap());
+    change(&mut changed);
+    let mut transaction = skep_tables::Transaction::new(world.now);
+    transaction.update(changed);
+    world.write(transaction.actions);
+    watch(world, 10);
+}
+
+#[test]
+fn service_that_was_halted_by_hand_only_halts_again_if_the_release_never_succeeds() {
+    let plain = service("db", "1");
+    let autoscaled = ServiceSpec { autoscale: Some("min=1,max=3,cpu=70%".parse().unwrap()), ..plain.clone() };
+    let scale: fn(&mut Service) = |db| db.spec.mode = ServiceMode::Replicated { replicas: 0 };
+    let stop: fn(&mut Service) = |db| db.stopped = true;
+    for (db, halt, note) in [
+        (&plain, scale, "Service db stays at 0 replicas."),
+        (&autoscaled, scale, "Service db stays at 0 replicas."),
+        (&plain, stop, "Service db is stopped again"),
+    ] {
+        for image in ["bad", "dies-after-8"] {
+            let mut world = listening_cluster();
+            up(&mut world, vec![api("1", vec![]), db.clone()]);
+            change_service(&mut world, "db", halt);
+            up(&mut world, vec![api(image, vec![]), db.clone()]);
+            watch(&mut world, 120);
+
+            assert!(state(&world).starts_with("at 1;"), "{}", state(&world));
+            assert_eq!(is_running(&world, "db"), image != "bad", "{note} {image}");
+            assert_eq!(notes_of_release_2(&world).contains(note), image == "bad", "{note} {image}");
+            assert_eq!(world.tables.services.by_name("db").unwrap().spec.autoscale, db.autoscale);
+        }
+    }
+}
+
+#[test]
+fn late_rollback_names_each_change_that_visitors_notice() {
+    let routed = |route| api("1", vec![route]);
+    let published = |text| with_ports(api("1", vec![]), text);
+    let open = routed("a.test:80".parse().unwrap());
+    for (first, second, note) in [
+        (routed(with_login("a.test")), open.clone(), "The route a.test has its earlier login or address restriction"),
+        (published("8000:80 10.0.0.1"), published("8000:80"), "The port 8000 of service api has its earlier login or"),
+        (published("8000:80"), published("9000:80"), "The port 8000 of service api is open again."),
+        (routed(Route { http_only: true, ..open.routes[0].clone() }), open.clone(), "a.test is served without HTTPS"),
+        (scaled_to_zero(open.clone()), open.clone(), "Service api has 0 replicas again"),
+    ] {
+        let world = two_releases(first, second, PASSWORDS, Cause::LateCrash);
+        assert!(notes_of_release_2(&world).contains(note), "{note}: {}", notes_of_release_2(&world));
+    }
+}
+
+#[test]
+fn service_does_not_return_to_the_spec_from_which_it_has_rolled_itself_back() {
+    for repeats_spec in [false, true] {
+        let mut world = cluster_with(api("1", vec![]));
+        change_api(&mut world, ServiceChange::Spec(Box::new(rolling_itself_back(vec![]))));
+        if repeats_spec {
+            let same = Box::new(spec_of_api(&world).clone());
+            change_api(&mut world, ServiceChange::Spec(same));
+        }
+        let found = world.tables.services.by_name("api").unwrap();
+        let command =
+            Command::UpdateService { id: found.id, version: found.meta.version, change: ServiceChange::RollBack };
+        assert!(execute(&mut world, command).unwrap_err().message.contains("nothing to roll back to"));
+    }
+}
+
+#[test]
+fn release_reports_why_its_service_has_rolled_itself_back_and_does_so_once() {
+    let mut world = cluster_with(api("1", vec![open_route()]));
+    up(&mut world, vec![rolling_itself_back(vec![office_route("")])]);
+    let application = world.tables.applications.by_name("shop").unwrap();
+    let ReleaseState::Failed(failure) = &release(&world.tables, application, 2).unwrap().state else { panic!() };
+    assert_eq!(world.tables.tasks.get(failure.task.unwrap()).unwrap().spec.container.image, "bad");
+    assert_eq!(reported(&world).matches("keeps its newer restriction").count(), 1, "{}", reported(&world));
+}
+
+fn notes_of_plan(world: &World, services: Vec<ServiceSpec>) -> Notes {
+    let deployment = Deployment { follows_compose: true, answers_questions: true, ..deployment(world, services) };
+    dry_run(&world.tables, skep_model::user::Principal::Root, &deployment, world.now).unwrap().notes
+}
+
+#[test]
+fn deployment_asks_before_it_opens_the_version_that_it_replaces() {
+    let spec = |image, routed, published| with_ports(api(image, routes(routed)), published);
+    let world = cluster_with(spec("1", "a.test:80, a.test/admin:80 10.0.0.1", "8000:81 @127.0.0.1"));
+
+    let risks = notes_of_plan(&world, vec![spec("2", "a.test:80", "8000:81")]).risks.concat();
+    assert!(risks.contains("the route a.test/admin, the port 8000 of service api"), "{risks}");
+    for harmless in [spec("1", "a.test:80", "8000:81"), spec("2", "a.test:80, a.test/admin:80 10.0.0.2", "")] {
+        assert_eq!(notes_of_plan(&world, vec![harmless]).risks, [""; 0]);
+    }
+}
+
+#[test]
+fn deployment_warns_if_a_route_moves_to_a_service_that_does_not_run_yet() {
+    let world = cluster_with(api("1", vec![open_route()]));
+    let warnings = |route| {
+        notes_of_plan(&world, vec![api("1", vec![]), with_route(service("front", "1"), route)]).warnings.concat()
+    };
+    assert!(warnings("shop.test:80").contains("route shop.test moves to the new service front at once"));
+    assert!(!warnings("other.test:80").contains("moves"));
 }

@@ -134,15 +134,13 @@ pub(crate) fn start_update(service: &mut Service, now: Timestamp) {
 
 /// Sets the status of a paused rollback to ROLLBACK_STARTED again.
 pub(crate) fn resume_rollback(service: &mut Service, now: Timestamp) {
-    let access_notes = access_notes(service);
-    start(service, now, UpdateState::RollbackStarted, "rollback resumed");
-    if let Some(status) = &mut service.update_status {
-        status.access_notes = access_notes;
-    }
-}
-
-fn access_notes(service: &Service) -> Vec<String> {
-    service.update_status.as_ref().map(|status| status.access_notes.clone()).unwrap_or_default()
+    service.update_status = service.update_status.take().map(|paused| UpdateStatus {
+        state: UpdateState::RollbackStarted,
+        started_at: now,
+        completed_at: None,
+        message: "rollback resumed".to_owned(),
+        ..paused
+    });
 }
 
 pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, message: &str) {
@@ -153,6 +151,7 @@ pub(super) fn start(service: &mut Service, now: Timestamp, state: UpdateState, m
         completed_at: None,
         message: message.to_owned(),
         obstacle: None,
+        is_automatic_rollback: false,
         access_notes: Vec::new(),
     });
 }
@@ -346,10 +345,13 @@ fn handle_failure(
         (FailureAction::Rollback, false) if plan.service.previous_spec.is_some() => {
             let service = Arc::make_mut(&mut plan.service);
             let notes = roll_back(cluster.tables, service, cluster.now, &format!("update rolled back: {reason}"));
-            // Unlike with `service rollback`, there is no response that could carry the notes.
-            if let Some(status) = service.update_status.as_mut().filter(|_| !notes.is_empty()) {
+            if let Some(status) = &mut service.update_status {
+                status.is_automatic_rollback = true;
+                // Unlike with `service rollback`, there is no response that could carry the notes.
                 status.access_notes = notes.iter().map(ToString::to_string).collect();
-                status.access_notes.push("To change that, update the service.".to_owned());
+                if !notes.is_empty() {
+                    status.access_notes.push("To change that, update the service.".to_owned());
+                }
             }
             true
         }
@@ -402,11 +404,16 @@ fn set_status_with(
     message: &str,
     obstacle: Option<UpdateObstacle>,
 ) {
-    let started_at = plan.service.update_status.as_ref().map_or(cluster.now, |status| status.started_at);
-    let completed_at = (!state.is_in_progress()).then_some(cluster.now);
-    let access_notes = access_notes(&plan.service);
-    let status =
-        Some(UpdateStatus { state, started_at, completed_at, message: message.to_owned(), obstacle, access_notes });
+    let before = plan.service.update_status.as_ref();
+    let status = Some(UpdateStatus {
+        state,
+        started_at: before.map_or(cluster.now, |status| status.started_at),
+        completed_at: (!state.is_in_progress()).then_some(cluster.now),
+        message: message.to_owned(),
+        obstacle,
+        is_automatic_rollback: before.is_some_and(|status| status.is_automatic_rollback),
+        access_notes: before.map(|status| status.access_notes.clone()).unwrap_or_default(),
+    });
     if plan.service.update_status != status {
         let service = Arc::make_mut(&mut plan.service);
         service.update_status = status;

@@ -58,7 +58,8 @@ impl<'a> Present<'a> {
     }
 }
 
-pub(super) const fn is_scaled_to_zero(spec: &ServiceSpec) -> bool {
+#[must_use]
+pub const fn is_scaled_to_zero(spec: &ServiceSpec) -> bool {
     matches!(spec.mode, ServiceMode::Replicated { replicas: 0 })
 }
 
@@ -79,7 +80,7 @@ pub enum EntryPoint {
     },
     /// Has the name of a service on the host's network.
     HostService(String),
-    /// Has the name of a service with routes or ports that was scaled to 0 replicas.
+    /// Has the name of a service that was scaled to 0 replicas.
     ScaledService(String),
 }
 
@@ -110,6 +111,12 @@ pub enum AccessNote {
     /// Has the address of the route.
     LoginRestored(String),
     AddressesRestored(EntryPoint),
+    /// The rollback locks out clients that the later version has admitted.
+    ProtectionRestored(EntryPoint),
+    /// Has the address of the route.
+    HttpsRemoved(String),
+    /// Has the name of a service that runs now, and has no replicas in the earlier version.
+    ScaledToZero(String),
     /// The failed release has added this service to check the logins of a route, and the service does not work.
     LoginServiceRemoved {
         route: String,
@@ -153,7 +160,7 @@ impl fmt::Display for AccessNote {
             Self::AddressesKept(entry) => write!(f, "The {entry} keeps its newer restriction of addresses."),
             Self::StaysClosed(EntryPoint::ScaledService(name)) => write!(f, "Service {name} stays at 0 replicas."),
             Self::Reopened(EntryPoint::ScaledService(name)) => {
-                write!(f, "Service {name} had 0 replicas. It runs again, so its routes and ports are open.")
+                write!(f, "Service {name} had 0 replicas, and runs again.")
             }
             Self::StaysClosed(entry) | Self::DatabaseStaysClosed(entry) => write!(f, "The {entry} stays closed."),
             Self::Lost(entry) => write!(f, "The {entry} is no longer served."),
@@ -165,6 +172,11 @@ impl fmt::Display for AccessNote {
                 write!(f, "The route {route} no longer has the login of service {service}.")
             }
             Self::AddressesRestored(entry) => write!(f, "The {entry} is open to its earlier addresses again."),
+            Self::ProtectionRestored(entry) => {
+                write!(f, "The {entry} has its earlier login or address restriction again.")
+            }
+            Self::HttpsRemoved(route) => write!(f, "The route {route} is served without HTTPS again."),
+            Self::ScaledToZero(service) => write!(f, "Service {service} has 0 replicas again, so it does not run."),
             Self::HostNetworkRestored { service } => {
                 write!(f, "Service {service} uses the host's network again, where all of its ports are open.")
             }

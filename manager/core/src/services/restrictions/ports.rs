@@ -28,6 +28,9 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut ServiceSpec) -> Vec<
             notes.push(AccessNote::Reopened(entry.clone()));
             let mut past = present.history.iter().map(|services| successors(services, earlier, old));
             limits = past.find(|found| !found.is_empty()).unwrap_or_default();
+        } else if !is_local(old) && !limits.iter().any(|new| has_same_number(new, old)) {
+            // The service has only moved to another number, so this needs no question.
+            notes.push(AccessNote::Reopened(entry.clone()));
         }
 
         if is_local(old) || limits.is_empty() || limits.iter().any(|new| admits_all(new, old)) {
@@ -67,6 +70,17 @@ pub(super) fn lost(running: &[&ServiceSpec], restored: &[&ServiceSpec]) -> Vec<E
         lost.extend(spec.ports().filter(is_lost).map(|port| entry_point(spec, port)));
     }
     lost
+}
+
+/// Returns the restricted ports of `old` that `new` publishes to all addresses.
+pub(super) fn opened(old: &[&ServiceSpec], new: &[&ServiceSpec]) -> Vec<EntryPoint> {
+    let is_public = |port: &PortConfig| port.allow.is_empty() && !is_local(port);
+    let mut opened = Vec::new();
+    for spec in old {
+        let is_opened = |port: &&PortConfig| !is_public(port) && successors(new, spec, port).into_iter().any(is_public);
+        opened.extend(spec.ports().filter(is_opened).map(|port| entry_point(spec, port)));
+    }
+    opened
 }
 
 fn entry_point(spec: &ServiceSpec, port: &PortConfig) -> EntryPoint {

@@ -107,6 +107,24 @@ pub(super) fn lost(running: &[&ServiceSpec], restored: &[&ServiceSpec]) -> Vec<E
     open_routes(running).filter(is_lost).map(entry_point).collect()
 }
 
+/// Returns the routes of `old` whose pages `new` serves without their login, or to all addresses.
+pub(super) fn opened(old: &[&ServiceSpec], new: &[&ServiceSpec]) -> Vec<EntryPoint> {
+    let has_login = |route: &Route| route.basic_auth.is_some() || route.forward_auth.is_some();
+    let is_opened = |old: &&Route| {
+        let serving = route_serving(new.iter().flat_map(|spec| &spec.routes), old);
+        let Some(new) = serving.filter(|new| !is_redirect(new)) else { return false };
+        (has_login(old) && !has_login(new)) || (!old.allow.is_empty() && new.allow.is_empty())
+    };
+    old.iter().flat_map(|spec| &spec.routes).filter(is_opened).map(entry_point).collect()
+}
+
+/// Names the `restored` routes that have HTTPS now, but not after the rollback.
+pub(super) fn without_https(present: &Present<'_>, restored: &[&ServiceSpec]) -> Vec<AccessNote> {
+    let has_https = |old: &&Route| route_serving(open_routes(&present.services), old).is_some_and(|new| !new.http_only);
+    let plain = open_routes(restored).filter(|old| old.http_only);
+    plain.filter(has_https).map(|old| AccessNote::HttpsRemoved(old.address())).collect()
+}
+
 fn entry_point(route: &Route) -> EntryPoint {
     EntryPoint::Route(route.address())
 }

@@ -149,6 +149,7 @@ impl World {
                 completed_at: None,
                 message: String::new(),
                 obstacle: None,
+                is_automatic_rollback: false,
                 access_notes: Vec::new(),
             });
         });
