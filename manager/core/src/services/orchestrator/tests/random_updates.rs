@@ -82,7 +82,9 @@ impl Run {
 
     fn command(&mut self, change_service: ServiceChange) {
         let service = self.world.service();
-        let is_possible = service.previous_spec.is_some() || !matches!(change_service, ServiceChange::RollBack);
+        let has_rolled_itself_back = service.update_status.as_ref().is_some_and(|status| status.is_automatic_rollback);
+        let can_roll_back = service.previous_spec.is_some() && !has_rolled_itself_back;
+        let is_possible = can_roll_back || !matches!(change_service, ServiceChange::RollBack);
         let command = Command::UpdateService { id: service.id, version: service.meta.version, change: change_service };
         match change(
             &self.world.tables,
@@ -92,7 +94,10 @@ impl Run {
             command,
             self.world.now,
         ) {
-            Ok((transaction, _)) => self.world.write(transaction.actions),
+            Ok((transaction, _)) => {
+                assert!(is_possible, "{:#?}", self.history);
+                self.world.write(transaction.actions);
+            }
             Err(error) => assert!(!is_possible, "{error:?}"),
         }
     }
