@@ -194,7 +194,7 @@ pub struct Fallback {
     /// The names of the services that had stopped working. If one of them fails again, the return would not help.
     #[added]
     pub failing: BTreeSet<String>,
-    /// The names of the services that were stopped. A deployment starts them, so its rollback stops them again.
+    /// The names of the services that were stopped before the deployment. If the rollout fails, they are stopped again.
     #[added]
     pub stopped: BTreeSet<String>,
 }

@@ -200,7 +200,7 @@ pub struct UpdateStatus {
     pub message: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<UpdateObstacle>,
-    /// Whether the service has rolled itself back. Its previous spec is then the one that has failed.
+    /// Whether `failure_action: rollback` started this rollback. If so, `previous_spec` holds the failed spec.
     #[added]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_automatic_rollback: bool,

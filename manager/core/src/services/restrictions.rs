@@ -34,7 +34,7 @@ pub fn keep(present: &Present<'_>, earlier: &mut Vec<&mut ServiceSpec>) -> Vec<A
             notes.push(AccessNote::ProtectionRestored(entry));
         }
     }
-    // Nobody depends on the additions of an update that has never worked.
+    // Report the loss of addresses and of HTTPS only if the update succeeded. Otherwise, no client relies on them yet.
     if present.has_succeeded() {
         notes.extend(lost(present, &restored).into_iter().map(AccessNote::Lost));
         notes.extend(routes::without_https(present, &restored));
@@ -50,7 +50,7 @@ pub fn opened(old: &[&ServiceSpec], new: &[&ServiceSpec]) -> Vec<EntryPoint> {
     [routes::opened(old, new), ports::opened(old, new)].concat()
 }
 
-/// Returns whether a service runs, and has a route that leads to its tasks.
+/// Returns whether a service has replicas, and at least one open route that is not a redirect.
 #[must_use]
 pub fn serves_pages(spec: &ServiceSpec) -> bool {
     !is_scaled_to_zero(spec) && routes::has_pages(spec)

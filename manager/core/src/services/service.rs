@@ -257,7 +257,7 @@ fn only_lacks_nodes(tables: &Tables, service: &Service) -> bool {
     has(TaskState::Running) && has(TaskState::Pending) && live().all(|task| task.spec == service.spec.task_template)
 }
 
-/// Returns whether the previous spec is that of a failed update. SwarmKit drops such a spec.
+/// Returns whether the previous spec comes from an update that failed and was rolled back automatically.
 fn has_failed_previous_spec(service: &Service) -> bool {
     service.update_status.as_ref().is_some_and(|status| status.is_automatic_rollback)
 }

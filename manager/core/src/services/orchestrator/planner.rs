@@ -258,7 +258,7 @@ fn announce_rollback(tables: &Tables, tx: &mut Transaction, before: &Service, af
     alert_events::queue(tables, tx, &event);
 }
 
-/// Describes the automatic rollback of a single service. `version` tells it from the service's other rollbacks.
+/// Describes the automatic rollback of a single service. `version` makes the problem's key unique.
 pub(crate) fn describe_rollback(service: &Service, version: u64) -> Problem {
     let name = &service.spec.name;
     Problem {

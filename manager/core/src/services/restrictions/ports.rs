@@ -29,7 +29,7 @@ pub(super) fn restrict(present: &Present<'_>, earlier: &mut ServiceSpec) -> Vec<
             let mut past = present.history.iter().map(|services| successors(services, earlier, old));
             limits = past.find(|found| !found.is_empty()).unwrap_or_default();
         } else if !is_local(old) && !limits.iter().any(|new| has_same_number(new, old)) {
-            // The service has only moved to another number, so this needs no question.
+            // The same target port is still published under another number, so a warning is enough.
             notes.push(AccessNote::Reopened(entry.clone()));
         }
 

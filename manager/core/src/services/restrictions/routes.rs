@@ -94,7 +94,7 @@ fn is_closed(route: &Route) -> bool {
     route.allow == nobody()
 }
 
-/// Returns whether a service has a route that leads to its tasks.
+/// Returns whether a service has at least one open route that is not a redirect.
 pub(super) fn has_pages(spec: &ServiceSpec) -> bool {
     open_routes(&[spec]).any(|route| !is_redirect(route))
 }
