@@ -62,6 +62,7 @@ impl BenchmarkCluster {
                 addresses: Vec::new(),
                 control_port: None,
                 encryption: skep_model::cluster::OverlayEncryption::WireGuard,
+                node_key: None,
             }));
         }
         let mut addresses = (u32::from(gateway) + 1..).map(Ipv4Addr::from);

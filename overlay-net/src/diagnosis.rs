@@ -121,6 +121,7 @@ mod tests {
             addresses: Vec::new(),
             control_port: None,
             encryption: skep_model::cluster::OverlayEncryption::WireGuard,
+            node_key: None,
         };
         let objects = [(NetworkObjectKey::Peer(node), NetworkObject::Peer(peer))].into();
         let report = TunnelStatus {

@@ -430,6 +430,7 @@ mod tests {
             addresses: Vec::new(),
             control_port: None,
             encryption: skep_model::cluster::OverlayEncryption::WireGuard,
+            node_key: None,
         })
     }
 

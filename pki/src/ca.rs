@@ -264,16 +264,11 @@ impl RootAuthority {
 
     /// Issues a certificate for the public key in a request. Ignores the other fields of the
     /// request.
-    ///
-    /// `log_index` is the index of the Raft log at which `subject` was read (see
-    /// [`PeerIdentity::log_index`]).
-    ///
-    /// [`PeerIdentity::log_index`]: crate::PeerIdentity::log_index
     pub fn sign(
         &self,
         csr_pem: &str,
         subject: Subject,
-        log_index: u64,
+        serial: Serial,
         validity: Duration,
         now: SystemTime,
     ) -> Result<String, CaError> {
@@ -292,7 +287,7 @@ impl RootAuthority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        params.serial_number = Some(SerialNumber::from_slice(&serial_number(log_index)));
+        params.serial_number = Some(SerialNumber::from_slice(&serial.encode()));
         params.not_before = (now - BACKDATE).into();
         params.not_after = (now + validity).into();
         let certificate = params.signed_by(&request.public_key, &self.issuer).map_err(CaError::Sign)?;
@@ -300,23 +295,34 @@ impl RootAuthority {
     }
 }
 
-/// First byte of serial numbers that contain a log index.
-const SERIAL_VERSION: u8 = 1;
-const SERIAL_LEN: usize = 17;
-
-/// Generates a serial number: the version, the log index and eight random bytes.
-fn serial_number(log_index: u64) -> [u8; SERIAL_LEN] {
-    let mut serial = [SERIAL_VERSION; SERIAL_LEN];
-    serial[1..9].copy_from_slice(&log_index.to_be_bytes());
-    serial[9..].copy_from_slice(&rand::random::<[u8; 8]>());
-    serial
+/// The numbers that the CA records in the serial number of a certificate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Serial {
+    /// The index of the Raft log at which the subject was read.
+    pub log_index: u64,
+    /// The position of the key among the keys of its node.
+    pub generation: u32,
 }
 
-/// Returns the log index in a serial number, or 0 if it contains none.
-pub(crate) fn log_index_of(serial: &[u8]) -> u64 {
-    match serial.first_chunk::<9>() {
-        Some(&[SERIAL_VERSION, ref index @ ..]) if serial.len() == SERIAL_LEN => u64::from_be_bytes(*index),
-        _ => 0,
+impl Serial {
+    const VERSION: u8 = 2;
+    /// The longest serial number that RFC 5280 allows, in bytes.
+    const LEN: usize = 20;
+
+    /// Returns the version, the log index, the generation and seven random bytes.
+    fn encode(self) -> [u8; Self::LEN] {
+        let mut bytes: [u8; Self::LEN] = rand::random();
+        bytes[0] = Self::VERSION;
+        bytes[1..9].copy_from_slice(&self.log_index.to_be_bytes());
+        bytes[9..13].copy_from_slice(&self.generation.to_be_bytes());
+        bytes
+    }
+
+    /// Returns `None` for a serial number of another format.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let fields = bytes.strip_prefix(&[Self::VERSION]).filter(|_| bytes.len() == Self::LEN)?;
+        let (log_index, rest) = fields.split_first_chunk()?;
+        Some(Self { log_index: u64::from_be_bytes(*log_index), generation: u32::from_be_bytes(*rest.first_chunk()?) })
     }
 }
 

@@ -31,7 +31,8 @@ fn pem(label: &str, der: &[u8]) -> String {
 /// CA certificate.
 fn check_signed(root: &RootAuthority, request_pem: &str) {
     let day = Duration::from_secs(24 * 3600);
-    let Ok(signed) = root.sign(request_pem, SUBJECT, LOG_INDEX, day, SystemTime::now()) else { return };
+    let serial = crate::Serial { log_index: LOG_INDEX, generation: 1 };
+    let Ok(signed) = root.sign(request_pem, SUBJECT, serial, day, SystemTime::now()) else { return };
     let signed = CertificateDer::from_pem_slice(signed.as_bytes()).unwrap();
     let peer = PeerIdentity::from_certificate(&signed).unwrap();
     assert_eq!((peer.subject, peer.log_index), (SUBJECT, LOG_INDEX));

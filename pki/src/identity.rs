@@ -41,6 +41,12 @@ impl PendingIdentity {
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(|key| Self { key }).map_err(IdentityError::Key)
     }
 
+    /// Takes the key of an identity, to request another certificate for the same key.
+    pub fn with_key_of(identity: &NodeIdentity) -> Result<Self, IdentityError> {
+        let pem = String::from_utf8_lossy(identity.key_pem.expose());
+        KeyPair::from_pem(&pem).map(|key| Self { key }).map_err(IdentityError::Key)
+    }
+
     /// Returns the certificate request for this key. The request contains no subject, because the
     /// CA determines the subject.
     pub fn request_pem(&self) -> Result<String, IdentityError> {

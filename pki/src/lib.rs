@@ -22,7 +22,7 @@ pub mod server_certificate;
 pub mod tls;
 pub mod token;
 
-pub use ca::{CaDigest, CaError, IssuerInfo, RootAuthority, Subject};
+pub use ca::{CaDigest, CaError, IssuerInfo, RootAuthority, Serial, Subject};
 pub use cipher::Cipher;
 pub use identity::{NodeIdentity, PendingIdentity};
 pub use identity_error::IdentityError;

@@ -3,16 +3,19 @@
 use std::time::SystemTime;
 
 use rustls_pki_types::CertificateDer;
+use sha2::{Digest as _, Sha256};
+use skep_model::node_key::{KeyId, NodeKey};
 use skep_model::{NodeId, NodeRole, Timestamp};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::x509::X509Name;
 
-use crate::ca::{Subject, log_index_of};
+use crate::ca::{Serial, Subject};
 
 /// The identity in a peer's certificate, verified by TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
     pub subject: Subject,
+    pub key: NodeKey,
     /// Index of the Raft log when the certificate was issued. Log entries with a higher index are
     /// newer than the certificate.
     pub log_index: u64,
@@ -35,9 +38,13 @@ impl PeerIdentity {
         let (_, certificate) = X509Certificate::from_der(certificate).map_err(|_| PeerIdentityError::Unreadable)?;
         let subject = read_subject(certificate.subject()).ok_or(PeerIdentityError::Subject)?;
         let time = |seconds: i64| Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000));
+        let serial = Serial::decode(certificate.raw_serial()).unwrap_or_default();
+        let digest = Sha256::digest(certificate.public_key().raw);
+        let id = KeyId::from_bytes(&digest[..16]).expect("an ID has 16 bytes");
         Ok(Self {
             subject,
-            log_index: log_index_of(certificate.raw_serial()),
+            key: NodeKey { id, generation: serial.generation },
+            log_index: serial.log_index,
             not_before: time(certificate.validity().not_before.timestamp()),
             not_after: time(certificate.validity().not_after.timestamp()),
         })

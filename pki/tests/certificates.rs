@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 use skep_model::{ClusterId, NodeId, NodeRole, SecretBytes};
-use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, pinned_client_config};
+use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Serial, Subject, TlsIdentity, pinned_client_config};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -20,7 +20,7 @@ fn subject(node: u128, role: NodeRole) -> Subject {
 fn identity(root: &RootAuthority, node: u128, role: NodeRole, now: SystemTime) -> NodeIdentity {
     let pending = PendingIdentity::generate().unwrap();
     let request = pending.request_pem().unwrap();
-    let certificate = root.sign(&request, subject(node, role), 0, DAY, now).unwrap();
+    let certificate = root.sign(&request, subject(node, role), Serial::default(), DAY, now).unwrap();
     pending.certified(&certificate, root.certificate_pem()).unwrap()
 }
 
@@ -67,11 +67,14 @@ fn ca_ignores_the_subject_in_a_request() {
     params.distinguished_name.push(rcgen::DnType::OrganizationalUnitName, "swarm-manager");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let request = params.serialize_request(&key).unwrap().pem().unwrap();
-    let certificate = root.sign(&request, subject(7, NodeRole::Worker), 1 << 40, DAY, now).unwrap();
+    let certificate = root
+        .sign(&request, subject(7, NodeRole::Worker), Serial { log_index: 1 << 40, generation: 70_000 }, DAY, now)
+        .unwrap();
     let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).unwrap();
     let parsed = pem.parse_x509().unwrap();
     assert!(!parsed.is_ca());
     let peer = skep_pki::PeerIdentity::from_certificate(&pem.contents.into()).unwrap();
+    assert_eq!(peer.key.generation, 70_000);
     assert_eq!((peer.subject, peer.log_index), (subject(7, NodeRole::Worker), 1 << 40));
 }
 
@@ -161,7 +164,7 @@ fn old_root_is_trusted_during_a_rotation_but_not_after_it() {
     let reissued = |node: u128| {
         let pending = PendingIdentity::generate().unwrap();
         let request = pending.request_pem().unwrap();
-        let certificate = new.sign(&request, subject(node, NodeRole::Manager), 0, DAY, now).unwrap();
+        let certificate = new.sign(&request, subject(node, NodeRole::Manager), Serial::default(), DAY, now).unwrap();
         pending.certified(&(certificate + &cross_signed), old.certificate_pem()).unwrap()
     };
     let tls = |identity: NodeIdentity| TlsIdentity::new(identity).unwrap();

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use skep_model::{ClusterId, NodeId, NodeRole};
-use skep_pki::{KeyLock, NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, UnlockKey};
+use skep_pki::{KeyLock, NodeIdentity, PendingIdentity, RootAuthority, Serial, Subject, TlsIdentity, UnlockKey};
 use skep_power_loss::{Cuts, check_power_cuts};
 
 const KEY: &str = "SWMKEY-1-AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
@@ -25,7 +25,8 @@ fn writer() {
         let subject =
             Subject { node: NodeId::from_u128(number), role: NodeRole::Manager, cluster: ClusterId::from_u128(1) };
         let validity = Duration::from_secs(90 * 24 * 3600);
-        let certificate = root.sign(&pending.request_pem().unwrap(), subject, 0, validity, now).unwrap();
+        let certificate =
+            root.sign(&pending.request_pem().unwrap(), subject, Serial::default(), validity, now).unwrap();
         let identity = pending.certified(&certificate, root.certificate_pem()).unwrap();
         if number == 2 {
             lock.save(&dir.join("lock"), &KEY.parse().unwrap()).unwrap();

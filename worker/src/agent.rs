@@ -12,6 +12,7 @@ use skep_engine::{ContainerState, Engine, LocalVolume, RemoveOptions};
 use skep_model::condition::{ConditionKind, Conditions};
 use skep_model::managed_volume::CopyId;
 use skep_model::node::{DiskUsage, NodeCsiInfo, NodeVolume, TlsInfo};
+use skep_model::node_key::KeyId;
 use skep_model::{NodeDescription, NodeId, NodeRole, Task, TaskId, TaskState, encoding, with_causes};
 use skep_overlay_net::Overlay;
 use skep_rpc::grpc::{
@@ -110,8 +111,9 @@ pub enum AgentEvent {
     /// The managers have assigned this role (manager or worker) to the node.
     Role(NodeRole),
     /// The node should trust the root certificate `root_pem`. Its own certificate must come from
-    /// the CA whose public key is `issuer_public_key` (base64-encoded DER).
-    Trust { root_pem: String, issuer_public_key: String },
+    /// the CA whose public key is `issuer_public_key` (base64-encoded DER), and must not have the key
+    /// `key_to_renew`.
+    Trust { root_pem: String, issuer_public_key: String, key_to_renew: Option<KeyId> },
     /// The managers do not accept the node, for the given reason.
     Refused(String),
     /// The node was removed from the swarm.
@@ -348,7 +350,9 @@ impl Agent {
             }
             Some(manager_message::Kind::Trust(trust)) => {
                 let root_pem = String::from_utf8_lossy(&trust.root_certificate_pem).into_owned();
-                self.notify(AgentEvent::Trust { root_pem, issuer_public_key: trust.issuer_public_key }).await;
+                let key_to_renew = KeyId::from_bytes(&trust.key_to_renew);
+                self.notify(AgentEvent::Trust { root_pem, issuer_public_key: trust.issuer_public_key, key_to_renew })
+                    .await;
             }
             Some(manager_message::Kind::Assignments(part)) => {
                 let update =

@@ -145,7 +145,8 @@ impl VolumeWork {
         client.is_some_and(|(node, queue)| node == peer && queue.try_send(stream).is_ok())
     }
 
-    pub(crate) fn boot(&self) -> BootId {
+    #[must_use]
+    pub fn boot(&self) -> BootId {
         self.0.rebooter.boot
     }
 

@@ -11,7 +11,7 @@ use skep_model::cluster::RootCa;
 use skep_model::node::testing;
 use skep_model::user::Principal;
 use skep_model::{Availability, Cluster as ClusterObject, ClusterId, Node, NodeId, NodeRole, NodeSpec, SecretBytes};
-use skep_pki::{PendingIdentity, RootAuthority, Subject, TlsIdentity};
+use skep_pki::{PendingIdentity, RootAuthority, Serial, Subject, TlsIdentity};
 use tokio::time::Instant;
 
 use crate::checks::{InvariantChecker, lost_exit_code, unmet_condition};
@@ -162,7 +162,9 @@ fn identity(root: &RootAuthority, subject: Subject, now: SystemTime) -> Arc<TlsI
     let now = now - Duration::from_secs(10 * DAY_SECONDS);
     let pending = PendingIdentity::generate().expect("a key can be generated");
     let request = pending.request_pem().expect("a certificate request can be created");
-    let certificate = root.sign(&request, subject, 0, CERTIFICATE_LIFETIME, now).expect("the CA can sign the request");
+    let certificate = root
+        .sign(&request, subject, Serial::default(), CERTIFICATE_LIFETIME, now)
+        .expect("the CA can sign the request");
     let identity = pending.certified(&certificate, root.certificate_pem()).expect("the certificate matches the key");
     TlsIdentity::new(identity).expect("the identity is usable")
 }

@@ -17,7 +17,7 @@ use skep_chaos_tests::{Host, LIMIT, TestCluster, require_root, wait_until};
 use skep_manager::transport::{Channels, ManagerChannel, channel, session_connection};
 use skep_model::node::DataPath;
 use skep_model::{ClusterId, Extensible, NodeDescription, NodeId, NodeRole, Timestamp, encoding};
-use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity, pinned_client_config};
+use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Serial, Subject, TlsIdentity, pinned_client_config};
 use skep_rpc::grpc::control_client::ControlClient;
 use skep_rpc::grpc::node_ca_client::NodeCaClient;
 use skep_rpc::grpc::raft_client::RaftClient;
@@ -35,15 +35,15 @@ const MANAGER: &str = "10.77.0.1:2377";
 const CLOSED: [Code; 3] = [Code::Unavailable, Code::Unknown, Code::Cancelled];
 
 /// Runs an attack from a host's network namespace.
-fn run_on<T: Send>(host: &Host, attack: impl Future<Output = T> + Send) -> T {
+pub(crate) fn run_on<T: Send>(host: &Host, attack: impl Future<Output = T> + Send) -> T {
     host.within_network(|| tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(attack))
 }
 
-fn identity(host: &Host) -> NodeIdentity {
+pub(crate) fn identity(host: &Host) -> NodeIdentity {
     NodeIdentity::load(&host.data().join("swarm/certificates"), None).unwrap().unwrap()
 }
 
-fn connect_as(identity: NodeIdentity) -> ManagerChannel {
+pub(crate) fn connect_as(identity: NodeIdentity) -> ManagerChannel {
     Channels::new(TlsIdentity::new(identity).unwrap()).to(MANAGER).unwrap()
 }
 
@@ -57,12 +57,13 @@ fn connect_without_certificate() -> ManagerChannel {
 fn forge_identity(root: &RootAuthority, root_pem: &str, role: NodeRole, now: SystemTime) -> NodeIdentity {
     let pending = PendingIdentity::generate().unwrap();
     let subject = Subject { node: NodeId::random(), role, cluster: ClusterId::random() };
-    let certificate = root.sign(&pending.request_pem().unwrap(), subject, 0, Duration::from_secs(3600), now).unwrap();
+    let certificate =
+        root.sign(&pending.request_pem().unwrap(), subject, Serial::default(), Duration::from_secs(3600), now).unwrap();
     pending.certified(&certificate, root_pem).unwrap()
 }
 
 /// Makes every call that only managers may make. Returns the results.
-async fn manager_calls(channel: ManagerChannel) -> Vec<(&'static str, Result<(), Status>)> {
+pub(crate) async fn manager_calls(channel: ManagerChannel) -> Vec<(&'static str, Result<(), Status>)> {
     let mut raft = RaftClient::new(channel.clone());
     let mut control = ControlClient::new(channel);
     let raft_message = || RaftMessage { body: vec![1], ..RaftMessage::default() };
@@ -102,7 +103,7 @@ async fn first_response(
 }
 
 #[track_caller]
-fn assert_all_refused(calls: &[(&str, Result<(), Status>)], codes: &[Code]) {
+pub(crate) fn assert_all_refused(calls: &[(&str, Result<(), Status>)], codes: &[Code]) {
     for (call, result) in calls {
         match result {
             Err(status) if codes.contains(&status.code()) => {}
@@ -203,7 +204,10 @@ async fn is_accepted_for_bulk(identity: NodeIdentity, host: &str) -> bool {
 }
 
 /// Starts to follow the events of a node through its API. Returns the stream if the node responds.
-async fn follow_events(identity: NodeIdentity, host: &str) -> Option<(quinn::SendStream, quinn::RecvStream)> {
+pub(crate) async fn follow_events(
+    identity: NodeIdentity,
+    host: &str,
+) -> Option<(quinn::SendStream, quinn::RecvStream)> {
     let connection = connect_for_bulk(identity, host, b"skep-api/1", quinn::TransportConfig::default()).await;
     let (mut send, mut recv) = connection.open_bi().await.ok()?;
     send.write_all(b"GET /events HTTP/1.1\r\nHost: skep\r\n\r\n").await.ok()?;

@@ -21,6 +21,7 @@ mod cluster_volumes;
 mod compatibility;
 mod compose_comparison;
 mod containers;
+mod copied_disks;
 mod daemon_settings;
 mod dashboard;
 mod data;

@@ -6,10 +6,12 @@ pub(super) mod reboot;
 mod remove;
 mod roles;
 
+use std::net::IpAddr;
+
 use anyhow::Context as _;
 use serde::Serialize;
 use skep_api_types::managed_volume::StandbyNodeRequest;
-use skep_api_types::node::{Node, PublicAddressesRequest};
+use skep_api_types::node::{Node, PublicAddressesRequest, TrustRequest};
 use skep_api_types::system::Info;
 use skep_model::{Availability, NodeRole, NodeSpec, escape};
 
@@ -91,6 +93,16 @@ pub(crate) enum NodeCommand {
         #[arg(required = true)]
         nodes: Vec<String>,
     },
+    /// Choose the host that acts as a node, after its disk was copied or restored
+    ///
+    /// The cluster refuses a second host with a node's key, and a host with a key that the node has replaced. 'skep why' shows
+    /// their addresses. The chosen host gets the node's tasks, secrets and role, and a new key.
+    Trust {
+        /// Name or ID of the node
+        node: String,
+        /// IP address from which the host connects
+        address: IpAddr,
+    },
     /// Drain one or more nodes and remove them from the cluster
     ///
     /// Waits until the tasks of a node have stopped, and demotes it if it is a manager. A node that is down or has
@@ -155,8 +167,18 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> anyhow::Result
         }
         NodeCommand::Promote { nodes } => set_role(client, nodes, NodeRole::Manager).await,
         NodeCommand::Demote { nodes } => set_role(client, nodes, NodeRole::Worker).await,
+        NodeCommand::Trust { node, address } => trust(client, &node, address).await,
         NodeCommand::Rm(args) => remove::run(client, &args).await,
     }
+}
+
+async fn trust(client: &Client, node: &str, address: IpAddr) -> anyhow::Result<()> {
+    let path = format!("/skep/v1/nodes/{}/trust", resolve(client, node).await?);
+    client.update(&path, &TrustRequest { address }).await?;
+    print_prose(&format!(
+        "Only the host at {address} may act as node {node}. Any other host with its disk keeps its containers running \
+         until you run 'skep swarm leave --force' there."
+    ))
 }
 
 async fn activate(client: &Client, nodes: &[String]) -> anyhow::Result<()> {

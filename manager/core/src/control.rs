@@ -39,7 +39,7 @@ use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal
 use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
 use crate::nodes::quorum::Quorum;
 use crate::nodes::reboots::{self, RebootCommand};
-use crate::nodes::{builds, cluster, managers, node};
+use crate::nodes::{builds, cluster, managers, node, trust};
 use crate::operations;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::draft::Draft;
@@ -327,6 +327,11 @@ pub enum Command {
     CancelOperation {
         id: skep_model::OperationId,
     },
+    /// Chooses the host that acts as a node, by the address from which it connects.
+    TrustHost {
+        id: NodeId,
+        addr: IpAddr,
+    },
 }
 
 impl Command {
@@ -378,6 +383,7 @@ impl Command {
             | Self::Git { .. }
             | Self::ReportGit { .. }
             | Self::UpdateNode { .. }
+            | Self::TrustHost { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
             | Self::RemoveApplication { .. }
@@ -658,6 +664,7 @@ fn fill(
         }
         Command::PauseRoutes { address, pause } => routes::set_pause(tables, tx, &address, pause.as_ref()),
         Command::SetPublicAddresses { id, addresses } => public_addresses::set(tables, tx, id, addresses),
+        Command::TrustHost { id, addr } => trust::choose(tables, tx, id, addr),
         Command::Dns { command } => dns::execute(tables, tx, command),
         Command::Reboot { command } => reboots::execute(tables, tx, quorum, new, command),
         Command::SetDashboardRoute { route } => routes::set_dashboard(tables, tx, route.map(|route| *route)),

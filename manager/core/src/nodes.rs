@@ -2,6 +2,7 @@
 //!
 //! - `node`, `managers` and `cluster` carry out commands, within what `quorum` allows.
 //! - `reboots`, which includes upgrades, `node_removal` and `cluster_version` take several steps.
+//! - `trust` decides which host may act as a node.
 //! - `builds` chooses the node for a build, and `images` says which images a node may fetch and must keep.
 
 pub mod builds;
@@ -14,3 +15,4 @@ pub mod node_removal;
 pub mod quorum;
 pub mod reboots;
 pub mod restrictions;
+pub mod trust;

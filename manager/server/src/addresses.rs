@@ -37,7 +37,10 @@ impl ManagerContext {
         let Some(known) = self.located_members().into_iter().find(|it| is_own && it.raft_id == raft_id) else {
             return Ok(());
         };
-        if known.addr == addr {
+        // Only the leader knows whether the member still answers. Its followers get the new address from the log.
+        let is_leader = self.store.leadership().borrow().is_leader;
+        let follows_leader = !is_leader && self.store.hears_leader(REACHABLE_WITHIN);
+        if known.addr == addr || follows_leader {
             return Ok(());
         } else if self.store.time_since_answer(raft_id) < REACHABLE_WITHIN {
             return Err(Status::already_exists(format!("this manager still answers at {}", known.addr)));

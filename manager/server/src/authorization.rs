@@ -1,11 +1,12 @@
 //! Decides which node may make which call, for all protocols between nodes.
 //!
 //! The decision depends on the peer's certificate and on the list of nodes in the cluster state, as
-//! a node may have been demoted or removed after its certificate was issued.
+//! a node may have been demoted or removed after its certificate was issued, or may have replaced its key.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
+use skep_model::node_key::NodeKey;
 use skep_model::{NodeId, NodeRole, Timestamp};
 use skep_pki::PeerIdentity;
 use skep_raft_store::Tables;
@@ -45,13 +46,42 @@ impl ManagerList<'_> {
     }
 }
 
-/// Checks whether `peer` may make a call, and returns its identity.
+/// Checks the role and the key of a manager's caller, and returns its identity.
+pub(crate) fn check(
+    peer: Option<&PeerIdentity>,
+    required: Permission,
+    tables: &Tables,
+    now: SystemTime,
+) -> Result<PeerIdentity, Status> {
+    let peer = check_role(peer, required, ManagerList::Tables(tables), now)?;
+    check_key(&peer, current_key(tables, peer.node()))?;
+    Ok(peer)
+}
+
+/// Returns the key of a node, or `None` if the node is unknown or has never connected.
+#[must_use]
+pub fn current_key(tables: &Tables, node: NodeId) -> Option<NodeKey> {
+    tables.nodes.get(node)?.trust.key
+}
+
+/// Fails with `PermissionDenied` if `current`, the last known key of the peer's node, has replaced the peer's key.
+pub fn check_key(peer: &PeerIdentity, current: Option<NodeKey>) -> Result<(), Status> {
+    match current {
+        Some(current) if current.replaces(peer.key) => Err(Status::permission_denied(format!(
+            "the host has a key that node {} has replaced: see 'skep why' on a working manager",
+            peer.node()
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Checks whether the node of `peer` may make a call, and returns its identity. Does not [check its key](check_key).
 ///
 /// # Errors
 ///
 /// `NotFound` if the node was removed from the cluster, `Unauthenticated` if the peer has no valid
 /// certificate, and `PermissionDenied` if it may not make the call.
-pub fn check(
+pub fn check_role(
     peer: Option<&PeerIdentity>,
     required: Permission,
     manager_list: ManagerList<'_>,
@@ -91,6 +121,7 @@ pub fn check(
 #[cfg(test)]
 mod tests {
     use skep_model::node::{RaftMember, testing};
+    use skep_model::node_key::KeyId;
     use skep_model::{ClusterId, Node, NodeSpec, fixtures};
     use skep_pki::Subject;
     use skep_raft_store::Transaction;
@@ -98,6 +129,7 @@ mod tests {
     use super::*;
 
     const ID: NodeId = NodeId::from_u128(7);
+    const KEY: NodeKey = NodeKey { id: KeyId::from_u128(1), generation: 5 };
 
     fn node(role: NodeRole, in_raft: bool) -> Node {
         let raft = in_raft.then(|| RaftMember { raft_id: 1, addr: String::new() });
@@ -115,11 +147,12 @@ mod tests {
         tables.apply_for_test(10, transaction).unwrap();
         let peer = PeerIdentity {
             subject: Subject { node: ID, role: certificate, cluster: ClusterId::from_u128(1) },
+            key: KEY,
             log_index,
             not_before: Timestamp::from_nanos(0),
             not_after: Timestamp::from_nanos(i64::MAX),
         };
-        let checked = check(Some(&peer), Permission::Manager, ManagerList::Tables(&tables), SystemTime::now());
+        let checked = check(Some(&peer), Permission::Manager, &tables, SystemTime::now());
         assert_eq!(checked.is_ok(), is_allowed, "{checked:?}");
     }
 
@@ -138,15 +171,25 @@ mod tests {
     }
 
     #[test]
+    fn replaced_key_is_refused_and_a_key_newer_than_the_state_passes() {
+        for (generation, is_allowed) in [(3, true), (4, true), (5, false), (6, false)] {
+            let mut listed = node(NodeRole::Manager, true);
+            listed.trust.key = Some(NodeKey { id: KeyId::from_u128(2), generation });
+            check_call(NodeRole::Manager, 5, listed, is_allowed);
+        }
+    }
+
+    #[test]
     fn worker_accepts_only_managers_listed_by_the_leader() {
         let peer = PeerIdentity {
             subject: Subject { node: ID, role: NodeRole::Manager, cluster: ClusterId::from_u128(1) },
+            key: KEY,
             log_index: 5,
             not_before: Timestamp::from_nanos(0),
             not_after: Timestamp::from_nanos(i64::MAX),
         };
         let call = |managers: &BTreeSet<NodeId>| {
-            check(Some(&peer), Permission::Manager, ManagerList::Managers(managers), SystemTime::now()).is_ok()
+            check_role(Some(&peer), Permission::Manager, ManagerList::Managers(managers), SystemTime::now()).is_ok()
         };
         assert!(call(&BTreeSet::from([ID])));
         assert!(!call(&BTreeSet::new()));

@@ -6,20 +6,22 @@ mod fuzz;
 use std::time::SystemTime;
 
 use skep_manager_core::control::Command;
+use skep_manager_core::nodes::trust;
+use skep_model::reboot::BootId;
 use skep_model::user::TokenDigest;
-use skep_model::{Availability, ClusterVersion, NodeId, NodeRole, NodeState, SecretBytes, Timestamp};
-use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Signature, Subject, TlsIdentity};
+use skep_model::{Availability, ClusterVersion, NodeId, NodeRole, SecretBytes, Timestamp};
+use skep_pki::{JoinToken, PeerIdentity, RootAuthority, Serial, Signature, Subject, TlsIdentity};
 use skep_raft_store::Tables;
 use skep_rpc::grpc::{CertificateRequest, IssuedCertificate};
 use tonic::Status;
 
-use crate::authorization::{self, ManagerList, Permission};
+use crate::authorization::{self, Permission};
 
 /// The action that the CA server takes after it has accepted a certificate request.
 #[derive(Debug)]
 pub(crate) enum CertificateDecision {
     /// Issue a certificate to a node of the swarm.
-    Renew(Subject),
+    Renew { subject: Subject, generation: u32 },
     /// Add a new node to the swarm, then issue its certificate.
     Admit { command: Box<Command>, subject: Subject },
 }
@@ -33,14 +35,18 @@ pub(crate) fn decide(
 ) -> Result<CertificateDecision, Status> {
     let cluster = tables.cluster().ok_or_else(|| Status::unavailable(skep_manager_core::outcome::NO_LEADER))?;
     if request.join_token.is_empty() {
-        let peer = authorization::check(peer, Permission::AnyNode, ManagerList::Tables(tables), now)?;
+        let peer = authorization::check(peer, Permission::AnyNode, tables, now)?;
         let node = tables
             .nodes
             .get(peer.node())
             .ok_or_else(|| Status::permission_denied(format!("node {} is not known to the cluster", peer.node())))?;
         // Invariant: the role is read from the cluster state, never from the request.
         let subject = Subject { node: node.id, role: node.spec.role, cluster: cluster.id };
-        return Ok(CertificateDecision::Renew(subject));
+        let generation =
+            trust::renewal_generation(node, peer.key, BootId::from_bytes(&request.boot_id)).ok_or_else(|| {
+                Status::permission_denied("only the host with the node's session may renew its current key")
+            })?;
+        return Ok(CertificateDecision::Renew { subject, generation });
     }
     let (role, token) = check_token(&request.join_token, tables, Timestamp::from_system(now))?;
     let availability: Availability = request
@@ -54,7 +60,7 @@ pub(crate) fn decide(
     // Sign a trial certificate to validate the signing request. Otherwise, an invalid request would
     // add a node that can never connect. The real certificate is signed later: it records the
     // current Raft log index, and the node must already be stored at that index.
-    sign(request, subject, tables, now)?;
+    sign(request, subject, 0, tables, now)?;
     Ok(CertificateDecision::Admit {
         command: Box::new(Command::AdmitNode { id, role, availability, supported, token }),
         subject,
@@ -73,25 +79,24 @@ pub(crate) fn decide_return(
     let signature = Signature { certificates: request.expired_certificates.clone(), bytes: request.signature.clone() };
     let former =
         tls.verify_return(&request.csr_pem, &signature).filter(|former| former.cluster() == tls.peer().cluster());
-    let node = former.and_then(|former| tables.nodes.get(former.node())).ok_or_else(|| {
+    let known = former.and_then(|former| Some((tables.nodes.get(former.node())?, former.key)));
+    let (node, key) = known.ok_or_else(|| {
         Status::permission_denied(
             "the cluster no longer knows this node: run 'skep swarm leave --force', and join again",
         )
     })?;
-    let is_replaced = former.zip(node.description.tls.expires).is_some_and(|(former, end)| former.not_after != end);
-    if is_replaced && node.status.state == NodeState::Ready {
-        return Err(Status::permission_denied(
-            "this node is already connected with another certificate, so this host is an old copy of it: run \
-             'skep swarm leave --force', and join again",
-        ));
-    }
     if temporary.is_some() || (node.spec.role == NodeRole::Manager && role != NodeRole::Manager) {
         return Err(Status::permission_denied(format!(
             "this node needs the token of 'skep swarm join-token {}'",
             node.spec.role.as_str()
         )));
     }
-    Ok(CertificateDecision::Renew(Subject { node: node.id, role: node.spec.role, cluster: tls.peer().cluster() }))
+    let subject = Subject { node: node.id, role: node.spec.role, cluster: tls.peer().cluster() };
+    // A token does not make an old disk the node. With generation 0, the new key counts as replaced too, but the host can
+    // reach the leader and wait for `skep node trust`.
+    let is_refused = node.trust.has_replaced(key) || node.trust.chosen.is_some();
+    let generation = if is_refused { 0 } else { node.trust.key.unwrap_or(key).next_generation().max(key.generation) };
+    Ok(CertificateDecision::Renew { subject, generation })
 }
 
 /// Returns the role for a join token, and its digest if it is a temporary one.
@@ -118,6 +123,7 @@ fn check_token(text: &str, tables: &Tables, now: Timestamp) -> Result<(NodeRole,
 pub(crate) fn sign(
     request: &CertificateRequest,
     subject: Subject,
+    generation: u32,
     tables: &Tables,
     now: SystemTime,
 ) -> Result<IssuedCertificate, Status> {
@@ -128,7 +134,7 @@ pub(crate) fn sign(
     let csr = String::from_utf8_lossy(&request.csr_pem);
     let validity = cluster.spec.ca.node_cert_expiry.duration();
     let certificate = root
-        .sign(&csr, subject, tables.index, validity, now)
+        .sign(&csr, subject, Serial { log_index: tables.index, generation }, validity, now)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
     Ok(IssuedCertificate {
         certificate_pem: (certificate + &signing.cross_signed_pem).into_bytes(),
@@ -143,6 +149,7 @@ mod tests {
 
     use skep_model::fixtures;
     use skep_model::node::testing;
+    use skep_model::node_key::{KeyId, NodeKey};
     use skep_pki::PendingIdentity;
     use skep_raft_store::Transaction;
 
@@ -151,14 +158,16 @@ mod tests {
     const TOKEN: &str = "SWMTKN-1-00000000000000000000000000000000000000000000000001-0000000000000000000000002";
 
     #[test]
-    fn old_disk_of_a_node_cannot_return_while_the_node_is_connected() {
+    fn join_token_renews_an_expired_key_unless_it_was_replaced() {
         let now = SystemTime::now();
         let (root, _) = RootAuthority::generate(now).unwrap();
         let mut cluster = fixtures::cluster();
         cluster.join_tokens.worker = SecretBytes::new(TOKEN.into());
         let subject = Subject { node: NodeId::from_u128(1), role: NodeRole::Worker, cluster: cluster.id };
         let pending = PendingIdentity::generate().unwrap();
-        let certificate = root.sign(&pending.request_pem().unwrap(), subject, 0, Duration::from_hours(1), now).unwrap();
+        let certificate = root
+            .sign(&pending.request_pem().unwrap(), subject, Serial::default(), Duration::from_hours(1), now)
+            .unwrap();
         let old = TlsIdentity::new(pending.certified(&certificate, root.certificate_pem()).unwrap()).unwrap();
         let signature = old.sign_return(&[]).unwrap();
         let request = CertificateRequest {
@@ -168,20 +177,18 @@ mod tests {
             ..CertificateRequest::default()
         };
 
-        let same = old.peer().not_after;
-        let newer = same.plus(Duration::from_hours(24));
-        for (state, expires, may_return) in
-            [(NodeState::Ready, same, true), (NodeState::Down, newer, true), (NodeState::Ready, newer, false)]
-        {
+        let newer = NodeKey { id: KeyId::from_u128(1), generation: 1 };
+        for (current, is_replaced) in [(old.peer().key, false), (newer, true)] {
             let mut node = testing::node(1);
-            node.status.state = state;
-            node.description.tls.expires = Some(expires);
+            node.trust.key = Some(current);
             let mut objects = Transaction::new(Timestamp::from_nanos(1));
             objects.create(cluster.clone());
             objects.create(node);
             let mut tables = Tables::default();
             tables.apply_for_test(1, objects).unwrap();
-            assert_eq!(decide_return(&request, &old, &tables, now).is_ok(), may_return, "{state:?} {expires}");
+            let decision = decide_return(&request, &old, &tables, now).unwrap();
+            let CertificateDecision::Renew { generation, .. } = decision else { panic!("{decision:?}") };
+            assert_eq!(current.replaces(NodeKey { id: KeyId::from_u128(2), generation }), is_replaced);
         }
     }
 }

@@ -13,7 +13,7 @@ use skep_model::node::RaftMember;
 use skep_model::user::Principal;
 use skep_model::{Node, NodeId, NodeRole, Timestamp};
 use skep_pki::{PeerIdentity, TlsIdentity};
-use skep_raft_store::{AddMemberError, ProposeError, Store, Tables, Transaction, UpdateError};
+use skep_raft_store::{AddMemberError, Key, ProposeError, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::control_client::ControlClient;
 use skep_rpc::grpc::{ReadIndexReply, ReadIndexRequest};
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Code, Status};
 
-use crate::authorization::{self, ManagerList, Permission};
+use crate::authorization::{self, Permission};
 use crate::dispatcher::Dispatcher;
 use crate::leader;
 use crate::leader::ExternalClients;
@@ -35,6 +35,8 @@ pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A member that has not answered the leader for this long counts as unreachable.
 pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_secs(3);
+/// Interval at which the channels learn the keys of the other managers.
+const KEY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The error returned when a read of the cluster state times out, because no leader confirmed that
@@ -106,7 +108,7 @@ impl ManagerContext {
     /// Checks whether `peer` may make a call, based on this manager's copy of the cluster state.
     pub(crate) fn check(&self, peer: &PeerInfo, required: Permission) -> Result<PeerIdentity, Status> {
         let tables = self.store.view();
-        authorization::check(peer.identity.as_ref(), required, ManagerList::Tables(&tables), SystemTime::now())
+        authorization::check(peer.identity.as_ref(), required, &tables, SystemTime::now())
     }
 
     pub(crate) fn leader_addr(&self) -> Option<String> {
@@ -275,6 +277,19 @@ impl ManagerContext {
                 () = self.stop.cancelled() => return,
                 changed = applied.changed() => if changed.is_err() { return },
             }
+        }
+    }
+
+    /// Tells the channels the current keys of the managers, until this manager stops. Otherwise, a server that returns to an
+    /// old snapshot would get the log and a vote.
+    pub(crate) async fn publish_keys(self: Arc<Self>) {
+        while !self.stop.is_cancelled() {
+            for node in self.store.view().nodes.find(Key::Manager) {
+                if let Some((member, key)) = node.raft.as_ref().zip(node.trust.key) {
+                    self.channels.expect_key(node.id, &member.addr, key);
+                }
+            }
+            self.stop.run_until_cancelled(tokio::time::sleep(KEY_POLL_INTERVAL)).await;
         }
     }
 

@@ -13,6 +13,7 @@ mod inboxes;
 mod network_objects;
 mod node_description;
 mod proxy_objects;
+mod sessions;
 mod statuses;
 mod writes;
 
@@ -25,13 +26,18 @@ use assignments::SentAssignments;
 use inboxes::Inboxes;
 use network_objects::{NetworkObjectChanges, SentObjects};
 use node_description::{check_keys, read_description};
+use sessions::{Claim, Session, Sessions};
 use skep_loops::Loop;
+use skep_manager_core::nodes::trust;
 use skep_manager_core::routes::floating_ip::{self, Contact};
 use skep_manager_core::services::leases;
 use skep_model::cluster::OrchestrationConfig;
 use skep_model::node::NodeStatus;
-use skep_model::{ClusterVersion, Node, NodeId, NodeRole, NodeState, Task, Timestamp, encoding, with_causes};
-use skep_pki::IssuerInfo;
+use skep_model::node_key::{NodeHost, NodeKey, RefusalReason, RefusedHost};
+use skep_model::{
+    ClusterVersion, Node, NodeDescription, NodeId, NodeRole, NodeState, Task, Timestamp, encoding, with_causes,
+};
+use skep_pki::{IssuerInfo, PeerIdentity};
 use skep_raft_store::{Key, ProposeError, Store, Tables, Transaction, UpdateError};
 use skep_rpc::grpc::{
     Heartbeat, HeartbeatPeriod, Hello, LeaseGrant, ManagerMessage, Managers, Ping, Pong, Trust, Welcome, Withdrawn,
@@ -39,7 +45,7 @@ use skep_rpc::grpc::{
 };
 use skep_rpc::session;
 use tokio::time::Instant;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::dispatcher::announcement::Announcement;
@@ -49,6 +55,9 @@ pub(crate) use statuses::StatusWriter;
 
 /// Number of heartbeat periods without a message after which a node counts as down.
 const GRACE_PERIODS: u32 = 3;
+/// Number of heartbeat periods without a message after which another host may take over a node's session. It is below
+/// [`GRACE_PERIODS`], so that a server with a new address can return before it counts as down.
+const HOLD_PERIODS: u32 = 2;
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 /// Approximate number of heartbeats per second that the leader should receive from all workers
 /// together. In a large swarm, the heartbeat period grows to keep this rate.
@@ -95,9 +104,7 @@ pub(crate) struct Dispatcher {
     /// Whether each incremental update of a node is compared with the complete one.
     verifies: bool,
     deadlines: Arc<Mutex<BTreeMap<NodeId, Deadline>>>,
-    /// The newest session of each node. Replacing an entry ends the older session, so that a node
-    /// cannot use up the leader's memory with many sessions.
-    sessions: Arc<Mutex<BTreeMap<NodeId, DropGuard>>>,
+    sessions: Arc<Mutex<Sessions>>,
     /// The nodes whose last change has not ended, each with a number that identifies that change. If its session has
     /// ended in the meantime, it may still be committed.
     unfinished_changes: Arc<Mutex<BTreeMap<NodeId, u64>>>,
@@ -170,6 +177,10 @@ impl Dispatcher {
 
     fn deadlines(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Deadline>> {
         self.deadlines.lock().expect("no thread panics while holding the lock")
+    }
+
+    fn sessions(&self) -> std::sync::MutexGuard<'_, Sessions> {
+        self.sessions.lock().expect("no thread panics while holding the lock")
     }
 
     /// Wakes the sessions that the changes of the store concern. Runs while this manager is the leader.
@@ -259,57 +270,91 @@ impl Dispatcher {
     /// boxed to keep the memory of an idle session small.
     pub(crate) async fn session(
         &self,
-        id: NodeId,
+        peer: PeerIdentity,
         addr: SocketAddr,
         mut from_worker: FromWorker,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
-        let session = rand::random();
-        let replaced = CancellationToken::new();
-        self.sessions
-            .lock()
-            .expect("no thread panics while holding the lock")
-            .insert(id, replaced.clone().drop_guard());
+        let id = peer.node();
+        let Hello { description: encoded, bulk_port } =
+            Box::pin(self.receive_hello(peer.key, &mut from_worker)).await?;
+        let description = Box::new(read_description(&encoded).map_err(|error| reject(id, &error))?);
+        drop(encoded);
+        let bulk_port = u16::try_from(bulk_port).map_err(|_| Status::invalid_argument("invalid bulk port"))?;
+
+        let host = NodeHost { addr: addr.ip(), boot: description.boot };
+        let (session, replaced) = Box::pin(self.admit(peer, host)).await?;
         let ended = tokio::select! {
             biased;
             () = replaced.cancelled() => Err(Status::aborted("the node has started a newer session")),
             ended = async {
-                self.start_session(id, session, addr, &mut from_worker).await?;
-                self.run_session(id, session, &mut from_worker, to_worker).await
+                Box::pin(self.register(session, peer.key, *description, bulk_port)).await?;
+                self.extend_deadline(id, session.number, heartbeat_period(&self.store.view()), true);
+                self.inboxes.wait_until_announced(self.store.view().index).await;
+                self.run_session(session, &mut from_worker, to_worker).await
             } => ended,
         };
-        self.inboxes.remove_session(id, session);
+        self.sessions().end(session);
+        self.inboxes.remove_session(id, session.number);
         ended
     }
 
-    /// Waits for the worker's first message, and registers the node.
-    async fn start_session(
-        &self,
-        id: NodeId,
-        session: u64,
-        addr: SocketAddr,
-        from_worker: &mut FromWorker,
-    ) -> Result<(), Status> {
-        let first = tokio::time::timeout(HELLO_TIMEOUT, next(from_worker))
-            .await
-            .map_err(|_| Status::deadline_exceeded("received no hello message in time"))??;
-        let Some(WorkerMessage { kind: Some(worker_message::Kind::Hello(hello)) }) = first else {
-            return Err(Status::invalid_argument("the first message of a session must be a hello"));
+    /// Waits for the worker's first message.
+    async fn receive_hello(&self, key: NodeKey, from_worker: &mut FromWorker) -> Result<Hello, Status> {
+        let replaced = self.sessions().begin_opening(key.id);
+        let first = replaced.run_until_cancelled(tokio::time::timeout(HELLO_TIMEOUT, next(from_worker))).await;
+        self.sessions().end_opening(key.id, &replaced);
+
+        let first = first.ok_or_else(|| Status::aborted("the node has started a newer session"))?;
+        match first.map_err(|_| Status::deadline_exceeded("received no hello message in time"))?? {
+            Some(WorkerMessage { kind: Some(worker_message::Kind::Hello(hello)) }) => Ok(hello),
+            _ => Err(Status::invalid_argument("the first message of a session must be a hello")),
+        }
+    }
+
+    /// Gives a host the session of its node, or records that the host was refused. The token is cancelled when a newer
+    /// session starts.
+    async fn admit(&self, peer: PeerIdentity, host: NodeHost) -> Result<(Session, CancellationToken), Status> {
+        let id = peer.node();
+        let tables = self.store.view();
+        let node = tables.nodes.get(id).ok_or_else(|| unknown(id))?;
+        let host = NodeHost { addr: address_of(node, host.addr), ..host };
+        let session = Session { node: id, number: rand::random(), host };
+        let reason = if trust::admits(&node.trust, host, peer.key) {
+            let is_chosen = node.trust.chosen == Some(host);
+            let silence_max = if is_chosen { Duration::ZERO } else { heartbeat_period(&tables) * HOLD_PERIODS };
+            match self.sessions().claim(session, silence_max, Instant::now()) {
+                Claim::Granted(replaced) => return Ok((session, replaced)),
+                Claim::Undecided => return Err(Status::unavailable("the node's last session has not ended yet")),
+                Claim::Refused => RefusalReason::Duplicate,
+            }
+        } else {
+            RefusalReason::Replaced
         };
-        Box::pin(self.register(id, addr, hello)).await?;
-        self.extend_deadline(id, session, heartbeat_period(&self.store.view()), true);
-        self.inboxes.wait_until_announced(self.store.view().index).await;
-        Ok(())
+
+        let recorded = self.store.update(|tables| {
+            let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
+            let node = tables.nodes.get(id).ok_or_else(|| unknown(id))?;
+            let mut trust = node.trust.clone();
+            trust::record_refusal(&mut trust, RefusedHost { host, key: peer.key, reason, seen_at: transaction.at });
+            if trust != node.trust {
+                tracing::warn!(node = %id, addr = %host.addr, ?reason, "refused a host that has a copy of a node's key");
+                transaction.update(Node { trust, ..Node::clone(node) });
+            }
+            Ok((transaction, ()))
+        });
+        recorded.await.map_err(write_failed)?;
+        Err(refusal(node, host, reason))
     }
 
     /// Sends changes to the worker and handles its messages, until either side ends the session.
     async fn run_session(
         &self,
-        id: NodeId,
-        session: u64,
+        own: Session,
         from_worker: &mut FromWorker,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
+        let Session { node: id, number: session, .. } = own;
         let wakeup = self.inboxes.add_session(id, session);
         let mut lowest = self.inboxes.lowest();
         let period = self.inboxes.latest().heartbeat_period;
@@ -328,9 +373,9 @@ impl Dispatcher {
             lowest.mark_unchanged();
             if !writes.is_running() {
                 if !has_ended {
-                    Box::pin(self.send_pending(id, session, &mut assigned, &mut sent, to_worker)).await?;
+                    Box::pin(self.send_pending(own, &mut assigned, &mut sent, to_worker)).await?;
                 }
-                writes.start_next(self, id);
+                writes.start_next(self, own);
             }
             if has_ended && !writes.is_running() {
                 return Ok(());
@@ -352,6 +397,7 @@ impl Dispatcher {
                     last_message = Instant::now();
                     match message? {
                         Some(message) => {
+                            self.sessions().record_message(own, last_message);
                             if let Some(write) = Box::pin(self.handle(id, session, message, &mut sent, to_worker)).await? {
                                 writes.push(write);
                             }
@@ -374,13 +420,15 @@ impl Dispatcher {
     /// Sends a worker the changes in its inbox, and the stops of tasks that need no longer be delayed.
     async fn send_pending(
         &self,
-        id: NodeId,
-        session: u64,
+        Session { node: id, number: session, host }: Session,
         assigned: &mut SentAssignments,
         sent: &mut SentState,
         to_worker: &mut ToWorker,
     ) -> Result<(), Status> {
         let (announced, mut pending) = self.inboxes.take(id, session);
+        if announced.tables.nodes.get(id).is_some_and(|node| node.trust.excludes(host)) {
+            return Err(Status::aborted("an admin has chosen another host for this node"));
+        }
         if std::mem::take(&mut sent.needs_all_objects) {
             sent.objects = SentObjects::default();
             pending.objects = NetworkObjectChanges::everything();
@@ -414,26 +462,39 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Marks the node as ready in the store, with its address and its description.
-    async fn register(&self, id: NodeId, addr: SocketAddr, hello: Hello) -> Result<(), Status> {
-        let description = read_description(&hello.description).map_err(|error| reject(id, &error))?;
-        let bulk_port = u16::try_from(hello.bulk_port).map_err(|_| Status::invalid_argument("invalid bulk port"))?;
+    /// Marks the node as ready in the store, with its key, its address and its description.
+    async fn register(
+        &self,
+        session: Session,
+        key: NodeKey,
+        description: NodeDescription,
+        bulk_port: u16,
+    ) -> Result<(), Status> {
         let now = Timestamp::from_system(SystemTime::now());
-        self.change_node(id, |node| {
-            let addr = address_of(node, addr.ip()).to_string();
+        let host = session.host;
+        self.change_node(session.node, |node| {
+            // The node's key may have changed since the admission.
+            if !trust::admits(&node.trust, host, key) {
+                return Err(refusal(node, host, RefusalReason::Replaced));
+            }
+            let mut trust = node.trust.clone();
+            trust::record_session(&mut trust, host, key);
+            trust::record_report(&mut trust, host, description.tls.key);
+
+            let addr = host.addr.to_string();
             let since = if node.status.state == NodeState::Ready { node.status.since } else { now };
             let status = if node.restrictions.is_out_of_service {
                 NodeStatus { addr, ..node.status.clone() }
             } else {
                 NodeStatus { state: NodeState::Ready, addr, since, ..NodeStatus::default() }
             };
-            Node { description: description.clone(), bulk_port, status, ..node.clone() }
+            Ok(Node { description: description.clone(), bulk_port, status, trust, ..node.clone() })
         })
         .await
     }
 
     /// Writes a node, unless that would change nothing.
-    async fn change_node(&self, id: NodeId, change: impl Fn(&Node) -> Node) -> Result<(), Status> {
+    async fn change_node(&self, id: NodeId, change: impl Fn(&Node) -> Result<Node, Status>) -> Result<(), Status> {
         let unfinished = || self.unfinished_changes.lock().expect("no thread panics while holding the lock");
         let number = unfinished().get(&id).map_or(0, |earlier| earlier + 1);
         unfinished().insert(id, number);
@@ -442,11 +503,8 @@ impl Dispatcher {
         let follows_unfinished = number > 0;
         let changed = self.store.update(|tables| {
             let mut transaction = Transaction::new(Timestamp::from_system(SystemTime::now()));
-            let node = tables
-                .nodes
-                .get(id)
-                .ok_or_else(|| Status::permission_denied(format!("node {id} was removed from the cluster")))?;
-            let now = change(node);
+            let node = tables.nodes.get(id).ok_or_else(|| unknown(id))?;
+            let now = change(node)?;
             let admitted = tables.cluster().map(|cluster| cluster.version.admit(now.description.cluster_version));
             admitted.transpose().map_err(|error| Status::permission_denied(error.to_string()))?;
             if now != **node || follows_unfinished {
@@ -586,12 +644,17 @@ impl Dispatcher {
         if let Some(cluster) = tables.cluster() {
             let root = &cluster.root_ca.certificate_pem;
             let signing = &cluster.signing_root().certificate_pem;
-            if (root, signing) != (&sent.trust.0, &sent.trust.1) {
+            let key_to_renew = node.trust.key_to_renew();
+            if (root, signing) != (&sent.trust.0, &sent.trust.1) || key_to_renew != sent.key_to_renew {
                 let issuer = IssuerInfo::from_pem(signing).map_err(|error| Status::internal(error.to_string()))?;
-                let trust =
-                    Trust { root_certificate_pem: root.clone().into_bytes(), issuer_public_key: issuer.public_key };
+                let trust = Trust {
+                    root_certificate_pem: root.clone().into_bytes(),
+                    issuer_public_key: issuer.public_key,
+                    key_to_renew: key_to_renew.map(|key| key.id.to_bytes().to_vec()).unwrap_or_default(),
+                };
                 send(to_worker, manager_message::Kind::Trust(trust)).await?;
                 sent.trust = (root.clone(), signing.clone());
+                sent.key_to_renew = key_to_renew;
             }
         }
         if *period != sent.period {
@@ -611,6 +674,7 @@ struct SentState {
     role: Option<NodeRole>,
     /// The trusted root certificate, and the root certificate that signs new certificates.
     trust: (String, String),
+    key_to_renew: Option<NodeKey>,
     objects: SentObjects,
     /// The revision of the latest network update that was sent to the worker but not yet confirmed.
     /// `None` if the worker has confirmed all updates.
@@ -650,6 +714,24 @@ fn write_failed(error: UpdateError<Status>) -> Status {
         UpdateError::Propose(error @ ProposeError::TimedOut(_)) => Status::deadline_exceeded(error.to_string()),
         UpdateError::Propose(error) => Status::unavailable(error.to_string()),
     }
+}
+
+/// Returns the error for a host that may not act as `node`.
+fn refusal(node: &Node, host: NodeHost, reason: RefusalReason) -> Status {
+    let name = node.display_name();
+    let cause = match reason {
+        RefusalReason::Replaced => format!("node {name} has replaced the key on this disk"),
+        RefusalReason::Duplicate => format!("another host is connected as node {name}"),
+    };
+    Status::permission_denied(format!(
+        "{cause}. If this host should be that node, run 'skep node trust {} {}' on a working manager",
+        node.id, host.addr
+    ))
+}
+
+/// Returns the error for a node that is not in the store. Unlike [`removed`], it does not make the node leave.
+fn unknown(node: NodeId) -> Status {
+    Status::permission_denied(format!("node {node} was removed from the cluster"))
 }
 
 fn removed(node: NodeId) -> Status {

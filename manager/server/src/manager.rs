@@ -228,6 +228,7 @@ impl Manager {
         }
         let manager = Self::run(config, store, channels, raft_transport, ExternalClients::real(), false);
         manager.listen(listener)?;
+        manager.context.tasks.spawn(manager.context.clone().publish_keys());
         Ok(manager)
     }
 
@@ -396,15 +397,15 @@ impl Manager {
     }
 
     /// Signs a certificate request of this manager's own node. Unlike a renewal over the network,
-    /// this works after the node's certificate has expired.
-    pub fn issue_own_certificate(&self, csr_pem: String) -> Result<IssuedCertificate, Status> {
+    /// this works after the node's certificate has expired. `generation` is that of the key in the request.
+    pub fn issue_own_certificate(&self, csr_pem: String, generation: u32) -> Result<IssuedCertificate, Status> {
         // Without a valid certificate, this manager cannot reach a quorum. The others still check its role in their own state.
         let tables = self.stale_view();
         let request = CertificateRequest { csr_pem: csr_pem.into_bytes(), ..CertificateRequest::default() };
         // A temporary certificate does not have the cluster's ID.
         let own = self.context.tls.peer().subject;
         let subject = Subject { cluster: tables.cluster().map_or(own.cluster, |cluster| cluster.id), ..own };
-        ca_server::sign(&request, subject, &tables, SystemTime::now())
+        ca_server::sign(&request, subject, generation, &tables, SystemTime::now())
     }
 
     /// Executes a command on the leader, which may be another manager, with the rights of `principal`.

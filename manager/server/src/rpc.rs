@@ -100,8 +100,8 @@ impl NodeCa for GrpcServices {
         } else {
             ca_server::decide_return(&request, &self.0.tls, &tables, SystemTime::now())?
         };
-        let (subject, tables) = match decision {
-            CertificateDecision::Renew(subject) => (subject, tables),
+        let (subject, generation, tables) = match decision {
+            CertificateDecision::Renew { subject, generation } => (subject, generation, tables),
             CertificateDecision::Admit { command, subject } => {
                 self.0.execute(Principal::Root, *command).await.map_err(|error| match error.reason {
                     ControlErrorKind::Forbidden => Status::permission_denied(error.message),
@@ -109,10 +109,10 @@ impl NodeCa for GrpcServices {
                 })?;
                 // Read the cluster state again. The certificate contains the log index of that
                 // state, and the new node must already exist at that index.
-                (subject, self.0.read().await.map_err(unavailable)?)
+                (subject, 0, self.0.read().await.map_err(unavailable)?)
             }
         };
-        let certificate = ca_server::sign(&request, subject, &tables, SystemTime::now())?;
+        let certificate = ca_server::sign(&request, subject, generation, &tables, SystemTime::now())?;
         tracing::info!(node = %subject.node, role = subject.role.as_str(), "issued a certificate");
         Ok(Response::new(certificate))
     }

@@ -2,12 +2,13 @@
 //! managers redirect the worker to the leader.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use skep_rpc::grpc::{End, Redirect, manager_message};
 use skep_rpc::session;
 use tonic::Status;
 
-use crate::authorization::Permission;
+use crate::authorization::{ManagerList, Permission, check_role};
 use crate::context::ManagerContext;
 use crate::dispatcher::{FromWorker, ToWorker, send};
 use crate::transport::PeerInfo;
@@ -36,8 +37,20 @@ async fn serve_if_leader(
     from_worker: FromWorker,
     to_worker: &mut ToWorker,
 ) -> Result<Option<String>, Status> {
-    let peer = context.check(info, Permission::AnyNode)?;
-    let Some(dispatcher) = context.dispatcher() else { return Ok(Some(context.redirect_target())) };
+    // The leader's dispatcher checks the key, because it also records the hosts that it refuses.
+    let peer = check_role(
+        info.identity.as_ref(),
+        Permission::AnyNode,
+        ManagerList::Tables(&context.store.view()),
+        SystemTime::now(),
+    )?;
+    let Some(dispatcher) = context.dispatcher() else {
+        let leader = context.redirect_target();
+        if leader.is_empty() {
+            context.check(info, Permission::AnyNode)?;
+        }
+        return Ok(Some(leader));
+    };
 
     // A leader whose disk hangs cannot record that it has a successor. That successor would mark the nodes as down that stay here.
     let mut abdication = context.has_abdicated.subscribe();
@@ -45,6 +58,6 @@ async fn serve_if_leader(
     tokio::select! {
         biased;
         true = has_abdicated => Ok(Some(String::new())),
-        ended = dispatcher.session(peer.node(), info.addr, from_worker, to_worker) => ended.map(|()| None),
+        ended = dispatcher.session(peer, info.addr, from_worker, to_worker) => ended.map(|()| None),
     }
 }

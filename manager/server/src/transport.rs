@@ -18,7 +18,8 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
-use skep_model::with_causes;
+use skep_model::node_key::NodeKey;
+use skep_model::{NodeId, with_causes};
 use skep_pki::{PeerIdentity, TlsError, TlsIdentity};
 use skep_rpc::session;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -36,6 +37,8 @@ use tonic::transport::server::Connected;
 use tonic::transport::{Endpoint, Uri};
 use tower::util::BoxCloneService;
 use tower::{BoxError, ServiceExt as _};
+
+use crate::authorization::check_key;
 
 const GRPC: &[u8] = b"h2";
 /// Timeout for opening a TCP connection, and in a LAN also for the TLS handshake.
@@ -226,11 +229,29 @@ pub trait Network: Send + Sync + 'static {
 }
 
 /// The [`Network`] implementation used outside simulations: it connects over TCP and TLS.
-struct TlsNetwork(Arc<TlsIdentity>);
+struct TlsNetwork {
+    tls: Arc<TlsIdentity>,
+    keys: ManagerKeys,
+}
 
 impl Network for TlsNetwork {
     fn channel(&self, addr: &str) -> Result<ManagerChannel, TlsError> {
-        Ok(channel(addr, Arc::new(self.0.client_config(&[GRPC])?)))
+        Ok(checked_channel(addr, Arc::new(self.tls.client_config(&[GRPC])?), self.keys.clone()))
+    }
+}
+
+/// The current keys of managers, as far as this node knows them.
+#[derive(Clone, Default)]
+struct ManagerKeys(Arc<Mutex<BTreeMap<NodeId, NodeKey>>>);
+
+impl ManagerKeys {
+    /// Fails if the server of a connection has a replaced key.
+    fn check(&self, stream: &client::TlsStream<TcpStream>) -> io::Result<()> {
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let certificate = certificate.ok_or_else(|| io::Error::other("the server has no certificate"))?;
+        let server = PeerIdentity::from_certificate(certificate).map_err(io::Error::other)?;
+        let current = self.0.lock().expect("no thread panics while holding the lock").get(&server.node()).copied();
+        check_key(&server, current).map_err(|status| io::Error::other(status.message()))
     }
 }
 
@@ -243,6 +264,7 @@ impl Network for TlsNetwork {
 pub struct Channels {
     tls: Arc<TlsIdentity>,
     network: Arc<dyn Network>,
+    keys: ManagerKeys,
     /// The channel to each address, and this node's certificate at the time when it was opened.
     open: Arc<Mutex<BTreeMap<String, (ManagerChannel, PeerIdentity)>>>,
 }
@@ -256,12 +278,22 @@ impl std::fmt::Debug for Channels {
 impl Channels {
     #[must_use]
     pub fn new(tls: Arc<TlsIdentity>) -> Self {
-        let network = Arc::new(TlsNetwork(tls.clone()));
-        Self::on(network, tls)
+        let keys = ManagerKeys::default();
+        let network = Arc::new(TlsNetwork { tls: tls.clone(), keys: keys.clone() });
+        Self { tls, network, keys, open: Arc::default() }
     }
 
     pub(crate) fn on(network: Arc<dyn Network>, tls: Arc<TlsIdentity>) -> Self {
-        Self { tls, network, open: Arc::default() }
+        Self { tls, network, keys: ManagerKeys::default(), open: Arc::default() }
+    }
+
+    /// Makes the channels refuse the keys that the manager `node` had before `key`. If its key has changed, drops the channel
+    /// to its address `addr`.
+    pub(crate) fn expect_key(&self, node: NodeId, addr: &str, key: NodeKey) {
+        let before = self.keys.0.lock().expect("no thread panics while holding the lock").insert(node, key);
+        if before.is_some_and(|before| before != key) {
+            self.forget(addr);
+        }
     }
 
     /// Returns a channel to the manager at `addr` (`host:port`). The channel connects only if the
@@ -337,12 +369,21 @@ pub(crate) fn was_not_sent(status: &Status) -> bool {
 /// Returns a channel that connects when it is first used.
 #[must_use]
 pub fn channel(addr: &str, config: Arc<ClientConfig>) -> ManagerChannel {
+    checked_channel(addr, config, ManagerKeys::default())
+}
+
+fn checked_channel(addr: &str, config: Arc<ClientConfig>, keys: ManagerKeys) -> ManagerChannel {
     let addr = addr.to_owned();
     let target = addr.clone();
     let connector = tower::service_fn(move |_: Uri| {
         let config = config.clone();
         let addr = target.clone();
-        async move { Ok::<_, io::Error>(TokioIo::new(connect(&addr, config).await?)) }
+        let keys = keys.clone();
+        async move {
+            let stream = connect(&addr, config).await?;
+            keys.check(&stream)?;
+            Ok::<_, io::Error>(TokioIo::new(stream))
+        }
     });
     let channel = Endpoint::from_shared(format!("http://{addr}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://invalid"))
@@ -358,7 +399,7 @@ mod tests {
     use std::time::SystemTime;
 
     use skep_model::{ClusterId, NodeId, NodeRole};
-    use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject};
+    use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Serial, Subject};
     use skep_rpc::grpc::ReadIndexRequest;
     use skep_rpc::grpc::control_client::ControlClient;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -374,7 +415,8 @@ mod tests {
         let pending = PendingIdentity::generate().unwrap();
         let subject = Subject { node: NodeId::random(), role: NodeRole::Manager, cluster: ClusterId::random() };
         let request = pending.request_pem().unwrap();
-        let certificate = root.sign(&request, subject, 0, Duration::from_hours(hours), SystemTime::now()).unwrap();
+        let certificate =
+            root.sign(&request, subject, Serial::default(), Duration::from_hours(hours), SystemTime::now()).unwrap();
         pending.certified(&certificate, root.certificate_pem()).unwrap()
     }
 

@@ -254,6 +254,15 @@ pub struct PublicAddressesRequest {
     pub addresses: BTreeSet<IpAddr>,
 }
 
+/// The request to choose the host that acts as a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase")]
+pub struct TrustRequest {
+    /// The address from which the host connects to the leader.
+    pub address: IpAddr,
+}
+
 /// The request of `skep upgrade`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

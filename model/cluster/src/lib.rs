@@ -41,6 +41,7 @@ pub mod meta;
 pub mod mode;
 pub mod network;
 pub mod node;
+pub mod node_key;
 pub mod node_path;
 pub mod node_ports;
 pub mod object;

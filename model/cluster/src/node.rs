@@ -12,6 +12,7 @@ use crate::condition::{Conditions, Restrictions};
 use crate::id::{NodeId, TaskId};
 use crate::managed_volume::{CopyId, CopyReport, CopyState, VolumeCopy};
 use crate::meta::Meta;
+use crate::node_key::{NodeKey, NodeTrust};
 use crate::reboot::{BootId, NodeReboot};
 use crate::resources::{Platform, Resources};
 use crate::subnet::Subnet;
@@ -284,6 +285,10 @@ pub struct TlsInfo {
     #[serde(skip)]
     #[added]
     pub expires: Option<Timestamp>,
+    /// The key that the node has saved on its disk.
+    #[serde(skip)]
+    #[added]
+    pub key: Option<NodeKey>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Extensible, Serialize)]
@@ -431,6 +436,9 @@ pub struct Node {
     #[serde(skip)]
     #[added]
     pub restrictions: Restrictions,
+    #[serde(skip)]
+    #[added]
+    pub trust: NodeTrust,
 }
 
 impl Node {
@@ -451,6 +459,7 @@ impl Node {
             public_addresses: BTreeSet::new(),
             reboot: None,
             restrictions: Restrictions::default(),
+            trust: NodeTrust::default(),
         }
     }
 

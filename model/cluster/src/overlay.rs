@@ -13,6 +13,7 @@ use crate::certificate::CertificateId;
 use crate::encoding;
 use crate::id::{AttachmentId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::ipv6::OverlayIpv6;
+use crate::node_key::NodeKey;
 use crate::owner::Owner;
 use crate::port::PortConfig;
 use crate::proxy::{ProxySettings, ServedCertificate, ServiceRoutes};
@@ -173,6 +174,9 @@ pub struct Peer {
     pub control_port: Option<u16>,
     /// The protocol that older nodes use for this peer. This version ignores the field.
     pub encryption: crate::cluster::OverlayEncryption,
+    /// The current key of the node's certificate. Workers need it to refuse replaced keys.
+    #[added]
+    pub node_key: Option<NodeKey>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]

@@ -134,6 +134,8 @@ pub enum ProblemKind {
     /// The loop of the leader with this name fails or hangs.
     Loop(String),
     Condition(crate::condition::ConditionKind),
+    /// The host at this address has a certificate of the node, but is refused.
+    RefusedHost(String),
 }
 
 impl ProblemKey {

@@ -93,6 +93,7 @@ fn node() -> Node {
             engine: EngineDescription { engine_version: "0.1.0".into(), labels: labels() },
             tls: TlsInfo {
                 expires: None,
+                key: None,
                 trust_root: "root".into(),
                 cert_issuer_subject: "c3ViamVjdA==".into(),
                 cert_issuer_public_key: "a2V5".into(),
@@ -127,6 +128,7 @@ fn node() -> Node {
         public_addresses: BTreeSet::new(),
         reboot: None,
         restrictions: Default::default(),
+        trust: Default::default(),
     }
 }
 

@@ -25,6 +25,9 @@ pub struct CertificateRequest {
     /// The signature of the request by the key of that certificate.
     #[prost(bytes = "vec", tag = "6")]
     pub signature: ::prost::alloc::vec::Vec<u8>,
+    /// The boot ID of a node that renews its certificate. It shows that this host has the node's session.
+    #[prost(bytes = "vec", tag = "7")]
+    pub boot_id: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IssuedCertificate {
@@ -198,6 +201,9 @@ pub struct Trust {
     /// SubjectPublicKeyInfo, DER in base64.
     #[prost(string, tag = "2")]
     pub issuer_public_key: ::prost::alloc::string::String,
+    /// The ID of a key that the node must replace now, because another host has it too. Usually empty.
+    #[prost(bytes = "vec", tag = "3")]
+    pub key_to_renew: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Pong {}

@@ -32,6 +32,7 @@ pub(super) fn describe(cluster: &Cluster) -> Swarm {
         spec: SwarmSpec::from(&cluster.spec),
         tls_info: TlsInfo {
             expires: None,
+            key: None,
             trust_root: cluster.root_ca.certificate_pem.clone(),
             cert_issuer_subject,
             cert_issuer_public_key,

@@ -14,6 +14,7 @@ use skep_manager::{Manager, ManagerConfig, ManagerError};
 use skep_manager_core::control::Command;
 use skep_model::condition::Conditions;
 use skep_model::node::{DataPath, TlsInfo};
+use skep_model::node_key::KeyId;
 use skep_model::node_ports::NodePorts;
 use skep_model::user::Principal;
 use skep_model::{NodeDescription, NodeId, NodeRole, SecretBytes, with_causes};
@@ -88,9 +89,10 @@ pub struct ActiveNode {
     pub(super) shutdown: skep_worker::ShutdownNotice,
     /// The certificate details that the agent reports to the managers.
     tls_info: watch::Sender<TlsInfo>,
-    /// The public key of the CA that should sign the node's certificate. Empty until a manager has
-    /// sent it.
-    expected_issuer: watch::Sender<String>,
+    /// The leader's requirements for the node's certificate. `None` before the first session.
+    requirements: watch::Sender<Option<CertificateRequirements>>,
+    /// Serializes renewals. Of two keys with the same generation, the cluster accepts only the first.
+    renewal: tokio::sync::Mutex<()>,
     rejection_reason: Mutex<Option<String>>,
     has_connected: AtomicBool,
     /// Notified when another manager has removed this node from the cluster.
@@ -108,6 +110,13 @@ impl std::fmt::Debug for ActiveNode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ActiveNode").finish_non_exhaustive()
     }
+}
+
+struct CertificateRequirements {
+    /// The public key of the CA that should sign the certificate.
+    issuer_public_key: String,
+    /// A key that another host has too.
+    key_to_renew: Option<KeyId>,
 }
 
 struct SessionConnector(Channels);
@@ -149,6 +158,7 @@ impl ActiveNode {
             swarm.engine().clone(),
             swarm.config.calls.clone(),
             swarm.config.visits.clone(),
+            overlay.peers(),
         )?;
         let manager = watch::Sender::default();
         let engine = swarm.engine();
@@ -182,7 +192,8 @@ impl ActiveNode {
             exits: skep_worker::TaskExits::default(),
             shutdown: skep_worker::ShutdownNotice::default(),
             tls_info: watch::Sender::new(tls_info),
-            expected_issuer: watch::Sender::default(),
+            requirements: watch::Sender::default(),
+            renewal: tokio::sync::Mutex::default(),
             rejection_reason: Mutex::default(),
             has_connected: AtomicBool::new(false),
             removed: swarm.removed.clone(),
@@ -236,7 +247,7 @@ impl ActiveNode {
         &self.work
     }
 
-    /// Returns the reason why the managers have refused this node: it was removed, or is too old.
+    /// Returns the reason why the managers refuse this node: it was removed, is too old, or is a copy.
     pub fn rejection_reason(&self) -> Option<String> {
         self.rejection_reason.lock().expect("no thread panics while holding the lock").clone()
     }
@@ -413,6 +424,7 @@ impl ActiveNode {
                 None => return,
                 Some(AgentEvent::Managers { addrs, ids }) => {
                     self.has_connected.store(true, Ordering::Relaxed);
+                    *self.rejection_reason.lock().expect("no thread panics while holding the lock") = None;
                     self.bulk.set_managers(ids.clone());
                     self.bulk.moved_managers().known.send_replace(ids.clone());
                     self.bulk.set_manager_addrs(addrs.clone());
@@ -423,15 +435,17 @@ impl ActiveNode {
                     }
                 }
                 Some(AgentEvent::Role(role)) => _ = self.wanted_role.send_replace(Some(role)),
-                Some(AgentEvent::Trust { root_pem, issuer_public_key }) => {
+                Some(AgentEvent::Trust { root_pem, issuer_public_key, key_to_renew }) => {
                     if let Err(error) = self.trust_root_certificate(&root_pem).await {
                         tracing::error!(error = format!("{error:#}"), "cannot change the trusted root certificate");
                     }
-                    self.expected_issuer.send_replace(issuer_public_key);
+                    self.requirements.send_replace(Some(CertificateRequirements { issuer_public_key, key_to_renew }));
                 }
                 Some(AgentEvent::Removed) => self.removed.notify_one(),
                 Some(AgentEvent::Refused(reason)) => {
-                    tracing::error!(reason, "the cluster rejected this node");
+                    if self.rejection_reason().as_ref() != Some(&reason) {
+                        tracing::error!(reason, "the cluster rejected this node");
+                    }
                     *self.rejection_reason.lock().expect("no thread panics while holding the lock") = Some(reason);
                 }
             }
@@ -536,9 +550,13 @@ impl ActiveNode {
     }
 
     /// Replaces the certificate of a manager by one that it signs itself, with the key of the CA in its store.
-    pub(super) async fn issue_own_certificate(&self, manager: &Manager) -> anyhow::Result<()> {
-        let pending = PendingIdentity::generate()?;
-        let issued = manager.issue_own_certificate(pending.request_pem()?);
+    pub(super) async fn issue_own_certificate(
+        &self,
+        manager: &Manager,
+        pending: PendingIdentity,
+        generation: u32,
+    ) -> anyhow::Result<()> {
+        let issued = manager.issue_own_certificate(pending.request_pem()?, generation);
         let issued = issued.map_err(|status| anyhow::anyhow!("cannot renew the certificate: {}", status.message()))?;
         let [certificate, root] = [issued.certificate_pem, issued.root_certificate_pem].map(String::from_utf8);
         let identity = pending.certified(&certificate?, &root?)?;
@@ -554,13 +572,21 @@ impl ActiveNode {
         );
         self.replace_identity(|_| identity).await?;
         self.bulk.moved_managers().latest.send_replace(manager.to_owned());
+        anyhow::ensure!(
+            self.tls.peer().key.generation > 0,
+            "the node has replaced the key on this disk. If this host should be the node, run 'skep why' on a manager, and \
+             then the 'skep node trust' command that it shows"
+        );
         Ok(())
     }
 
     async fn renew(&self, role: Option<NodeRole>) -> anyhow::Result<()> {
+        let _guard = self.renewal.lock().await;
         if let Some(manager) = self.manager().filter(|_| self.has_expired()) {
             tracing::warn!("the certificate of this manager is not valid at this time: it issues a new one");
-            return self.issue_own_certificate(&manager).await;
+            // Keep the key. A new key would let an old copy of this disk take the node's place.
+            let pending = PendingIdentity::with_key_of(&self.tls.identity())?;
+            return self.issue_own_certificate(&manager, pending, self.tls.peer().key.generation).await;
         }
         let root_pem = self.tls.identity().root_pem;
         let mut managers = self.known_managers();
@@ -569,7 +595,7 @@ impl ActiveNode {
             // because it has no connection to the leader.
             managers.reverse();
         }
-        let identity = admission::renew(&self.channels, &managers, &root_pem, role).await?;
+        let identity = admission::renew(&self.channels, &managers, &root_pem, role, self.work.boot()).await?;
         self.replace_identity(|_| identity).await?;
         Ok(())
     }
@@ -598,19 +624,21 @@ impl ActiveNode {
         Ok(())
     }
 
-    /// Returns whether the certificate must be renewed because the root CA has changed.
-    fn has_old_issuer(&self) -> bool {
-        let wanted = self.expected_issuer.borrow();
-        !wanted.is_empty() && *wanted != self.tls_info.borrow().cert_issuer_public_key
+    /// Returns whether the certificate must be renewed, because the root CA has changed or another host has its key.
+    fn must_renew(&self) -> bool {
+        self.requirements.borrow().as_ref().is_some_and(|required| {
+            required.issuer_public_key != self.tls_info.borrow().cert_issuer_public_key
+                || required.key_to_renew == Some(self.tls.peer().key.id)
+        })
     }
 
-    /// Renews the certificate before it expires, and when the root CA changes.
+    /// Renews the certificate before it expires, and when the leader asks for that.
     async fn run_certificate_renewal(self: Arc<Self>) {
-        let mut wanted = self.expected_issuer.subscribe();
+        let mut wanted = self.requirements.subscribe();
         let mut retry = Duration::ZERO;
         let jitter = rand::random();
         loop {
-            let due = match self.has_old_issuer() {
+            let due = match self.must_renew() {
                 // Choose a random delay, so that the nodes do not all renew their certificates at
                 // the same moment after a change of the root CA.
                 true => REISSUE_JITTER.mul_f64(rand::random()),
@@ -619,14 +647,25 @@ impl ActiveNode {
             };
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                changed = wanted.changed() => if changed.is_ok() { continue } else { return },
+                changed = wanted.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    retry = retry.min(REISSUE_RETRY);
+                    continue;
+                }
                 () = tokio::time::sleep(due.min(EXPIRY_CHECK_INTERVAL).max(retry)) => {}
             }
             retry = Duration::ZERO;
             if due > EXPIRY_CHECK_INTERVAL {
                 continue;
             }
-            let is_urgent = self.has_old_issuer();
+            // Only the host with the node's session may renew.
+            if !self.has_expired() && (!self.has_connected() || self.rejection_reason().is_some()) {
+                retry = REISSUE_RETRY;
+                continue;
+            }
+            let is_urgent = self.must_renew();
             if let Err(error) = self.renew(None).await {
                 tracing::warn!(error = format!("{error:#}"), "cannot renew the certificate: trying again later");
                 retry = if self.has_expired() && self.is_manager() { EXPIRY_CHECK_INTERVAL } else { RENEW_RETRY };
@@ -635,7 +674,7 @@ impl ActiveNode {
                 // This node's clock is far ahead of the issuer's, so the new certificate is already due.
                 retry = RENEW_RETRY;
             }
-            if is_urgent && self.has_old_issuer() {
+            if is_urgent && self.must_renew() {
                 // Retry soon, because the manager that issued the certificate may not know the new
                 // root CA yet.
                 retry = REISSUE_RETRY;
@@ -787,6 +826,7 @@ pub(super) fn tls_info(identity: &NodeIdentity) -> anyhow::Result<TlsInfo> {
     let issuer = identity.issuer()?;
     Ok(TlsInfo {
         expires: Some(identity.peer.not_after),
+        key: Some(identity.peer.key),
         trust_root: identity.root_pem.clone(),
         cert_issuer_subject: issuer.subject,
         cert_issuer_public_key: issuer.public_key,

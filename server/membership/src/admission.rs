@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustls::pki_types::UnixTime;
 use skep_manager::transport::{Channels, channel};
 use skep_model::node_ports::NodePorts;
+use skep_model::reboot::BootId;
 use skep_model::{ClusterId, NodeRole};
 use skep_pki::{CaDigest, JoinToken, NodeIdentity, PendingIdentity, TlsIdentity, pinned_client_config};
 use skep_rpc::grpc::node_ca_client::NodeCaClient;
@@ -149,12 +150,14 @@ pub(super) async fn renew(
     managers: &[String],
     root_pem: &str,
     role: Option<NodeRole>,
+    boot: BootId,
 ) -> anyhow::Result<NodeIdentity> {
     let mut last = anyhow::anyhow!("no manager address is known");
     for addr in managers {
         let pending = PendingIdentity::generate()?;
         let csr_pem = pending.request_pem()?.into_bytes();
-        let request = CertificateRequest { csr_pem, ..CertificateRequest::default() };
+        let request =
+            CertificateRequest { csr_pem, boot_id: boot.to_bytes().to_vec(), ..CertificateRequest::default() };
         let mut client = NodeCaClient::new(channels.to(addr)?);
         match tokio::time::timeout(CALL_TIMEOUT, client.issue_certificate(request)).await {
             Ok(Ok(issued)) => {

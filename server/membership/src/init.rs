@@ -9,7 +9,7 @@ use skep_model::node::NodeStatus;
 use skep_model::{
     Availability, Cluster, ClusterId, ClusterSpec, Meta, Node, NodeId, NodeRole, NodeSpec, Object, SecretBytes,
 };
-use skep_pki::{JoinToken, NodeIdentity, PendingIdentity, RootAuthority, Subject, UnlockKey};
+use skep_pki::{JoinToken, NodeIdentity, PendingIdentity, RootAuthority, Serial, Subject, UnlockKey};
 
 use super::active::{self, ActiveNode};
 use super::address::{advertise_addr, listen_addr, match_address_family};
@@ -69,7 +69,8 @@ impl Swarm {
         let subject = Subject { node, role: NodeRole::Manager, cluster };
         let csr = pending.request_pem().map_err(|error| to_error(&error))?;
         let validity = spec.ca.node_cert_expiry.duration();
-        let certificate = root.sign(&csr, subject, 0, validity, now).map_err(|error| to_error(&error))?;
+        let certificate =
+            root.sign(&csr, subject, Serial::default(), validity, now).map_err(|error| to_error(&error))?;
         let identity = pending.certified(&certificate, root.certificate_pem()).map_err(|error| to_error(&error))?;
         let token = || SecretBytes::new(JoinToken::generate(root.digest()).expose().into_bytes());
         let cluster = Cluster {
@@ -120,6 +121,7 @@ impl Swarm {
             public_addresses: BTreeSet::new(),
             reboot: None,
             restrictions: Default::default(),
+            trust: Default::default(),
         };
         Ok(NewCluster { identity, state, cluster, first, restored: None })
     }

@@ -58,6 +58,8 @@ const DATA_PATH_PORT: u16 = NodePorts::USUAL.data_path;
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between attempts to start the manager and the agent after a failure.
 const RESUME_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// A manager that has not heard from a leader for this long has none.
+const LEADER_SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Returns the highest cluster version that this binary supports. With the environment variable
 /// `SKEP_CLUSTER_VERSION`, tests let it pose as an older or newer one.
@@ -157,6 +159,12 @@ impl std::fmt::Debug for SwarmConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SwarmConfig").finish_non_exhaustive()
     }
+}
+
+fn rejected(reason: &str) -> SwarmError {
+    SwarmError::Refused(format!(
+        "the managers refuse this node: {reason}. To join as a new node, first run 'skep swarm leave --force'"
+    ))
 }
 
 /// The reason why a member of a cluster runs neither a manager nor an agent.
@@ -415,9 +423,7 @@ impl Swarm {
     pub async fn node(&self) -> Result<Arc<ActiveNode>, SwarmError> {
         let active = self.active.read().await.clone();
         match active {
-            Some(node) if let Some(reason) = node.rejection_reason() => Err(SwarmError::Refused(format!(
-                "the managers refuse this node: {reason}. If it was removed, use \"skep swarm leave --force\" and join again"
-            ))),
+            Some(node) if let Some(reason) = node.rejection_reason() => Err(rejected(&reason)),
             Some(node) => Ok(node),
             None => Err(self.inactive().map_or(SwarmError::NotMember, SwarmError::from)),
         }
@@ -443,6 +449,12 @@ impl Swarm {
         let active = self.active.read().await.clone().ok_or_else(none)?;
         if active.has_expired() && !active.is_manager() {
             return Err(SwarmError::Refused("the certificate of this worker has expired, or its clock is wrong. To return to the cluster with all data, run the command here that 'skep swarm join-token worker' prints on a manager".to_owned()));
+        }
+        // A refused copy of a manager has no leader. The usual error for that would recommend a disaster recovery.
+        if let Some(reason) = active.rejection_reason()
+            && active.manager().is_none_or(|manager| !manager.store().hears_leader(LEADER_SILENCE_MAX))
+        {
+            return Err(rejected(&reason));
         }
         active
             .manager()

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use skep_manager::Manager;
 use skep_model::{ClusterId, NodeId, NodeRole, SecretBytes};
-use skep_pki::{KeyLock, NodeIdentity, PendingIdentity, RootAuthority, Subject, TlsIdentity};
+use skep_pki::{KeyLock, NodeIdentity, PendingIdentity, RootAuthority, Serial, Subject, TlsIdentity};
 use skep_power_loss::{Cuts, check_power_cuts};
 
 use super::locking::KeyFiles;
@@ -27,7 +27,9 @@ fn identity() -> NodeIdentity {
     let pending = PendingIdentity::generate().unwrap();
     let (root, _) = RootAuthority::generate(now).unwrap();
     let subject = Subject { node: NODE, role: NodeRole::Manager, cluster: ClusterId::from_u128(1) };
-    let certificate = root.sign(&pending.request_pem().unwrap(), subject, 0, Duration::from_secs(86_400), now).unwrap();
+    let certificate = root
+        .sign(&pending.request_pem().unwrap(), subject, Serial::default(), Duration::from_secs(86_400), now)
+        .unwrap();
     pending.certified(&certificate, root.certificate_pem()).unwrap()
 }
 

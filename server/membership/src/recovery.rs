@@ -3,14 +3,18 @@
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
+use skep_manager::authorization::current_key;
 use skep_model::{ClusterId, NodeId, NodeRole};
-use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Subject};
+use skep_pki::{NodeIdentity, PendingIdentity, RootAuthority, Serial, Subject};
 
 use super::active::ActiveNode;
 use super::address::{advertise_addr, listen_addr, match_address_family};
 use super::state::NodeStateFile;
 use super::{Inactive, InitRequest, Swarm, SwarmError, data_path, failed};
 use crate::active::wait_for_shutdown;
+
+/// The number of key generations that a recovery skips. The workers may know later keys of this manager than its backup does.
+const SKIPPED_GENERATIONS: u32 = 1000;
 
 impl Swarm {
     /// Recovers the cluster from this manager's data after a majority of the managers was lost
@@ -74,8 +78,9 @@ impl ActiveNode {
     pub(super) async fn start_recovered_manager(&self, addr: String) -> anyhow::Result<()> {
         let manager = self.start_first_manager(Some(addr)).await?;
         let had_expired = !self.tls.peer().is_valid_at(SystemTime::now());
-        manager.read().await?;
-        self.issue_own_certificate(&manager).await?;
+        let stored = current_key(&*manager.read().await?, self.id());
+        let generation = stored.map_or(0, |key| key.generation).saturating_add(SKIPPED_GENERATIONS);
+        self.issue_own_certificate(&manager, PendingIdentity::generate()?, generation).await?;
         tracing::info!(had_expired, "replaced this node's certificate");
         Ok(())
     }
@@ -88,7 +93,7 @@ pub(super) fn temporary_identity(node: NodeId) -> anyhow::Result<NodeIdentity> {
     let issued_at = SystemTime::now();
     let ((root, _), pending) = (RootAuthority::generate(issued_at)?, PendingIdentity::generate()?);
     let subject = Subject { node, role: NodeRole::Manager, cluster: ClusterId::random() };
-    let certificate = root.sign(&pending.request_pem()?, subject, 0, DAY, issued_at)?;
+    let certificate = root.sign(&pending.request_pem()?, subject, Serial::default(), DAY, issued_at)?;
     Ok(pending.certified(&certificate, root.certificate_pem())?)
 }
 

@@ -106,3 +106,16 @@ pub(super) async fn set_public_addresses(
     manager.execute(caller.principal(), Command::SetPublicAddresses { id, addresses }).await?;
     Ok(())
 }
+
+pub(super) async fn trust_host(
+    state: State,
+    caller: Caller,
+    Path(id): Path<String>,
+    body: JsonBody,
+) -> Result<(), ApiError> {
+    let api::TrustRequest { address } = parse(&body)?;
+    let manager = state.swarm.manager().await?;
+    let id = find_node(&*manager.read().await?, &id)?.id;
+    manager.execute(caller.principal(), Command::TrustHost { id, addr: address.to_canonical() }).await?;
+    Ok(())
+}

@@ -242,6 +242,8 @@ routes! {
     post "/nodes/{id}/drain" => nodes::drain [body: api::node::DrainRequest, returns: api::volume_operation::Started];
     /// Predicts what the loss of a node would do.
     get "/nodes/{id}/loss" => nodes::forecast_loss [returns: api::node::LossForecast];
+    /// Chooses the host that acts as a node, if several hosts have its disk, or its server was restored from a snapshot.
+    post "/nodes/{id}/trust" => nodes::trust_host [body: api::node::TrustRequest];
     /// Sets the addresses at which visitors reach a node.
     post "/nodes/{id}/public-addresses" => nodes::set_public_addresses [body: api::node::PublicAddressesRequest];
     /// Sends the request to `/{path}` on another node, and returns that node's response.

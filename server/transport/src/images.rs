@@ -136,6 +136,8 @@ impl BulkEndpoint {
     ) -> anyhow::Result<()> {
         match encoding::decode(&read_frame(recv, REQUEST_LEN_MAX).await?)? {
             ImageRequest::Sources { image } => {
+                // The connection may be older than the last renewal of the peer's key.
+                self.check_key(&peer)?;
                 let store = self.store().context("this node is not a manager")?;
                 let nodes = image_sources(&store.view(), peer.node(), &image);
                 let sources = match nodes.is_empty() {

@@ -35,14 +35,15 @@ use nix::sys::socket::{setsockopt, sockopt};
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, Connection, Endpoint, RecvStream, SendStream, ServerConfig, TransportConfig};
 use skep_engine::Engine;
-use skep_manager::authorization::{ManagerList, Permission, check};
+use skep_manager::authorization::{ManagerList, Permission, check_key, check_role, current_key};
 use skep_manager::transport::AnonymousPeers;
 use skep_manager::{BulkReply, BulkTransport, Envelope};
 use skep_model::node_ports::NodePorts;
+use skep_model::overlay::Peer;
 use skep_model::{Extensible, NodeId, encoding, with_causes};
 use skep_pki::{PeerIdentity, TlsIdentity};
 use skep_raft_store::Store;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 use work::WorkTraffic;
 
@@ -87,6 +88,8 @@ pub struct BulkEndpoint {
     managers: Arc<Mutex<BTreeSet<NodeId>>>,
     /// The control addresses of the managers, as last received from the leader.
     manager_addrs: Arc<Mutex<Vec<String>>>,
+    /// The nodes that the leader has announced to this node. A worker reads their keys here.
+    peers: watch::Receiver<Vec<Peer>>,
     moved: MovedManagers,
     images: Arc<ImageTraffic>,
     work: Arc<WorkTraffic>,
@@ -116,6 +119,7 @@ impl BulkEndpoint {
         engine: Arc<Engine>,
         calls: CallSender,
         visits: CallSender,
+        peers: watch::Receiver<Vec<Peer>>,
     ) -> anyhow::Result<Self> {
         let config = QuicServerConfig::try_from(tls.members_server_config(&[
             ALPN,
@@ -135,6 +139,7 @@ impl BulkEndpoint {
             store: Arc::default(),
             managers: Arc::default(),
             manager_addrs: Arc::default(),
+            peers,
             moved: MovedManagers::default(),
             images: Arc::default(),
             work: Arc::default(),
@@ -179,13 +184,24 @@ impl BulkEndpoint {
     fn check(&self, peer: &PeerIdentity, required: Permission) -> Result<(), tonic::Status> {
         let now = SystemTime::now();
         match self.store() {
-            Some(store) => check(Some(peer), required, ManagerList::Tables(&store.view()), now),
+            Some(store) => check_role(Some(peer), required, ManagerList::Tables(&store.view()), now),
             None => {
                 let managers = self.managers.lock().expect("no thread panics while holding the lock");
-                check(Some(peer), required, ManagerList::Managers(&managers), now)
+                check_role(Some(peer), required, ManagerList::Managers(&managers), now)
             }
         }
         .map(drop)
+    }
+
+    /// Returns an error if this node knows that the peer's key was replaced.
+    ///
+    /// Both sides check this when a connection starts. A renewal does not end running calls, such as an `exec`.
+    fn check_key(&self, peer: &PeerIdentity) -> anyhow::Result<()> {
+        let current = match self.store() {
+            Some(store) => current_key(&store.view(), peer.node()),
+            None => self.peers.borrow().iter().find(|known| known.node == peer.node()).and_then(|known| known.node_key),
+        };
+        check_key(peer, current).map_err(|status| anyhow::anyhow!("{}", status.message()))
     }
 
     /// Closes all connections and releases the port, even if clones of the endpoint still exist.
@@ -246,6 +262,9 @@ impl BulkEndpoint {
     /// Serves the requests of one peer.
     async fn serve(&self, connection: &Connection) {
         let Some(peer) = peer_identity(connection) else { return };
+        if let Err(error) = self.check_key(&peer) {
+            return connection.close(1u32.into(), error.to_string().as_bytes());
+        }
         match protocol(connection).as_deref() {
             Some(images::ALPN) => self.serve_images(peer, connection).await,
             Some(channel::ALPN) => self.serve_call(peer, connection).await,
@@ -280,6 +299,7 @@ impl BulkEndpoint {
         mut recv: RecvStream,
     ) -> anyhow::Result<()> {
         self.check(&peer, Permission::Manager)?;
+        self.check_key(&peer)?;
         let SnapshotRequest { header, parts, to, incarnation } =
             encoding::decode(&read_frame(&mut recv, FRAME_LEN_MAX).await?)?;
         let store = self.store().ok_or_else(|| anyhow::anyhow!("this node is not a manager"))?;
@@ -306,7 +326,9 @@ impl BulkEndpoint {
             transport.stream_receive_window(RECEIVE_WINDOW.into());
         }
         config.transport_config(Arc::new(transport));
-        Ok(self.endpoint.connect_with(config, addr, name)?.await?)
+        let connection = self.endpoint.connect_with(config, addr, name)?.await?;
+        self.check_key(&peer_identity(&connection).ok_or_else(|| anyhow::anyhow!("the peer is not a node"))?)?;
+        Ok(connection)
     }
 }
 

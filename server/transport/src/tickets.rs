@@ -56,14 +56,15 @@ mod tests {
     use std::sync::Arc;
 
     use skep_model::{ClusterId, NodeRole};
-    use skep_pki::{PendingIdentity, RootAuthority, Subject};
+    use skep_pki::{PendingIdentity, RootAuthority, Serial, Subject};
 
     use super::*;
 
     fn manager_of_a_new_cluster(now: SystemTime) -> Arc<TlsIdentity> {
         let ((root, _), pending) = (RootAuthority::generate(now).unwrap(), PendingIdentity::generate().unwrap());
         let subject = Subject { node: NodeId::random(), role: NodeRole::Manager, cluster: ClusterId::random() };
-        let certificate = root.sign(&pending.request_pem().unwrap(), subject, 0, 10 * LIFETIME, now).unwrap();
+        let certificate =
+            root.sign(&pending.request_pem().unwrap(), subject, Serial::default(), 10 * LIFETIME, now).unwrap();
         TlsIdentity::new(pending.certified(&certificate, root.certificate_pem()).unwrap()).unwrap()
     }
 

@@ -156,6 +156,7 @@ impl Worker {
         let description = NodeDescription {
             tls: TlsInfo {
                 expires: None,
+                key: None,
                 trust_root: identity.root_pem,
                 cert_issuer_subject: issuer.subject,
                 cert_issuer_public_key: issuer.public_key,

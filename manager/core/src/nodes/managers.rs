@@ -10,6 +10,7 @@ use skep_model::node::NodeRemoval;
 use skep_model::{Node, NodeId, NodeRole, NodeSpec, NodeState, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
+use crate::nodes::node::check_promotion;
 use crate::nodes::quorum::Quorum;
 
 /// The maximum number of managers that are promoted automatically. Each additional manager slows
@@ -22,12 +23,17 @@ fn wanted_managers(nodes: usize) -> usize {
     (nodes.min(MANAGERS_MAX).div_ceil(2) * 2).saturating_sub(1)
 }
 
+/// Returns whether the cluster may promote a worker by itself.
+fn is_candidate(tables: &Tables, node: &Node, now: Timestamp) -> bool {
+    node.accepts_tasks() && node.spec.auto_promote && check_promotion(tables, node, now).is_ok()
+}
+
 /// Promotes nodes until the cluster has enough managers. If their number stays even and
 /// `may_demote` is set, demotes one, but never `keep`. Nodes that are being removed do not count.
 pub(crate) fn balance(tables: &Tables, quorum: &Quorum, tx: &mut Transaction, keep: NodeId, may_demote: bool) {
     let staying = tables.nodes.iter().filter(|node| !matches!(node.removal, Some(NodeRemoval::InProgress(_))));
     let (managers, mut candidates): (Vec<_>, Vec<_>) = staying.partition(|node| node.spec.role == NodeRole::Manager);
-    candidates.retain(|node| node.accepts_tasks() && node.spec.auto_promote);
+    candidates.retain(|node| is_candidate(tables, node, tx.at));
     let mut set = |node: &Node, role| tx.update(Node { spec: NodeSpec { role, ..node.spec.clone() }, ..node.clone() });
     let missing = wanted_managers(managers.len() + candidates.len()).saturating_sub(managers.len());
     candidates[..missing].iter().for_each(|node| set(node, NodeRole::Manager));
@@ -63,9 +69,10 @@ pub fn replace_lost(
             && node.spec.role == NodeRole::Manager
             && node.removal.is_none()
     };
-    let mut candidates = tables.nodes.iter().filter(|node| {
-        node.role() == NodeRole::Worker && node.removal.is_none() && node.accepts_tasks() && node.spec.auto_promote
-    });
+    let mut candidates = tables
+        .nodes
+        .iter()
+        .filter(|node| node.role() == NodeRole::Worker && node.removal.is_none() && is_candidate(tables, node, now));
     let lost = tables.nodes.find(Key::Manager).find(is_lost).filter(|_| !delay.is_zero());
     let pair = lost.and_then(|lost| Some((lost, candidates.next()?)));
     let Some((lost, other)) = pair.filter(|(lost, _)| quorum.check_demotion(tables, lost.id).is_ok()) else {

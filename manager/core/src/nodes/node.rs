@@ -57,6 +57,9 @@ pub(crate) fn update(
     if before.spec.role == NodeRole::Manager && node.spec.role == NodeRole::Worker {
         demote(tables, quorum, &mut node)?;
     }
+    if before.spec.role == NodeRole::Worker && node.spec.role == NodeRole::Manager {
+        check_promotion(tables, &node, tx.at)?;
+    }
     // A node stays active while its volumes move away, so activating it changes nothing in its spec.
     let is_activated = node.spec == before.spec && node.spec.availability == Availability::Active;
     if is_activated || (before.spec.role, before.spec.availability) != (node.spec.role, node.spec.availability) {
@@ -65,6 +68,19 @@ pub(crate) fn update(
     }
     tx.update(node);
     Ok(Outcome::Done)
+}
+
+/// Fails while two hosts claim to be the node. The connected host may be the copy.
+pub(super) fn check_promotion(tables: &Tables, node: &Node, now: Timestamp) -> Result<(), ControlError> {
+    let Some(duplicate) = node.trust.duplicate(now) else { return Ok(()) };
+    Err(ControlError::invalid(format!(
+        "cannot promote node {}: the hosts at {} and {} both claim to be this node. Choose one with 'skep node trust {} \
+         ADDRESS'",
+        node.display_name(),
+        node.status.addr,
+        duplicate.host.addr,
+        command_argument(tables, node)
+    )))
 }
 
 /// Makes a manager a worker that is not promoted automatically. Fails if the quorum needs it.

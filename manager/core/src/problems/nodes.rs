@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::condition::ConditionKind;
 use skep_model::dns::DnsControl;
 use skep_model::node::{DiskUsage, NodeRemoval, PortConflict};
+use skep_model::node_key::{RefusalReason, RefusedHost};
 use skep_model::problem::{Problem, ProblemKind, ProblemSubject};
 use skep_model::reboot::RebootPhase;
 use skep_model::units::ByteSize;
@@ -34,6 +35,7 @@ pub(super) fn find(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -
     let catalog = LazyCell::new(|| Catalog::new(tables));
     for node in nodes {
         let name = node.display_name();
+        problems.extend(node.trust.refused_at(now).map(|refused| refused_host(tables, node, refused)));
         let mut found = match node.status.state {
             NodeState::Ready => [of_conditions(tables, node, now), of_ready_node(tables, node, reachable)].concat(),
             NodeState::Down if node.restrictions.is_out_of_service => of_conditions(tables, node, now),
@@ -107,6 +109,37 @@ fn of_conditions(tables: &Tables, node: &Node, now: Timestamp) -> Vec<Problem> {
     problems.extend(lack_of_space);
     problems.extend(super::conditions::of_recent_kill(tables, node, now));
     problems
+}
+
+/// Returns the problem for a host that has a copy of the node's disk.
+fn refused_host(tables: &Tables, node: &Node, refused: &RefusedHost) -> Problem {
+    let name = node.display_name();
+    let accepted = &node.status.addr;
+    let other = refused.host.addr;
+    let kind = ProblemKind::RefusedHost(other.to_string());
+    let trust = format!("skep node trust {}", command_argument(tables, node));
+    match refused.reason {
+        RefusalReason::Duplicate => {
+            let cause = format!(
+                "the hosts at {accepted} and {other} had the same key, so one is a copy. {accepted} was connected \
+                 first, and {other} is refused"
+            );
+            of_node(node, kind, format!("two hosts claim to be node {name}"), cause).with_remedy(format!(
+                "Choose one with '{trust} {accepted}' or '{trust} {other}'. Then run 'skep swarm leave --force' on the \
+                 other host."
+            ))
+        }
+        RefusalReason::Replaced => {
+            let cause =
+                format!("the host at {other} has a key that the node has replaced, as a snapshot of its disk would");
+            let mut problem = of_node(node, kind, format!("an old copy of node {name} is refused"), cause);
+            problem.evidence.push(format!("the node is {} at {accepted}", node.status.state.as_str()));
+            problem.with_remedy(format!(
+                "If you have restored the server and it should be {name}, run '{trust} {other}'. Otherwise, run 'skep \
+                 swarm leave --force' on that host."
+            ))
+        }
+    }
 }
 
 /// Returns the problem for a worker that was away until its certificate expired. A manager renews its own.

@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 
 use prost::Message as _;
 use skep_model::node::testing;
+use skep_model::node_key::{KeyId, NodeKey};
 use skep_model::{SecretBytes, Timestamp, fixtures};
 use skep_raft_store::Transaction;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -13,6 +14,7 @@ use super::*;
 
 const WORKER_TOKEN: &str = "SWMTKN-1-00000000000000000000000000000000000000000000000001-0000000000000000000000002";
 const MANAGER_TOKEN: &str = "SWMTKN-1-00000000000000000000000000000000000000000000000001-0000000000000000000000003";
+const KEY: NodeKey = NodeKey { id: KeyId::from_u128(1), generation: 0 };
 
 /// A swarm with a root CA and one worker.
 static SWARM: LazyLock<Tables> = LazyLock::new(|| {
@@ -24,7 +26,9 @@ static SWARM: LazyLock<Tables> = LazyLock::new(|| {
     cluster.join_tokens.manager = SecretBytes::new(MANAGER_TOKEN.into());
     let mut objects = Transaction::new(Timestamp::from_nanos(1));
     objects.create(cluster);
-    objects.create(testing::node(1));
+    let mut node = testing::node(1);
+    node.trust.key = Some(KEY);
+    objects.create(node);
     let mut tables = Tables::default();
     tables.apply_for_test(1, objects).unwrap();
     tables
@@ -35,6 +39,7 @@ fn member() -> PeerIdentity {
     let cluster = SWARM.cluster().unwrap().id;
     PeerIdentity {
         subject: Subject { node: NodeId::from_u128(1), role: NodeRole::Worker, cluster },
+        key: KEY,
         log_index: 1,
         not_before: Timestamp::from_nanos(0),
         not_after: Timestamp::from_nanos(i64::MAX),
@@ -48,7 +53,7 @@ fn fuzz_join_requests() {
         for peer in [None, Some(member())] {
             let subject = match decide(&request, peer.as_ref(), &SWARM, SystemTime::now()) {
                 Err(_) => continue,
-                Ok(CertificateDecision::Renew(subject)) => {
+                Ok(CertificateDecision::Renew { subject, .. }) => {
                     assert_eq!(Some(subject), peer.map(|peer| peer.subject));
                     subject
                 }
@@ -58,7 +63,7 @@ fn fuzz_join_requests() {
                     subject
                 }
             };
-            let Ok(issued) = sign(&request, subject, &SWARM, SystemTime::now()) else { continue };
+            let Ok(issued) = sign(&request, subject, 1, &SWARM, SystemTime::now()) else { continue };
             let certificate = CertificateDer::from_pem_slice(&issued.certificate_pem).unwrap();
             assert_eq!(PeerIdentity::from_certificate(&certificate).unwrap().subject, subject);
         }

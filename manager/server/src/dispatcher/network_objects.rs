@@ -338,6 +338,7 @@ pub(super) fn peer(node: &Node) -> Option<Peer> {
         control_port: control.map(|control| control.port()),
         // Older nodes stop using AES-GCM when they receive this value.
         encryption: skep_model::cluster::OverlayEncryption::WireGuard,
+        node_key: node.trust.key,
     })
 }
 

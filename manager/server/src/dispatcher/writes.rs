@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use skep_manager_core::applications::adoptions;
 use skep_manager_core::managed_volumes;
-use skep_manager_core::nodes::reboots;
+use skep_manager_core::nodes::{reboots, trust};
 use skep_model::work::WorkResult;
 use skep_model::{CsiVolumeId, Node, NodeId, Timestamp, encoding};
 use skep_raft_store::Transaction;
@@ -17,6 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::node_description::read_description;
+use super::sessions::Session;
 use super::{Dispatcher, attachments, reject, write_failed};
 use crate::csi_volumes;
 
@@ -56,8 +57,8 @@ impl Writes {
     }
 
     /// Starts the oldest waiting write, if there is one. No other may be running.
-    pub(super) fn start_next(&mut self, dispatcher: &Dispatcher, node: NodeId) {
-        let spawn = |write| AbortOnDropHandle::new(tokio::spawn(dispatcher.clone().write_patiently(node, write)));
+    pub(super) fn start_next(&mut self, dispatcher: &Dispatcher, session: Session) {
+        let spawn = |write| AbortOnDropHandle::new(tokio::spawn(dispatcher.clone().write_patiently(session, write)));
         self.running = self.waiting.pop_front().map(spawn);
     }
 
@@ -71,22 +72,28 @@ impl Writes {
 }
 
 impl Dispatcher {
-    async fn write_patiently(self, node: NodeId, write: Write) -> Result<Vec<AttachmentReply>, Status> {
+    async fn write_patiently(self, session: Session, write: Write) -> Result<Vec<AttachmentReply>, Status> {
         loop {
-            match self.write(node, &write).await {
+            match self.write(session, &write).await {
                 Err(status) if status.code() == Code::DeadlineExceeded => {}
                 result => return result,
             }
         }
     }
 
-    async fn write(&self, id: NodeId, write: &Write) -> Result<Vec<AttachmentReply>, Status> {
+    async fn write(&self, session: Session, write: &Write) -> Result<Vec<AttachmentReply>, Status> {
+        let id = session.node;
         match write {
             Write::Attachments(wanted) => return attachments::handle(&self.store, id, wanted).await,
             Write::Statuses(batch) => self.statuses.queue(id, batch).await?,
             Write::Description(bytes) => {
                 let description = read_description(bytes).map_err(|error| reject(id, &error))?;
-                self.change_node(id, |node| Node { description: description.clone(), ..node.clone() }).await?;
+                let change = |node: &Node| {
+                    let mut node = Node { description: description.clone(), ..node.clone() };
+                    trust::record_report(&mut node.trust, session.host, description.tls.key);
+                    Ok(node)
+                };
+                self.change_node(id, change).await?;
             }
             Write::VolumesReleased(ids) => self.release_volumes(id, ids).await?,
             Write::WorkResult(bytes) => self.record_result(id, bytes).await?,
