@@ -333,6 +333,7 @@ fn part_key(key: &[u8], number: u32) -> Vec<u8> {
 fn io_error(error: sled::Error) -> io::Error {
     match error {
         sled::Error::Io(error) => error,
+        sled::Error::Corruption { .. } => io::Error::new(io::ErrorKind::InvalidData, error),
         other => io::Error::other(other),
     }
 }

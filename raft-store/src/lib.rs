@@ -24,6 +24,7 @@ mod loading;
 mod log;
 mod machine;
 mod raft_types;
+mod state_hash;
 mod timers;
 
 mod pacemaker;
@@ -41,6 +42,7 @@ pub use raft_types::RaftId;
 pub use rpc::SnapshotHeader;
 pub use seal::{DataKey, DataKeyError};
 pub use skep_tables::{Action, Change, Commit, Indexed, Key, Table, Tables, Transaction, TransactionError};
+pub use state_hash::HashError;
 pub use store::{AddMemberError, ProposeError, Store, UpdateError};
 
 /// Runs blocking or slow work on a separate thread.
@@ -53,6 +55,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> +
     }
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
+        Err(error) if error.is_cancelled() => Err(std::io::Error::other("the daemon is stopping")),
         // The work panicked, as sled does if its files are damaged. The panic message is already in
         // the daemon's log output.
         Err(_) => Err(std::io::Error::new(std::io::ErrorKind::InvalidData, "cannot read the database")),

@@ -16,6 +16,7 @@ use skep_model::{encoding, with_causes};
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use crate::activity::Activity;
+use crate::blocking;
 use crate::disk::{Disk, KeyRange, Table};
 use crate::raft_types::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::seal::{DataKey, RecordCipher};
@@ -152,8 +153,18 @@ impl LogStore {
         self.log.last_key()?.map(|key| Ok(self.entry(&key)?.log_id.index)).transpose()
     }
 
+    /// Returns the entry at `index`, or `None` if it was deleted after a snapshot. Any other missing entry is damage.
+    pub(crate) fn entry_unless_purged(&self, index: u64) -> io::Result<Option<Entry>> {
+        // A purge stores its index before it deletes entries, so read that index after the entry.
+        match self.entry(&index.to_be_bytes()) {
+            Ok(entry) => Ok(Some(entry)),
+            Err(_) if self.purged()?.is_some_and(|purged| index <= purged.index) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     fn entry(&self, key: &[u8]) -> io::Result<Entry> {
-        let sealed = self.log.get(key)?.ok_or_else(|| damaged("a log entry was removed while it was read".into()))?;
+        let sealed = self.log.get(key)?.ok_or_else(|| damaged(format!("log entry {} is missing", hex::encode(key))))?;
         self.unseal(LOG, key, &sealed)
     }
 
@@ -224,7 +235,8 @@ impl LogStore {
     /// being replaced, waits for that to finish first.
     pub(crate) async fn current_snapshot(&self) -> io::Result<Option<(SnapshotMeta, Vec<bytes::Bytes>)>> {
         let _guard = self.snapshot_lock.lock().await;
-        self.load_snapshot()
+        let log = self.clone();
+        blocking(move || log.load_snapshot()).await
     }
 
     /// Returns the metadata and parts of the snapshot, if there is one.

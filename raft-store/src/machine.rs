@@ -76,18 +76,16 @@ impl StateMachine {
         self.tables.clone()
     }
 
+    pub(crate) fn log(&self) -> LogStore {
+        self.disk.clone()
+    }
+
     pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }
 
     pub(crate) fn restore(&mut self, meta: &SnapshotMeta, parts: &[Bytes]) -> io::Result<()> {
-        let mut tables = Tables { index: meta.last_log_id.map_or(0, |id| id.index), ..Tables::default() };
-        for part in parts {
-            let objects: Vec<Object> = encoding::decode(part).map_err(invalid)?;
-            for object in objects {
-                tables.restore(object).map_err(invalid)?;
-            }
-        }
+        let tables = decode_parts(meta, parts)?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.tables = tables.clone();
@@ -104,7 +102,7 @@ impl StateMachine {
             if let EntryPayload::Normal(proposal) = &entry.payload {
                 // Ignore a rejected transaction. Applying is deterministic, so every manager
                 // rejects it in the same way, and it changes no objects.
-                drop(self.apply_entry(entry.log_id.index, proposal));
+                drop(apply_proposal(&mut self.tables, entry.log_id.index, proposal));
             }
             self.applied = Some(entry.log_id);
         }
@@ -134,17 +132,17 @@ impl StateMachine {
     }
 
     fn apply_without_delaying_others(&mut self, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
-        let mut apply = || self.apply_entry(index, proposal);
+        let mut apply = || apply_proposal(&mut self.tables, index, proposal);
         if proposal.0.len() < LARGE_ENTRY_LEN { apply() } else { crate::compute(apply) }
     }
+}
 
-    fn apply_entry(&mut self, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
-        let transaction: Transaction =
-            encoding::decode(&proposal.0).map_err(|error| TransactionError::Unreadable(error.to_string()))?;
-        let at = transaction.at;
-        let changes = self.tables.apply(index, transaction)?;
-        Ok(Commit { index, at, changes })
-    }
+pub(crate) fn apply_proposal(tables: &mut Tables, index: u64, proposal: &Proposal) -> Result<Commit, TransactionError> {
+    let transaction: Transaction =
+        encoding::decode(&proposal.0).map_err(|error| TransactionError::Unreadable(error.to_string()))?;
+    let at = transaction.at;
+    let changes = tables.apply(index, transaction)?;
+    Ok(Commit { index, at, changes })
 }
 
 fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
@@ -219,6 +217,17 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
         self.disk.save_snapshot(&self.meta, &parts).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: parts })
     }
+}
+
+pub(crate) fn decode_parts(meta: &SnapshotMeta, parts: &[Bytes]) -> io::Result<Tables> {
+    let mut tables = Tables { index: meta.last_log_id.map_or(0, |id| id.index), ..Tables::default() };
+    for part in parts {
+        let objects: Vec<Object> = encoding::decode(part).map_err(invalid)?;
+        for object in objects {
+            tables.restore(object).map_err(invalid)?;
+        }
+    }
+    Ok(tables)
 }
 
 pub(crate) fn encode_parts(tables: &Tables) -> SnapshotParts {

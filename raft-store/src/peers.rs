@@ -16,6 +16,8 @@ pub enum RpcKind {
     Vote,
     PreVote,
     TransferLeader,
+    /// A request for the hash of the receiver's state at a log index.
+    HashState,
 }
 
 /// The error if a manager cannot be reached.

@@ -14,6 +14,8 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{BasicNode, ChangeMembers, Instant as _, ReadPolicy, SnapshotPolicy};
+use skep_model::agreement::StateReport;
+use skep_model::node::RaftMember;
 use skep_model::{encoding, with_causes};
 use skep_tables::{Commit, Tables, Transaction, TransactionError};
 use tokio::sync::{Mutex, RwLock, RwLockWriteGuard, broadcast, watch};
@@ -32,6 +34,7 @@ use crate::pacemaker::{Pacemaker, SharedTimers, end_lease};
 use crate::peers::{Peers, RpcKind, WrongRecipient};
 use crate::raft_types::{Proposal, RaftId, Snapshot, TypeConfig};
 use crate::rpc::{AppendReply, PeerFactory, SnapshotHeader};
+use crate::state_hash::{HashError, StateHasher};
 use crate::timers::Timers;
 
 /// Maximum length of an encoded transaction in bytes. It is half of what the decoder accepts, so
@@ -39,8 +42,10 @@ use crate::timers::Timers;
 const PROPOSAL_LEN_MAX: usize = encoding::DECODED_LEN_MAX / 2;
 /// Delay before a membership change is retried while another one is in progress.
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// How long [`Store::add_member`] waits for a new member to receive the log.
+/// How long a member may take to receive the log, before it gets a vote or computes the hash of its state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a manager may take to compute the hash of its state, including the time to catch up.
+const HASH_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The reason why a proposal failed.
 #[derive(Debug, thiserror::Error)]
@@ -81,6 +86,9 @@ pub struct Store {
     /// Only Raft keeps the database open. Requests and connections may hold a handle to the store
     /// long after a shutdown, and must not keep it from being opened again.
     disk: Weak<dyn Disk>,
+    /// Like the database, the connections to other managers are only kept open by Raft.
+    peers: Weak<dyn Peers>,
+    hasher: StateHasher,
     backup: Option<Backup>,
     data_loss: Option<DataLoss>,
     was_empty: bool,
@@ -190,13 +198,15 @@ impl Store {
                 drop(raft.trigger().elect(false).await);
             }
             let leadership = follow_leadership(&raft, disk_failure, timers.clone());
-            let pacemaker = Arc::new(Pacemaker::start(raft.clone(), peers, timers.clone()));
+            let pacemaker = Arc::new(Pacemaker::start(raft.clone(), peers.clone(), timers.clone()));
             Ok(Self {
                 raft,
                 published,
                 leadership,
                 activity,
                 disk: Arc::downgrade(&disk),
+                peers: Arc::downgrade(&peers),
+                hasher: StateHasher::default(),
                 backup,
                 data_loss,
                 was_empty: last_index.is_none(),
@@ -372,6 +382,34 @@ impl Store {
         let mut applied = self.applied();
         let reached = tokio::time::timeout(timeout, applied.wait_for(|&applied| applied >= index)).await;
         matches!(reached, Ok(Ok(_)))
+    }
+
+    /// Asks a member, which may be this one, for the hash of its state at the committed log index `index`. Writes go on
+    /// in the meantime.
+    pub fn request_state_report(
+        &self,
+        member: RaftMember,
+        index: u64,
+    ) -> BoxFuture<'_, Result<StateReport, HashError>> {
+        Box::pin(async move {
+            if member.raft_id == self.raft_id() {
+                let report = tokio::time::timeout(HASH_TIMEOUT, self.report_state(index)).await;
+                return report.map_err(|_| HashError::TimedOut)?;
+            }
+            let peers = self.peers.upgrade().ok_or(HashError::Stopped)?;
+            let reply = peers.call(&member, RpcKind::HashState, encoding::encode_serde(&index), HASH_TIMEOUT).await;
+            let reply = reply.map_err(|error| HashError::Peer(error.reason))?;
+            let report: Result<StateReport, String> =
+                encoding::decode_serde(&reply).map_err(|error| HashError::Peer(error.to_string()))?;
+            report.map_err(HashError::Peer)
+        })
+    }
+
+    async fn report_state(&self, index: u64) -> Result<StateReport, HashError> {
+        if !self.wait_applied(index, CATCH_UP_TIMEOUT).await {
+            return Err(HashError::Behind);
+        }
+        self.hasher.report(&self.raft, index).await
     }
 
     /// Returns the ID of this manager in the Raft group.
@@ -610,6 +648,10 @@ impl Store {
                 },
                 RpcKind::TransferLeader => match encoding::decode_serde(body) {
                     Ok(request) => reply(self.raft.handle_transfer_leader(request).await),
+                    Err(error) => reply::<(), _>(Err(error)),
+                },
+                RpcKind::HashState => match encoding::decode_serde(body) {
+                    Ok(index) => reply(self.report_state(index).await),
                     Err(error) => reply::<(), _>(Err(error)),
                 },
             })

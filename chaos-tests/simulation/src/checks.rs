@@ -108,6 +108,7 @@ impl InvariantChecker {
         observed.schedule.check(tables)?;
         self.storage.observe(tables);
         allocations::check_unique(tables)?;
+        check_managers_agree(tables)?;
         check_at_one_release(tables)?;
         check_most_nodes_in_service(&before, tables)?;
         crate::planned_work::check(tables)?;
@@ -120,6 +121,14 @@ impl InvariantChecker {
                 && !starts_first(tables, task.service_id)
         });
         require_unique("slot", running.map(|task| (task.service_id, task.slot)))
+    }
+}
+
+/// No simulated fault damages data, so a difference between the managers is a bug of the store or a false alarm.
+fn check_managers_agree(tables: &Tables) -> Result<(), String> {
+    match tables.cluster().filter(|cluster| !cluster.state_differences.is_empty()) {
+        Some(cluster) => Err(format!("the managers have found a difference: {:?}", cluster.state_differences)),
+        None => Ok(()),
     }
 }
 

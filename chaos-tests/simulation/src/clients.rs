@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use skep_linearizability::{Event, Operation};
 use skep_manager::Manager;
 use skep_manager_core::control::Command;
 use skep_manager_core::outcome::{ControlError, ControlErrorKind};
@@ -18,7 +19,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::Cluster;
-use crate::linearizability::{Event, Operation, is_linearizable};
 use crate::services;
 
 const REGISTERS: usize = 2;
@@ -45,13 +45,10 @@ pub(crate) struct History(BTreeMap<usize, Vec<Event>>);
 
 impl History {
     pub(crate) fn check(&self) -> Result<(), String> {
-        match self.0.iter().find(|(_, events)| !is_linearizable(events)) {
-            Some((register, events)) => {
-                let lines: Vec<String> = events.iter().map(|event| format!("{event:?}")).collect();
-                Err(format!("the responses for register {register} contradict each other:\n{}", lines.join("\n")))
-            }
-            None => Ok(()),
+        for (register, events) in &self.0 {
+            skep_linearizability::check(events).map_err(|error| format!("register {register}: {error}"))?;
         }
+        Ok(())
     }
 
     fn count(&self, filter: impl Fn(&Event) -> bool) -> u64 {

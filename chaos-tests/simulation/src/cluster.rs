@@ -186,6 +186,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn running_manager_whose_disk_loses_an_entry_is_found() {
+        let found = crate::thread::simulate(1, || async {
+            let cluster = Cluster::with(3, 0, Duration::ZERO).await.unwrap();
+            cluster.recover().await.unwrap();
+            cluster.hosts[1].disk.lose_log_entry(2);
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            cluster.recover().await
+        });
+        let violation = found.unwrap_err();
+        assert!(violation.contains("{2: StateDifference { kind: Damaged"), "{violation}");
+    }
+
+    #[test]
     fn node_marked_down_by_mistake_becomes_ready_again() {
         let recovered = crate::thread::simulate(1, || async {
             let cluster = Cluster::create(Duration::ZERO).await.unwrap();

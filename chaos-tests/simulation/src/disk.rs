@@ -77,6 +77,12 @@ impl Disk {
         content.watermark.1 = content.watermark.0;
     }
 
+    /// Loses the log entry at `index`, without an error.
+    #[cfg(test)]
+    pub(crate) fn lose_log_entry(&self, index: u64) {
+        self.content().tables.get_mut("log").unwrap().remove(&index.to_be_bytes()[..]).unwrap();
+    }
+
     pub(crate) fn set_full(&self, is_full: bool) {
         self.content().is_full = is_full;
     }

@@ -26,7 +26,6 @@ mod git;
 mod host;
 mod images;
 mod leases;
-mod linearizability;
 mod network;
 mod planned_work;
 mod reboots;

@@ -25,7 +25,7 @@ fn start_from(host: &Host, snapshot: &Path) {
 }
 
 #[track_caller]
-fn await_output(host: &Host, command: &[&str], expected: &str) -> String {
+pub(crate) fn await_output(host: &Host, command: &[&str], expected: &str) -> String {
     let mut text = String::new();
     wait_until(&format!("{command:?} prints {expected:?}"), LIMIT, || {
         let ran = host.run(command);

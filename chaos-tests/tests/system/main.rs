@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod adoption;
+mod agreement;
 mod api_schema;
 mod applications;
 mod attachable;
@@ -50,6 +51,7 @@ mod ipv6;
 mod isolation;
 mod jobs;
 mod life_cycles;
+mod linearizability;
 mod log_archive;
 mod logs;
 mod lost_server;

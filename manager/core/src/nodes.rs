@@ -2,9 +2,10 @@
 //!
 //! - `node`, `managers` and `cluster` carry out commands, within what `quorum` allows.
 //! - `reboots`, which includes upgrades, `node_removal` and `cluster_version` take several steps.
-//! - `trust` decides which host may act as a node.
+//! - `trust` decides which host may act as a node, and `agreement` which manager's state is in doubt.
 //! - `builds` chooses the node for a build, and `images` says which images a node may fetch and must keep.
 
+pub mod agreement;
 pub mod builds;
 pub(crate) mod cluster;
 pub mod cluster_version;

@@ -5,6 +5,7 @@
 //!
 //! `alerts` announces problems, `survival` predicts them, and `history` records what has happened.
 
+mod agreement;
 pub mod alerts;
 mod backups;
 mod conditions;
@@ -75,6 +76,7 @@ pub fn lasting(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Ve
 
 fn current(tables: &Tables, reachable: &BTreeSet<u64>, now: Timestamp) -> Vec<Problem> {
     let mut problems = nodes::find(tables, reachable, now);
+    problems.extend(agreement::find(tables));
     let mut all: Vec<_> =
         tables.services.iter().filter(|service| !service.removed && service.one_off.is_none()).collect();
     all.retain(|service| !tables.is_temporary(service.owner));

@@ -1,5 +1,6 @@
 //! The work that only the leader does, from its election until it loses leadership.
 
+mod agreement;
 mod runner;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::agreement::Comparisons;
 use self::runner::{Next, Runner, now};
 use crate::certificates::{self, Acme, AcmeClient};
 use crate::dispatcher::Dispatcher;
@@ -81,6 +83,7 @@ pub(crate) async fn lead(
     let elected = Instant::now();
     let last_rebalance = Mutex::new(elected);
     let leases = Mutex::default();
+    let comparisons = Comparisons::new(store.clone(), verifies_plans);
     // Plans can take long, so they get a task of their own.
     let planning = AbortOnDropHandle::new(tokio::spawn(orchestrate(runner.clone(), store.clone(), verifies_plans)));
     tokio::select! {
@@ -92,6 +95,7 @@ pub(crate) async fn lead(
         () = runner.run("the conditions of nodes", || restrict_nodes(&store)) => {}
         () = runner.run("reboots", || reboot_nodes(&store)) => {}
         () = runner.run("lost managers", || replace_lost_manager(&store, elected)) => {}
+        () = runner.run("the comparison of the managers", || comparisons.compare_if_due()) => {}
         () = runner.run("unused applications", || delete_unused_applications(&store)) => {}
         () = runner.run("rebalancing", || rebalance_tasks(&store, &last_rebalance)) => {}
         () = runner.run("leases", || end_leases(&store, &leases)) => {}

@@ -184,6 +184,7 @@ impl RaftTransport {
                 RpcKind::Vote => client.vote(message).await,
                 RpcKind::PreVote => client.pre_vote(message).await,
                 RpcKind::TransferLeader => client.transfer_leader(message).await,
+                RpcKind::HashState => client.hash_state(message).await,
             }
         };
         match tokio::time::timeout(timeout, call).await {

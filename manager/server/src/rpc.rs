@@ -132,6 +132,9 @@ impl Raft for GrpcServices {
     async fn transfer_leader(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         self.raft(RpcKind::TransferLeader, request).await
     }
+    async fn hash_state(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
+        self.raft(RpcKind::HashState, request).await
+    }
 }
 
 #[tonic::async_trait]

@@ -293,6 +293,9 @@ pub struct Cluster {
     /// The loops of the leader that keep failing or hang, each with the reason.
     #[added]
     pub failing_loops: BTreeMap<String, String>,
+    /// The managers whose state is in doubt, by their Raft IDs. May still contain former managers.
+    #[added]
+    pub state_differences: BTreeMap<u64, crate::agreement::StateDifference>,
 }
 
 /// A join token that expires, and that may be limited to one node.
@@ -361,6 +364,7 @@ pub mod testing {
             sealing_key: SecretBytes::default(),
             previous_sealing_key: None,
             failing_loops: [].into(),
+            state_differences: [].into(),
             registry_logins: Vec::new(),
             version: ClusterVersion::LATEST,
         }

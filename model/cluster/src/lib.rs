@@ -17,6 +17,7 @@ pub mod version;
 
 mod address_range;
 pub mod adoption;
+pub mod agreement;
 pub mod alert;
 pub mod anonymous_volumes;
 pub mod application;

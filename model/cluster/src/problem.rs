@@ -136,6 +136,8 @@ pub enum ProblemKind {
     Condition(crate::condition::ConditionKind),
     /// The host at this address has a certificate of the node, but is refused.
     RefusedHost(String),
+    /// The managers have different copies of the cluster's state.
+    Disagreement,
 }
 
 impl ProblemKey {

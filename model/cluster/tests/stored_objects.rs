@@ -71,6 +71,7 @@ fn cluster() -> Cluster {
         sealing_key: SecretBytes::default(),
         previous_sealing_key: None,
         failing_loops: [].into(),
+        state_differences: [].into(),
         registry_logins: Vec::new(),
         version: skep_model::ClusterVersion(1),
     }

@@ -99,6 +99,7 @@ impl Swarm {
             sealing_key: SecretBytes::new(rand::random::<[u8; 32]>().to_vec()),
             previous_sealing_key: None,
             failing_loops: [].into(),
+            state_differences: [].into(),
             registry_logins: Vec::new(),
             version: crate::supported_version(),
             spec,

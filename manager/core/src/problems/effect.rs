@@ -46,7 +46,8 @@ pub fn effect(tables: &Tables, problem: &Problem) -> Effect {
             }
         }
         (_, Kind::Down | Kind::Quorum | Kind::Manager | Kind::Network | Kind::Proxy | Kind::Condition(_))
-        | (_, Kind::Certificate | Kind::Dns | Kind::FloatingIp | Kind::RefusedHost(_)) => Effect::Infrastructure,
+        | (_, Kind::Certificate | Kind::Dns | Kind::FloatingIp | Kind::RefusedHost(_))
+        | (_, Kind::Disagreement) => Effect::Infrastructure,
         (ProblemSubject::Volume(_) | ProblemSubject::BackupTarget, _) | (_, Kind::Disk | Kind::Lost(_)) => {
             Effect::DataAtRisk
         }

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 
 /// A client's read or write of a register. Every write uses a unique value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub enum Operation {
     Read(u64),
     /// Replaces the value `from` with `to`.
     Change {
@@ -21,14 +21,43 @@ pub(crate) enum Operation {
 /// An operation with the times of its call and response. A change without a response may take
 /// effect at any later time, or never.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Event {
-    pub(crate) operation: Operation,
-    pub(crate) called: u64,
-    pub(crate) responded: Option<u64>,
+pub struct Event {
+    pub operation: Operation,
+    pub called: u64,
+    pub responded: Option<u64>,
 }
 
-/// Returns whether `events` are linearizable for a register with the initial value 0.
-pub(crate) fn is_linearizable(events: &[Event]) -> bool {
+/// The number of events that an error of [`check`] shows.
+const SHOWN_EVENTS: usize = 20;
+
+/// Checks whether `events` are linearizable for a register with the initial value 0. All their times must differ.
+///
+/// # Errors
+///
+/// Returns a description of the first response that contradicts the others, and of the operations before it.
+pub fn check(events: &[Event]) -> Result<(), String> {
+    if is_linearizable(events) {
+        return Ok(());
+    }
+    let mut responses: Vec<u64> = events.iter().filter_map(|event| event.responded).collect();
+    responses.sort_unstable();
+    let time = responses[responses.partition_point(|&time| is_linearizable(&known_at(events, time)))];
+
+    let mut known = known_at(events, time);
+    known.sort_by_key(|event| event.responded.unwrap_or(event.called));
+    let lines: Vec<String> =
+        known[known.len().saturating_sub(SHOWN_EVENTS)..].iter().map(|event| format!("{event:?}")).collect();
+    Err(format!("the last of these responses contradicts the others:\n{}", lines.join("\n")))
+}
+
+/// Returns the history as it was at `time`, without the later calls and responses.
+fn known_at(events: &[Event], time: u64) -> Vec<Event> {
+    let called = events.iter().filter(|event| event.called < time);
+    let known = called.map(|event| Event { responded: event.responded.filter(|&at| at <= time), ..*event });
+    known.filter(|event| event.responded.is_some() || matches!(event.operation, Operation::Change { .. })).collect()
+}
+
+fn is_linearizable(events: &[Event]) -> bool {
     let mut visited = HashSet::new();
     let mut queue = vec![(vec![false; events.len()], 0)];
     while let Some((done, value)) = queue.pop() {
@@ -62,7 +91,7 @@ mod tests {
     }
 
     fn check(events: &[Event], expected: bool) {
-        assert_eq!(is_linearizable(events), expected, "{events:?}");
+        assert_eq!(super::check(events).is_ok(), expected, "{events:?}");
     }
 
     #[test]
@@ -80,5 +109,13 @@ mod tests {
         check(&[event(change(0, 1), 1, 0), event(change(0, 2), 2, 3), event(read(2), 4, 5)], true);
         // Two writes that replace the same old value cannot both succeed.
         check(&[event(change(0, 1), 1, 4), event(change(0, 2), 2, 3)], false);
+    }
+
+    #[test]
+    fn error_ends_with_the_first_wrong_response() {
+        let stale = event(Operation::Read(0), 3, 4);
+        let events = [event(Operation::Change { from: 0, to: 1 }, 1, 2), stale, event(Operation::Read(7), 5, 6)];
+        let error = super::check(&events).unwrap_err();
+        assert!(error.ends_with(&format!("{stale:?}")), "{error}");
     }
 }
