@@ -218,3 +218,53 @@ fn unusual_requests_get_the_same_status_as_from_dockerd() {
     assert_eq!(second_host.status, 403, "{second_host:?}");
     assert_eq!(api.delete("/info").unwrap().body["message"], "page not found");
 }
+
+/// Sends values of query parameters that dockerd accepts, but that its API specification does not list.
+#[test]
+fn query_parameters_take_the_values_that_dockerd_accepts() {
+    require_root!();
+    let cluster = TestCluster::swarm(1, 1);
+    let host = cluster.host(1);
+    host.ok(&["run", "-d", "-t", "--name", "box", "skep/whoami"]);
+    host.ok(&["service", "create", "-d", "--replicas", "0", "--name", "web", "skep/whoami"]);
+    let service = get(&mut host.api(), "/services/web");
+    let spec = service["Spec"].to_string();
+    let update = format!("/services/web/update?version={}", service["Version"]["Index"]);
+    let context = host.dir().join("context.tar").display().to_string();
+    std::fs::write(host.dir().join("Dockerfile"), "FROM skep/whoami").unwrap();
+    assert!(host.exec("tar", &["-cf", &context, "-C", host.dir().to_str().unwrap(), "Dockerfile"]).success);
+
+    let read: &[&str] = &[];
+    let post = &["-X", "POST"];
+    let build = &["-H", "Content-Type: application/x-tar", "--data-binary", &format!("@{context}")];
+    // The header has credentials, so `registryAuthFrom` does not count.
+    let credentials = "X-Registry-Auth: eyJ1c2VybmFtZSI6ImEiLCJwYXNzd29yZCI6ImIifQ==";
+    let with_spec = &["-H", "Content-Type: application/json", "-H", credentials, "-d", &spec];
+    let requests: &[(&[&str], &str)] = &[
+        (with_spec, &format!("{update}&rollback=none&registryAuthFrom=previous-spec")),
+        (read, "/containers/json?filters=null"),
+        (read, r#"/containers/json?filters={"name":null}"#),
+        (read, r#"/tasks?filters={"desired-state":["Running","ready"]}"#),
+        (read, r#"/images/json?filters={"until":["2017-01-04T13:10:00"]}"#),
+        (read, r#"/events?until=1&filters={"colour":["red"]}"#),
+        (read, "/containers/box/logs?stdout=1&tail=latest"),
+        (read, "/containers/box/logs?stdout=1&since=-62135596800.000000000&until=253402300799"),
+        (post, "/containers/box/resize?h=70000&w=80"),
+        (post, r#"/containers/prune?filters={"until":["2017-01-04"]}"#),
+        (build, "/build?memory=&shmsize=&memswap=None&cpushares=1.5"),
+        (build, "/build?outputs=[]&isolation=Default"),
+        (post, "/build/prune?keep-storage=&reserved-space=-1"),
+        (post, r#"/build/prune?filters={"label":["a"],"unused-for":["24h"]}"#),
+    ];
+    let socket = host.socket().replace("unix://", "");
+    let mut refused = Vec::new();
+    for (options, path) in requests {
+        let url = format!("http://localhost{}", path.replace('"', "%22").replace('{', "%7B").replace('}', "%7D"));
+        let common = ["--silent", "--globoff", "--fail-with-body", "--noproxy", "*", "--unix-socket", &socket, &url];
+        let ran = host.exec("curl", &[&common, *options].concat());
+        if !ran.success {
+            refused.push(format!("{path}: {}", ran.stdout));
+        }
+    }
+    assert!(refused.is_empty(), "{refused:#?}");
+}

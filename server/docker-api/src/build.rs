@@ -7,11 +7,11 @@ pub mod inputs;
 mod other_node;
 pub(crate) mod settings;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use axum::Json;
-use axum::extract::{Query, Request};
+use axum::extract::Request;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use base64::Engine as _;
@@ -27,6 +27,7 @@ use skep_buildkit::{CacheRetention, ContextDir, allows_host_network, extra_hosts
 use skep_engine::{Engine, Excess, NetworkMode, ResourceLimits};
 use skep_host_files::reserve::GuardedReader;
 use skep_http::filters::Filters;
+use skep_http::query::{Query, number_or_zero, time};
 use skep_http::stream::{progress_response, read_body};
 use skep_http::{ApiError, Caller, State};
 use skep_images::credentials::Credentials;
@@ -65,8 +66,11 @@ pub struct BuildQuery {
     networkmode: String,
     platform: String,
     cachefrom: String,
+    #[serde(deserialize_with = "number_or_zero")]
     memory: i64,
+    #[serde(deserialize_with = "number_or_zero")]
     memswap: i64,
+    #[serde(deserialize_with = "number_or_zero")]
     cpushares: u64,
     cpusetcpus: String,
     cpusetmems: String,
@@ -74,7 +78,9 @@ pub struct BuildQuery {
     ulimits: String,
     isolation: String,
     securityopt: String,
+    #[serde(deserialize_with = "number_or_zero")]
     cpuperiod: u64,
+    #[serde(deserialize_with = "number_or_zero")]
     cpuquota: i64,
     shmsize: i64,
     version: String,
@@ -91,14 +97,14 @@ pub struct BuildQuery {
 
 impl BuildQuery {
     pub(super) fn options(&self, headers: &HeaderMap) -> Result<BuildOptions, ApiError> {
-        let isolation = !matches!(self.isolation.as_str(), "" | "default");
+        let isolation = !matches!(self.isolation.to_ascii_lowercase().as_str(), "" | "default");
         // Clients may send an empty list in different forms.
-        let security = !matches!(self.securityopt.as_str(), "" | "null" | "[]");
+        let has_items = |list: &str| !matches!(list, "" | "null" | "[]");
         for (what, is_requested) in [
             ("squash", is_on(&self.squash)),
-            ("outputs", !self.outputs.is_empty()),
+            ("outputs", has_items(&self.outputs)),
             ("isolation", isolation),
-            ("security-opt", security),
+            ("security-opt", has_items(&self.securityopt)),
         ] {
             if is_requested {
                 return Err(ApiError::unsupported(format!("{what} is not supported yet for builds")));
@@ -146,19 +152,9 @@ fn map<T: serde::de::DeserializeOwned + Default>(name: &str, text: &str) -> Resu
     read.map_err(|error| ApiError::bad_request(format!("invalid {name}: {error}")))
 }
 
-/// Parses the query string. If a parameter is repeated, the first value counts.
-pub(super) fn read_query<T: serde::de::DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
-    let mut seen = BTreeSet::new();
-    let pairs = uri.query().unwrap_or_default().split('&');
-    let first: Vec<_> = pairs.filter(|pair| seen.insert(pair.split('=').next())).collect();
-    let uri: Uri = format!("/?{}", first.join("&")).parse().map_err(ApiError::bad_request)?;
-    Query::try_from_uri(&uri).map(|Query(query)| query).map_err(ApiError::bad_request)
-}
-
 /// Returns the repeatable parameters: tags, and lines for /etc/hosts.
 pub(super) fn lists(uri: &Uri) -> Result<(Vec<String>, Vec<String>), ApiError> {
-    let pairs: Vec<(String, String)> =
-        Query::try_from_uri(uri).map(|Query(pairs)| pairs).map_err(ApiError::bad_request)?;
+    let pairs = axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri).map_err(ApiError::bad_request)?;
     let all = |name: &str| {
         let named = pairs.iter().filter(|(key, value)| key == name && !value.is_empty());
         named.map(|(_, value)| value.clone()).collect::<Vec<_>>()
@@ -322,7 +318,7 @@ async fn unpack_body(engine: &Engine, is_preview: bool, request: Request) -> Res
 }
 
 pub(super) async fn build(state: State, caller: Caller, mut request: Request) -> Result<Response, ApiError> {
-    let query: BuildQuery = read_query(request.uri())?;
+    let Query(query): Query<BuildQuery> = Query::from_uri(request.uri())?;
     if query.version == "2" {
         let rights = buildkit::require_root(&caller)?;
         return buildkit::build(&state, rights, request, &query).await;
@@ -562,16 +558,19 @@ fn failure(error: &BuildError, options: &BuildOptions, recipient: Recipient) -> 
 #[serde(rename_all = "kebab-case", default)]
 pub(super) struct PruneQuery {
     filters: Option<String>,
-    reserved_space: u64,
-    max_used_space: u64,
-    keep_storage: u64,
+    reserved_space: i64,
+    max_used_space: i64,
+    keep_storage: i64,
 }
 
 /// Removes unused build cache.
 pub(super) async fn prune(state: State, Query(query): Query<PruneQuery>) -> Result<Json<PruneResponse>, ApiError> {
-    let filters = Filters::parse(query.filters.as_deref(), &["until"]).map_err(ApiError::bad_request)?;
-    let since = filters.until().map_err(ApiError::bad_request)?;
-    let bytes = query.max_used_space.max(query.reserved_space).max(query.keep_storage);
+    // `docker system prune` passes its filters for labels on. The cache has no labels, and dockerd ignores them, too.
+    let known = ["until", "unused-for", "label", "label!"];
+    let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
+    let unused_since = time("unused-for", filters.values("unused-for").next())?;
+    let since = filters.until().map_err(ApiError::bad_request)?.or(unused_since);
+    let bytes = u64::try_from(query.max_used_space.max(query.reserved_space).max(query.keep_storage)).unwrap_or(0);
     let pruned = state.build_kit.prune(CacheRetention { since, bytes })?;
     Ok(Json(PruneResponse { caches_deleted: pruned.ids, space_reclaimed: pruned.bytes }))
 }

@@ -61,23 +61,8 @@ pub(super) async fn events(
     Query(query): Query<EventsQuery>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let known = [
-        "type",
-        "scope",
-        "event",
-        "container",
-        "image",
-        "service",
-        "node",
-        "secret",
-        "config",
-        "network",
-        "label",
-        "volume",
-        "daemon",
-        "plugin",
-    ];
-    let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
+    // Unlike for lists, dockerd ignores unknown filters here.
+    let filters = Filters::parse_any(query.filters.as_deref()).map_err(ApiError::bad_request)?;
     let (since, until) = (time("since", query.since.as_deref())?, time("until", query.until.as_deref())?);
     if let (Some(since), Some(until)) = (since, until)
         && since > until

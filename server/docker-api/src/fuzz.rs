@@ -55,7 +55,8 @@ fn fuzz_queries() {
             // Errors are fine: this only checks that parsing does not panic.
             let _ = params.options();
         }
-        let _ = build::read_query::<build::BuildQuery>(&uri).and_then(|query| query.options(&HeaderMap::new()));
+        let build_query = skep_http::query::Query::<build::BuildQuery>::from_uri(&uri);
+        let _ = build_query.and_then(|query| query.0.options(&HeaderMap::new()));
         let _ = build::lists(&uri);
         let Ok(Query(pairs)) = Query::<Vec<(String, String)>>::try_from_uri(&uri) else { return };
         for (name, value) in pairs {

@@ -95,6 +95,12 @@ pub(super) async fn get(
             Ok(Json(history(&state, &image.id)?).into_response())
         }
         "get" => save(&state, std::slice::from_ref(name), &query),
+        // Not part of Docker's API: the files of the image, for `skep build --output`.
+        "export" => {
+            let image = state.engine.images().get_for(name, one_platform(&query)?.as_ref())?;
+            let files = state.engine.images().files(&image).map_err(ApiError::internal)?;
+            Ok(stream_response("application/x-tar", move |to| files.archive(to)))
+        }
         "attestations" => {
             let image = state.engine.images().get_for(name, one_platform(&query)?.as_ref())?;
             Ok(Json(attestations(&state, &image, &query)?).into_response())

@@ -5,10 +5,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
 use serde::Deserialize;
 use skep_http::ApiError;
-use skep_http::query::is_on;
+use skep_http::query::{self, is_on};
 use skep_log_drivers::reader::{LogReadOptions, LogStream};
 use skep_log_drivers::{LogLine, Stream as LogSource};
-use skep_model::Timestamp;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -42,21 +41,9 @@ impl LogParams {
         if !is_on(&self.stdout) && !is_on(&self.stderr) {
             return Err(ApiError::bad_request("Bad parameters: you must choose at least one stream, stdout or stderr"));
         }
-        let time = |name: &str, text: &str| match text {
-            "" | "0" => Ok(None),
-            text => Timestamp::parse(text)
-                .map(Some)
-                .ok_or_else(|| ApiError::bad_request(format!("invalid {name} time {text:?}: use RFC 3339 or seconds"))),
-        };
-        let tail = match self.tail.as_str() {
-            "" | "all" => None,
-            // Like in Docker, a negative number means all lines.
-            text if text.parse::<i64>().is_ok_and(|lines| lines < 0) => None,
-            text => Some(
-                text.parse()
-                    .map_err(|_| ApiError::bad_request(format!("invalid tail {text:?}: must be a number or all")))?,
-            ),
-        };
+        let time = |name: &str, text: &str| query::time(name, Some(text).filter(|&text| text != "0"));
+        // As in dockerd, a negative number or any other text means all lines.
+        let tail = self.tail.parse().ok();
         Ok(LogReadOptions {
             stdout: is_on(&self.stdout),
             stderr: is_on(&self.stderr),

@@ -277,6 +277,18 @@ fn keep_own_fields(spec: &mut ServiceSpec, before: &ServiceSpec, removed: &str) 
     }
 }
 
+/// Returns the spec that the parameter `registryAuthFrom` names.
+fn auth_source<'a>(service: &'a Service, name: &str) -> Result<&'a ServiceSpec, ApiError> {
+    match (name, &service.previous_spec) {
+        ("" | "spec", _) => Ok(&service.spec),
+        ("previous-spec", Some(previous)) => Ok(previous),
+        ("previous-spec", None) => Err(ApiError::bad_request("service has no previous spec to take credentials from")),
+        (other, _) => {
+            Err(ApiError::bad_request(format!("unknown registryAuthFrom={other}: use spec or previous-spec")))
+        }
+    }
+}
+
 pub(super) async fn update(
     state: State,
     caller: Caller,
@@ -291,27 +303,15 @@ pub(super) async fn update(
     let id = before.id;
     let mut warnings = Vec::new();
     let change = match query.rollback.as_str() {
-        "" => {
+        "" | "none" => {
             let mut spec = read_spec(&body)?;
             keep_own_fields(&mut spec, &before.spec, &query.remove);
             setting_labels::apply_to_service(&mut spec)?;
             let provided = registry_auth(&headers)?;
-            let auth_source = match (query.registry_auth_from.as_str(), &before.previous_spec) {
-                ("" | "spec", _) => &before.spec,
-                ("previous-spec", Some(previous)) => previous,
-                ("previous-spec", None) => {
-                    return Err(ApiError::bad_request("service has no previous spec to take credentials from"));
-                }
-                (other, _) => {
-                    return Err(ApiError::bad_request(format!(
-                        "unknown registryAuthFrom={other}: use spec or previous-spec"
-                    )));
-                }
-            };
             let has_auth = !provided.is_empty();
             set_registry_auth(&mut spec, provided);
             if !has_auth {
-                spec.keep_registry_auth(auth_source);
+                spec.keep_registry_auth(auth_source(before, &query.registry_auth_from)?);
             }
             check_ports(&state, &spec, &[&before.spec])?;
             if let skep_http::Identity::User(user) = &caller.identity {
@@ -345,7 +345,7 @@ pub(super) async fn update(
             }
             ServiceChange::RollBack
         }
-        other => return Err(ApiError::bad_request(format!("unknown rollback={other}: use previous"))),
+        other => return Err(ApiError::bad_request(format!("unknown rollback={other}: use none or previous"))),
     };
     manager.execute(caller.principal(), Command::UpdateService { id, version: version.version, change }).await?;
     warnings.extend(trust_warnings(&tables, &*manager.read().await?));

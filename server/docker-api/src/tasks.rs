@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::response::Response;
 use serde::Deserialize;
+use serde::de::value::StringDeserializer;
 use skep_api_types::{Version, task as api};
 use skep_http::filters::Filters;
 use skep_http::query::Query;
@@ -23,13 +24,7 @@ pub(super) struct ListQuery {
 pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result<Json<Vec<api::Task>>, ApiError> {
     let known = ["desired-state", "id", "label", "name", "node", "service", "_up-to-date", "runtime"];
     let filters = Filters::parse(query.filters.as_deref(), &known).map_err(ApiError::bad_request)?;
-    for state in filters.values("desired-state") {
-        if !matches!(state, "running" | "shutdown" | "accepted") {
-            return Err(ApiError::bad_request(format!(
-                "invalid filter 'desired-state={state}': use running, shutdown or accepted"
-            )));
-        }
-    }
+    let desired_states = filters.values("desired-state").map(parse_state).collect::<Result<Vec<_>, _>>()?;
     let tables = state.swarm.manager().await?.read().await?;
     let services: Option<Vec<_>> = filters.is_set("service").then(|| {
         filters
@@ -55,7 +50,7 @@ pub(super) async fn list(state: State, Query(query): Query<ListQuery>) -> Result
             && filters.any("id", |id| task.id.to_string().starts_with(id))
             && filters.any("name", |name| task.slot_name().starts_with(name) || task.service_name == name)
             && filters.labels("label", &task.spec.container.labels)
-            && filters.any("desired-state", |state| desired_matches(task, state))
+            && (desired_states.is_empty() || desired_states.iter().any(|&state| desired_matches(task, state)))
             && filters.any("_up-to-date", |state| is_up_to_date(task, &tables) == (state == "true"))
             && filters.any("runtime", |runtime| runtime == "container")
             && task.desired_state != TaskState::Remove
@@ -105,12 +100,20 @@ fn describe_network(network: &Network) -> api::AttachedNetwork {
     }
 }
 
-fn desired_matches(task: &Task, state: &str) -> bool {
+fn desired_matches(task: &Task, state: TaskState) -> bool {
     match state {
-        "running" => task.desired_state.is_wanted() && !task.is_done(),
-        "accepted" => task.desired_state == TaskState::Accepted,
-        _ => !task.desired_state.is_wanted(),
+        TaskState::Running => task.desired_state.is_wanted() && !task.is_done(),
+        TaskState::Shutdown => !task.desired_state.is_wanted(),
+        other => task.desired_state == other,
     }
+}
+
+/// Parses a value of the filter `desired-state`. Like dockerd, accepts each state of a task, in any case.
+fn parse_state(text: &str) -> Result<TaskState, ApiError> {
+    let name = StringDeserializer::<serde::de::value::Error>::new(text.to_ascii_lowercase());
+    TaskState::deserialize(name).map_err(|_| {
+        ApiError::bad_request(format!("invalid filter 'desired-state={text}': use a state such as running or shutdown"))
+    })
 }
 
 fn is_up_to_date(task: &Task, tables: &Tables) -> bool {

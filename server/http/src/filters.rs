@@ -8,6 +8,8 @@ use serde::de::IgnoredAny;
 use skep_model::Timestamp;
 use skep_model::units::parse_duration;
 
+use crate::query::absolute_time;
+
 /// The filters of a list request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filters(BTreeMap<String, BTreeSet<String>>);
@@ -24,14 +26,28 @@ enum Values {
 impl Filters {
     /// Parses the `filters` parameter. Returns an error for a filter that is not in `known`.
     pub fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, String> {
+        Self::parse_checking_names(text, |name| {
+            if known.contains(&name) {
+                return Ok(());
+            }
+            Err(format!("invalid filter '{name}': use one of {}", known.join(", ")))
+        })
+    }
+
+    /// Like [`parse`](Self::parse), but accepts filters of any name.
+    pub fn parse_any(text: Option<&str>) -> Result<Self, String> {
+        Self::parse_checking_names(text, |_| Ok(()))
+    }
+
+    fn parse_checking_names(text: Option<&str>, check: impl Fn(&str) -> Result<(), String>) -> Result<Self, String> {
         let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(Self::default()) };
-        let json: BTreeMap<String, Values> =
+        // Clients in Go send an empty map or list as `null`.
+        let json: Option<BTreeMap<String, Option<Values>>> =
             serde_json::from_str(text).map_err(|error| format!("invalid filter {text:?}: {error}"))?;
         let mut filters = BTreeMap::new();
-        for (name, values) in json {
-            if !known.contains(&name.as_str()) {
-                return Err(format!("invalid filter '{name}': use one of {}", known.join(", ")));
-            }
+        for (name, values) in json.unwrap_or_default() {
+            check(&name)?;
+            let Some(values) = values else { continue };
             let values: BTreeSet<String> = match values {
                 Values::List(values) => values,
                 Values::Map(values) => values.into_iter().filter(|(_, is_on)| *is_on).map(|(value, _)| value).collect(),
@@ -86,7 +102,7 @@ impl Filters {
         let now = Timestamp::from_system(std::time::SystemTime::now());
         let ago = parse_duration(text).and_then(|ago| i64::try_from(ago.as_nanos()).ok());
         let ago = ago.map(|ago| Timestamp::from_nanos(now.as_nanos() - ago));
-        ago.or_else(|| Timestamp::parse(text))
+        ago.or_else(|| absolute_time(text))
             .map(Some)
             .ok_or_else(|| format!("invalid filter 'until={text}': use a timestamp or a duration"))
     }

@@ -1,11 +1,13 @@
 //! Parsing of query parameters, by the same rules as dockerd.
 
 use std::collections::BTreeSet;
+use std::str::FromStr;
 
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize as _, Deserializer};
 use skep_model::Timestamp;
 use skep_model::units::parse_duration;
 
@@ -58,15 +60,41 @@ pub fn parse_flag(name: &str, text: &str) -> Result<bool, ApiError> {
     }
 }
 
+/// Deserializes a number for which dockerd takes 0 if the value is invalid.
+pub fn number_or_zero<'de, D: Deserializer<'de>, T: FromStr + Default>(deserializer: D) -> Result<T, D::Error> {
+    Ok(String::deserialize(deserializer)?.parse().unwrap_or_default())
+}
+
 /// Parses a time, which is in RFC 3339 format, in seconds, or a duration before now.
 pub fn time(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, ApiError> {
-    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
+    /// The seconds that clients in Go send for a time that is not set: the start of the year 1.
+    const NOT_SET: &str = "-62135596800";
+    let Some(text) = text.filter(|text| !text.is_empty() && whole_seconds(text) != NOT_SET) else { return Ok(None) };
     let now = Timestamp::from_system(std::time::SystemTime::now());
     let ago = parse_duration(text).and_then(|ago| i64::try_from(ago.as_nanos()).ok());
-    let at = Timestamp::parse(text).or_else(|| ago.map(|ago| Timestamp::from_nanos(now.as_nanos() - ago)));
+    let at = absolute_time(text).or_else(|| ago.map(|ago| Timestamp::from_nanos(now.as_nanos() - ago)));
     at.map(Some).ok_or_else(|| {
         ApiError::bad_request(format!("invalid {name} time {text:?}: use RFC 3339, seconds, or a duration such as 10m"))
     })
+}
+
+/// Parses seconds since 1970, or a date with an optional time and zone. The default zone is UTC.
+pub(crate) fn absolute_time(text: &str) -> Option<Timestamp> {
+    if let Some(time) = Timestamp::parse(text) {
+        return Some(time);
+    }
+    // A timestamp ends in the year 2262, but clients send later times to mean "never".
+    if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+        let seconds: i64 = whole_seconds(text).parse().ok()?;
+        return Some(Timestamp::from_nanos(seconds.saturating_mul(1_000_000_000)));
+    }
+    let (date, rest) = text.split_at_checked("2024-01-31".len())?;
+    let with_time = if rest.starts_with('T') { text.to_owned() } else { format!("{date}T00:00{rest}") };
+    Timestamp::parse(&with_time).or_else(|| Timestamp::parse(&format!("{with_time}Z")))
+}
+
+fn whole_seconds(text: &str) -> &str {
+    text.split_once('.').map_or(text, |(seconds, _)| seconds)
 }
 
 #[cfg(test)]
@@ -94,6 +122,23 @@ mod tests {
         check("?t=&name=a%26b", Some((None, "a&b")));
         check("?t=5&t=x&other=1&name", Some((Some(5), "")));
         check("?t=x", None);
+    }
+
+    #[test]
+    fn times_have_many_forms() {
+        let seconds = |text| time("until", Some(text)).map(|time| time.map(|time| time.as_nanos() / 1_000_000_000));
+        for (text, want) in [
+            ("86400.5", Some(86400)),
+            ("1970-01-02", Some(86400)),
+            ("1970-01-02+01:00", Some(82800)),
+            ("1970-01-02T01", Some(90000)),
+            ("1970-01-02T00:00:05", Some(86405)),
+            ("253402300799.000000000", Some(i64::MAX / 1_000_000_000)),
+            ("-62135596800.000000000", None),
+        ] {
+            assert_eq!(seconds(text).unwrap(), want, "{text}");
+        }
+        assert!(seconds("the day before").is_err());
     }
 
     #[test]

@@ -7,18 +7,19 @@ use axum::extract::Request;
 use axum::response::Response;
 use skep_api_types::build::{AdditionalContext, BuildInputs, CONTEXT_DIR, DOCKERFILE_DIR, StepEvent, StepState};
 use skep_builder::{BuildClient, BuildEvent, BuildOptions, NamedContext};
+use skep_http::query::Query;
 use skep_http::{ApiError, Caller, State};
 use skep_model::user::Role;
 
 use super::settings::{self, BuildOrder};
 use super::{
     BuildQuery, PreparedBuild, RequestSecrets, fetch_context, map, open_sealed_secrets, other_node, read_options,
-    read_query, read_scope, start, unpack_body,
+    read_scope, start, unpack_body,
 };
 
 /// Handles `POST /skep/v1/build`. [`BuildInputs`] describes the request.
 pub async fn build(state: State, caller: Caller, mut request: Request) -> Result<Response, ApiError> {
-    let query: BuildQuery = read_query(request.uri())?;
+    let Query(query): Query<BuildQuery> = Query::from_uri(request.uri())?;
     let inputs: BuildInputs = map("inputs", &query.inputs)?;
     // A manager may already have chosen this node.
     let mut order = map::<Option<BuildOrder>>("order", &query.order)?.filter(|_| caller.role() == Role::Admin);

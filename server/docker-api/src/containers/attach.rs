@@ -125,13 +125,15 @@ async fn read_logs(engine: &Engine, id: &str, query: &AttachQuery, tty: bool) ->
 
 #[derive(Deserialize)]
 pub(crate) struct ResizeQuery {
-    h: u16,
-    w: u16,
+    h: u32,
+    w: u32,
 }
 
 impl ResizeQuery {
+    /// Returns the rows and the columns, limited to what a terminal can have.
     pub(crate) fn size(&self) -> (u16, u16) {
-        (self.h, self.w)
+        let limited = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
+        (limited(self.h), limited(self.w))
     }
 }
 
