@@ -52,6 +52,16 @@ fn demo_tells_its_story_and_leaves_nothing_behind() {
     for part in ["shop runs release 1 again", "and 0 of them failed", "the visitor reads \"Order more honey\" again"] {
         assert!(text.contains(part), "{part:?} is missing in:\n{text}");
     }
+    for command in ["join-token", "service create", "service scale", "service update", "secret create", "config create"]
+    {
+        assert!(text.contains(command), "{command:?} is missing in:\n{text}");
+    }
+    for host in ["demo1", "demo2", "demo3"] {
+        for greeting in ["Hello", "Bonjour"] {
+            let answer = format!("{host} has /greeting = {greeting}, /run/secrets/password = honeycomb");
+            assert!(text.contains(&answer), "{answer:?} is missing in:\n{text}");
+        }
+    }
     assert!(!Path::new("/run/skep-demo").exists());
 }
 

@@ -6,6 +6,7 @@
 //!   that no client gets an error.
 //! - `notes FILE` is the same server with data, for the demo and the tutorial. `GET` returns the file, `POST` adds
 //!   the request's body as a line, and `DELETE` empties it.
+//! - `show FILE…` is the same server for the demo. Responses contain the host name and the content of the files.
 //! - `check [PORT]` sends a request to `whoami`. It is the image's health check.
 //! - `init -- COMMAND…` runs a command as a container's first process: it forwards signals and
 //!   reaps orphaned processes.
@@ -30,12 +31,13 @@ fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let port = || args.get(1).and_then(|port| port.parse().ok()).unwrap_or(PORT);
     match args.first().map(String::as_str) {
-        None | Some("whoami") => serve(port(), None),
-        Some("notes") if args.len() == 2 => serve(PORT, Some(&args[1])),
+        None | Some("whoami") => serve(port(), Page::Request),
+        Some("notes") if args.len() == 2 => serve(PORT, Page::Notes(args[1].clone())),
+        Some("show") => serve(PORT, Page::Files(args[1..].to_vec())),
         Some("check") => check(port()),
         Some("init") => init(args.iter().skip(1).skip_while(|arg| *arg == "--").cloned().collect()),
         Some(other) => {
-            eprintln!("unknown command {other:?}: use whoami, notes, check or init");
+            eprintln!("unknown command {other:?}: use whoami, notes, show, check or init");
             ExitCode::from(2)
         }
     }
@@ -129,7 +131,18 @@ fn init(command: Vec<String>) -> ExitCode {
     }
 }
 
-fn serve(port: u16, notes: Option<&String>) -> ExitCode {
+/// What the server responds with.
+#[derive(Clone)]
+enum Page {
+    /// A description of the container and the request.
+    Request,
+    /// The notes in the file at this path.
+    Notes(String),
+    /// The host name, and the content of the files at these paths.
+    Files(Vec<String>),
+}
+
+fn serve(port: u16, page: Page) -> ExitCode {
     for number in [SIGINT, SIGTERM] {
         // SAFETY: the handler only stores a flag.
         unsafe { signal(number, request_stop as *const () as usize) };
@@ -148,17 +161,17 @@ fn serve(port: u16, notes: Option<&String>) -> ExitCode {
     std::thread::spawn(move || exit_when_idle(listener_fd));
     for stream in listener.incoming().flatten() {
         CONNECTIONS.fetch_add(1, Ordering::Relaxed);
-        let notes = notes.cloned();
+        let page = page.clone();
         std::thread::spawn(move || {
             // Ignore I/O errors, which only mean that the client has disconnected.
-            drop(handle_connection(stream, notes.as_deref()));
+            drop(handle_connection(stream, &page));
             CONNECTIONS.fetch_sub(1, Ordering::Relaxed);
         });
     }
     ExitCode::SUCCESS
 }
 
-fn handle_connection(stream: TcpStream, notes: Option<&str>) -> std::io::Result<()> {
+fn handle_connection(stream: TcpStream, page: &Page) -> std::io::Result<()> {
     stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
     stream.set_nodelay(true)?;
     let mut reader = BufReader::new(stream.try_clone()?);
@@ -184,16 +197,17 @@ fn handle_connection(stream: TcpStream, notes: Option<&str>) -> std::io::Result<
             header.clear();
         }
         keep_alive &= !STOPPING.load(Ordering::Relaxed);
-        let page = match notes {
-            Some(path) => {
+        let content = match page {
+            Page::Notes(path) => {
                 let mut body = String::new();
                 // The rest of a body that exceeds the limit is not a request.
                 keep_alive &= u64::try_from(limited.take(body_len).read_to_string(&mut body)?) == Ok(body_len);
                 edit_notes(path, &request, &body)
             }
-            None => describe(&stream, &request),
+            Page::Request => describe(&stream, &request),
+            Page::Files(paths) => show_files(paths),
         };
-        respond(&stream, page, keep_alive)?;
+        respond(&stream, content, keep_alive)?;
         if !keep_alive {
             return Ok(());
         }
@@ -230,6 +244,16 @@ fn edit_notes(path: &str, request: &str, body: &str) -> std::io::Result<String> 
     }
     file.sync_all()?;
     std::fs::read_to_string(path)
+}
+
+/// Returns a line such as `web1 has /motd = Hello`.
+fn show_files(paths: &[String]) -> std::io::Result<String> {
+    let mut files = Vec::new();
+    for path in paths {
+        files.push(format!("{path} = {}", std::fs::read_to_string(path)?.trim_end()));
+    }
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
+    Ok(format!("{} has {}\n", host.trim_end(), files.join(", ")))
 }
 
 /// Describes the container and a request.

@@ -261,9 +261,14 @@ impl DemoHost {
         ensure!(state.trim() == "inactive", "{self} is already in the cluster");
         let token = first.output(&["swarm", "join-token", "--quiet", "manager"])?;
         self.output(&["join", token.trim(), &first.address().to_string()])?;
+        self.await_ready()
+    }
+
+    /// Waits until this host, which has joined the cluster, is a working manager.
+    pub(super) fn await_ready(self) -> anyhow::Result<()> {
         let start = Instant::now();
         let ready = format!("{self} Ready Reachable");
-        while !first
+        while !Self::Demo1
             .output(&["node", "ls", "--format", "{{.Hostname}} {{.Status}} {{.ManagerStatus}}"])?
             .contains(&ready)
         {

@@ -1,6 +1,8 @@
-//! The story that `skep demo` tells: a deployment, a bad release, a lost leader and the dashboard.
+//! The story that `skep demo` tells: a deployment, a service on three hosts, a bad release, a lost leader and the
+//! dashboard.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
+use std::process::Stdio;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, ensure};
@@ -9,7 +11,7 @@ use skep_model::managed_volume::CopyState;
 
 use super::hosts::DemoHost::{Demo1, Demo2, Demo3};
 use super::hosts::{DOMAIN, DemoCluster, DemoHost, project_dir};
-use super::visitor::{Load, LoadResult, Visitor};
+use super::visitor::{Load, LoadResult, Visitor, get_page};
 use crate::client::Client;
 use crate::commands::volume::copies::VOLUMES_PATH;
 use crate::output::{print_line, print_prose};
@@ -18,6 +20,8 @@ const COMPOSE_FILE: &str = include_str!("compose.yaml");
 /// An override file with which the service `web` exits at once.
 const MISTAKE: &str = "services:\n  web:\n    command: serve --prot 8000\n";
 const NOTE: &str = "Order more honey";
+/// The port at which each host publishes its own task of the service `hello`.
+const HELLO_PORT: u16 = 8080;
 /// Maximum time to wait until the cluster has done one thing.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// The pause before each part, in which a person reads the end of the previous one.
@@ -33,9 +37,10 @@ pub(super) fn run(cluster: &DemoCluster) -> anyhow::Result<()> {
     let written_at = SystemTime::now();
     print_prose(&format!("\nA visitor has saved the note {NOTE:?} at https://{DOMAIN}/notes."))?;
 
-    print_title("2. Two more hosts join")?;
-    Demo2.join()?;
-    Demo3.join()?;
+    print_title("2. Two more hosts join with a token, and run a service with a secret and a config")?;
+    join_hosts()?;
+    run_service(cluster)?;
+    print_prose("\nThe shop can use the new hosts, too.")?;
     ensure!(show(Demo1, "rebalance")?, "the tasks did not move");
 
     print_title("3. A release with a mistake, while a visitor keeps loading the page")?;
@@ -55,6 +60,73 @@ pub(super) fn run(cluster: &DemoCluster) -> anyhow::Result<()> {
         print_title("5. The dashboard shows the lost host, the releases and the logs")?;
         // Ctrl-C ends both this command and the demo.
         show(Demo2, "dashboard")?;
+    }
+    Ok(())
+}
+
+fn join_hosts() -> anyhow::Result<()> {
+    Demo1.output(&["init"])?;
+    let command = ["swarm", "join-token", "--quiet", "manager"];
+    print_command(&format!("skep {}", command.join(" ")))?;
+    let token = Demo1.output(&command)?;
+    let token = token.trim();
+    print_line(token)?;
+
+    for host in [Demo2, Demo3] {
+        let address = Demo1.address().to_string();
+        print_command(&format!("skep join {token} {address}    # on {host}"))?;
+        host.output(&["join", token, &address])?;
+        host.await_ready()?;
+    }
+    Ok(())
+}
+
+/// Creates, scales and updates a service with Swarm's commands, and asks each host what its task sees.
+fn run_service(cluster: &DemoCluster) -> anyhow::Result<()> {
+    let run = |command: &str| {
+        ensure!(show(Demo1, command)?, "'skep {command}' failed");
+        Ok(())
+    };
+    print_line("")?;
+    show_creation("secret", "password", "honeycomb")?;
+    show_creation("config", "english", "Hello")?;
+    run(&format!(
+        "service create --quiet --name hello --hostname {{{{.Node.Hostname}}}} --update-monitor 1s \\\n    \
+         --secret password --config source=english,target=/greeting \\\n    \
+         --publish mode=host,published={HELLO_PORT},target=8000 skep/whoami show /greeting /run/secrets/password"
+    ))?;
+    run("service scale --quiet hello=3")?;
+    show_answers(cluster, "Hello")?;
+
+    print_line("")?;
+    show_creation("config", "french", "Bonjour")?;
+    run("service update --quiet --config-rm english --config-add source=french,target=/greeting hello")?;
+    show_answers(cluster, "Bonjour")?;
+    run("service rm hello")
+}
+
+/// Prints and runs the command that creates a secret or a config. Does not print the new ID.
+fn show_creation(kind: &str, name: &str, content: &str) -> anyhow::Result<()> {
+    print_command(&format!("echo {content} | skep {kind} create {name} - >/dev/null"))?;
+    let mut command = Demo1.command()?;
+    let mut child = command.args([kind, "create", name, "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
+    writeln!(child.stdin.take().expect("standard input is a pipe"), "{content}")?;
+    ensure!(child.wait()?.success(), "cannot create the {kind} {name}");
+    Ok(())
+}
+
+/// Prints the answer of each host's task. Fails unless it comes from that host, and has the greeting.
+fn show_answers(cluster: &DemoCluster, greeting: &str) -> anyhow::Result<()> {
+    for host in DemoHost::ALL {
+        print_command(&format!("curl {}:{HELLO_PORT}", host.address()))?;
+        // A task runs a moment before it listens.
+        let mut answer = String::new();
+        wait_until(&format!("{host} answers"), || {
+            answer = get_page(cluster, host, HELLO_PORT).unwrap_or_default();
+            Ok(!answer.is_empty())
+        })?;
+        print_line(answer.trim_end())?;
+        ensure!(answer.starts_with(&host.to_string()) && answer.contains(greeting), "{host} gave the wrong answer");
     }
     Ok(())
 }
@@ -97,10 +169,11 @@ fn write_and_show(name: &str, text: &str) -> anyhow::Result<()> {
     print_line(text)
 }
 
-/// Prints a `skep` command, and runs it on `host`. Returns whether it has succeeded.
+/// Prints a `skep` command, and runs it on `host`. Returns whether it has succeeded. As in a shell, a backslash
+/// continues the line.
 fn show(host: DemoHost, command: &str) -> anyhow::Result<bool> {
     print_command(&format!("skep {command}"))?;
-    Ok(host.command()?.args(command.split(' ')).status()?.success())
+    Ok(host.command()?.args(command.split_whitespace().filter(|&word| word != "\\")).status()?.success())
 }
 
 fn wait_until(what: &str, mut is_done: impl FnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {

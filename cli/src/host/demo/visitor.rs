@@ -1,6 +1,6 @@
-//! An HTTPS client for the demo's application.
+//! An HTTP client for the demo's services.
 
-use std::io::{Read as _, Write as _};
+use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,21 +46,35 @@ impl Visitor {
     }
 
     fn exchange(&self, host: DemoHost, request: &str, body: &str) -> anyhow::Result<String> {
-        let socket = TcpStream::connect_timeout(&SocketAddr::from((host.address(), HTTPS_PORT)), TIMEOUT)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        socket.set_nodelay(true)?;
-        let mut stream = StreamOwned::new(ClientConnection::new(Arc::clone(&self.0), DOMAIN.try_into()?)?, socket);
-        let len = body.len();
-        let text =
-            format!("{request} HTTP/1.1\r\nHost: {DOMAIN}\r\nContent-Length: {len}\r\nConnection: close\r\n\r\n{body}");
-        stream.write_all(text.as_bytes())?;
-
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        let (head, body) = response.split_once("\r\n\r\n").context("the response is incomplete")?;
-        ensure!(head.starts_with("HTTP/1.1 200"), "{request} failed: {}", head.lines().next().unwrap_or_default());
-        Ok(body.to_owned())
+        let tls = ClientConnection::new(Arc::clone(&self.0), DOMAIN.try_into()?)?;
+        exchange(StreamOwned::new(tls, connect(host, HTTPS_PORT)?), request, body)
     }
+}
+
+/// Returns the first page at a published port of a host, without TLS.
+pub(super) fn get_page(cluster: &DemoCluster, host: DemoHost, port: u16) -> anyhow::Result<String> {
+    let client = cluster.spawn_client(move || exchange(connect(host, port)?, "GET /", ""))?;
+    client.join().ok().context("the client panicked")?
+}
+
+fn connect(host: DemoHost, port: u16) -> anyhow::Result<TcpStream> {
+    let socket = TcpStream::connect_timeout(&SocketAddr::from((host.address(), port)), TIMEOUT)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_nodelay(true)?;
+    Ok(socket)
+}
+
+fn exchange(mut stream: impl Read + Write, request: &str, body: &str) -> anyhow::Result<String> {
+    let len = body.len();
+    let text =
+        format!("{request} HTTP/1.1\r\nHost: {DOMAIN}\r\nContent-Length: {len}\r\nConnection: close\r\n\r\n{body}");
+    stream.write_all(text.as_bytes())?;
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").context("the response is incomplete")?;
+    ensure!(head.starts_with("HTTP/1.1 200"), "{request} failed: {}", head.lines().next().unwrap_or_default());
+    Ok(body.to_owned())
 }
 
 /// A visitor who requests the first page from all hosts in turn.
