@@ -1,8 +1,10 @@
 //! Streaming of request and response bodies between asynchronous HTTP and blocking readers and
 //! writers, without holding them in memory.
 
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufWriter, IsTerminal as _, Read, Write};
+use std::path::Path;
 
+use anyhow::Context as _;
 use bytes::{Buf as _, Bytes};
 use futures::stream;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -60,6 +62,37 @@ pub(crate) async fn read_body_with<T: Send + 'static>(
     }
     drop(chunks);
     reading.await?
+}
+
+/// Writes a response body as it arrives.
+pub(crate) async fn write_body(response: Response<Incoming>, to: &mut impl Write) -> anyhow::Result<()> {
+    let mut body = response.into_body();
+    while let Some(frame) = body.frame().await {
+        if let Ok(data) = frame?.into_data() {
+            to.write_all(&data)?;
+            to.flush()?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes a response body to a file, or to standard output if that is not a terminal.
+pub(crate) async fn write_to(response: Response<Incoming>, output: Option<&Path>) -> anyhow::Result<()> {
+    if let Some(path) = output {
+        let file = std::fs::File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
+        return write_body(response, &mut BufWriter::new(file)).await;
+    }
+    refuse_terminal()?;
+    write_body(response, &mut io::stdout()).await
+}
+
+/// Fails if standard output, which is about to get an archive, is a terminal.
+pub(crate) fn refuse_terminal() -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !io::stdout().is_terminal(),
+        "cannot write an archive to a terminal: use --output or redirect standard output"
+    );
+    Ok(())
 }
 
 /// A blocking writer that sends chunks through a channel to an HTTP request body.

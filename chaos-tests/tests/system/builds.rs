@@ -42,6 +42,32 @@ CMD ["cat", "/twice"]
 "#;
 
 #[test]
+fn result_is_exported_as_files_or_as_an_image() {
+    require_root!();
+    let (cluster, context) = fixture(
+        "FROM busybox AS make\nRUN mkdir /out && echo honey >/out/jar && chmod 4755 /out/jar && ln -s jar /out/link\n\
+         FROM scratch\nCOPY --from=make /out /shelf\n",
+    );
+    let host = cluster.host(1);
+    let context = context.path().to_str().unwrap();
+    let out = host.dir().join("out");
+    let image = host.dir().join("image.tar").display().to_string();
+    host.ok(&["build", "-t", "jar", "-o", out.to_str().unwrap(), "-o", &format!("type=oci,dest={image}"), context]);
+    assert_eq!(std::fs::read_dir(&out).unwrap().count(), 1, "the directory only has the files of the image");
+    assert_eq!(std::fs::read_to_string(out.join("shelf/link")).unwrap(), "honey\n");
+    assert_eq!(out.join("shelf/jar").metadata().unwrap().permissions().mode() & 0o7777, 0o755);
+    host.ok(&["rmi", "jar"]);
+    assert!(host.ok(&["load", "-i", &image]).contains("jar:latest"));
+
+    // The progress must not end up in an archive on standard output.
+    let ran = host.run(&["build", "-o", "-", context]);
+    assert!(ran.success && ran.stderr.contains("Step 1/4"), "{}", ran.stderr);
+    let mut archive = tar::Archive::new(ran.stdout.as_bytes());
+    let paths = archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().into_owned());
+    assert_eq!(paths.collect::<Vec<_>>(), ["shelf", "shelf/jar", "shelf/link"].map(Path::new));
+}
+
+#[test]
 fn independent_stages_are_built_concurrently() {
     require_root!();
     let (cluster, context) = fixture(CONCURRENT_STAGES);

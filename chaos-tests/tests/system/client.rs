@@ -341,9 +341,9 @@ fn client_connects_to_remote_daemons_by_tls_ssh_and_context() {
     assert_eq!(skep(&["context", "show"]).stdout, "default\n");
 }
 
-/// Commands and flags of `docker` 28 that `skep` does not have. They belong to unsupported features
+/// Commands and flags of `docker` 28 and 29 that `skep` does not have. They belong to unsupported features
 /// or other operating systems, or are experimental.
-const UNSUPPORTED: &[(&str, &[&str])] = &[
+pub(crate) const UNSUPPORTED: &[(&str, &[&str])] = &[
     // Commands for features that the Skep daemon does not implement.
     ("checkpoint", &[]),
     ("plugin", &[]),
@@ -378,7 +378,7 @@ fn long_form(command: &str) -> &str {
 }
 
 /// Parses a help text. Returns the commands and flags in it.
-fn parse_help(help: &str) -> (Vec<String>, Vec<String>) {
+pub(crate) fn parse_help(help: &str) -> (Vec<String>, Vec<String>) {
     let (mut commands, mut flags, mut in_commands) = (Vec::new(), Vec::new(), false);
     for line in help.lines() {
         if !line.is_empty() && !line.starts_with(' ') {
@@ -408,8 +408,10 @@ fn client_accepts_the_commands_and_flags_of_docker() {
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
     let version = run("docker".as_ref(), &["--version"]);
-    if !version.contains("version 28.") {
-        return skep_chaos_tests::skip(&format!("this test needs version 28 of the docker client, not {version}"));
+    if !version.contains("version 28.") && !version.contains("version 29.") {
+        return skep_chaos_tests::skip(&format!(
+            "this test needs version 28 or 29 of the docker client, not {version}"
+        ));
     }
     let skep = program();
     let (mut queue, mut missing, mut supported, mut flag_count) = (vec![String::new()], Vec::new(), Vec::new(), 0);

@@ -83,6 +83,7 @@ mod scaling;
 #[cfg(feature = "sdk")]
 mod sdk;
 mod service_data;
+mod service_flags;
 mod services;
 mod sick_nodes;
 mod stacks;

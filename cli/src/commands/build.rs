@@ -3,9 +3,10 @@
 mod agents;
 pub(super) mod compact_progress;
 pub(super) mod inputs;
+mod outputs;
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -20,6 +21,7 @@ use skep_model::container::Ulimit;
 
 use self::agents::ForwardedAgents;
 use self::inputs::LocalInputs;
+use self::outputs::BuildOutput;
 use super::prune::{self, PruneArgs};
 use super::values::{size, size_or_unlimited};
 use crate::client::{Client, escape};
@@ -62,6 +64,10 @@ pub(crate) struct BuildArgs {
     /// Suppress the build output and print image ID on success
     #[arg(short, long)]
     quiet: bool,
+    /// Export the result: DIRECTORY for its files, - for a tar archive of them on standard output, or
+    /// type=local|tar|oci|docker,dest=PATH (repeatable)
+    #[arg(short, long = "output", value_name = "OUTPUT", value_parser = BuildOutput::parse)]
+    outputs: Vec<BuildOutput>,
     /// Write the image ID to the file
     #[arg(long, value_name = "FILE")]
     iidfile: Option<PathBuf>,
@@ -223,9 +229,33 @@ fn query(args: &BuildArgs) -> anyhow::Result<String> {
 }
 
 pub(crate) async fn build(client: &Client, mut args: Box<BuildArgs>) -> anyhow::Result<()> {
+    outputs::check(&args.outputs, &args.platform, &args.tags)?;
+    let is_stdout_taken = args.outputs.iter().any(BuildOutput::uses_stdout);
+    let mut built = None;
+    let show = |step: &Progress| {
+        if let Some(Aux::Image { id }) = &step.aux {
+            built = Some(id.clone());
+        }
+        if is_stdout_taken { Ok(std::io::stderr().write_all(step.stream.as_bytes())?) } else { print_message(step) }
+    };
+    build_image(client, &mut args, show).await?;
+
+    for output in &args.outputs {
+        let id = built.as_deref().context("the daemon has not sent the ID of the image")?;
+        output.write(client, id, &args.tags).await?;
+    }
+    Ok(())
+}
+
+/// Sends the build by the route that its inputs need, and passes each progress message to `show`.
+async fn build_image(
+    client: &Client,
+    args: &mut BuildArgs,
+    show: impl FnMut(&Progress) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     if args.file.as_deref() == Some("-") {
         let text = std::io::read_to_string(std::io::stdin()).context("cannot read the Dockerfile")?;
-        return build_with_inputs(client, &args, LocalInputs::read(&args, Some(&text))?, print_message).await.map(drop);
+        return build_with_inputs(client, args, LocalInputs::read(args, Some(&text))?, show).await.map(drop);
     }
     // Unlike the path in a Compose file, `--file` is relative to the working directory.
     if let Some(file) = args.file.as_ref().filter(|_| args.context.is_dir()) {
@@ -236,17 +266,17 @@ pub(crate) async fn build(client: &Client, mut args: Box<BuildArgs>) -> anyhow::
 
     let args = &*args;
     if inputs::needs_skep_route(args) {
-        return build_with_inputs(client, args, LocalInputs::read(args, None)?, print_message).await.map(drop);
+        return build_with_inputs(client, args, LocalInputs::read(args, None)?, show).await.map(drop);
     }
     let path = format!("/build?{}", query(args)?);
     if args.remote().is_some() {
-        return send(client, args, &path, full_body(""), print_message).await;
+        return send(client, args, &path, full_body(""), show).await;
     } else if args.context == Path::new("-") {
-        return send(client, args, &path, read_standard_input()?, print_message).await;
+        return send(client, args, &path, read_standard_input()?, show).await;
     }
     let inputs = LocalInputs::read(args, None)?;
     let pack = |inputs: LocalInputs| inputs.pack_for_docker(Path::new(args.dockerfile()));
-    send_with_sources(client, args, &path, inputs, pack, print_message).await.map(drop)
+    send_with_sources(client, args, &path, inputs, pack, show).await.map(drop)
 }
 
 /// The files that a build has read.

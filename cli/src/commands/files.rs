@@ -1,22 +1,20 @@
 //! Files of containers: `skep cp`, `diff`, `export` and `commit`.
 
 use std::collections::BTreeSet;
-use std::io::{IsTerminal as _, Read};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
-use hyper::{Method, Response};
+use hyper::Method;
 use skep_api_types::Created;
 use skep_api_types::container::{FilesystemChange, PathStat};
 
 use super::selection::ApplicationArg;
 use crate::client::{Client, escape, read_json};
 use crate::output::{print_line, print_note};
-use crate::pipes::{Body, read_body_with, streamed_body};
+use crate::pipes::{Body, read_body_with, streamed_body, write_body, write_to};
 
 /// The directory bit of Go's `fs.FileMode`.
 const DIRECTORY: u32 = 1 << 31;
@@ -54,6 +52,9 @@ pub(crate) struct CommitArgs {
     /// Pause the container during commit
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set, value_name = "BOOL", hide_possible_values = true)]
     pause: bool,
+    /// Disable pausing the container during commit
+    #[arg(long, conflicts_with = "pause")]
+    no_pause: bool,
     /// Name or ID of the container
     container: String,
     /// Name of the new image, with an optional tag
@@ -239,18 +240,6 @@ async fn stat(client: &Client, name: &str, path: &str) -> anyhow::Result<Option<
     Ok(Some(serde_json::from_slice(&BASE64_STANDARD.decode(header.as_bytes())?)?))
 }
 
-/// Writes a response body as it arrives.
-pub(crate) async fn write_body(response: Response<Incoming>, to: &mut impl std::io::Write) -> anyhow::Result<()> {
-    let mut body = response.into_body();
-    while let Some(frame) = body.frame().await {
-        if let Ok(data) = frame?.into_data() {
-            to.write_all(&data)?;
-            to.flush()?;
-        }
-    }
-    Ok(())
-}
-
 pub(crate) async fn diff(client: &Client, container: &str) -> anyhow::Result<()> {
     let changes: Vec<FilesystemChange> = client.get(&format!("/containers/{}/changes", escape(container))).await?;
     for FilesystemChange { path, kind } in changes {
@@ -268,19 +257,6 @@ pub(crate) async fn export(client: &Client, container: &str, output: Option<&Pat
     write_to(client.send(Method::GET, &format!("/containers/{}/export", escape(container))).await?, output).await
 }
 
-/// Writes a response body to a file, or to standard output if that is not a terminal.
-pub(crate) async fn write_to(response: Response<Incoming>, output: Option<&Path>) -> anyhow::Result<()> {
-    if let Some(path) = output {
-        let file = std::fs::File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
-        return write_body(response, &mut std::io::BufWriter::new(file)).await;
-    }
-    anyhow::ensure!(
-        !std::io::stdout().is_terminal(),
-        "cannot write an archive to a terminal: use --output or redirect standard output"
-    );
-    write_body(response, &mut std::io::stdout()).await
-}
-
 pub(crate) async fn commit(client: &Client, args: &CommitArgs) -> anyhow::Result<()> {
     let mut query = format!(
         "container={}&repo={}&author={}&comment={}&pause={}",
@@ -288,7 +264,7 @@ pub(crate) async fn commit(client: &Client, args: &CommitArgs) -> anyhow::Result
         escape(&args.image),
         escape(&args.author),
         escape(&args.message),
-        args.pause
+        args.pause && !args.no_pause
     );
     for change in &args.changes {
         query += &format!("&changes={}", escape(change));
@@ -299,6 +275,8 @@ pub(crate) async fn commit(client: &Client, args: &CommitArgs) -> anyhow::Result
 
 #[cfg(test)]
 mod tests {
+    use http_body_util::BodyExt as _;
+
     use super::*;
 
     #[test]

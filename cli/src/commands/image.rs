@@ -12,13 +12,12 @@ use skep_api_types::image::{DeletedItem, HistoryItem, ImageSummary};
 use skep_image_spec::name::with_default_tag;
 
 use super::build::{BuildArgs, build};
-use super::files::write_to;
 use super::inspect::{InspectArgs, inspect};
 use super::prune::{self, PruneAllArgs};
 use crate::client::{Client, escape, read_json};
 use crate::credentials::DockerCliConfig;
 use crate::output::{CollectedErrors, ListArgs, age, print_line, print_note, short_id};
-use crate::pipes::{Body, full_body, streamed_body};
+use crate::pipes::{Body, full_body, streamed_body, write_to};
 use crate::progress::{for_each_message, print_message, status_text};
 
 /// Commands that exist both at the top level and in `skep image`.

@@ -12,6 +12,7 @@ use crate::commands::values::duration;
 use crate::names::{Names, Target, full_name};
 use crate::output::log_text::only_colours;
 use crate::output::{OutputArg, print_note};
+use crate::pipes::write_body;
 use crate::progress::for_each_object;
 use crate::streams::for_each_frame;
 
@@ -172,7 +173,7 @@ async fn container_logs(client: &Client, name: &str, query: &str) -> anyhow::Res
     let path = format!("/containers/{}/logs?{query}", escape(name));
     if container.config.tty && !std::io::stdout().is_terminal() {
         // The output of a terminal is a raw stream without frames.
-        return super::files::write_body(client.send(Method::GET, &path).await?, &mut std::io::stdout()).await;
+        return write_body(client.send(Method::GET, &path).await?, &mut std::io::stdout()).await;
     }
     print_frames(client, &path, |_| None).await
 }

@@ -1,6 +1,9 @@
 //! `skep service …`
 
+mod capabilities;
 mod one_off;
+mod ports;
+mod removals;
 pub(super) mod routes;
 pub(super) mod schedule;
 mod spec;

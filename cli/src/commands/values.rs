@@ -217,21 +217,31 @@ pub(crate) struct HealthArgs {
 impl HealthArgs {
     /// Updates the health check of a container with the given options.
     pub(crate) fn apply(&self, check: &mut Option<HealthConfig>) -> anyhow::Result<()> {
+        let durations =
+            [&self.health_interval, &self.health_timeout, &self.health_start_period, &self.health_start_interval];
+        let has_options =
+            self.health_cmd.is_some() || self.health_retries.is_some() || durations.iter().any(|text| text.is_some());
         if self.no_healthcheck {
+            anyhow::ensure!(!has_options, "--no-healthcheck conflicts with --health-* options");
             *check = Some(HealthConfig { test: vec!["NONE".to_owned()], ..HealthConfig::default() });
+        }
+        if !has_options {
             return Ok(());
         }
-        let mut changed = check.clone().unwrap_or_default();
-        let test = self.health_cmd.as_ref().map(|command| vec!["CMD-SHELL".to_owned(), command.clone()]);
-        replace(&mut changed.test, test);
+
+        // Without a command of its own, a container has the check of its image.
+        let changed = check.get_or_insert_default();
+        match self.health_cmd.as_deref() {
+            Some("") => changed.test.clear(),
+            Some(command) => changed.test = vec!["CMD-SHELL".to_owned(), command.to_owned()],
+            None if changed.test == ["NONE"] => changed.test.clear(),
+            None => {}
+        }
         replace(&mut changed.interval, nanos(self.health_interval.as_ref())?);
         replace(&mut changed.timeout, nanos(self.health_timeout.as_ref())?);
         replace(&mut changed.retries, self.health_retries);
         replace(&mut changed.start_period, nanos(self.health_start_period.as_ref())?);
         replace(&mut changed.start_interval, nanos(self.health_start_interval.as_ref())?);
-        if changed != HealthConfig::default() {
-            *check = Some(changed);
-        }
         Ok(())
     }
 }

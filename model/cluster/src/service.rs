@@ -510,7 +510,7 @@ impl ServiceSpec {
             check_cpu("limit-cpu", limits.nano_cpus.0)?;
             check_memory("limit-memory", limits.memory_bytes.0)?;
             if limits.pids < 0 {
-                return Err(out_of_range("limit-pids", limits.pids, "must be positive, or 0 for no limit"));
+                return Err(out_of_range("limit-pids", limits.pids, "must be positive, or 0 for the default"));
             }
         }
         let memory_bytes = resources.limits.as_ref().map_or(0, |limits| limits.memory_bytes.0);

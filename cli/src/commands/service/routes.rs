@@ -1,4 +1,4 @@
-//! The options `--route` and `--no-route`.
+//! The options `--route` and `--route-rm`.
 
 use anyhow::Context as _;
 use skep_compose::routes::DEFAULT_STICKY_COOKIE;
@@ -15,21 +15,16 @@ pub(super) fn add(spec: &mut ServiceSpec, texts: &[String]) -> anyhow::Result<()
         let address = route.address();
         anyhow::ensure!(
             spec.routes.iter().all(|known| known.address() != address),
-            "the service already has the route {address}: to replace it, also use --no-route {address}"
+            "the service already has the route {address}: to replace it, also use --route-rm {address}"
         );
         spec.routes.push(route);
     }
     Ok(())
 }
 
-/// Removes the routes with these addresses. As in `--route`, an address can have a port.
-pub(super) fn remove(spec: &mut ServiceSpec, addresses: &[String]) -> anyhow::Result<()> {
-    for text in addresses {
-        let addresses = [Route::at(text).address(), text.parse::<Route>().unwrap_or_default().address()];
-        let index = spec.routes.iter().position(|route| addresses.contains(&route.address()));
-        spec.routes.remove(index.with_context(|| format!("the service has no route {text}: see 'skep route ls'"))?);
-    }
-    Ok(())
+/// Returns whether `text` is the address of a route. As in `--route`, an address can have a port.
+pub(super) fn is_named(route: &Route, text: &str) -> bool {
+    [Route::at(text).address(), text.parse::<Route>().unwrap_or_default().address()].contains(&route.address())
 }
 
 /// Parses `HOST[/PATH]:PORT`, or options such as `host=shop.example.com,port=8000,compress`.
@@ -91,10 +86,9 @@ mod tests {
         let mut spec = ServiceSpec::default();
         add(&mut spec, &["host=A.test,path=/b/,port=80,basic-auth=users,compress".into()]).unwrap();
         assert!(spec.routes[0].compress && spec.routes[0].basic_auth.is_some());
-        assert!(add(&mut spec, &["a.test/b:81".into()]).unwrap_err().to_string().contains("--no-route a.test/b"));
+        assert!(add(&mut spec, &["a.test/b:81".into()]).unwrap_err().to_string().contains("--route-rm a.test/b"));
         assert!(add(&mut spec, &["host=c.test,port=80,basic_auth=users".into()]).is_err());
-        assert!(remove(&mut spec, &["a.test".into()]).is_err());
-        remove(&mut spec, &["a.test/b:80".into()]).unwrap();
-        assert!(spec.routes.is_empty());
+        assert!(!is_named(&spec.routes[0], "a.test"));
+        assert!(is_named(&spec.routes[0], "a.test/b:80"));
     }
 }

@@ -8,7 +8,6 @@ use skep_api_types::payload::Payload;
 use skep_image_spec::name::with_default_tag;
 use skep_model::container::{ConfigReference, ContainerSpec, FileTarget, SecretReference, Ulimit};
 use skep_model::generic_resource::GenericResource;
-use skep_model::port::PortConfig;
 use skep_model::service::UpdateConfig;
 use skep_model::task::{
     ADDRESS_OPTION, NetworkAttachmentConfig, PlacementPreference, ResourceRequirements, RestartPolicy, SpreadOver,
@@ -16,12 +15,12 @@ use skep_model::task::{
 use skep_model::units::{ByteSize, NanoCpus};
 use skep_model::{ServiceMode, ServiceSpec, TaskSpec};
 
-use super::routes;
 use super::schedule::ScheduleArgs;
+use super::{capabilities, ports, routes};
 use crate::client::{Client, escape, read_json};
 use crate::commands::command_line::CommandLine;
 use crate::commands::values::{
-    HealthArgs, environment, fields, file_lines, mount, name_of, nanos, parse_enum, replace, size, size_or_unlimited,
+    HealthArgs, environment, file_lines, mount, name_of, nanos, pairs, parse_enum, replace, size, size_or_unlimited,
     to_map, words,
 };
 use crate::converge::WaitArgs;
@@ -40,7 +39,8 @@ pub(crate) struct ServiceCreateArgs {
     pub(super) line: CommandLine,
 }
 
-/// Options that `service create` and `service update` share. `service update` appends to lists.
+/// Options that `service create` and `service update` share. `service update` adds to lists, or replaces
+/// the item with the same key.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct ServiceSpecArgs {
     #[command(flatten)]
@@ -80,7 +80,7 @@ pub(crate) struct ServiceSpecArgs {
     /// (repeatable)
     #[arg(long = "mount", visible_alias = "mount-add", value_name = "MOUNT")]
     mount: Vec<String>,
-    /// Publish a port as a node port, as [[IP:]PUBLISHED:]TARGET[/udp] or
+    /// Publish a port as a node port, as [[IP:]PUBLISHED:]TARGET[/udp] with ports or ranges, or
     /// target=PORT,published=PORT,protocol=tcp,mode=host (repeatable)
     #[arg(short, long = "publish", visible_alias = "publish-add", value_name = "PORT")]
     publish: Vec<String>,
@@ -110,7 +110,7 @@ pub(crate) struct ServiceSpecArgs {
     /// Limit memory, such as 512m
     #[arg(long, value_name = "BYTES")]
     limit_memory: Option<String>,
-    /// Limit maximum number of processes [default: 0 = unlimited]
+    /// Limit maximum number of processes [default: 0 = half of the node's limit]
     #[arg(long, value_name = "N")]
     limit_pids: Option<i64>,
     /// Swap that may be used in addition to the memory limit; -1 to enable unlimited swap
@@ -328,20 +328,17 @@ impl ServiceSpecArgs {
         // Always send an endpoint spec: Traefik ignores the VIPs of services without an endpoint
         // mode.
         let endpoint = spec.endpoint_spec.get_or_insert_default();
-        for text in &self.publish {
-            // Adding a port again changes its options.
-            let port = publish(text)?;
-            let key = |port: &PortConfig| (port.protocol, port.published_port, port.target_port);
-            endpoint.ports.retain(|old| port.published_port == 0 || key(old) != key(&port));
-            endpoint.ports.push(port);
-        }
+        ports::add(&mut endpoint.ports, &self.publish)?;
         replace(
             &mut endpoint.mode,
             self.endpoint_mode.as_ref().map(|name| parse_enum("endpoint mode", name)).transpose()?,
         );
         let task = Arc::make_mut(&mut spec.task_template);
         for text in &self.network {
-            task.networks.push(attachment(client, text).await?);
+            let network = attachment(client, text).await?;
+            let is_attached = task.networks.iter().any(|old| old.target == network.target);
+            anyhow::ensure!(!is_attached, "service is already attached to network {text}");
+            task.networks.push(network);
         }
         self.apply_task(task)?;
         for text in &self.secret {
@@ -431,7 +428,11 @@ impl ServiceSpecArgs {
         }
         if self.log_driver.is_some() || !self.log_opt.is_empty() {
             let driver = task.log_driver.get_or_insert_default();
-            replace(&mut driver.name, self.log_driver.clone());
+            if let Some(name) = &self.log_driver {
+                // Each driver has its own options.
+                driver.options.clear();
+                driver.name.clone_from(name);
+            }
             driver.options.extend(to_map(&self.log_opt));
         }
         self.apply_container(&mut task.container)
@@ -463,29 +464,31 @@ impl ServiceSpecArgs {
     }
 
     fn apply_container(&self, container: &mut ContainerSpec) -> anyhow::Result<()> {
-        for variable in environment(&[file_lines(&self.env_files)?, self.env.clone()].concat()) {
+        // A name that has no value on the client either unsets the image's variable.
+        let given =
+            self.env.iter().map(|text| environment(std::slice::from_ref(text)).pop().unwrap_or_else(|| text.clone()));
+        for variable in environment(&file_lines(&self.env_files)?).into_iter().chain(given) {
             container.env.retain(|before| name_of(before) != name_of(&variable));
             container.env.push(variable);
         }
         container.labels.extend(to_map(&self.container_label));
         container.sysctls.extend(to_map(&self.sysctl));
-        for text in &self.mount {
-            container.mounts.push(mount(text)?);
-        }
-        container.capability_add.extend(self.cap_add.iter().cloned());
-        container.capability_drop.extend(self.cap_drop.iter().cloned());
+        let mounts = self.mount.iter().map(|text| mount(text)).collect::<anyhow::Result<Vec<_>>>()?;
+        container.mounts.retain(|old| mounts.iter().all(|new| new.target != old.target));
+        container.mounts.extend(mounts);
+        capabilities::apply(container, &self.cap_add, &self.cap_drop);
         container.groups.extend(self.group.iter().cloned());
-        container.ulimits.extend(self.ulimit.iter().cloned());
-        for text in &self.extra_host {
-            let (name, ip) =
-                text.split_once(':').ok_or_else(|| anyhow::anyhow!("invalid host {text:?}: expected NAME:IP"))?;
-            container.hosts.push(format!("{ip} {name}"));
+        for ulimit in &self.ulimit {
+            container.ulimits.retain(|old| old.name != ulimit.name);
+            container.ulimits.push(ulimit.clone());
         }
+        let hosts = self.extra_host.iter().map(|text| hosts_line(text)).collect::<anyhow::Result<Vec<_>>>()?;
+        add_missing(&mut container.hosts, &hosts);
         if !self.dns.is_empty() || !self.dns_option.is_empty() || !self.dns_search.is_empty() {
             let dns = container.dns.get_or_insert_default();
-            dns.nameservers.extend(self.dns.iter().cloned());
-            dns.options.extend(self.dns_option.iter().cloned());
-            dns.search.extend(self.dns_search.iter().cloned());
+            add_missing(&mut dns.nameservers, &self.dns);
+            add_missing(&mut dns.options, &self.dns_option);
+            add_missing(&mut dns.search, &self.dns_search);
         }
         replace(&mut container.hostname, self.hostname.clone());
         replace(&mut container.user, self.user.clone());
@@ -499,6 +502,26 @@ impl ServiceSpecArgs {
         container.stop_grace_period = nanos(self.stop_grace_period.as_ref())?.or(container.stop_grace_period);
         self.health.apply(&mut container.healthcheck)
     }
+}
+
+fn add_missing(list: &mut Vec<String>, added: &[String]) {
+    for item in added {
+        if !list.contains(item) {
+            list.push(item.clone());
+        }
+    }
+}
+
+/// Converts `NAME:IP` or `NAME=IP` to a line of `/etc/hosts`.
+fn hosts_line(text: &str) -> anyhow::Result<String> {
+    let (name, ip) = split_host(text).ok_or_else(|| anyhow::anyhow!("invalid host {text:?}: expected NAME:IP"))?;
+    Ok(format!("{ip} {name}"))
+}
+
+/// Returns the name and the address of `NAME:IP` or `NAME=IP`. An IPv6 address may be in brackets.
+pub(super) fn split_host(text: &str) -> Option<(&str, &str)> {
+    let (name, ip) = text.split_once([':', '='])?;
+    Some((name, ip.trim_matches(['[', ']'])))
 }
 
 /// Adds the current digest to an image name, so that all nodes run the same version. If the
@@ -535,47 +558,6 @@ pub(crate) async fn resolve_digest(
     let found: Distribution = read_json(client.send_request(request, &path, full_body(Vec::new())).await?).await?;
     let digest = found.descriptor.digest;
     Ok((if digest.is_empty() { image.to_owned() } else { format!("{image}@{digest}") }, found.warning))
-}
-
-fn publish(text: &str) -> anyhow::Result<PortConfig> {
-    let invalid =
-        || anyhow::anyhow!("invalid port {text:?}: use a value such as 8080:80 or target=80,published=8080,mode=host");
-    let number = |text: &str| text.parse::<u16>().map_err(|_| invalid());
-    let (mut port, published) = if text.contains('=') {
-        let fields = fields(text);
-        // A mistake must not leave a port open.
-        let is_known = |part: &str| {
-            ["target=", "published=", "protocol=", "mode=", "allow="].iter().any(|key| part.starts_with(key))
-        };
-        if let Some(part) = text.split(',').find(|part| !is_known(part)) {
-            anyhow::bail!(
-                "invalid port {text:?}: unknown option {part:?}, use target=, published=, protocol=, mode= or allow="
-            );
-        }
-        let allowed = text.split(',').filter_map(|part| part.strip_prefix("allow="));
-        let port = PortConfig {
-            target_port: number(fields.get("target").ok_or_else(invalid)?)?,
-            protocol: parse_enum("protocol", fields.get("protocol").unwrap_or(&"tcp"))?,
-            publish_mode: parse_enum("mode", fields.get("mode").unwrap_or(&"ingress"))?,
-            allow: allowed.map(str::parse).collect::<Result<_, _>>().map_err(anyhow::Error::msg)?,
-            ..PortConfig::default()
-        };
-        (port, fields.get("published").copied().unwrap_or("0"))
-    } else {
-        // The short form publishes through the routing mesh.
-        let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let (published, target) = ports.rsplit_once(':').unwrap_or(("0", ports));
-        let target_port = number(target)?;
-        let protocol = parse_enum("protocol", protocol)?;
-        (PortConfig { target_port, protocol, ..PortConfig::default() }, published)
-    };
-    // The published port may include an address: 8080 or 127.0.0.1:8080.
-    let (address, published) = published.rsplit_once(':').unwrap_or(("", published));
-    port.published_port = number(published)?;
-    if !address.is_empty() {
-        port.host_ip = Some(address.parse().map_err(|_| invalid())?);
-    }
-    Ok(port)
 }
 
 /// Parses a `--network` value, and resolves the network name to its ID.
@@ -615,31 +597,38 @@ struct SecretOrConfigReference {
 
 /// Parses a `--secret` or `--config` value, and resolves the name to its ID. `kind` is `secret` or `config`.
 async fn reference(client: &Client, kind: &str, text: &str) -> anyhow::Result<SecretOrConfigReference> {
-    let fields = if text.contains('=') { fields(text) } else { [("source", text)].into() };
-    let first = |names: &[&str]| names.iter().find_map(|name| fields.get(name)).copied();
-    let name =
-        first(&["source", "src"]).ok_or_else(|| anyhow::anyhow!("invalid {kind} {text:?}: source is missing"))?;
-    let Payload { id, .. } = client.get(&format!("/{kind}s/{}", escape(name))).await?;
-    let default_target = if kind == "config" { format!("/{name}") } else { name.to_owned() };
-    let mut file = FileTarget {
-        name: first(&["target", "dst", "destination"]).map_or(default_target, str::to_owned),
-        ..FileTarget::default()
-    };
-    replace(&mut file.uid, first(&["uid"]).map(str::to_owned));
-    replace(&mut file.gid, first(&["gid"]).map(str::to_owned));
-    if let Some(mode) = first(&["mode"]) {
-        file.mode = u32::from_str_radix(mode, 8)
-            .map_err(|_| anyhow::anyhow!("invalid {kind} {text:?}: mode must be an octal number such as 0400"))?;
+    let mut source = text;
+    let mut file = FileTarget::default();
+    if text.contains('=') {
+        source = "";
+        for (key, value) in pairs(text) {
+            match key.to_ascii_lowercase().as_str() {
+                "source" | "src" => source = value,
+                "target" | "dst" | "destination" => value.clone_into(&mut file.name),
+                "uid" => value.clone_into(&mut file.uid),
+                "gid" => value.clone_into(&mut file.gid),
+                "mode" => {
+                    file.mode = u32::from_str_radix(value, 8).map_err(|_| {
+                        anyhow::anyhow!("invalid {kind} {text:?}: mode must be an octal number such as 0400")
+                    })?;
+                }
+                other => anyhow::bail!(
+                    "invalid {kind} {text:?}: unknown option {other:?}, use source, target, uid, gid or mode"
+                ),
+            }
+        }
     }
-    Ok(SecretOrConfigReference { id, name: name.to_owned(), file })
+    anyhow::ensure!(!source.is_empty(), "invalid {kind} {text:?}: source is missing");
+    let Payload { id, spec, .. } = client.get(&format!("/{kind}s/{}", escape(source))).await?;
+    if file.name.is_empty() {
+        file.name.clone_from(&spec.name);
+    }
+    Ok(SecretOrConfigReference { id, name: spec.name, file })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use clap::Parser as _;
-    use skep_model::port::{Protocol, PublishMode};
 
     use super::*;
 
@@ -684,19 +673,5 @@ mod tests {
         assert_eq!(mode(&["--mode", "replicated-job", "--replicas", "5", "--max-concurrent", "2"]), job(2, 5));
         assert!(mode(&["--mode", "global", "--replicas", "3"]).unwrap_err().contains("replicas can only be used"));
         assert!(mode(&["--max-concurrent", "3"]).unwrap_err().contains("replicated-job mode"));
-    }
-
-    #[test]
-    fn ports_are_parsed_or_rejected() {
-        assert_eq!(publish("mode=host,target=80,published=8080").unwrap().publish_mode, PublishMode::Host);
-        assert_eq!(publish("8080:80/udp").unwrap().protocol, Protocol::Udp);
-        let local = publish("127.0.0.1:8080:80").unwrap();
-        assert_eq!((local.host_ip, local.published_port), (Some(Ipv4Addr::LOCALHOST), 8080));
-        assert_eq!(publish("target=80,published=127.0.0.1:8080").unwrap().host_ip, Some(Ipv4Addr::LOCALHOST));
-        for invalid in
-            ["target=80,alow=::1", "target=80,allow=::1,::2", "web", "x:80", "1.2.3:80:80", "published=80", "80/http"]
-        {
-            assert!(publish(invalid).is_err(), "{invalid}");
-        }
     }
 }
