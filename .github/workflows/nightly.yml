@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [system, upgrade, seeds, machines]
+        part: [system, docker, upgrade, seeds, machines]
     steps:
       - uses: actions/checkout@v4
         with:

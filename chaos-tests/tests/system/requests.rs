@@ -240,7 +240,9 @@ fn check_network_inspect(host: &Host) {
     host.docker(&create);
     let output =
         host.docker(&["network", "inspect", "-f", "{{.Attachable}} {{.IPAM.Options}} {{json .IPAM.Config}}", "net"]);
-    assert!(output.starts_with("true map[a:b] ") && output.contains("fd71:0:0a::/64"), "{output}");
+    // docker 29 converts the subnet to its canonical form.
+    let has_subnet = ["fd71:0:0a::/64", "fd71:0:a::/64"].iter().any(|subnet| output.contains(subnet));
+    assert!(output.starts_with("true map[a:b] ") && has_subnet, "{output}");
     // The container's IPv6 address is shown in canonical form, even for a non-canonical subnet.
     host.docker(&["run", "-d", "--name", "in", "--network", "net", "busybox", "sleep", "600"]);
     let address = host.docker(&["inspect", "-f", "{{.NetworkSettings.Networks.net.GlobalIPv6Address}}", "in"]);

@@ -12,7 +12,8 @@ mod tiers;
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::fs;
-use std::process::ExitCode;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, ensure};
 use skep_chaos_tests::{is_soak, repository};
@@ -27,6 +28,8 @@ use self::tiers::{Mode, Tier, Tiers};
 const JOBS_PER_CORE: usize = 3;
 /// The exit code of a shell command that was interrupted with Ctrl-C.
 const INTERRUPTED: u8 = 130;
+/// The start of the names of the system tests.
+const SYSTEM_TESTS: &str = "chaos-tests/system ";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<ExitCode> {
@@ -45,6 +48,10 @@ async fn main() -> anyhow::Result<ExitCode> {
     let durations = recorded_durations()?;
     tests.sort_by_key(|test| Reverse(durations.get(&test.name).copied()));
 
+    // The stories of `make test` only use Skep's own client.
+    if tests.iter().any(|test| test.name.starts_with(SYSTEM_TESTS) && tiers.tier_of(&test.name) != Tier::Test) {
+        print_docker_versions();
+    }
     let jobs = jobs()?;
     println!("Running {} tests, {jobs} at a time, the longest first.", tests.len());
     let report = RefCell::new(Report::new(tests.len()));
@@ -63,6 +70,24 @@ async fn main() -> anyhow::Result<ExitCode> {
         result = interruption() => return result.map(|()| ExitCode::from(INTERRUPTED)),
     };
     report.into_inner().finish()
+}
+
+/// Prints the versions of Docker's clients that the system tests find. They differ from machine to machine.
+fn print_docker_versions() {
+    let plugins = repository().join("target/cli-plugins");
+    println!("Docker's clients:");
+    for (program, argument) in [
+        (PathBuf::from("docker"), "--version"),
+        (PathBuf::from("docker-compose"), "--version"),
+        (plugins.join("docker-compose"), "version"),
+        (plugins.join("docker-buildx"), "version"),
+        (plugins.join("newest/docker-buildx"), "version"),
+    ] {
+        match Command::new(&program).arg(argument).output() {
+            Ok(output) => println!("    {}", String::from_utf8_lossy(&output.stdout).trim()),
+            Err(error) => println!("    cannot run {}: {error}", program.display()),
+        }
+    }
 }
 
 /// Returns how many tests run at once.
