@@ -89,6 +89,7 @@ impl BenchmarkCluster {
                     owner: skep_model::Owner::Cluster,
                     own_targets: skep_model::target::Targets::new(),
                     readiness: None,
+                    is_replaced: false,
                 }));
             }
             many.add(NetworkObject::Service(OverlayService {

@@ -1,6 +1,6 @@
-//! Removes stale connections from the conntrack table: those of deleted containers, those that a service has passed to
-//! a task that is no longer ready, and UDP flows to a task that no longer receives connections. Otherwise, the kernel
-//! would still send packets of these connections to the old addresses.
+//! Removes stale connections from the conntrack table: those of deleted containers and lost tasks, those that a service
+//! has passed to a task that is no longer ready, and UDP flows to a task that no longer receives connections. Otherwise,
+//! the kernel would still send packets of these connections to the old addresses.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use crate::kernel::uplink::{OVERLAY_ADDRESS, OVERLAY_ADDRESS_V6};
 use crate::path::tickle;
+use crate::plan::DataPlaneConfig;
 
 /// The internal addresses to which the host forwards traffic for published ports.
 ///
@@ -46,8 +47,10 @@ struct RemovalQueueState {
     in_progress: BTreeSet<IpAddr>,
     /// The current backends of VIPs and published UDP ports.
     forwards: Arc<UdpForwards>,
-    /// See [`DataPlaneConfig::cut_off`](crate::plan::DataPlaneConfig::cut_off).
+    /// See [`DataPlaneConfig::cut_off`].
     cut_off: BTreeSet<IpAddr>,
+    /// See [`DataPlaneConfig::lost`].
+    lost: BTreeSet<IpAddr>,
     /// Whether the [`ConntrackCleaner`] was dropped.
     closed: bool,
 }
@@ -85,7 +88,8 @@ impl ConntrackCleaner {
             while let Some(in_progress) = own.next().await {
                 let forwards = own.addresses().forwards.clone();
                 let cut_off = own.addresses().cut_off.clone();
-                let delete = move || end_connections(&in_progress, &cut_off, &forwards);
+                let lost = own.addresses().lost.clone();
+                let delete = move || end_connections(&in_progress, &cut_off, &lost, &forwards);
                 if let Err(error) = netns.run(delete).await {
                     tracing::warn!(
                         error = with_causes(&error),
@@ -102,11 +106,12 @@ impl ConntrackCleaner {
         Self(queue)
     }
 
-    /// Schedules the removal of all conntrack entries of the `removed` addresses, of those that were forwarded to
-    /// the addresses `cut_off`, and of the UDP flows that do not follow `forwards`. The removal starts within a second.
-    pub(crate) fn schedule(&self, removed: BTreeSet<IpAddr>, cut_off: &BTreeSet<IpAddr>, forwards: UdpForwards) {
+    /// Schedules the removal of all conntrack entries of the `removed` addresses, of the connections that `config` ends,
+    /// and of the UDP flows that do not follow `forwards`. The removal starts within a second.
+    pub(crate) fn schedule(&self, removed: BTreeSet<IpAddr>, config: &DataPlaneConfig, forwards: UdpForwards) {
         let mut queue = self.0.addresses();
-        queue.cut_off.clone_from(cut_off);
+        queue.cut_off.clone_from(&config.cut_off);
+        queue.lost.clone_from(&config.lost);
         queue.pending.extend(removed.into_iter().chain(UNASSIGNED));
         queue.forwards = Arc::new(forwards);
         drop(queue);
@@ -138,18 +143,40 @@ impl Drop for ConntrackCleaner {
     }
 }
 
-/// Deletes the stale entries in the calling thread's namespace, and resets the forwarded TCP connections among them.
-fn end_connections(removed: &BTreeSet<IpAddr>, cut_off: &BTreeSet<IpAddr>, forwards: &UdpForwards) -> io::Result<()> {
+/// Deletes the stale entries in the calling thread's namespace. Resets the TCP connections among them that were
+/// forwarded, or have a lost task at one end.
+fn end_connections(
+    removed: &BTreeSet<IpAddr>,
+    cut_off: &BTreeSet<IpAddr>,
+    lost: &BTreeSet<IpAddr>,
+    forwards: &UdpForwards,
+) -> io::Result<()> {
     let is_cut_off = |connection: &Connection| {
         let task = connection.translated_destination.ip();
         // While a service has no backends, its tasks reach themselves through its VIP.
         is_forwarded(connection) && cut_off.contains(&task) && connection.source.ip() != task
     };
-    let ended = delete_connections(|connection| is_stale(connection, removed, forwards) || is_cut_off(connection))?;
+    let has_lost_client = |connection: &Connection| lost.contains(&connection.source.ip());
+    let has_lost_server = |connection: &Connection| lost.contains(&connection.translated_destination.ip());
+    let ended = delete_connections(|connection| {
+        is_stale(connection, removed, forwards)
+            || is_cut_off(connection)
+            || has_lost_client(connection)
+            || has_lost_server(connection)
+    })?;
+
     let is_gone = |address: IpAddr| removed.contains(&address) && !UNASSIGNED.contains(&address);
-    for connection in ended.iter().filter(|it| is_forwarded(it) && !is_gone(it.source.ip())) {
-        if let Err(error) = tickle::send(connection.destination, connection.source) {
-            tracing::debug!(client = %connection.source, %error, "cannot reset a connection");
+    for connection in &ended {
+        let (from, to) = if has_lost_client(connection) {
+            // A database holds the locks of a session until it learns that the client is gone.
+            (connection.translated_source, connection.translated_destination)
+        } else if (is_forwarded(connection) || has_lost_server(connection)) && !is_gone(connection.source.ip()) {
+            (connection.destination, connection.source)
+        } else {
+            continue;
+        };
+        if let Err(error) = tickle::send(from, to) {
+            tracing::debug!(peer = %to, %error, "cannot reset a connection");
         }
     }
     Ok(())

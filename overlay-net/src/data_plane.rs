@@ -119,7 +119,7 @@ impl DataPlane {
         // Delete the conntrack entries of deleted containers. Stale entries would direct packets to
         // an unused address, or to a new container with the same address.
         let forwards = self.applied.overlay_rules.overlay_udp_forwards();
-        self.conntrack.schedule(std::mem::take(&mut self.removed), &self.applied.cut_off, forwards);
+        self.conntrack.schedule(std::mem::take(&mut self.removed), &self.applied, forwards);
         let now = self.applied.host_rules.host_udp_forwards();
         if now != self.forwarded {
             let before = std::mem::replace(&mut self.forwarded, now.clone());

@@ -58,6 +58,8 @@ pub(crate) struct DataPlaneConfig {
     pub(crate) live_addresses: BTreeSet<IpAddr>,
     /// Addresses of the tasks that are not ready. They lose the connections that came through their service.
     pub(crate) cut_off: BTreeSet<IpAddr>,
+    /// Addresses of the [lost](OverlayTask::is_lost) tasks. They lose all connections.
+    pub(crate) lost: BTreeSet<IpAddr>,
 }
 
 impl DataPlaneConfig {
@@ -73,6 +75,8 @@ impl DataPlaneConfig {
         self.live_addresses.extend(&after.live_addresses);
         self.cut_off.retain(|address| !before.cut_off.contains(address));
         self.cut_off.extend(&after.cut_off);
+        self.lost.retain(|address| !before.lost.contains(address));
+        self.lost.extend(&after.lost);
     }
 }
 
@@ -136,10 +140,16 @@ impl DataPlaneInputs<'_> {
 
     fn cut_off_addresses(&self) -> BTreeSet<IpAddr> {
         let cut_off = cut_off(self.tasks(), self.avoided);
+        self.addresses_of_tasks(|task| cut_off.contains(&task.id))
+    }
+
+    fn lost_addresses(&self) -> BTreeSet<IpAddr> {
+        self.addresses_of_tasks(|task| task.is_lost(self.avoided))
+    }
+
+    fn addresses_of_tasks(&self, is_wanted: impl Fn(&OverlayTask) -> bool) -> BTreeSet<IpAddr> {
         let mut addresses = BTreeSet::new();
-        for &(network, address) in
-            self.tasks().filter(|task| cut_off.contains(&task.id)).flat_map(|task| &task.addresses)
-        {
+        for &(network, address) in self.tasks().filter(|task| is_wanted(task)).flat_map(|task| &task.addresses) {
             let Some(network) = self.network(network) else { continue };
             addresses.extend(for_each_family(network, |family, network| address_in(family, network, address)));
         }
@@ -330,6 +340,7 @@ pub(crate) fn plan(input: &DataPlaneInputs<'_>) -> DataPlaneConfig {
         },
         live_addresses,
         cut_off: input.cut_off_addresses(),
+        lost: input.lost_addresses(),
     }
 }
 
@@ -406,6 +417,9 @@ fn overlay_rules(input: &DataPlaneInputs<'_>, backends: &Backends, family: Famil
         if !network.internal {
             rules.insert("egress_subnets", [subnet.clone()]);
         }
+    }
+    for address in input.lost_addresses().into_iter().filter(|address| address.is_ipv6() == (family == Family::V6)) {
+        rules.insert("lost", [address.into()]);
     }
     for (id, local) in input.containers() {
         local_rules(input, &mut rules, id, local);
@@ -569,6 +583,10 @@ fn fast_path_state(input: &DataPlaneInputs<'_>, vxlan: &VxlanState) -> FastPathS
             false => vxlan.addresses.get(&address).copied(),
         };
         state.remotes.extend(via.map(|via| (address, (network.id, via))));
+    }
+    // The rules have to answer packets for these addresses.
+    for address in input.lost_addresses() {
+        state.remotes.remove(&address);
     }
     state
 }

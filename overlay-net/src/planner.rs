@@ -264,6 +264,7 @@ mod tests {
             owner: Owner::Cluster,
             own_targets: Targets::new(),
             readiness: None,
+            is_replaced: false,
         })
     }
 
@@ -383,6 +384,7 @@ mod tests {
                     private_hostname,
                     own_targets: Targets::new(),
                     readiness: None,
+                    is_replaced: false,
                 })
             });
         let attachment = (id(), node(), any_address(), vec(any_name(), 0..2));

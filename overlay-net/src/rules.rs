@@ -160,6 +160,7 @@ fn declare_overlay_sets(family: Family) -> Table {
     table.declare("confined", &[Source], None);
     table.declare("proxies", &[Source], None);
     table.declare("vips", &[Destination], None);
+    table.declare("lost", &[Destination], None);
     table.declare("gateway_of", &[Source], Some(MapKind::Address));
     table.declare("peer_of", &[SourceMac], Some(MapKind::Mark));
     table.declare("vip_chains", &[Destination], Some(MapKind::Verdict));
@@ -229,6 +230,8 @@ pub(crate) fn overlay_table(family: Family) -> Table {
         // time, because the default route would send them unencrypted. TCP retransmits them.
         vec![Is(OutputDevice, UPLINK.into()), In(vec![Source, Destination], "same_network"), Drop],
         vec![Is(OutputDevice, UPLINK.into()), In(destination(), "ingress_subnets"), Drop],
+        // A task on a dead node cannot reset its connections itself.
+        vec![In(destination(), "lost"), ResetTcpConnection],
         vec![ClampSegmentSize],
         vec![IsKnownConnection, Accept],
         vec![In(vec![Source, Destination], "same_network"), NotIn(destination(), "vips"), Accept],

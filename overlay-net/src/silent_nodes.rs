@@ -77,6 +77,7 @@ mod tests {
                 owner: skep_model::Owner::Cluster,
                 own_targets: skep_model::target::Targets::new(),
                 readiness: None,
+                is_replaced: false,
             })
         };
         let objects = [task(1, true), task(2, false), task(3, true)].map(|object| (object.key(), object)).into();

@@ -33,6 +33,7 @@ fn groups(tasks: u128, services: u128, constraint: Option<&str>) -> Vec<Group> {
         .map(|service| Group {
             requirements: TaskRequirements {
                 service: ServiceId::from_u128(service),
+                owner: skep_model::Owner::Cluster,
                 spec: spec.clone(),
                 ports: vec![],
                 assigned: vec![],

@@ -15,6 +15,8 @@ pub(crate) struct Rank {
     /// Whether tasks of the service keep failing on this node, or its conditions make that likely.
     pub(crate) failing: bool,
     service_tasks: u32,
+    /// Number of tasks with the same [`AppImage`](crate::AppImage) on this node.
+    pub(crate) image_tasks: i64,
     /// Number of tasks of all services on this node.
     load: u32,
     id: skep_model::NodeId,
@@ -28,12 +30,14 @@ pub(crate) struct Candidate<'a> {
     filters: &'a Filters<'a>,
     group: &'a Group,
     service_tasks: u32,
+    image_tasks: i64,
     new_tasks: u32,
 }
 
 impl<'a> Candidate<'a> {
     pub(crate) fn new(node: &'a NodeView, filters: &'a Filters<'a>, group: &'a Group, service_tasks: u32) -> Self {
-        Self { node, filters, group, service_tasks, new_tasks: 0 }
+        let image_tasks = group.requirements.app_image().and_then(|image| node.app_images.get(&image).copied());
+        Self { node, filters, group, service_tasks, image_tasks: image_tasks.unwrap_or(0), new_tasks: 0 }
     }
 
     /// Returns why the node cannot run one more task in addition to those just assigned to it, or
@@ -74,6 +78,7 @@ impl<'a> Candidate<'a> {
             failing: self.node.node.restrictions.is_last_resort
                 || self.node.failing.contains(&self.group.requirements.service),
             service_tasks: self.service_tasks + self.new_tasks,
+            image_tasks: self.image_tasks + i64::from(self.new_tasks),
             load: self.node.tasks + self.new_tasks,
             id: self.node.node.id,
             index,

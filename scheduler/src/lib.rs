@@ -6,10 +6,11 @@
 //!
 //! Filters first exclude the nodes that cannot run a task, for example for lack of memory. Among
 //! the remaining nodes, the task goes to the one with the fewest tasks of its service. If there is
-//! a tie, it goes to the one with the fewest tasks overall. The scheduler never moves a task later.
+//! a tie, it goes to the one with the fewest tasks of the same application and image, and then to
+//! the one with the fewest tasks overall. The scheduler never moves a task later.
 //!
 //! Without placement preferences, placing n tasks does not usually examine every node: only the
-//! nodes that already run the service, and about n others. For this, [`ClusterView`] keeps the
+//! nodes that already run the service or its image, and about n others. For this, [`ClusterView`] keeps the
 //! nodes sorted by their number of tasks, and records which nodes run which service.
 
 mod candidate;
@@ -23,4 +24,4 @@ mod volumes;
 pub use filter::FilterFailure;
 pub use group::Group;
 pub use place::{Plan, UnplacedTasks, check_node, place};
-pub use view::{ClusterView, TaskRequirements};
+pub use view::{AppImage, ClusterView, TaskRequirements};

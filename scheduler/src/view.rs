@@ -8,7 +8,7 @@ use skep_model::generic_resource::{GenericResource, count_of};
 use skep_model::port::{PortConfig, Protocol};
 use skep_model::resources::Resources;
 use skep_model::task::{TaskSpec, VolumeAttachment};
-use skep_model::{CsiVolume, Node, NodeId, ServiceId};
+use skep_model::{ApplicationId, CsiVolume, Node, NodeId, Owner, Service, ServiceId, Task};
 
 use crate::volumes::Volumes;
 
@@ -31,6 +31,8 @@ pub(crate) struct NodeView {
     /// The named generic resources that tasks have or reserve.
     names: BTreeMap<GenericResource, i64>,
     pub(crate) tasks: u32,
+    /// The number of tasks of each application and image.
+    pub(crate) app_images: BTreeMap<AppImage, i64>,
     host_ports: BTreeMap<HostPort, i64>,
     /// Services whose tasks keep failing on this node. Their tasks go to other nodes if possible.
     pub(crate) failing: BTreeSet<ServiceId>,
@@ -66,6 +68,12 @@ impl NodeView {
         }
     }
 
+    fn count_image(&mut self, requirements: &TaskRequirements, change: i64) {
+        if let Some(image) = requirements.app_image() {
+            count(&mut self.app_images, image, change);
+        }
+    }
+
     pub(crate) fn ports_free(&self, ports: &[PortConfig]) -> bool {
         fixed_ports(ports).all(|(protocol, port, ip)| {
             let same_port = (protocol, port, Ipv4Addr::UNSPECIFIED)..=(protocol, port, Ipv4Addr::BROADCAST);
@@ -96,6 +104,7 @@ fn fixed_ports(ports: &[PortConfig]) -> impl Iterator<Item = HostPort> + '_ {
 #[derive(Clone, Debug)]
 pub struct TaskRequirements {
     pub service: ServiceId,
+    pub owner: Owner,
     pub spec: Arc<TaskSpec>,
     /// The ports that the task publishes directly on its node (host mode), not via the routing
     /// mesh.
@@ -103,6 +112,43 @@ pub struct TaskRequirements {
     /// The generic resources that the task has got on its node. Empty for a task without a node.
     pub assigned: Vec<GenericResource>,
 }
+
+impl TaskRequirements {
+    #[must_use]
+    pub fn of_task(task: &Task) -> Self {
+        Self {
+            service: task.service_id,
+            owner: task.owner,
+            spec: task.spec.clone(),
+            ports: task.ports.clone(),
+            assigned: task.assigned.clone(),
+        }
+    }
+
+    /// Returns the requirements of a task with the service's current spec.
+    #[must_use]
+    pub fn of_new_task(service: &Service) -> Self {
+        Self {
+            service: service.id,
+            owner: service.owner,
+            spec: service.spec.task_template.clone(),
+            ports: service.spec.host_ports().cloned().collect(),
+            assigned: Vec::new(),
+        }
+    }
+
+    /// Returns `None` for a task that belongs to no application.
+    #[must_use]
+    pub fn app_image(&self) -> Option<AppImage> {
+        let Owner::Application(application) = self.owner else { return None };
+        Some(AppImage(application, self.spec.container.image.clone()))
+    }
+}
+
+/// An application and an image. The scheduler spreads the tasks that have both in common: the members of a replicated
+/// database are often separate services.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AppImage(ApplicationId, String);
 
 /// The cluster state that the scheduler works with: the nodes, their task counts and reserved
 /// resources, and the cluster volumes.
@@ -134,6 +180,7 @@ impl ClusterView {
             generic: BTreeMap::new(),
             names: BTreeMap::new(),
             tasks: 0,
+            app_images: BTreeMap::new(),
             host_ports: BTreeMap::new(),
             failing: BTreeSet::new(),
         };
@@ -206,6 +253,7 @@ impl ClusterView {
         let Some(&index) = self.by_id.get(&node) else { return };
         let Some(view) = &mut self.nodes[index as usize] else { return };
         view.reserve(requirements, -1);
+        view.count_image(requirements, -1);
 
         let before = view.tasks;
         view.tasks = before.saturating_sub(1);
@@ -237,6 +285,7 @@ impl ClusterView {
     pub(crate) fn add_tasks(&mut self, index: NodeIndex, requirements: &TaskRequirements, count: u32) {
         let Some(view) = &mut self.nodes[index as usize] else { return };
         view.reserve(requirements, i64::from(count));
+        view.count_image(requirements, i64::from(count));
 
         let before = view.tasks;
         view.tasks += count;

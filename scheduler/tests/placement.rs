@@ -12,7 +12,7 @@ use skep_model::port::{PortConfig, PublishMode};
 use skep_model::resources::Resources;
 use skep_model::task::{PlacementPreference, SpreadOver, TaskSpec};
 use skep_model::units::{ByteSize, NanoCpus};
-use skep_model::{Availability, NodeId, NodeState, ServiceId, TaskId};
+use skep_model::{ApplicationId, Availability, NodeId, NodeState, Owner, ServiceId, TaskId};
 use skep_scheduler::{ClusterView, Group, Plan, TaskRequirements, check_node, place};
 
 /// Parses a cluster such as `n1 cpu=2 web=1 zone=a; n2 drain`. `web=1` is the number of running
@@ -58,7 +58,7 @@ fn service(name: &str) -> ServiceId {
 }
 
 fn requirements(service: ServiceId, spec: TaskSpec, ports: Vec<PortConfig>) -> TaskRequirements {
-    TaskRequirements { service, spec: Arc::new(spec), ports, assigned: Vec::new() }
+    TaskRequirements { service, owner: Owner::Cluster, spec: Arc::new(spec), ports, assigned: Vec::new() }
 }
 
 fn spec(words: &str) -> TaskSpec {
@@ -134,6 +134,27 @@ fn tasks_spread_by_service_before_load() {
     check("n1 web=2; n2 api=9", "web*2", "n2:2");
     check("n1 web=1; n2", "web*4", "n1:2 n2:2");
     check("n1 api=3; n2 api=1", "web*1", "n2:1");
+}
+
+#[test]
+fn tasks_of_an_application_spread_by_image_before_load() {
+    let shop = Owner::Application(ApplicationId::from_u128(1));
+    let blog = Owner::Application(ApplicationId::from_u128(2));
+    for (members, expected) in [
+        ([(shop, "db"), (shop, "db"), (shop, "db")], "n1:1 n2:1 n3:1"),
+        ([(shop, "db"), (shop, "db"), (shop, "app")], "n2:2 n3:1"),
+        ([(shop, "db"), (shop, "db"), (blog, "db")], "n2:2 n3:1"),
+        ([(Owner::Cluster, "db"); 3], "n2:2 n3:1"),
+    ] {
+        let groups = members.into_iter().zip(["a*1", "b*1", "c*1"]).map(|((owner, image), tasks)| {
+            let mut group = group(tasks);
+            group.requirements.owner = owner;
+            Arc::make_mut(&mut group.requirements.spec).container.image = image.into();
+            group
+        });
+        let plan = place(&mut cluster("n1 api=3; n2; n3"), &Vec::from_iter(groups));
+        assert_eq!(summary(&plan), expected, "{members:?}");
+    }
 }
 
 #[test]

@@ -56,6 +56,7 @@ fn place_tasks(view: &mut ClusterView, source: &str, read_only: bool, count: u12
     spec.container.mounts.push(mount);
     let requirements = TaskRequirements {
         service: ServiceId::from_u128(1),
+        owner: skep_model::Owner::Cluster,
         spec: Arc::new(spec),
         ports: Vec::new(),
         assigned: Vec::new(),

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use skep_manager::Manager;
 use skep_manager_core::control::Command;
-use skep_manager_core::managed_volumes::{CopySelection, DrainMode, RestoreScope, VolumeCommand};
+use skep_manager_core::managed_volumes::{CopySelection, RestoreScope, VolumeCommand};
 use skep_model::backup::{Location, S3Location};
 use skep_model::condition::{Condition, ConditionKind};
 use skep_model::container::Mount;
+use skep_model::node::DrainOptions;
 use skep_model::units::{ByteSize, Nanos};
 use skep_model::user::Principal;
 use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
@@ -103,6 +104,11 @@ fn queue() -> ServiceSpec {
     spec
 }
 
+pub(crate) fn drain_with_volumes(id: NodeId) -> Command {
+    let options = DrainOptions { move_volumes: true, timeout: Nanos::from_secs(30), ..DrainOptions::DEFAULT };
+    Command::DrainNode { id, options }
+}
+
 /// Sends a random command. Errors are ignored, because commands conflict with each other.
 async fn request(manager: &Manager, cluster: &Cluster, is_exclusive: bool) {
     let any_node = || cluster.hosts[rand::random_range(0..cluster.hosts.len())].tls.peer().node();
@@ -115,7 +121,10 @@ async fn request(manager: &Manager, cluster: &Cluster, is_exclusive: bool) {
             let scope = RestoreScope::Volume { name: volume, backup: String::new(), new_name: String::new() };
             VolumeCommand::Restore { scope, node: None }
         }
-        4 if node != NodeId::from_u128(1) => VolumeCommand::Drain { node, mode: DrainMode::Move },
+        4 if node != NodeId::from_u128(1) => {
+            tracing::info!(%node, "sent a drain");
+            return drop(manager.execute(Principal::Root, drain_with_volumes(node)).await);
+        }
         _ => VolumeCommand::Move { volume, from: None, to: node, rate: ByteSize(0) },
     };
     tracing::info!(?command, "sent a command");
@@ -152,9 +161,7 @@ async fn remove(cluster: &Cluster) -> Result<(), String> {
 }
 
 pub(crate) async fn activate_nodes(cluster: &Cluster) -> Result<(), String> {
-    let is_evacuated =
-        |it: &skep_model::Node| matches!(it.evacuation, Some(skep_model::node::Evacuation::InProgress { .. }));
-    wait_until(cluster, "all drains end", |tables| !tables.nodes.iter().any(|node| is_evacuated(node))).await?;
+    wait_until(cluster, "all drains end", |tables| tables.nodes.iter().all(|node| node.drain().is_none())).await?;
     for node in cluster.checks.tables().nodes.iter().filter(|node| node.spec.availability != Availability::Active) {
         let spec = NodeSpec { availability: Availability::Active, ..node.spec.clone() };
         execute(cluster, Command::UpdateNode { id: node.id, version: node.meta.version, spec }).await?;

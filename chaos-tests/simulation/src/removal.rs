@@ -1,9 +1,11 @@
 //! Removes a node while faults occur. The client only sends the request: the cluster has to finish.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_manager_core::control::Command;
+use skep_manager_core::services::service::ServiceChange;
 use skep_model::node::NodeRemoval;
 use skep_model::units::Nanos;
 use skep_model::user::Principal;
@@ -29,14 +31,15 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     faults::end(cluster);
     let mut ended = wait_until_ended(cluster, id).await?;
     if ended.is_err() {
-        // The faults may have left too few managers for a demotion. If the node went down before the handover of its
-        // logs instead, it is a worker now.
+        // The faults may have ended the replacements of its tasks, or left too few managers for a demotion. If the node
+        // went down before the handover of its logs instead, it is a worker now.
         let left = managers(&cluster.first_manager().await?.stale_view());
         if host.is_manager() && !left.contains(&id) {
             host.demote();
             cluster.start_daemons();
         }
         cluster.recover().await?;
+        repeat_paused_updates(cluster).await?;
         request(cluster, id).await?;
         ended = wait_until_ended(cluster, id).await?;
     }
@@ -51,6 +54,25 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<u64, String> {
     }
     cluster.start_daemons();
     cluster.recover().await.map(|()| faults)
+}
+
+/// Follows the advice of a drain. Faults end containers, which pauses the updates of their services.
+async fn repeat_paused_updates(cluster: &Cluster) -> Result<(), String> {
+    let manager = cluster.first_manager().await?;
+    let tables = manager.read().await.map_err(|error| error.to_string())?;
+    for service in tables.services.iter() {
+        if service.update_status.as_ref().is_some_and(|status| status.state.is_paused()) && !service.removed {
+            let mut spec = Box::new(service.spec.clone());
+            Arc::make_mut(&mut spec.task_template).force_update += 1;
+            let change = ServiceChange::Spec(spec);
+            let update = Command::UpdateService { id: service.id, version: service.meta.version, change };
+            manager
+                .execute(Principal::Root, update)
+                .await
+                .map_err(|error| format!("cannot repeat an update: {error}"))?;
+        }
+    }
+    Ok(())
 }
 
 async fn request(cluster: &Cluster, id: NodeId) -> Result<(), String> {
@@ -79,6 +101,7 @@ async fn wait_until_ended(cluster: &Cluster, id: NodeId) -> Result<Result<BTreeS
         let Ok(tables) = manager.read().await else { continue };
         let has_roles = tables.nodes.iter().all(|node| node.role() == node.spec.role);
         match tables.nodes.get(id).map(|node| &node.removal) {
+            _ if tables.nodes.get(id).is_some_and(|node| node.drain().is_some()) => {}
             None if has_roles => return Ok(Ok(managers(&tables))),
             Some(Some(NodeRemoval::Failed(reason))) => return Ok(Err(reason.clone())),
             Some(None) => return Err(format!("the request to remove node {id} was lost")),

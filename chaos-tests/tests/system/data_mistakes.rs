@@ -130,7 +130,11 @@ fn server_that_returns_from_a_snapshot_waits_for_a_choice() {
     assert!(manager.fails(&["node", "rm", "--discard-data", "n2"]).contains("Node n2 is up"));
     let [volumes, snapshot] =
         [home.data().join("volumes"), home.dir().join("snapshot")].map(|it| it.display().to_string());
-    assert!(home.exec("cp", &["-a", &volumes, &snapshot]).success);
+    // A real snapshot is atomic. The daemon's temporary files could vanish during the copy.
+    home.pause_daemon(true);
+    let copied = home.exec("cp", &["-a", &volumes, &snapshot]);
+    home.pause_daemon(false);
+    assert!(copied.success, "{copied:?}");
 
     write(manager, "new");
     let template = r#"{{range .Copies}}{{if eq .State "standby"}}{{.DataTime}}{{end}}{{end}}"#;

@@ -61,6 +61,7 @@ mod mesh;
 mod network_state;
 mod networks;
 mod node_calls;
+mod node_leaves;
 mod node_roles;
 mod operations;
 mod ordinary_files;

@@ -86,7 +86,7 @@ fn releases_and_drains_wait_for_slow_requests_and_reach_each_task_at_its_own_por
     wait_until("the idle task stops long before its time-out", LIMIT, || (tasks() == 1, host.log()));
 
     let node = host.ok(&["service", "ps", "-f", "desired-state=running", "--format", "{{.Node}}", "shop_web"]);
-    during_slow_requests(host, &[80], || drop(host.ok(&["node", "update", "--availability", "drain", node.trim()])));
+    during_slow_requests(host, &[80], || drop(host.ok(&["node", "drain", node.trim()])));
     host.await_replicas("shop_web", "1/1");
     during_slow_requests(host, &[80], || drop(host.ok(&["service", "scale", "-d", "shop_web=0"])));
 

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use skep_model::application::Origin;
 use skep_model::build_settings::BuildSettings;
 use skep_model::certificate::RouteSettingsSpec;
-use skep_model::node::RemovalRequest;
+use skep_model::node::{DrainOptions, RemovalRequest};
 use skep_model::one_off::OneOffSpec;
 use skep_model::owner::Author;
 use skep_model::route::{Route, RoutePause};
@@ -39,7 +39,7 @@ use crate::applications::{Deployment, Notes, RolloutOptions, deployment, removal
 use crate::managed_volumes::{self, TargetCommand, VolumeCommand};
 use crate::nodes::quorum::Quorum;
 use crate::nodes::reboots::{self, RebootCommand};
-use crate::nodes::{builds, cluster, managers, node, trust};
+use crate::nodes::{builds, cluster, drain, managers, node, trust};
 use crate::operations;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::draft::Draft;
@@ -150,13 +150,14 @@ pub enum Command {
         id: CsiVolumeId,
         force: bool,
     },
-    /// Drains a node, and lets the leader remove it. See [`RemovalRequest`] for the fields.
+    /// Drains a node, and lets the leader remove it. See [`RemovalRequest`] for the fields. The outcome is the ID of
+    /// the drain, unless the removal is forced and moves nothing.
     StartNodeRemoval {
         id: NodeId,
         force: bool,
         timeout: Nanos,
         requested_on: NodeId,
-        /// Whether to move the node's volumes first. The outcome is then the batch of the moves.
+        /// Whether to move the node's volumes first.
         move_volumes: bool,
         #[added]
         protects_data: bool,
@@ -332,6 +333,11 @@ pub enum Command {
         id: NodeId,
         addr: IpAddr,
     },
+    /// The outcome is the ID of the drain.
+    DrainNode {
+        id: NodeId,
+        options: DrainOptions,
+    },
 }
 
 impl Command {
@@ -384,6 +390,7 @@ impl Command {
             | Self::ReportGit { .. }
             | Self::UpdateNode { .. }
             | Self::TrustHost { .. }
+            | Self::DrainNode { .. }
             | Self::UpdateSecret { .. }
             | Self::UpdateConfig { .. }
             | Self::RemoveApplication { .. }
@@ -637,11 +644,12 @@ fn fill(
         Command::TriggerJob { id, number } => service_state::trigger(tables, tx, id, number),
         Command::RenewOneOff { id, is_attached } => one_off::renew(tables, tx, id, is_attached),
         Command::UpdateNode { id, version, spec } => node::update(tables, quorum, tx, id, version, spec),
+        Command::DrainNode { id, options } => drain::start(tables, tx, new, id, options, None),
         Command::RemoveNode { id, force } => node::remove(tables, tx, id, force),
         Command::StartNodeRemoval { id, force, timeout, requested_on, move_volumes, protects_data } => {
             let log_handover = node::first_log_handover(tables, id);
             let request = RemovalRequest { force, started: now, timeout, requested_on, log_handover, protects_data };
-            node::start_removal(tables, tx, id, request, move_volumes.then_some(new))
+            node::start_removal(tables, tx, new, id, request, move_volumes)
         }
         Command::BalanceManagers { requested_on } => {
             managers::balance(tables, quorum, tx, requested_on, true);

@@ -56,7 +56,6 @@ pub use commands::{
     CopySelection, RecoveredCopy, RestoreScope, VolumeCommand, promoted_copies, promoted_standby_copies,
     recovered_copies, restored_backups,
 };
-pub use evacuation::DrainMode;
 pub use group::policies;
 pub(crate) use problems::problems;
 pub use problems::{backup_note, empty_start_warnings};
@@ -79,8 +78,7 @@ pub use trash::TRASH_ID_LEN;
 pub(crate) fn plan(tables: &Tables, now: Timestamp, wakeup: &mut NextWakeup, judge: steps::Judge) -> Transaction {
     type Part<'a> = &'a dyn Fn(&Tables, Timestamp, &mut NextWakeup) -> Result<Transaction, ControlError>;
     let steps: Part<'_> = &|tables, now, wakeup| steps::plan(tables, now, wakeup, judge);
-    let parts: [Part<'_>; 6] =
-        [&reverted::plan, &trash::plan, steps, &evacuation::plan, &backup_plans::plan, &schedule::plan];
+    let parts: [Part<'_>; 5] = [&reverted::plan, &trash::plan, steps, &backup_plans::plan, &schedule::plan];
     for part in parts {
         match part(tables, now, wakeup) {
             Ok(transaction) if transaction.is_empty() => {}

@@ -1,7 +1,7 @@
 //! Nodes, and the cluster that they form.
 //!
 //! - `node`, `managers` and `cluster` carry out commands, within what `quorum` allows.
-//! - `reboots`, which includes upgrades, `node_removal` and `cluster_version` take several steps.
+//! - `drain`, `reboots`, which includes upgrades, `node_removal` and `cluster_version` take several steps.
 //! - `trust` decides which host may act as a node, and `agreement` which manager's state is in doubt.
 //! - `builds` chooses the node for a build, and `images` says which images a node may fetch and must keep.
 
@@ -9,6 +9,7 @@ pub mod agreement;
 pub mod builds;
 pub(crate) mod cluster;
 pub mod cluster_version;
+pub mod drain;
 pub mod images;
 pub mod managers;
 pub(crate) mod node;

@@ -11,7 +11,7 @@ use skep_loops::Loops;
 use skep_manager_core::access::ownership;
 use skep_manager_core::applications::{adoptions, backup_tests, previews, rollout};
 use skep_manager_core::control;
-use skep_manager_core::nodes::{cluster_version, managers, node_removal, reboots, restrictions};
+use skep_manager_core::nodes::{cluster_version, drain, managers, node_removal, reboots, restrictions};
 use skep_manager_core::outcome::ControlError;
 use skep_manager_core::plan::entry_limits::{ACTIONS_PER_ENTRY_MAX, ENTRY_LEN_MAX};
 use skep_manager_core::plan::wakeup::NextWakeup;
@@ -91,6 +91,7 @@ pub(crate) async fn lead(
         ended = planning => ended.expect("the orchestrator does not panic"),
         () = runner.run("its own loops", || runner.report()) => {}
         () = runner.run("the Raft group and the CA", || update_members(&store)) => {}
+        () = runner.run("drains", || drain_nodes(&store)) => {}
         () = runner.run("the removal of nodes", || remove_nodes(&store)) => {}
         () = runner.run("the conditions of nodes", || restrict_nodes(&store)) => {}
         () = runner.run("reboots", || reboot_nodes(&store)) => {}
@@ -141,6 +142,14 @@ async fn restrict_nodes(store: &Store) -> Result<Next, ControlError> {
         Ok((transaction, next))
     });
     written.await.map_err(writes::to_control_error)
+}
+
+async fn drain_nodes(store: &Store) -> Result<Next, ControlError> {
+    if !store.view().nodes.has(Key::Leaving) {
+        return Ok(Next::Change(None));
+    }
+    let wakeup = store.update(|tables| Ok(skep_raft_store::compute(|| drain::plan(tables, now()))));
+    Ok(Next::Change(wakeup.await.map_err(writes::to_control_error)?.time()))
 }
 
 async fn remove_nodes(store: &Store) -> Result<Next, ControlError> {

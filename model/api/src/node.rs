@@ -30,8 +30,7 @@ pub struct Node {
     /// Present after `skep node rm`, until the node is gone. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub removal: Option<Removal>,
-    /// Present while a drain or a removal moves the node's volumes, and after that has failed. Not
-    /// part of Docker's API.
+    /// Present during a drain, and after it has failed. Not part of Docker's API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evacuation: Option<Evacuation>,
     /// Whether an admin has chosen the node for standby copies. Not part of Docker's API.
@@ -48,7 +47,7 @@ pub struct Node {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "State", rename_all = "kebab-case", rename_all_fields = "PascalCase")]
 pub enum Evacuation {
-    InProgress { batch: String },
+    InProgress { batch: String, progress: String },
     Failed { reason: String },
 }
 
@@ -70,7 +69,7 @@ pub struct RemovalRequest {
     /// Whether to give up its data. Implies `Force`.
     #[serde(default)]
     pub discard_data: bool,
-    /// How long to wait for the node's tasks to stop.
+    /// The time limit for moving the node's tasks, and again for stopping those that are left.
     pub timeout: Nanos,
     /// Whether to move the node's volumes to other nodes first.
     #[serde(default)]
@@ -85,8 +84,21 @@ pub struct RemovalRequest {
 pub struct DrainRequest {
     /// Whether to move these volumes to other nodes first.
     pub move_volumes: bool,
-    /// Whether to stop their services until the node is active again.
+    /// Whether to stop the tasks even if their data stays on the node, or if their replacements do not work.
     pub force: bool,
+    /// The time limit for moving the tasks, and again for stopping those that are left. The default is 10 minutes.
+    pub timeout: Option<Nanos>,
+}
+
+/// The response to a request that drains or removes a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DrainStarted {
+    /// The ID of the drain. Empty if a removal does not wait for one.
+    pub batch: String,
+    /// A sentence for each service that will pause, or cannot move.
+    pub warnings: Vec<String>,
 }
 
 /// The properties that a node reports about itself.
@@ -203,7 +215,9 @@ impl From<&skep_model::Node> for Node {
             public_addresses: node.public_addresses.clone(),
             is_rebooting: node.is_rebooting(),
             evacuation: node.evacuation.as_ref().map(|evacuation| match evacuation {
-                StoredEvacuation::InProgress { batch, .. } => Evacuation::InProgress { batch: batch.to_string() },
+                StoredEvacuation::InProgress(drain) => {
+                    Evacuation::InProgress { batch: drain.id.to_string(), progress: drain.phase.describe().to_owned() }
+                }
                 StoredEvacuation::Failed(reason) => Evacuation::Failed { reason: reason.clone() },
             }),
         }

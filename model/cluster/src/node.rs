@@ -7,17 +7,18 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use skep_encoding::Extensible;
 
-use crate::Timestamp;
 use crate::condition::{Conditions, Restrictions};
-use crate::id::{NodeId, TaskId};
+use crate::id::{NodeId, ServiceId, TaskId};
 use crate::managed_volume::{CopyId, CopyReport, CopyState, VolumeCopy};
 use crate::meta::Meta;
 use crate::node_key::{NodeKey, NodeTrust};
 use crate::reboot::{BootId, NodeReboot};
 use crate::resources::{Platform, Resources};
 use crate::subnet::Subnet;
+use crate::task::Slot;
 use crate::units::{ByteSize, Nanos, is_zero};
 use crate::version::{ClusterVersion, UpgradeNeeded};
+use crate::{OperationId, Timestamp};
 
 /// The settings of a node, chosen by the user.
 #[derive(Clone, Debug, Default, PartialEq, Extensible, Serialize, Deserialize)]
@@ -388,17 +389,63 @@ pub enum LogHandover {
     Done,
 }
 
-/// The state of a drain or a removal that moves the node's volumes first.
+/// The state of the last drain of a node, unless it has succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, Extensible)]
 pub enum Evacuation {
-    InProgress {
-        /// The batch of the moves. The node is drained once they have all succeeded.
-        batch: crate::OperationId,
-        /// The removal that follows, if any.
-        removal: Option<RemovalRequest>,
-    },
-    /// The node keeps its tasks and its remaining volumes, for this reason.
+    InProgress(Box<Drain>),
     Failed(String),
+}
+
+/// The options of `skep node drain`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub struct DrainOptions {
+    pub move_volumes: bool,
+    /// Whether to stop the tasks even if their data stays on the node, or if their replacements do not work.
+    pub force: bool,
+    /// The time limit for moving the tasks, and again for stopping those that are left.
+    pub timeout: Nanos,
+}
+
+impl DrainOptions {
+    pub const DEFAULT: Self = Self { move_volumes: false, force: false, timeout: Nanos::from_secs(600) };
+}
+
+/// A drain that is in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Extensible)]
+pub struct Drain {
+    /// The ID of the operation, which is also the batch of the volumes' moves.
+    pub id: OperationId,
+    pub options: DrainOptions,
+    /// The removal that follows, if any.
+    pub removal: Option<RemovalRequest>,
+    pub phase: DrainPhase,
+    /// The start of the phase.
+    pub since: Timestamp,
+    /// The log index at the start of the drain. Earlier failures of tasks do not count.
+    pub start_index: u64,
+    /// The replicas that have to work on other nodes before the node counts as drained.
+    pub replicas: BTreeSet<(ServiceId, Slot)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Extensible)]
+pub enum DrainPhase {
+    /// The node still accepts tasks, so that a service can return if the move of its volume fails.
+    MovingVolumes,
+    /// The node gets no new tasks. Rolling updates replace those that it has.
+    MovingTasks,
+    /// The node has the availability `drain`, so its remaining tasks stop.
+    StoppingTasks,
+}
+
+impl DrainPhase {
+    #[must_use]
+    pub const fn describe(self) -> &'static str {
+        match self {
+            Self::MovingVolumes => "moving its volumes",
+            Self::MovingTasks => "replacing its tasks on other nodes",
+            Self::StoppingTasks => "stopping its remaining tasks",
+        }
+    }
 }
 
 /// A stored node.
@@ -492,6 +539,29 @@ impl Node {
             && self.spec.availability == Availability::Active
             && !self.description.is_shutting_down
             && !self.is_rebooting()
+            && !self.is_moving_tasks()
+    }
+
+    /// Returns the drain that is in progress, if any.
+    #[must_use]
+    pub fn drain(&self) -> Option<&Drain> {
+        match &self.evacuation {
+            Some(Evacuation::InProgress(drain)) => Some(drain),
+            Some(Evacuation::Failed(_)) | None => None,
+        }
+    }
+
+    /// Returns whether a drain is replacing the node's tasks on other nodes.
+    #[must_use]
+    pub fn is_moving_tasks(&self) -> bool {
+        self.drain().is_some_and(|drain| drain.phase == DrainPhase::MovingTasks)
+    }
+
+    /// Returns whether the node's tasks must stop now, without waiting for their replacements.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        self.spec.availability == Availability::Drain
+            && self.drain().is_none_or(|drain| drain.phase == DrainPhase::StoppingTasks)
     }
 
     /// Returns whether a task on this node must be treated as lost.

@@ -243,6 +243,9 @@ pub struct OverlayTask {
     /// `None` if the task has no readiness check.
     #[added]
     pub readiness: Option<TaskReadiness>,
+    /// Whether the task's node is down, and the cluster has given the task up. See [`OverlayTask::is_lost`].
+    #[added]
+    pub is_replaced: bool,
 }
 
 /// Returns the tasks that get no connections through their service because of their readiness, and lose the open ones.
@@ -263,6 +266,14 @@ pub fn cut_off<'a>(tasks: impl Iterator<Item = &'a OverlayTask>, avoided: &BTree
 }
 
 impl OverlayTask {
+    /// Returns whether all connections to and from the task are reset. `avoided` are the nodes that do not answer.
+    ///
+    /// A dead node closes no connection. If the node still answers, only its daemon is away, and the connections work.
+    #[must_use]
+    pub fn is_lost(&self, avoided: &BTreeSet<NodeId>) -> bool {
+        self.is_replaced && avoided.contains(&self.node)
+    }
+
     /// Returns the order in which a node uses the tasks of a service: it only sends connections to those
     /// with the lowest rank. Tasks on the nodes `avoided` come last, and near tasks before the others.
     #[must_use]
@@ -314,6 +325,7 @@ mod tests {
             owner: Owner::Cluster,
             own_targets: Targets::new(),
             readiness: None,
+            is_replaced: false,
         })
     }
 

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use skep_model::container::MountKind;
-use skep_model::node::{Evacuation, NodeRemoval};
+use skep_model::node::NodeRemoval;
 use skep_model::object::Record;
 use skep_model::{
     Application, CsiVolume, ManagedVolume, Network, NetworkAttachment, NetworkId, Node, NodeId, NodeRole, Owner,
@@ -38,7 +38,7 @@ pub enum Key {
     Impaired,
     /// The nodes that have never connected.
     Unconnected,
-    /// The nodes that are being removed or evacuated, and the services that are being removed.
+    /// The nodes that are being removed or drained, and the services that are being removed.
     Leaving,
     /// The nodes that belong to the current or the last series of reboots.
     Reboot,
@@ -125,8 +125,7 @@ impl Indexed for Service {
 impl Indexed for Node {
     fn keys(&self) -> Vec<Key> {
         let description = &self.description;
-        let is_leaving = matches!(self.removal, Some(NodeRemoval::InProgress(_)))
-            || matches!(self.evacuation, Some(Evacuation::InProgress { .. }));
+        let is_leaving = matches!(self.removal, Some(NodeRemoval::InProgress(_))) || self.drain().is_some();
         let has_volumes = !description.volumes.is_empty() || !description.copies.is_empty();
         let tunnel_keys = description.data_path.iter().flat_map(|path| &path.keys);
         let tunnel_keys = tunnel_keys.filter_map(|key| key.first_chunk().copied().map(Key::TunnelKey));

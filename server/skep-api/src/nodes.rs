@@ -3,53 +3,64 @@
 use axum::Json;
 use axum::extract::Path;
 use skep_api_types::node as api;
-use skep_api_types::volume_operation::Started;
 use skep_http::json::{JsonBody, parse};
 use skep_http::lookup::find_node;
 use skep_http::{ApiError, Caller, State};
 use skep_manager_core::control::Command;
-use skep_manager_core::managed_volumes::{DrainMode, VolumeCommand};
+use skep_manager_core::nodes::drain;
 use skep_manager_core::problems::survival;
 use skep_manager_core::services::orchestrator::rebalance;
+use skep_model::NodeId;
+use skep_model::node::DrainOptions;
 
 use crate::volume_operations;
 
-/// Drains a node and lets the leader remove it. The node's `Removal` shows the progress.
+/// Drains a node and lets the leader remove it. The node's `Evacuation` and `Removal` show the progress.
 pub(super) async fn start_removal(
     state: State,
     caller: Caller,
     Path(id): Path<String>,
     body: JsonBody,
-) -> Result<Json<Started>, ApiError> {
+) -> Result<Json<api::DrainStarted>, ApiError> {
     let api::RemovalRequest { force, discard_data, timeout, move_volumes } = parse(&body)?;
-    let manager = state.swarm.manager().await?;
-    let id = find_node(&*manager.read().await?, &id)?.id;
-    let command = Command::StartNodeRemoval {
+    let requested_on = state.swarm.manager().await?.node();
+    let command = |id| Command::StartNodeRemoval {
         id,
         force: force || discard_data,
         timeout,
-        requested_on: manager.node(),
+        requested_on,
         move_volumes,
         protects_data: force && !discard_data,
     };
-    Ok(volume_operations::started(manager.execute(caller.principal(), command).await?))
+    start_drain(&state, &caller, &id, move_volumes, command).await
 }
 
-/// Drains a node. While its volumes move, the node's `Evacuation` is in progress.
+/// Drains a node. The node's `Evacuation` shows the progress.
 pub(super) async fn drain(
     state: State,
     caller: Caller,
     Path(id): Path<String>,
     body: JsonBody,
-) -> Result<Json<Started>, ApiError> {
-    let mode = match parse(&body)? {
-        api::DrainRequest { move_volumes: true, force: true } => DrainMode::MoveOrLeave,
-        api::DrainRequest { move_volumes: true, .. } => DrainMode::Move,
-        api::DrainRequest { force: true, .. } => DrainMode::Leave,
-        api::DrainRequest { .. } => DrainMode::Refuse,
-    };
-    let node = find_node(&*state.swarm.manager().await?.read().await?, &id)?.id;
-    volume_operations::start(&state, &caller, VolumeCommand::Drain { node, mode }).await
+) -> Result<Json<api::DrainStarted>, ApiError> {
+    let api::DrainRequest { move_volumes, force, timeout } = parse(&body)?;
+    let options = DrainOptions { move_volumes, force, timeout: timeout.unwrap_or(DrainOptions::DEFAULT.timeout) };
+    start_drain(&state, &caller, &id, move_volumes, |id| Command::DrainNode { id, options }).await
+}
+
+/// Executes a command that drains a node, and predicts its effect on the services.
+async fn start_drain(
+    state: &State,
+    caller: &Caller,
+    node: &str,
+    moves_volumes: bool,
+    command: impl FnOnce(NodeId) -> Command,
+) -> Result<Json<api::DrainStarted>, ApiError> {
+    let manager = state.swarm.manager().await?;
+    let tables = manager.read().await?;
+    let node = find_node(&tables, node)?;
+    let batch = volume_operations::started(manager.execute(caller.principal(), command(node.id)).await?).0.batch;
+    let warnings = skep_raft_store::compute(|| drain::effects(&tables, node, moves_volumes, skep_http::caller::now()));
+    Ok(Json(api::DrainStarted { batch, warnings }))
 }
 
 pub(super) async fn balance_managers(state: State, caller: Caller) -> Result<(), ApiError> {

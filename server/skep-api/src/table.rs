@@ -239,7 +239,7 @@ routes! {
     get "/networks/diagnose" => diagnose::diagnose
         [query: diagnose::DiagnoseQuery, returns: Vec<api::network::Finding>];
     /// Drains a node, optionally after moving its volumes.
-    post "/nodes/{id}/drain" => nodes::drain [body: api::node::DrainRequest, returns: api::volume_operation::Started];
+    post "/nodes/{id}/drain" => nodes::drain [body: api::node::DrainRequest, returns: api::node::DrainStarted];
     /// Predicts what the loss of a node would do.
     get "/nodes/{id}/loss" => nodes::forecast_loss [returns: api::node::LossForecast];
     /// Chooses the host that acts as a node, if several hosts have its disk, or its server was restored from a snapshot.
@@ -252,7 +252,7 @@ routes! {
     post "/nodes/{id}/standby-copies" => managed_volumes::allow_standby_copies
         [body: api::managed_volume::StandbyNodeRequest];
     /// Drains a node, and then removes it from the cluster.
-    post "/nodes/{id}/remove" => nodes::start_removal [body: api::node::RemovalRequest, returns: api::volume_operation::Started];
+    post "/nodes/{id}/remove" => nodes::start_removal [body: api::node::RemovalRequest, returns: api::node::DrainStarted];
     /// Starts a one-off container after the client has attached to it.
     post "/one-offs/{id}/start" => services::one_off::start [];
     /// Lists the operations of all kinds that run, or have ended recently.

@@ -7,7 +7,7 @@ use skep_manager_core::applications::adoptions::AdoptionRequest;
 use skep_manager_core::applications::backup_tests::TestCommand;
 use skep_manager_core::applications::{self, Deployment, RolloutOptions, ServiceRequest};
 use skep_manager_core::control::{Command, ServiceChange};
-use skep_manager_core::managed_volumes::{DrainMode, RestoreScope, VolumeCommand};
+use skep_manager_core::managed_volumes::{RestoreScope, VolumeCommand};
 use skep_manager_core::nodes::reboots::RebootCommand;
 use skep_model::adoption::DockerHost;
 use skep_model::backup_test::TestSpec;
@@ -120,7 +120,7 @@ pub(super) fn random(tables: &Tables, project: Project) -> Option<(&'static str,
         }
         8 => ("move", of_volumes(VolumeCommand::Move { volume, from: None, to: node.id, rate: ByteSize(0) })),
         9 => ("promote", of_volumes(VolumeCommand::Promote { volume, copy: None, force: true })),
-        10 if !is_first => ("drain", of_volumes(VolumeCommand::Drain { node: node.id, mode: DrainMode::Move })),
+        10 if !is_first => ("drain", data::drain_with_volumes(node.id)),
         11..=13 => {
             let options = RebootOptions {
                 command: "upgrade".into(),

@@ -1,19 +1,15 @@
 //! `skep node drain`: asks the cluster to drain a node, and shows the progress.
 
-use std::time::{Duration, Instant};
-
 use anyhow::{Context as _, bail};
-use skep_api_types::node::{DrainRequest, Evacuation, Node};
-use skep_api_types::task::Task;
-use skep_api_types::volume_operation::Started;
+use skep_api_types::node::{DrainRequest, DrainStarted, Evacuation, Node};
+use skep_model::Availability;
 use skep_model::units::Nanos;
-use skep_model::{Availability, TaskState};
 
 use crate::client::{Client, escape};
 use crate::commands::values::duration;
 use crate::commands::volume::bind_mounts;
 use crate::operations::{self, print_escaped};
-use crate::output::{Filters, escape_controls, print_line, print_warning};
+use crate::output::{escape_controls, print_line, print_warning};
 use crate::watcher::{DetachArg, Watcher};
 
 #[derive(clap::Args)]
@@ -21,12 +17,12 @@ pub(crate) struct NodeDrainArgs {
     /// Move the volumes of services to other nodes first
     #[arg(long)]
     move_volumes: bool,
-    /// Leave the volumes and bind mounts that are not moved; their services stop until the node is active again
+    /// Stop the node's tasks even if their volumes and bind mounts stay on it, or if their replacements fail
     #[arg(long)]
     force: bool,
-    /// Maximum time to wait until the tasks have stopped, after the volumes have moved
-    #[arg(long, value_name = "TIME", default_value = "5m")]
-    timeout: String,
+    /// Maximum time for the tasks to move, and again for the remaining ones to stop [default: 10m]
+    #[arg(long, value_name = "TIME")]
+    timeout: Option<String>,
     #[command(flatten)]
     wait: DetachArg,
     /// Name or ID of the node
@@ -34,64 +30,56 @@ pub(crate) struct NodeDrainArgs {
 }
 
 pub(super) async fn run(client: &Client, args: NodeDrainArgs) -> anyhow::Result<()> {
-    let timeout = Nanos(duration(&args.timeout)?).duration();
+    let timeout = args.timeout.as_deref().map(duration).transpose()?.map(Nanos);
     let node: Node = client.get(&format!("/nodes/{}", escape(&args.node))).await?;
-    let request = DrainRequest { move_volumes: args.move_volumes, force: args.force };
+    let request = DrainRequest { move_volumes: args.move_volumes, force: args.force, timeout };
     let left = bind_mounts::describe(client, Some(&node.id)).await?;
-    let started: Started = client.post_json(&format!("/skep/v1/nodes/{}/drain", node.id), &request).await?;
+    let started: DrainStarted = client.post_json(&format!("/skep/v1/nodes/{}/drain", node.id), &request).await?;
     left.iter().for_each(|list| print_warning(format!("the files of these bind mounts do not move: {list}")));
+    print_effects(&started);
     if args.wait.detach {
         return print_line(&started.batch);
     }
-    wait_for_volumes(client, &node, &started).await?;
+
     let name = escape_controls(&node.description.hostname);
-    let undo = format!("skep node activate {name}");
-    let has_stopped = wait_for_tasks(client, &node, timeout).await?;
-    let state = if has_stopped { "" } else { " It is down, so its tasks may still run." };
-    print_escaped(&format!("Drained {name}.{state} To use it again, run '{undo}'."))
+    let node = wait(client, &node, &started).await?.with_context(|| format!("node {name} was removed"))?;
+    if node.spec.availability != Availability::Drain {
+        bail!("the drain of {name} was cancelled by a change of the node, or by a user");
+    }
+    let state = if node.is_ready() { "" } else { " It is down, so its tasks may still run." };
+    print_escaped(&format!("Drained {name}.{state} To use it again, run 'skep node activate {name}'."))
 }
 
-/// Waits until the node's volumes have moved, and prints the moves.
-pub(super) async fn wait_for_volumes(client: &Client, node: &Node, started: &Started) -> anyhow::Result<()> {
-    let (moves, evacuation) = Watcher::of_operation(&started.batch)
+/// Names the services that will pause, or cannot move.
+pub(super) fn print_effects(started: &DrainStarted) {
+    started.warnings.iter().for_each(|warning| print_warning(escape_controls(warning)));
+}
+
+/// Waits until a drain has ended, and prints the moves of volumes. Returns the node, unless it is gone. Fails if the
+/// drain has failed.
+pub(super) async fn wait(client: &Client, node: &Node, started: &DrainStarted) -> anyhow::Result<Option<Node>> {
+    let name = escape_controls(&node.description.hostname);
+    let (moves, found) = Watcher::of_operation(&started.batch)
         .run(async |display| {
             let found: Option<Node> = client.find(&format!("/nodes/{}", node.id)).await?;
             let moves = operations::show_batch(client, display, &started.batch).await?;
-            Ok(match found.and_then(|node| node.evacuation) {
-                Some(Evacuation::InProgress { .. }) => None,
-                evacuation => Some((moves, evacuation)),
-            })
+            let Some(Evacuation::InProgress { progress, .. }) =
+                found.as_ref().and_then(|node| node.evacuation.as_ref())
+            else {
+                return Ok(Some((moves, found)));
+            };
+            display.show("drain", &format!("{name}: {progress}"));
+            Ok(None)
         })
         .await?;
     operations::succeeded(&moves).try_for_each(operations::print_move)?;
-    if let Some(Evacuation::Failed { reason }) = evacuation {
-        bail!(escape_controls(&format!("node {} was not drained: {reason}", node.description.hostname)));
-    }
-    Ok(())
-}
 
-/// Waits until the node's tasks have stopped. Returns false if it is down, and cannot report that.
-async fn wait_for_tasks(client: &Client, node: &Node, timeout: Duration) -> anyhow::Result<bool> {
-    let name = escape_controls(&node.description.hostname);
-    let start = Instant::now();
-    let tasks_path = format!("/tasks?{}", Filters::single("node", &node.id).query());
-    Watcher::new(&format!("skep node ps {name}"))
-        .run(async |_| {
-            let found: Option<Node> = client.find(&format!("/nodes/{}", node.id)).await?;
-            let found = found.with_context(|| format!("node {name} was removed"))?;
-            if found.spec.availability != Availability::Drain {
-                bail!("the drain of {name} was cancelled by a change of the node");
-            }
-            let tasks: Vec<Task> = client.find(&tasks_path).await?.unwrap_or_default();
-            let may_run = |task: &&Task| task.status.state >= TaskState::Assigned && !task.status.state.is_terminal();
-            match tasks.iter().filter(may_run).count() {
-                0 => Ok(Some(true)),
-                _ if !found.is_ready() => Ok(Some(false)),
-                count if start.elapsed() > timeout => {
-                    bail!("{count} tasks still run on {name}: see 'skep node ps {name}'")
-                }
-                _ => Ok(None),
-            }
-        })
-        .await
+    if let Some(Node { evacuation: Some(Evacuation::Failed { reason }), spec, .. }) = &found {
+        let reason = escape_controls(reason);
+        if spec.availability == Availability::Drain {
+            bail!("node {name} takes no more tasks, but {reason}. To use it again, run 'skep node activate {name}'");
+        }
+        bail!("node {name} was not drained, and keeps its remaining tasks: {reason}");
+    }
+    Ok(found)
 }

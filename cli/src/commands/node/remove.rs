@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use skep_api_types::managed_volume::VolumeCopy;
-use skep_api_types::node::{Node, Removal, RemovalRequest};
+use skep_api_types::node::{DrainStarted, Node, Removal, RemovalRequest};
 use skep_model::managed_volume::CopyState;
 use skep_model::units::Nanos;
 
@@ -22,7 +22,7 @@ const DEMOTION_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(clap::Args)]
 pub(crate) struct NodeRemoveArgs {
-    /// Maximum time to wait until the tasks of a node have stopped [default: 5m, or 0s with --force]
+    /// Maximum time for the tasks to move, and again for the remaining ones to stop [default: 10m, or 0s with --force]
     #[arg(long, value_name = "TIME")]
     timeout: Option<String>,
     /// Do not wait for the node's tasks, and go on if it cannot hand its logs over
@@ -48,7 +48,7 @@ pub(crate) struct NodeRemoveArgs {
 pub(super) async fn run(client: &Client, args: &NodeRemoveArgs) -> anyhow::Result<()> {
     anyhow::ensure!(!args.wait.detach || args.nodes.len() == 1, "--detach takes one node");
     let force = args.force || args.discard_data;
-    let default_timeout = if force { "0s" } else { "5m" };
+    let default_timeout = if force { "0s" } else { "10m" };
     let timeout = Nanos(duration(args.timeout.as_deref().unwrap_or(default_timeout))?);
     let request = RemovalRequest { force, discard_data: args.discard_data, timeout, move_volumes: args.move_volumes };
     let mut failures = CollectedErrors::default();
@@ -77,13 +77,14 @@ async fn remove(client: &Client, node: &str, request: &RemovalRequest, args: &No
         confirm(args.yes, &format!("Node {name} is up, so --move-volumes could keep these volumes: {names}."))?;
     }
 
-    let started = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), request).await?;
+    let started: DrainStarted = client.post_json(&format!("/skep/v1/nodes/{}/remove", node.id), request).await?;
     bound.iter().for_each(|list| print_warning(format!("the files of these bind mounts leave the cluster: {list}")));
+    drain::print_effects(&started);
     if args.wait.detach {
         return print_prose(DETACHED);
     }
-    if request.move_volumes {
-        drain::wait_for_volumes(client, &node, &started).await?;
+    if !started.batch.is_empty() {
+        drain::wait(client, &node, &started).await?;
     }
     wait_until_removed(client, &node, request.timeout.duration() + DEMOTION_TIMEOUT).await?;
     if gives_up_volumes {

@@ -85,6 +85,7 @@ pub(crate) fn deploy(
         }
     }
     notes.warnings.extend(risks::early_route_moves(tables, &spec));
+    notes.warnings.extend(risks::simultaneous_restarts(tables, draft.tables(), &spec));
 
     if deployment.follows_compose {
         host_names::keep(draft, application.id)?;

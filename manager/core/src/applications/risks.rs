@@ -1,5 +1,6 @@
 //! Finds the service changes that can lose data or let someone in, and need a confirmation (ADR 82).
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use skep_model::application::ApplicationSpec;
@@ -81,6 +82,40 @@ pub(super) fn early_route_moves(before: &Tables, spec: &ApplicationSpec) -> Vec<
                     new.name
                 ));
             }
+        }
+    }
+    warnings
+}
+
+/// Returns a warning for each group of services that restart at the same time, and may be the members of one database:
+/// they have the same image, and each writes to volumes of its own.
+pub(super) fn simultaneous_restarts(before: &Tables, after: &Tables, spec: &ApplicationSpec) -> Vec<String> {
+    let mut by_image: BTreeMap<&str, Vec<&ServiceSpec>> = BTreeMap::new();
+    for name in spec.services.iter().map(|service| &service.spec.name) {
+        let Some((old, new)) = before.services.by_name(name).zip(after.services.by_name(name)) else { continue };
+        let restarts = !old.stopped && old.spec.task_template != new.spec.task_template;
+        let is_single = new.spec.mode == ServiceMode::Replicated { replicas: 1 };
+        if restarts && is_single && written_volumes(&new.spec).next().is_some() {
+            by_image.entry(&new.spec.task_template.container.image).or_default().push(&new.spec);
+        }
+    }
+
+    let mut warnings = Vec::new();
+    for services in by_image.into_values() {
+        // A service waits for those that it depends on, and members share no files.
+        let is_member = |service: &ServiceSpec| {
+            services.iter().filter(|other| other.name != service.name).all(|other| {
+                let shares_files = written_volumes(service).any(|own| written_volumes(other).any(|name| name == own));
+                !shares_files && service.depends_on.iter().all(|dependency| dependency.service != other.name)
+            })
+        };
+        let names = Vec::from_iter(services.iter().filter(|it| is_member(it)).map(|it| it.name.as_str()));
+        if names.len() > 1 {
+            warnings.push(format!(
+                "{} restart at the same time. If they are the members of one database, make them one service with \
+                 replicas, and set 'x-per-replica: true' on its volume: replicas restart one at a time",
+                names.join(", ")
+            ));
         }
     }
     warnings

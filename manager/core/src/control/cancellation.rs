@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use skep_model::adoption::AdoptionPhase;
-use skep_model::node::{Evacuation, NodeRemoval};
+use skep_model::node::NodeRemoval;
 use skep_model::operation::{OperationKind, short_id};
 use skep_model::units::describe_duration;
-use skep_model::{Node, Operation, OperationId, Timestamp};
+use skep_model::{Availability, Node, Operation, OperationId, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
 use crate::applications::{adoptions, backup_tests, rollout};
@@ -95,7 +95,12 @@ fn cancel(draft: &mut Draft<'_>, header: &Operation, cause: &str) -> Result<(), 
 /// Ends the drain or the removal of a node. The node keeps the availability that it has now.
 fn keep_node(draft: &mut Draft<'_>, id: OperationId) -> Result<(), ControlError> {
     for node in draft.base().nodes.find(Key::Leaving) {
-        let is_drain = matches!(node.evacuation, Some(Evacuation::InProgress { batch, .. }) if batch == id);
+        let is_drain = node.drain().is_some_and(|drain| drain.id == id);
+        if is_drain && node.is_moving_tasks() && node.spec.availability == Availability::Drain {
+            let name = node.display_name();
+            let message = format!("the tasks of {name} would stop at once: use 'skep node activate {name}' instead");
+            return Err(ControlError::new(ControlErrorKind::Conflict, message));
+        }
         let is_removal = matches!(&node.removal, Some(NodeRemoval::InProgress(request)) if operations::of_removal(node, request).id == id);
         if is_drain || is_removal {
             draft.put(Node { evacuation: None, removal: None, ..Node::clone(node) })?;

@@ -14,7 +14,6 @@ use skep_model::{
 use skep_tables::{Tables, Transaction};
 
 use super::catalog::{Catalog, derive_id, new_copy, older_copies, stored, target};
-use super::evacuation::{self, DrainMode};
 use super::group::only_copy;
 use super::mounts::{names, names_in_spec};
 use super::outcome::{all_backups, edit, end, is_volume_name};
@@ -51,11 +50,6 @@ pub enum VolumeCommand {
         copies: CopySelection,
         /// Whether to delete the copies instead.
         now: bool,
-    },
-    /// The outcome is the batch of the moves, which may stay empty.
-    Drain {
-        node: NodeId,
-        mode: DrainMode,
     },
     /// Only sent by a manager of cluster version 1.
     Cancel {
@@ -187,12 +181,6 @@ pub(crate) fn execute(
         }
         VolumeCommand::Cancel { .. } => {
             return Err(ControlError::invalid("upgrade this manager, and use 'skep operation cancel'"));
-        }
-        VolumeCommand::Drain { node, mode } => {
-            let node = evacuation::drain(tables, node, mode, id)?;
-            let outcome = evacuation::outcome(&node, id);
-            draft.put(node)?;
-            return Ok((draft.transaction(), outcome));
         }
         VolumeCommand::Move { volume, from, to, rate } => {
             let from = from.map_or_else(|| home(find(tables, &volume)?), Ok)?;

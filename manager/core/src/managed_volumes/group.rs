@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use skep_model::container::Mount;
 use skep_model::managed_volume::{CopyState, VolumeCopy, VolumeUser};
-use skep_model::node::Evacuation;
 use skep_model::volume_operation::Part;
 use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
 use skep_model::{Availability, CopyId, ManagedVolume, Node, NodeId, NodeRole, NodeState, Service, Task, TaskState};
@@ -164,10 +163,7 @@ impl Group {
         tables.csi_volumes.iter().for_each(|volume| view.set_volume(volume.clone()));
         let others = tables.tasks_of_node(node.id).filter(|task| !self.users.contains(&VolumeUser::of(task)));
         for task in others.filter(|task| task.is_runnable() && task.status.state >= TaskState::Assigned) {
-            let spec = task.spec.clone();
-            let ports = task.ports.clone();
-            let assigned = task.assigned.clone();
-            view.add_task(node.id, &TaskRequirements { service: task.service_id, spec, ports, assigned });
+            view.add_task(node.id, &TaskRequirements::of_task(task));
         }
         let replicas = self.users.iter().filter(|user| is_replica(&user.slot));
         for (service, slot) in replicas.filter_map(|user| Some((tables.services.by_name(&user.service)?, user.slot))) {
@@ -181,9 +177,7 @@ impl Group {
             if service.spec.mode.is_job() {
                 continue;
             }
-            let spec = service.spec.task_template.clone();
-            let ports = service.spec.host_ports().cloned().collect();
-            let requirements = TaskRequirements { service: service.id, spec, ports, assigned: Vec::new() };
+            let requirements = TaskRequirements::of_new_task(service);
             let wanted = skep_scheduler::Group { requirements, tasks: Vec::new(), avoided: BTreeSet::new() };
             check_node(&view, node.id, &wanted).map_err(|reason| format!("service {name}: {reason}"))?;
             view.add_task(node.id, &wanted.requirements);
@@ -192,7 +186,8 @@ impl Group {
     }
 
     /// Returns the best node for the group, other than `except`. A node with a copy of its volumes
-    /// comes first, because it has less to receive. Then comes the node with the fewest tasks.
+    /// comes first, because it has less to receive. Then the order is that of the scheduler: the fewest tasks of the
+    /// same application and image, and the fewest tasks.
     pub(super) fn best_node<'a>(&self, tables: &'a Tables, except: Option<NodeId>) -> Result<&'a Arc<Node>, String> {
         self.best_of(tables, tables.nodes.iter().filter(|node| Some(node.id) != except).collect())
     }
@@ -214,9 +209,14 @@ impl Group {
     fn best_of<'a>(&self, tables: &Tables, mut nodes: Vec<&'a Arc<Node>>) -> Result<&'a Arc<Node>, String> {
         let copies = || self.copies.keys().filter_map(|name| stored(tables, name)).flat_map(|volume| &volume.copies);
         let has = |node: &Node, state| copies().any(|copy| copy.node == node.id && copy.state == state);
+        let images = self.services(tables).filter_map(|service| TaskRequirements::of_new_task(service).app_image());
+        let images = BTreeSet::from_iter(images);
+        let has_same_image =
+            |task: &Task| TaskRequirements::of_task(task).app_image().is_some_and(|image| images.contains(&image));
         nodes.sort_by_cached_key(|node| {
-            let tasks = tables.tasks_of_node(node.id).filter(|task| task.is_runnable()).count();
-            (!has(node, CopyState::Standby), !has(node, CopyState::Incomplete), tasks, node.display_name())
+            let tasks = || tables.tasks_of_node(node.id).filter(|task| task.is_runnable());
+            let load = (tasks().filter(|task| has_same_image(task)).count(), tasks().count());
+            (!has(node, CopyState::Standby), !has(node, CopyState::Incomplete), load, node.display_name())
         });
         let mut refusals = Vec::new();
         for node in nodes {
@@ -242,7 +242,7 @@ pub(super) fn check_available(node: &Node) -> Result<(), String> {
         (NodeState::Down | NodeState::Unknown, _) => "it is down",
         (_, Availability::Drain) => "it is drained",
         (_, Availability::Pause) => "it is paused",
-        _ if matches!(node.evacuation, Some(Evacuation::InProgress { .. })) => "it is being drained",
+        _ if node.drain().is_some() => "it is being drained",
         (NodeState::Ready, Availability::Active) => return Ok(()),
     };
     Err(reason.to_owned())

@@ -67,7 +67,8 @@ pub(crate) fn problems(tables: &Tables, now: Timestamp) -> Vec<Problem> {
             problems.push(problem.about(ProblemSubject::BackupTarget, kind, format!("{what} has failed")));
         }
     }
-    for node in tables.nodes.iter().filter(|node| node.removal.is_none()) {
+    // If the node was drained all the same, the services that do not work have problems of their own.
+    for node in tables.nodes.iter().filter(|node| node.removal.is_none() && !node.is_drained()) {
         if let Some(Evacuation::Failed(reason)) = &node.evacuation {
             let name = node.display_name();
             let problem = Problem::new(reason)

@@ -435,11 +435,11 @@ impl Step<'_, '_> {
             }
             self.operation.users = users;
         } else if let Some(node) = self.operation.node.and_then(|id| self.tables.nodes.get(id))
-            && node.spec.availability == skep_model::Availability::Drain
+            && (node.spec.availability == skep_model::Availability::Drain || node.is_moving_tasks())
             && tasks_of(self.tables, &self.operation.users)
                 .any(|task| task.is_runnable() && task.status.state == skep_model::TaskState::Running)
         {
-            // Docker's clients drain a node without asking for a claim.
+            // A forced drain does not wait for the operations that lead to its node.
             return Err(ControlError::invalid(format!(
                 "node {} is drained, so the services could not start there",
                 node.display_name()

@@ -21,7 +21,7 @@ use std::time::Duration;
 use skep_model::backup::Backup;
 use skep_model::container::Mount;
 use skep_model::managed_volume::{CopyReport, CopyState};
-use skep_model::node::NodeVolume;
+use skep_model::node::{DrainOptions, NodeVolume};
 use skep_model::work::{Action as WorkAction, CopyOrder, Work, WorkError, WorkOutput, WorkResult};
 use skep_model::{CopyId, ManagedVolume, NodeDescription, NodeId, NodeState, ServiceMode, ServiceSpec, TaskState};
 use skep_tables::Action;
@@ -89,10 +89,21 @@ impl Lab {
         self.execute(Command::Volumes { command })
     }
 
+    /// Drains a node with the flags of `skep node drain`.
+    fn drain(&mut self, number: u128, flags: &str) -> Result<(), String> {
+        let (move_volumes, force) = (flags.contains("--move-volumes"), flags.contains("--force"));
+        let options = DrainOptions { move_volumes, force, ..DrainOptions::DEFAULT };
+        self.execute(Command::DrainNode { id: node(number), options })
+    }
+
     fn settle(&mut self) {
         for _ in 0..100 {
             self.world.settle();
             let before = self.world.tables.index;
+            let (drain, _) = crate::nodes::drain::plan(&self.world.tables, self.world.now);
+            if !drain.is_empty() {
+                self.world.write(drain.actions);
+            }
             let (mut removal, _) =
                 crate::nodes::node_removal::plan(&self.world.tables, &Default::default(), self.world.now);
             if let Some(node) = crate::nodes::node_removal::awaiting_log_handover(&self.world.tables, self.world.now)

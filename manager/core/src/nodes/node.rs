@@ -2,11 +2,12 @@
 
 use skep_model::backup::Location;
 use skep_model::cluster::{LostVolume, describe_volume};
-use skep_model::node::{LogHandover, NodeRemoval, RemovalRequest};
+use skep_model::node::{DrainOptions, LogHandover, NodeRemoval, RemovalRequest};
 use skep_model::{Availability, ClusterVersion, Node, NodeId, NodeRole, NodeSpec, NodeState, ObjectKey, Timestamp};
 use skep_tables::{Key, Tables, Transaction};
 
-use crate::managed_volumes::{Catalog, bind_mounts, choice, evacuation, target, trash};
+use crate::managed_volumes::{Catalog, bind_mounts, choice, derive_id, target, trash};
+use crate::nodes::drain;
 use crate::nodes::quorum::Quorum;
 use crate::outcome::{ControlError, ControlErrorKind, Outcome};
 
@@ -42,7 +43,7 @@ pub(crate) fn admit(
     Ok(Outcome::Created(id.to_string()))
 }
 
-/// Replaces the spec of a node. A change of its role or availability cancels its removal.
+/// Replaces the spec of a node. A change of its role or availability cancels its drain and its removal.
 pub(crate) fn update(
     tables: &Tables,
     quorum: &Quorum,
@@ -60,11 +61,16 @@ pub(crate) fn update(
     if before.spec.role == NodeRole::Worker && node.spec.role == NodeRole::Manager {
         check_promotion(tables, &node, tx.at)?;
     }
-    // A node stays active while its volumes move away, so activating it changes nothing in its spec.
+    // A node stays active while its volumes and tasks move away, so activating it changes nothing in its spec.
     let is_activated = node.spec == before.spec && node.spec.availability == Availability::Active;
     if is_activated || (before.spec.role, before.spec.availability) != (node.spec.role, node.spec.availability) {
         node.removal = None;
         node.evacuation = None;
+    }
+    // Docker's clients only know this way to drain a node. They cannot learn of a failure, so the drain is forced.
+    if node.is_drained() && !before.is_drained() && !drain::moves(tables, &node).is_empty() {
+        let new = derive_id(tables, format_args!("drain {id}"));
+        node = drain::begin(tables, &node, new, DrainOptions { force: true, ..DrainOptions::DEFAULT }, None, tx.at);
     }
     tx.update(node);
     Ok(Outcome::Done)
@@ -91,14 +97,14 @@ pub(crate) fn demote(tables: &Tables, quorum: &Quorum, node: &mut Node) -> Resul
     Ok(())
 }
 
-/// Drains a node, and stores the request for [`crate::nodes::node_removal`]. If `moves` is the ID for a batch
-/// of operations, the leader moves the volumes of the node first.
+/// Drains a node, and stores the request for [`crate::nodes::node_removal`]. `new` is the ID for the drain.
 pub(crate) fn start_removal(
     tables: &Tables,
     tx: &mut Transaction,
+    new: u128,
     id: NodeId,
     request: RemovalRequest,
-    moves: Option<u128>,
+    move_volumes: bool,
 ) -> Result<Outcome, ControlError> {
     let mut node = Node::clone(tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?);
     if id == request.requested_on {
@@ -117,14 +123,15 @@ pub(crate) fn start_removal(
     if !request.discards_data() {
         check_copies(tables, &node)?;
     }
-    if let Some(batch) = moves {
+    if move_volumes {
         check_bind_mounts(tables, &node, request.discards_data())?;
-        let node = evacuation::begin(tables, &node, batch, Some(request))?;
-        let outcome = evacuation::outcome(&node, batch);
-        tx.update(node);
-        return Ok(outcome);
+    } else {
+        check_volumes(tables, &node, request.discards_data())?;
     }
-    check_volumes(tables, &node, request.discards_data())?;
+    if move_volumes || !request.force {
+        let options = DrainOptions { move_volumes, force: request.force, timeout: request.timeout };
+        return drain::start(tables, tx, new, id, options, Some(request));
+    }
     node.evacuation = None;
     node.spec.availability = Availability::Drain;
     node.removal = Some(NodeRemoval::InProgress(request));

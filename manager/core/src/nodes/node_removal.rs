@@ -201,7 +201,10 @@ mod tests {
         /// Takes all steps that are due, and removes demoted managers from the Raft group.
         fn settle(&mut self) {
             loop {
-                let (mut transaction, _) = plan(&self.tables, &self.quorum(), self.now);
+                let (mut transaction, _) = crate::nodes::drain::plan(&self.tables, self.now);
+                if transaction.is_empty() {
+                    transaction = plan(&self.tables, &self.quorum(), self.now).0;
+                }
                 if let Some(node) = awaiting_log_handover(&self.tables, self.now).filter(|_| transaction.is_empty()) {
                     node::end_log_handover(&self.tables, &mut transaction, node.id, self.handover_error.clone());
                 }
@@ -282,7 +285,11 @@ mod tests {
             world.start_task(2);
             world.remove(2, force).unwrap();
             assert_eq!(world.node(2).spec.availability, Availability::Drain);
-            assert_eq!(plan(&world.tables, &world.quorum(), world.now).1.time(), Some(world.now.plus(TIMEOUT)));
+            let (_, wakeup) = match force {
+                true => plan(&world.tables, &world.quorum(), world.now),
+                false => crate::nodes::drain::plan(&world.tables, world.now),
+            };
+            assert_eq!(wakeup.time(), Some(world.now.plus(TIMEOUT)));
             world.now = world.now.plus(TIMEOUT);
             world.settle();
             assert_eq!(world.letters(), after);

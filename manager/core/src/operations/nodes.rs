@@ -1,12 +1,12 @@
 //! The headers of the operations on nodes, and on the cluster's CA.
 
-use skep_model::node::{Evacuation, NodeRemoval, RemovalRequest};
+use skep_model::node::{Drain, DrainPhase, Evacuation, NodeRemoval, RemovalRequest};
 use skep_model::operation::Claim::{Exclusive, Shared};
 use skep_model::operation::{OperationKind, OperationResult, OperationState, Resource, WaitReason};
 use skep_model::reboot::{NodeReboot, RebootPhase};
 use skep_model::units::Nanos;
 use skep_model::volume_operation::Phase;
-use skep_model::{Availability, Node, NodeRole, NodeState, Operation, OperationId, TaskState, Timestamp};
+use skep_model::{Availability, Node, NodeRole, Operation, OperationId, Timestamp};
 use skep_tables::{Key, Tables};
 
 use super::ids;
@@ -23,17 +23,9 @@ pub(super) fn declare(tables: &Tables) -> Vec<Operation> {
     );
 
     for node in tables.nodes.find(Key::Leaving) {
-        if let Some(Evacuation::InProgress { batch, removal }) = &node.evacuation {
-            all.push(of_drain(node, *batch, removal.is_some()));
-        }
+        all.extend(node.drain().map(|drain| of_drain(node, drain)));
         if let Some(NodeRemoval::InProgress(request)) = &node.removal {
             all.push(of_removal(node, request));
-        }
-    }
-    // The node has no record of the last part of a drain, so only its header knows of it.
-    for stored in tables.operations.find(Key::Changing).filter(|stored| stored.kind == OperationKind::Drain) {
-        if let Some(node) = claimed_node(tables, stored).filter(|node| is_stopping_tasks(tables, node)) {
-            all.push(Operation { progress: "stopping its tasks".to_owned(), ..of_drain(node, stored.id, false) });
         }
     }
     all.extend(
@@ -57,15 +49,6 @@ fn claimed_node<'a>(tables: &'a Tables, header: &Operation) -> Option<&'a Node> 
         Resource::Node(id) => tables.nodes.get(*id).map(AsRef::as_ref),
         _ => None,
     })
-}
-
-/// Returns whether a node is drained, but still runs tasks. A removal waits for those itself.
-fn is_stopping_tasks(tables: &Tables, node: &Node) -> bool {
-    let is_drained =
-        node.spec.availability == Availability::Drain && node.evacuation.is_none() && node.removal.is_none();
-    is_drained
-        && node.status.state == NodeState::Ready
-        && tables.tasks_of_node(node.id).any(|task| task.status.state == TaskState::Running)
 }
 
 fn reboots(tables: &Tables) -> impl Iterator<Item = (&Node, &NodeReboot)> {
@@ -96,13 +79,15 @@ pub(crate) fn of_reboot(tables: &Tables, node: &Node, reboot: &NodeReboot) -> Op
     header
 }
 
-fn of_drain(node: &Node, id: OperationId, leads_to_removal: bool) -> Operation {
-    let mut header =
-        Operation::new(id, OperationKind::Drain, format!("drain of {}", node.display_name()), Timestamp::NEVER);
-    "moving its volumes".clone_into(&mut header.progress);
+fn of_drain(node: &Node, drain: &Drain) -> Operation {
+    let title = format!("drain of {}", node.display_name());
+    let mut header = Operation::new(drain.id, OperationKind::Drain, title, Timestamp::NEVER);
+    drain.phase.describe().clone_into(&mut header.progress);
+    // A volume that is on its way to the node would be left behind, which only a forced drain accepts.
+    let leaves_volumes = drain.options.force && drain.phase != DrainPhase::MovingVolumes;
     header.claims.insert(Resource::Node(node.id), Shared);
-    header.claims.insert(Resource::Destination(node.id), Exclusive);
-    header.claims.extend(leads_to_removal.then_some((Resource::Quorum, Shared)));
+    header.claims.insert(Resource::Destination(node.id), if leaves_volumes { Shared } else { Exclusive });
+    header.claims.extend(drain.removal.as_ref().map(|_| (Resource::Quorum, Shared)));
     header
 }
 

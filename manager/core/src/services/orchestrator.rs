@@ -44,6 +44,7 @@ use crate::plan::wakeup::NextWakeup;
 pub use planner::Planner;
 pub(crate) use planner::describe_rollback;
 pub(crate) use reaper::CRASHES_MAX;
+pub(crate) use update_config::overlaps_on_reboot;
 pub(crate) use updater::{resume_rollback, roll_back, start_update};
 
 /// Generates the ids of new tasks. Tests use a fixed sequence to make runs repeatable.
@@ -112,8 +113,7 @@ impl<'a> ClusterSnapshot<'a> {
 
     /// Returns whether the node's tasks must be replaced: the node is lost, drained or removed.
     pub(crate) fn must_evict_tasks(&self, node: NodeId) -> bool {
-        self.is_lost(node)
-            || self.tables.nodes.get(node).is_some_and(|node| node.spec.availability == Availability::Drain)
+        self.is_lost(node) || self.tables.nodes.get(node).is_some_and(|node| node.is_drained())
     }
 
     /// Returns whether `slot` belongs to a global service and its node is paused. Rolling updates

@@ -419,6 +419,8 @@ fn task_object(tables: &Tables, task: &Task, networks: &BTreeSet<NetworkId>) -> 
         private_hostname,
         own_targets: own_targets(tables, task),
         readiness,
+        is_replaced: !task.desired_state.is_wanted()
+            && tables.nodes.get(node).is_none_or(|node| node.is_down_for(task.id)),
     };
     (!object.addresses.is_empty()).then_some(object)
 }

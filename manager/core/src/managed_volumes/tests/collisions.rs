@@ -4,7 +4,7 @@ use skep_model::backup::Location;
 use skep_model::reboot::{BootId, RebootOptions};
 
 use super::*;
-use crate::managed_volumes::{DrainMode, RestoreScope};
+use crate::managed_volumes::RestoreScope;
 use crate::nodes::reboots::{self, RebootCommand};
 use crate::operations;
 
@@ -98,9 +98,8 @@ fn restore_ends_a_move_and_a_queued_move_lets_a_restore_finish() {
 fn restore_stops_no_service_for_a_node_that_was_drained_meanwhile() {
     let mut lab = backed_up();
     lab.run(VolumeCommand::Restore { scope: RestoreScope::All, node: Some(node(3)) }).unwrap();
-    let drain = |mode| VolumeCommand::Drain { node: node(3), mode };
-    assert!(lab.run(drain(DrainMode::Refuse)).unwrap_err().contains("during the restore"));
-    lab.run(drain(DrainMode::Leave)).unwrap();
+    assert!(lab.drain(3, "").unwrap_err().contains("during the restore"));
+    lab.drain(3, "--force").unwrap();
     lab.is_slow = false;
     lab.pass(5);
     lab.check(&[2], "n2:Current", "node n3 is drained");

@@ -7,7 +7,6 @@ use skep_model::project::{Project, ProjectDirectory};
 use skep_model::user::Principal;
 use skep_model::work::CopyOrigin;
 
-use super::super::DrainMode;
 use super::super::catalog::stored;
 use super::*;
 use crate::applications::{Deployment, Notes, ServiceRequest, dry_run};
@@ -103,10 +102,6 @@ impl Lab {
         service.spec.task_template.container.mounts.iter().map(describe).collect()
     }
 
-    fn drain(&mut self, number: u128, mode: DrainMode) -> Result<(), String> {
-        self.run(VolumeCommand::Drain { node: node(number), mode })
-    }
-
     pub(super) fn remove_application(&mut self, name: &str) {
         self.execute(Command::RemoveApplication { name: name.into(), volumes: Default::default() }).unwrap();
         self.pass(20);
@@ -119,9 +114,9 @@ fn directory_on_a_node_is_the_first_copy_and_moves_like_any_volume() {
     assert_eq!(lab.deploy(with_data("shop", Some(2))), Ok(vec![CopyOrigin::Directory("/p/data".into(), Some((4, 1)))]));
     assert_eq!((lab.slots(), lab.notes(&with_data("shop", Some(2))).files), (vec![2], Vec::new()));
     assert_eq!(lab.world.tables.applications.by_name("shop").unwrap().trust, Trust::Confined);
-    assert!(lab.drain(2, DrainMode::Refuse).unwrap_err().contains("shop_dir.data (of shop_db)"));
+    assert!(lab.drain(2, "").unwrap_err().contains("shop_dir.data (of shop_db)"));
 
-    lab.drain(2, DrainMode::Move).unwrap();
+    lab.drain(2, "--move-volumes").unwrap();
     lab.pass(20);
     let tables = &lab.world.tables;
     let left: Vec<_> = tables
@@ -214,10 +209,10 @@ fn other_bind_mount_stays_on_its_node() {
         lab.deploy(shop.clone()).unwrap();
         let home = lab.slots();
         lab.deploy(Deployment { host_node: Some(node(2)), ..shop }).unwrap();
-        for mode in [DrainMode::Refuse, DrainMode::Move] {
+        for mode in ["", "--move-volumes"] {
             assert!(lab.drain(home[0], mode).unwrap_err().contains("/srv/db (of shop_db)"));
         }
-        lab.drain(home[0], DrainMode::Leave).unwrap();
+        lab.drain(home[0], "--force").unwrap();
         lab.pass(60);
         assert!(
             lab.slots().is_empty() && lab.messages().contains("the bind mount /srv/db is on"),
@@ -304,4 +299,58 @@ fn renamed_volume_keeps_its_backups_when_the_target_is_read_again() {
     lab.run(VolumeCommand::SetTarget { location, key: Default::default() }).unwrap();
     assert_eq!(stored(&lab.world.tables, "rows").unwrap().backups[0].volume, "rows");
     assert!(stored(&lab.world.tables, "data").is_none());
+}
+
+/// Returns three members of a database. They are separate services, each with a volume of its own.
+fn members(change: impl Fn(&mut ServiceSpec)) -> Deployment {
+    let mut services =
+        [1, 2, 3].map(|number| service(&format!("shop_db{number}"), &[&format!("shop_d{number}:/data")]));
+    services.iter_mut().for_each(change);
+    deployment("shop", None, &[], &services)
+}
+
+#[test]
+fn members_of_a_database_get_a_node_each_also_in_a_drain() {
+    let mut lab = Lab::new();
+    let mut busy = ServiceSpec { name: "busy".into(), ..replicated(3) };
+    let task = Arc::make_mut(&mut busy.task_template);
+    task.container.image = "other".into();
+    task.placement.constraints.push("node.hostname!=n2".into());
+    task.placement.constraints.push("node.hostname!=n3".into());
+    lab.execute(Command::CreateService { application: None, spec: busy.clone() }).unwrap();
+    lab.deploy(members(|_| {})).unwrap();
+    let homes = |lab: &Lab| {
+        let mut homes = [1, 2, 3].map(|number| lab.copies(&format!("shop_d{number}")));
+        homes.sort();
+        homes.join(" ")
+    };
+    assert_eq!(homes(&lab), "n1:Current n2:Current n3:Current");
+
+    // The only node without a member has the most tasks.
+    lab.world.write(vec![Action::Create(skep_model::node::testing::node(4).into())]);
+    lab.world.node(4, |node| node.status.addr = "10.0.0.4".into());
+    busy.name = "busy2".into();
+    Arc::make_mut(&mut busy.task_template).placement.constraints = vec!["node.hostname==n4".into()];
+    lab.execute(Command::CreateService { application: None, spec: busy }).unwrap();
+    lab.drain(2, "--move-volumes").unwrap();
+    lab.pass(20);
+    assert_eq!(homes(&lab), "n1:Current n3:Current n4:Current");
+}
+
+#[test]
+fn edit_that_restarts_all_members_of_a_database_gets_a_warning() {
+    let mut lab = Lab::new();
+    assert_eq!(lab.notes(&members(|_| {})).warnings, [""; 0]);
+    lab.deploy(members(|_| {})).unwrap();
+    let edit = |spec: &mut ServiceSpec| Arc::make_mut(&mut spec.task_template).container.env.push("A=1".into());
+
+    let warning = lab.notes(&members(edit)).warnings.concat();
+    assert!(warning.starts_with("shop_db1, shop_db2, shop_db3 restart at the same time"), "{warning}");
+    assert!(warning.contains("x-per-replica"), "{warning}");
+    let only_first = members(|spec| {
+        if spec.name == "shop_db1" {
+            edit(spec);
+        }
+    });
+    assert_eq!(lab.notes(&only_first).warnings, [""; 0]);
 }

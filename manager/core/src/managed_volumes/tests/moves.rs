@@ -6,7 +6,7 @@ use skep_model::user::Principal;
 use skep_model::volume_operation::Phase;
 use skep_model::volume_policy::{LEASE_WAIT, StandbyPolicy, VolumePolicy};
 
-use super::super::{CopySelection, DrainMode};
+use super::super::CopySelection;
 use super::*;
 use crate::control::{Command, RequestId, change};
 use crate::nodes::quorum::Quorum;
@@ -106,14 +106,13 @@ fn activating_a_node_cancels_the_removal_that_waits_for_its_volumes() {
 fn drain_lists_the_volumes_in_its_way_and_moves_them() {
     let mut lab = Lab::with(spec("db", 1, None));
     let availability = |lab: &Lab| lab.world.tables.nodes.get(node(2)).unwrap().spec.availability;
-    let drain = |mode| VolumeCommand::Drain { node: node(2), mode };
-    assert!(lab.run(drain(DrainMode::Refuse)).unwrap_err().contains("data (of db)"));
+    assert!(lab.drain(2, "").unwrap_err().contains("data (of db)"));
     lab.error = |_, _| Some(WorkError { message: "disk full".into(), is_temporary: false });
-    lab.run(drain(DrainMode::Move)).unwrap();
+    lab.drain(2, "--move-volumes").unwrap();
     lab.check(&[2], "n2:Current", "node n2 was not drained: node n1: disk full");
     assert_eq!(availability(&lab), Availability::Active);
     lab.error = |_, _| None;
-    lab.run(drain(DrainMode::Move)).unwrap();
+    lab.drain(2, "--move-volumes").unwrap();
     lab.pass(5);
     assert_eq!(
         (lab.slots(), lab.copies("data"), availability(&lab)),

@@ -6,7 +6,7 @@ use skep_model::problem::ProblemSubject;
 use skep_model::units::Nanos;
 use skep_model::volume_policy::{StandbyPolicy, VolumePolicy};
 
-use super::super::{CopySelection, DrainMode, RestoreScope};
+use super::super::{CopySelection, RestoreScope};
 use super::backups::with_backups;
 use super::*;
 
@@ -107,7 +107,7 @@ fn remedies_for_a_dead_node_work() {
         let mut lab = situation();
         lab.set_state(2, NodeState::Down);
         lab.pass(60);
-        let refusal = lab.run(VolumeCommand::Drain { node: node(2), mode: DrainMode::Refuse }).unwrap_err();
+        let refusal = lab.drain(2, "").unwrap_err();
         assert!(!refusal.contains("--move-volumes"), "{refusal}");
         let text = advice(&mut lab);
         lab.follow(&text);

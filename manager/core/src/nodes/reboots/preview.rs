@@ -13,7 +13,7 @@ use crate::managed_volumes::{bind_mounts, evacuation, mounts};
 use crate::nodes::quorum::Quorum;
 use crate::outcome::ControlError;
 use crate::routes::{self, dns, floating_ip};
-use crate::services::orchestrator::rebalance;
+use crate::services::orchestrator::{overlaps_on_reboot, rebalance};
 
 /// The effects of a series of reboots, if the tasks stay where they are until then.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,7 +84,9 @@ fn service_effects(tables: &Tables, node: &Node, options: &RebootOptions) -> Vec
         effects.insert(match (own_move, volume, home) {
             _ if service.spec.mode.is_job() => format!("{name} is interrupted, if it still runs by then"),
             _ if others.iter().any(|task| task.is_ready()) => continue,
-            (Some(own), ..) if own.interrupts => format!("{name} is away while it restarts on another node"),
+            (Some(own), ..) if own.interrupts && !overlaps_on_reboot(service) => {
+                format!("{name} is away while it restarts on another node")
+            }
             _ if !others.is_empty() && tasks.iter().any(|task| task.is_ready()) => {
                 format!("{name} pauses until one of its standbys takes over")
             }

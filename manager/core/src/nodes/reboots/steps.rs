@@ -8,7 +8,6 @@ use skep_model::certificate::HookState;
 use skep_model::condition::ConditionKind;
 use skep_model::dns::DnsControl;
 use skep_model::reboot::{NodeReboot, PREVIOUS, RebootPhase};
-use skep_model::service::UpdateObstacle;
 use skep_model::units::describe_duration;
 use skep_model::volume_operation::Phase;
 use skep_model::{Node, NodeState, OperationId, Service, Task, TaskState, Timestamp, VolumeOperation};
@@ -146,9 +145,8 @@ impl Step<'_> {
 
     fn empty_node(&self, tx: &mut Transaction) -> Progress {
         // The old tasks still work. A reboot would stop them without a replacement.
-        if let Some(service) = self.failed_move() {
-            let name = &service.spec.name;
-            return Progress::Failed(format!("the tasks of {name} fail on the other nodes: see 'skep logs {name}'"));
+        if let Some(reason) = rebalance::failed_move(self.tables.services.iter(), self.reboot.since) {
+            return Progress::Failed(reason);
         }
         let next = if self.reboot.options.command.is_empty() { RebootPhase::Confirming } else { RebootPhase::Running };
         after(self.move_tasks(tx).or_else(|| self.remaining_visitors()), next)
@@ -260,24 +258,8 @@ impl Step<'_> {
         }
     }
 
-    /// Returns a service whose tasks this phase could not move.
-    fn failed_move(&self) -> Option<&Service> {
-        self.tables.services.iter().map(AsRef::as_ref).find(|service| {
-            let update = service.update_status.as_ref();
-            update.is_some_and(|status| {
-                status.obstacle == Some(UpdateObstacle::FailedMoves) && status.started_at >= self.reboot.since
-            })
-        })
-    }
-
     /// Replaces the tasks that can run on other nodes. Returns what that waits for.
     fn move_tasks(&self, tx: &mut Transaction) -> Option<String> {
-        let service_of = |id| self.tables.services.get(id);
-        let is_updating = |id| {
-            service_of(id)
-                .and_then(|service| service.update_status.as_ref())
-                .is_some_and(|status| status.state.is_in_progress())
-        };
         let mut moves = rebalance::moves_off(self.tables, self.node);
         // The tasks of a broken service would fail elsewhere, too.
         moves.retain(|planned| !self.reboot.broken.contains(&planned.task.service_id));
@@ -291,8 +273,7 @@ impl Step<'_> {
                 .services
                 .iter()
                 .any(|service| rebalance::is_moving(service) && !self.reboot.broken.contains(&service.id));
-        moves.retain(|planned| !is_updating(planned.task.service_id));
-        rebalance::write(self.tables, tx, moves);
+        rebalance::write_possible(self.tables, tx, moves);
         is_busy.then(|| "replacing its tasks on other nodes".to_owned())
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_model::container::MountKind;
 use skep_model::node::NodeStatus;
-use skep_model::{Node, NodeState, Service, ServiceId, Task, TaskId, TaskState, Timestamp};
+use skep_model::{Availability, CsiVolume, Node, NodeState, Service, ServiceId, Task, TaskId, TaskState, Timestamp};
 use skep_tables::{Tables, Transaction};
 
 use super::Planner;
@@ -50,6 +50,32 @@ pub(crate) fn after_loss(before: &Tables, node: &Node, now: Timestamp) -> Tables
     tables.apply_to_copy(transaction).expect("the node is from these tables");
     let services = before.tasks_of_node(node.id).filter(|task| task.is_runnable()).map(|task| task.service_id);
     settle(&tables, &services.collect(), now).0
+}
+
+/// Returns the state that the orchestrator would reach if all tasks of a node had to leave it.
+pub(crate) fn after_drain(before: &Tables, node: &Node, now: Timestamp) -> Tables {
+    let tasks = before.tasks_of_node(node.id).filter(|task| task.is_runnable());
+    let services = BTreeSet::from_iter(tasks.map(|task| task.service_id));
+    let mut tables = before.clone();
+    let mut drained = Node { evacuation: None, ..node.clone() };
+    drained.spec.availability = Availability::Drain;
+    let mut transaction = Transaction::new(now);
+    transaction.update(drained);
+    tables.apply_to_copy(transaction).expect("the node is from these tables");
+    let mut tables = settle(&tables, &services, now).0;
+
+    // The drivers detach the node's cluster volumes, so that other nodes can mount them.
+    let mut transaction = Transaction::new(now);
+    for volume in tables.csi_volumes.iter().filter(|volume| volume.status_on(node.id).is_some()) {
+        let mut volume = CsiVolume::clone(volume);
+        volume.publish_status.retain(|status| status.node != node.id);
+        transaction.update(volume);
+    }
+    if transaction.is_empty() {
+        return tables;
+    }
+    tables.apply_to_copy(transaction).expect("the volumes are from these tables");
+    settle(&tables, &services, now).0
 }
 
 /// Runs the orchestrator on a copy of the state. Also returns whether it has come to an end.

@@ -190,6 +190,7 @@ fn unavailability_reason(node: &Node, now: Timestamp, wakeup: &mut NextWakeup) -
         (NodeState::Unknown, _) => Some("has not connected to a manager yet".to_owned()),
         (NodeState::Ready, Availability::Drain) => Some("is drained".to_owned()),
         (NodeState::Ready, Availability::Pause) => Some("is paused".to_owned()),
+        (NodeState::Ready, Availability::Active) if node.is_moving_tasks() => Some("is being drained".to_owned()),
         (NodeState::Ready, Availability::Active) => node.is_rebooting().then(|| "is about to reboot".to_owned()),
     }
 }

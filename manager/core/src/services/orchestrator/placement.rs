@@ -133,7 +133,7 @@ pub(super) fn place(
             if let Ok(place) = &decision
                 && let Err(reason) = addressing::attach(cluster, change, addresses)
             {
-                view.remove_task(place.node, &requirements(&change.task));
+                view.remove_task(place.node, &TaskRequirements::of_task(&change.task));
                 decision = Err(reason);
             }
             decision.iter().for_each(|place| volumes.record_placement(&change.task, place.node));
@@ -257,7 +257,7 @@ fn place_elsewhere(
 /// Returns a `Group`, the scheduler's input for tasks that have the same requirements. The group
 /// has the requirements of `task`, but contains no tasks yet.
 pub(super) fn group_of(task: &Task) -> Group {
-    Group { requirements: requirements(task), tasks: Vec::new(), avoided: BTreeSet::new() }
+    Group { requirements: TaskRequirements::of_task(task), tasks: Vec::new(), avoided: BTreeSet::new() }
 }
 
 /// Assigns generic resources, such as GPUs, to the newly placed tasks whose spec reserves them.
@@ -328,15 +328,6 @@ fn write_decision(cluster: &ClusterSnapshot<'_>, change: &mut TaskChange, decisi
 fn may_still_use(cluster: &ClusterSnapshot<'_>, node: NodeId, attached: &VolumeAttachment) -> bool {
     let volume = cluster.tables.csi_volumes.get(attached.id);
     !cluster.is_lost(node) || volume.is_some_and(|volume| volume.status_on(node).is_some())
-}
-
-pub(super) fn requirements(task: &Task) -> TaskRequirements {
-    TaskRequirements {
-        service: task.service_id,
-        spec: task.spec.clone(),
-        ports: task.ports.clone(),
-        assigned: task.assigned.clone(),
-    }
 }
 
 /// Adds the cluster volumes to `view`, and marks the nodes on which services keep failing. Returns the marks.

@@ -265,7 +265,8 @@ pub(crate) fn waits_for_old_task(task: &Task, slot: &[&Task]) -> bool {
     task.desired_state == TaskState::Ready && slot.iter().any(is_stopping)
 }
 
-fn is_paused(service: &Service) -> bool {
+/// Returns whether an update or a rollback of the service has stopped after failures.
+pub(crate) fn is_paused(service: &Service) -> bool {
     service.update_status.as_ref().is_some_and(|update| update.state.is_paused())
 }
 

@@ -1,7 +1,7 @@
-//! Chooses the tasks to move when some nodes have more than their share, for example after a node has joined.
+//! Chooses the tasks to move when a node is emptied, or when some nodes have more than their share.
 //!
-//! The rolling update of each service replaces them, and the scheduler chooses their new nodes. A task
-//! is only chosen if that improves the spread of its service, or else the number of tasks per node.
+//! The rolling update of each service replaces them, and the scheduler chooses their new nodes. Rebalancing
+//! only chooses a task if that improves the spread of its service, or else the number of tasks per node.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::container::MountKind;
-use skep_model::service::{UpdateOrder, UpdateState};
+use skep_model::service::{UpdateObstacle, UpdateOrder, UpdateState, UpdateStatus};
 use skep_model::task::RestartCondition;
 use skep_model::{Availability, Node, NodeId, Service, ServiceId, ServiceMode, Task, TaskId, TaskState, Timestamp};
-use skep_scheduler::{ClusterView, Group, place};
+use skep_scheduler::{ClusterView, Group, TaskRequirements, place};
 use skep_tables::{Key, Tables, Transaction};
 
-use super::placement::{group_of, requirements};
+use super::placement::group_of;
 use super::service_plan::is_dirty;
-use super::{update_config, updater};
+use super::updater;
 use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::{ControlError, Outcome};
 use crate::plan::entry_limits::ACTIONS_PER_ENTRY_MAX;
@@ -84,12 +84,32 @@ pub(crate) fn moves_off(tables: &Tables, node: &Node) -> Vec<Move> {
         };
         let group = Group { tasks: vec![task.id], ..group_of(task) };
         if let Some((_, to)) = place(&mut view, std::slice::from_ref(&group)).placements.pop() {
-            let starts_first = update_config::overlaps_on_reboot(service) && !task.spec.exclusive;
-            let interrupts = !starts_first && (task.spec.exclusive || is_interrupted_by_a_move(service));
+            let interrupts = task.spec.exclusive || is_interrupted_by_a_move(service);
             moves.push(Move { task: task.clone(), from: node.id, to, interrupts });
         }
     }
     moves
+}
+
+/// Starts the moves of the services that no other update is changing.
+pub(crate) fn write_possible(tables: &Tables, tx: &mut Transaction, mut moves: Vec<Move>) {
+    moves.retain(|planned| {
+        let update = tables.services.get(planned.task.service_id).and_then(|service| service.update_status.as_ref());
+        update.is_none_or(|status| !status.state.is_in_progress())
+    });
+    write(tables, tx, moves);
+}
+
+/// Describes a move of one of `services` that has begun after `since`, and has stopped because its new tasks failed.
+pub(crate) fn failed_move<'a>(
+    mut services: impl Iterator<Item = &'a Arc<Service>>,
+    since: Timestamp,
+) -> Option<String> {
+    let has_failed =
+        |status: &UpdateStatus| status.obstacle == Some(UpdateObstacle::FailedMoves) && status.started_at >= since;
+    let service = services.find(|service| service.update_status.as_ref().is_some_and(has_failed))?;
+    let name = &service.spec.name;
+    Some(format!("the tasks of {name} fail on the other nodes: see 'skep logs {name}'"))
 }
 
 /// Returns whether a task can be replaced on another node without leaving data or another service behind.
@@ -109,7 +129,7 @@ fn current_view(tables: &Tables) -> ClusterView {
     let mut view = ClusterView::default();
     tables.nodes.iter().for_each(|node| view.set_node(node.clone()));
     for task in tables.tasks.iter().filter(|task| task.is_runnable() && task.status.state >= TaskState::Assigned) {
-        task.node_id.into_iter().for_each(|node| view.add_task(node, &requirements(task)));
+        task.node_id.into_iter().for_each(|node| view.add_task(node, &TaskRequirements::of_task(task)));
     }
     view
 }
@@ -118,12 +138,12 @@ pub(crate) fn is_moving(service: &Service) -> bool {
     !service.moving.is_empty() && service.update_status.as_ref().is_some_and(|status| status.state.is_in_progress())
 }
 
-/// Returns a note for users if rebalancing is moving the tasks of any of `services`.
+/// Returns a note for users if the tasks of any of `services` are being moved.
 pub fn describe<'a>(services: impl Iterator<Item = &'a Arc<Service>>) -> Option<String> {
     let names = skep_model::list::shortened(
         services.filter(|service| is_moving(service)).map(|service| service.spec.name.clone()),
     );
-    (!names.is_empty()).then(|| format!("rebalancing is moving tasks of {} to other nodes", names.join(", ")))
+    (!names.is_empty()).then(|| format!("tasks of {} are moving to other nodes", names.join(", ")))
 }
 
 /// Starts the updates that make the moves.
@@ -134,7 +154,7 @@ pub(crate) fn write(tables: &Tables, tx: &mut Transaction, moves: Vec<Move>) {
     }
     for (id, moving) in by_service {
         let Some(mut service) = tables.services.get(id).map(|service| Service::clone(service)) else { continue };
-        updater::start(&mut service, tx.at, UpdateState::Updating, "rebalancing");
+        updater::start(&mut service, tx.at, UpdateState::Updating, "moving tasks to other nodes");
         tx.update(Service { moving, ..service });
     }
 }
@@ -203,7 +223,7 @@ impl Forecast {
             return false;
         }
         let group = Group { tasks: vec![task.id], ..group_of(task) };
-        self.view.remove_task(from, &requirements(task));
+        self.view.remove_task(from, &TaskRequirements::of_task(task));
         let (replicas, load) = self.view.task_counts(from, service.id);
         if let Some((_, to)) = place(&mut self.view, std::slice::from_ref(&group)).placements.pop() {
             let (new_replicas, new_load) = self.view.task_counts(to, service.id);
@@ -215,7 +235,7 @@ impl Forecast {
             }
             self.view.remove_task(to, &group.requirements);
         }
-        self.view.add_task(from, &requirements(task));
+        self.view.add_task(from, &TaskRequirements::of_task(task));
         false
     }
 }

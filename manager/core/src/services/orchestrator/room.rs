@@ -9,7 +9,6 @@ use skep_model::{NodeId, Service, ServiceId, Task, TaskState};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, check_node};
 
 use super::ClusterSnapshot;
-use super::placement::requirements;
 use crate::managed_volumes::mounts::uses_local_volumes;
 
 /// A forecast of the free CPU, memory and host ports of each node after its stopping tasks have
@@ -43,10 +42,11 @@ impl<'a> Room<'a> {
         let Some(node) = old.node_id.filter(|&node| !self.cluster.is_lost(node)) else { return true };
         self.is_used = true;
         self.load(node);
-        self.view.remove_task(node, &requirements(old));
-        let is_claimed = self.claim(node, new_task_of(service)) || self.claim_with_volumes_of(service, old);
+        self.view.remove_task(node, &TaskRequirements::of_task(old));
+        let is_claimed =
+            self.claim(node, TaskRequirements::of_new_task(service)) || self.claim_with_volumes_of(service, old);
         if !is_claimed {
-            self.view.add_task(node, &requirements(old));
+            self.view.add_task(node, &TaskRequirements::of_task(old));
         }
         is_claimed
     }
@@ -62,7 +62,7 @@ impl<'a> Room<'a> {
         let is_held = |mount: &Mount| {
             mount.kind == MountKind::Cluster && held().any(|volume| volume.matches_source(&mount.source))
         };
-        let mut new = new_task_of(service);
+        let mut new = TaskRequirements::of_new_task(service);
         Arc::make_mut(&mut new.spec).container.mounts.retain(|mount| !is_held(mount));
         let mut reachable =
             cluster.tables.nodes.iter().filter(|node| held().all(|volume| volume.is_accessible_from(node)));
@@ -92,7 +92,7 @@ impl<'a> Room<'a> {
         let mut with_former_tasks = BTreeSet::new();
         for task in cluster.tables.tasks_of_node(id) {
             if stays(task) {
-                self.view.add_task(id, &requirements(task));
+                self.view.add_task(id, &TaskRequirements::of_task(task));
             } else {
                 with_former_tasks.insert(task.service_id);
             }
@@ -104,19 +104,9 @@ impl<'a> Room<'a> {
         {
             let vacated = self.vacated.entry(service.id).or_insert_with(|| vacated_slots(cluster, service.id));
             for _ in 0..vacated.iter().filter(|&&node| node == id).count() {
-                self.claim(id, new_task_of(service));
+                self.claim(id, TaskRequirements::of_new_task(service));
             }
         }
-    }
-}
-
-fn new_task_of(service: &Service) -> TaskRequirements {
-    let spec = &service.spec;
-    TaskRequirements {
-        service: service.id,
-        spec: spec.task_template.clone(),
-        ports: spec.host_ports().cloned().collect(),
-        assigned: Vec::new(),
     }
 }
 

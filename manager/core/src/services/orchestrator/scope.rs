@@ -87,7 +87,8 @@ impl Scope {
     pub(super) fn add_change(&mut self, tables: &Tables, change: &Change, now: Timestamp) {
         match (&change.before, &change.after) {
             (Some(Object::Node(before)), Some(Object::Node(after))) if !affects_tasks(before, after) => {
-                let is_relevant = before.description.copies != after.description.copies || after.evacuation.is_some();
+                let is_relevant =
+                    before.description.copies != after.description.copies || before.evacuation != after.evacuation;
                 if is_relevant || before.raft != after.raft || before.takes_standby_copies != after.takes_standby_copies
                 {
                     self.events.insert(Event::Volumes);
@@ -233,7 +234,7 @@ fn affects_tasks(before: &Node, after: &Node) -> bool {
             &it.csi,
             &it.volumes,
             it.is_shutting_down,
-            node.is_rebooting(),
+            [node.is_rebooting(), node.is_moving_tasks(), node.is_drained()],
             node.role(),
         )
     });

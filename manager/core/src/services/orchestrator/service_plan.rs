@@ -136,7 +136,7 @@ impl ServicePlan {
             let Some(node_id) = change.task.node_id else { continue };
             // A broken node can still stop its tasks. The primary of a database has to end before a replica takes over.
             if let Some(node) = cluster.tables.nodes.get(node_id).filter(|node| node.restrictions.is_out_of_service) {
-                if node.is_down_for(change.task.id) || node.spec.availability == skep_model::Availability::Drain {
+                if node.is_down_for(change.task.id) || node.is_drained() {
                     change.advance_desired_state(TaskState::Shutdown);
                 }
                 continue;
@@ -280,7 +280,7 @@ impl ServicePlan {
         let files_node = crate::managed_volumes::bind_mounts::files_node(cluster.tables, &task);
         let live = self.live_slots();
         let fits = move |node: &Node| {
-            let takes_tasks = !cluster.must_evict_tasks(node.id) && !cluster.is_paused(Slot::Node(node.id));
+            let takes_tasks = !cluster.is_lost(node.id) && node.spec.availability == skep_model::Availability::Active;
             (takes_tasks || live.contains(&Slot::Node(node.id)))
                 && files_node.is_none_or(|id| id == node.id)
                 && !crate::queries::platforms::avoids(cluster.tables, &task, node)

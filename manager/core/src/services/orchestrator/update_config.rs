@@ -34,8 +34,9 @@ pub(super) fn effective(cluster: &ClusterSnapshot<'_>, service: &Service, rollin
 
 /// Returns whether a reboot starts the replacement of a task before it stops the task. Stop-first is Docker's default,
 /// so it says nothing about a plain service. In an application, the user or a writable mount has asked for it.
-pub(super) fn overlaps_on_reboot(service: &Service) -> bool {
+pub(crate) fn overlaps_on_reboot(service: &Service) -> bool {
     let is_chosen = service.spec.update_config.as_ref().is_some_and(|config| config.order == UpdateOrder::StartFirst);
     let mut mounts = service.spec.task_template.container.mounts.iter();
-    is_chosen || service.owner == Owner::Cluster && !mounts.any(Mount::binds_data)
+    let may_overlap = is_chosen || service.owner == Owner::Cluster && !mounts.any(Mount::binds_data);
+    may_overlap && !service.spec.task_template.exclusive
 }

@@ -328,7 +328,7 @@ fn handle_failure(
     let reason = "too many tasks failed";
     // The spec has not changed, so there is nothing to roll back or to resume.
     if !plan.service.moving.is_empty() {
-        let message = format!("rebalancing stopped: {reason}");
+        let message = format!("move stopped: {reason}");
         set_status_with(plan, cluster, UpdateState::Completed, &message, Some(UpdateObstacle::FailedMoves));
         return true;
     }
@@ -435,13 +435,15 @@ fn finish(
         return;
     }
     let still_on_old_task = progress.still_on_old_task.len();
-    if let Some((reason, obstacle)) = waiting_reason(plan, cluster).filter(|_| still_on_old_task == 0) {
+    // A move is only responsible for its own tasks, and those have been replaced.
+    let awaits_all_slots = still_on_old_task == 0 && plan.service.moving.is_empty();
+    if let Some((reason, obstacle)) = waiting_reason(plan, cluster).filter(|_| awaits_all_slots) {
         let (state, name) =
             if rolling_back { (UpdateState::RollbackStarted, "rollback") } else { (UpdateState::Updating, "update") };
         return set_status_with(plan, cluster, state, &format!("{name} waits: {reason}"), obstacle);
     }
     let (state, message) = match (rolling_back, still_on_old_task) {
-        _ if !plan.service.moving.is_empty() => (UpdateState::Completed, "rebalancing completed".to_owned()),
+        _ if !plan.service.moving.is_empty() => (UpdateState::Completed, "move completed".to_owned()),
         (false, 0) => (UpdateState::Completed, "update completed".to_owned()),
         (true, 0) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
         (_, still_on_old_task) => {
@@ -546,7 +548,9 @@ fn replace_tasks(
 /// Returns whether an old task runs until its replacement has got its images, which may turn out to be impossible.
 fn awaits_image(plan: &ServicePlan, old: &Task) -> bool {
     let new = &plan.service.spec.task_template;
-    old.status.state == TaskState::Running && !Arc::ptr_eq(&old.spec, new) && !old.spec.images().eq(new.images())
+    let has_other_images = !Arc::ptr_eq(&old.spec, new) && !old.spec.images().eq(new.images());
+    // The node to which a task moves may not have the images either.
+    old.status.state == TaskState::Running && (has_other_images || plan.service.moving.contains(&old.id))
 }
 
 fn stop_live(plan: &mut ServicePlan, slots: &BTreeSet<Slot>) {

@@ -9,7 +9,7 @@ use skep_scheduler::{ClusterView, TaskRequirements};
 use skep_tables::Tables;
 
 use super::TaskChange;
-use super::placement::{requirements, uses_node_resources};
+use super::placement::uses_node_resources;
 
 /// The scheduler's view, and the tasks that it counts.
 #[derive(Debug, Default)]
@@ -51,7 +51,7 @@ impl NodeUsage {
         let using = changes.iter().filter(|change| uses_node_resources(change));
         let mut now = Vec::from_iter(using.filter_map(|TaskChange { task, .. }| {
             let stays = staying.get(&task.slot) == Some(&task.id);
-            Some(CountedTask { id: task.id, node: task.node_id?, stays, requirements: requirements(task) })
+            Some(CountedTask { id: task.id, node: task.node_id?, stays, requirements: TaskRequirements::of_task(task) })
         }));
         now.sort_unstable_by_key(CountedTask::key);
         let before = self.counted.remove(&service).unwrap_or_default();
@@ -79,7 +79,7 @@ impl NodeUsage {
         let placed: Vec<_> = changes.iter().filter(|change| uses_node_resources(change)).filter(is_new).collect();
         for task in placed.iter().map(|change| &change.task) {
             // The scheduler has added the task before it got its generic resources.
-            let placed = TaskRequirements { assigned: Vec::new(), ..requirements(task) };
+            let placed = TaskRequirements { assigned: Vec::new(), ..TaskRequirements::of_task(task) };
             task.node_id.into_iter().for_each(|node| self.view.remove_task(node, &placed));
         }
         if !placed.is_empty() {

@@ -1,14 +1,14 @@
 //! Answers the question whether services work (ADR 83).
 //!
-//! Releases, previews, adoptions, tests of backups, moves and restores all wait for this answer. They only differ in
-//! their services and their time limits.
+//! Releases, previews, adoptions, tests of backups, drains, moves and restores all wait for this answer. They only differ
+//! in their services and their time limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::task::Slot;
-use skep_model::{Service, Task, Timestamp, VolumeOperation};
+use skep_model::{Service, ServiceId, Task, Timestamp, VolumeOperation};
 use skep_tables::Tables;
 
 use super::NextWakeup;
@@ -77,6 +77,32 @@ pub(crate) fn verdict(
     }
 }
 
+/// Decides whether replicas work as they did before they were replaced. Failures count after the log index `since`.
+pub(crate) fn of_replicas(
+    tables: &Tables,
+    replicas: impl Iterator<Item = (ServiceId, Slot)>,
+    since: u64,
+    is_overdue: bool,
+    now: Timestamp,
+    wakeup: &mut NextWakeup,
+) -> Verdict {
+    let mut slots: BTreeMap<ServiceId, BTreeSet<Slot>> = BTreeMap::new();
+    for (service, slot) in replicas {
+        slots.entry(service).or_default().insert(slot);
+    }
+    let mut services = Vec::new();
+    for (id, slots) in slots {
+        let service = tables.services.get(id).filter(|service| !service.removed && !service.spec.mode.is_job());
+        let Some(service) = service else { continue };
+        let progress = readiness::assess_slots(tables, service, Some(&slots), Novelty::Data, now, since);
+        // A service that had failed for good does not start again, and says nothing about its new place.
+        if !progress.has_given_up || !progress.failed.is_empty() {
+            services.push((service.clone(), progress));
+        }
+    }
+    verdict(tables, &services, is_overdue, wakeup)
+}
+
 /// How long the replicas of a move or a restore may take to work on their new copies.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -87,27 +113,12 @@ pub(super) fn of_operation(
     now: Timestamp,
     wakeup: &mut NextWakeup,
 ) -> Option<Result<(), String>> {
-    let mut slots: BTreeMap<&str, BTreeSet<Slot>> = BTreeMap::new();
-    for user in operation.users.iter().filter(|user| matches!(user.slot, Slot::Replica(_))) {
-        slots.entry(&user.service).or_default().insert(user.slot);
-    }
-    let mut services = Vec::new();
-    for (name, slots) in slots {
-        let Some(service) = tables.services.by_name(name).filter(|service| !service.spec.mode.is_job()) else {
-            continue;
-        };
-        let since = operation.meta.version;
-        let progress = readiness::assess_slots(tables, service, Some(&slots), Novelty::Data, now, since);
-        // A service that had failed for good does not start again, and says nothing about the new copy.
-        if !progress.has_given_up || !progress.failed.is_empty() {
-            services.push((service.clone(), progress));
-        }
-    }
-
+    let users = operation.users.iter().filter(|user| matches!(user.slot, Slot::Replica(_)));
+    let replicas = users.filter_map(|user| Some((tables.services.by_name(&user.service)?.id, user.slot)));
     let is_overdue = wakeup.has_passed(operation.since, OPERATION_TIMEOUT, now);
     let node = operation.node.and_then(|id| tables.nodes.get(id));
     let is_node_up = node.is_some_and(|node| node.status.state == skep_model::NodeState::Ready);
-    match verdict(tables, &services, is_overdue, wakeup) {
+    match of_replicas(tables, replicas, operation.meta.version, is_overdue, now, wakeup) {
         Verdict::Starting | Verdict::Monitoring => None,
         Verdict::Working if is_node_up => Some(Ok(())),
         Verdict::Working => is_overdue.then(|| Err("its node is down".to_owned())),

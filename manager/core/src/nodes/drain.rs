@@ -1,0 +1,304 @@
+//! Empties a node for `skep node drain` and `skep node rm` (ADR 97).
+//!
+//! A drain first moves the node's volumes, if it was asked to. Rolling updates then replace the tasks that can run on
+//! other nodes. Only when those work does the node get the availability `drain`, which stops its remaining tasks. If an
+//! earlier phase fails, the node therefore keeps its tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skep_model::node::{Drain, DrainOptions, DrainPhase, Evacuation, NodeRemoval, RemovalRequest};
+use skep_model::task::Slot;
+use skep_model::units::describe_duration;
+use skep_model::volume_operation::Phase;
+use skep_model::{
+    Availability, Node, NodeId, NodeState, OperationId, Service, ServiceId, Task, TaskState, Timestamp, VolumeOperation,
+};
+use skep_tables::{Key, Tables, Transaction};
+
+use crate::managed_volumes::{derive_id, evacuation};
+use crate::outcome::{ControlError, Outcome};
+use crate::plan::wakeup::NextWakeup;
+use crate::services::orchestrator::rebalance::{self, Move};
+use crate::services::orchestrator::verdict::{self, Verdict};
+use crate::services::orchestrator::{forecast, readiness};
+
+/// Checks a request for a drain, and stores it. `new` is its ID, unless the node is being drained already.
+pub(crate) fn start(
+    tables: &Tables,
+    tx: &mut Transaction,
+    new: u128,
+    id: NodeId,
+    options: DrainOptions,
+    removal: Option<RemovalRequest>,
+) -> Result<Outcome, ControlError> {
+    let node = tables.nodes.get(id).ok_or_else(|| ControlError::not_found("node", id))?;
+    evacuation::check_drain(tables, node, options)?;
+    let node = begin(tables, node, new, options, removal, tx.at);
+    let id = node.drain().expect("`begin` stores a drain").id;
+    tx.update(node);
+    Ok(Outcome::Created(id.to_string()))
+}
+
+/// Returns the node in the first phase of a drain. A drain that is in progress continues with the new options.
+pub(super) fn begin(
+    tables: &Tables,
+    node: &Node,
+    new: u128,
+    options: DrainOptions,
+    removal: Option<RemovalRequest>,
+    now: Timestamp,
+) -> Node {
+    let earlier = node.drain().cloned();
+    let mut drain = earlier.unwrap_or_else(|| Drain {
+        id: OperationId::from_u128(new),
+        options,
+        removal: None,
+        phase: DrainPhase::MovingVolumes,
+        since: now,
+        start_index: tables.index,
+        replicas: BTreeSet::new(),
+    });
+    drain.options = options;
+    drain.removal = removal.or(drain.removal);
+
+    // Without `force`, the drain also moves a volume that arrives in the meantime.
+    let leaves_volumes = options.force && !options.move_volumes;
+    let phase = if leaves_volumes { DrainPhase::MovingTasks } else { DrainPhase::MovingVolumes };
+    in_phase(tables, &Node { removal: None, ..node.clone() }, drain, phase, now)
+}
+
+fn in_phase(tables: &Tables, node: &Node, mut drain: Drain, phase: DrainPhase, now: Timestamp) -> Node {
+    let mut node = node.clone();
+    match phase {
+        DrainPhase::MovingVolumes => {}
+        DrainPhase::MovingTasks => drain.replicas.extend(replaceable(tables, &node, now)),
+        DrainPhase::StoppingTasks => node.spec.availability = Availability::Drain,
+    }
+    node.evacuation = Some(Evacuation::InProgress(Box::new(Drain { phase, since: now, ..drain })));
+    node
+}
+
+/// Returns the next step of one drain, and when to look again even if the store does not change.
+pub fn plan(tables: &Tables, now: Timestamp) -> (Transaction, NextWakeup) {
+    let mut tx = Transaction::new(now);
+    let mut wakeup = NextWakeup::default();
+    for node in tables.nodes.find(Key::Leaving) {
+        let Some(drain) = node.drain() else { continue };
+        Step { tables, node, drain, now }.take(&mut tx, &mut wakeup);
+        if !tx.is_empty() {
+            break;
+        }
+    }
+    (tx, wakeup)
+}
+
+/// The result of a phase, or `None` while it is in progress.
+type PhaseResult = Option<Result<(), String>>;
+
+struct Step<'a> {
+    tables: &'a Tables,
+    node: &'a Node,
+    drain: &'a Drain,
+    now: Timestamp,
+}
+
+impl Step<'_> {
+    fn take(&self, tx: &mut Transaction, wakeup: &mut NextWakeup) {
+        let next = |phase| in_phase(self.tables, self.node, self.drain.clone(), phase, self.now);
+        let node = match self.drain.phase {
+            DrainPhase::MovingVolumes => match self.move_volumes(tx) {
+                None => return,
+                Some(Ok(())) => next(DrainPhase::MovingTasks),
+                Some(Err(reason)) => self.failed(reason),
+            },
+            DrainPhase::MovingTasks => match self.move_tasks(tx, wakeup) {
+                None => return,
+                Some(Err(reason)) if !self.drain.options.force => {
+                    self.failed(format!("{reason}. With --force, the node's tasks stop anyway"))
+                }
+                Some(_) => next(DrainPhase::StoppingTasks),
+            },
+            DrainPhase::StoppingTasks => match self.await_empty_node(wakeup) {
+                None => return,
+                Some(Err(reason)) if !self.drain.removal.as_ref().is_some_and(|removal| removal.force) => {
+                    self.failed(reason)
+                }
+                Some(_) => self.ended(),
+            },
+        };
+        tx.update(node);
+    }
+
+    fn ended(&self) -> Node {
+        let removal = self.drain.removal.clone().map(|request| RemovalRequest { started: self.now, ..request });
+        Node { evacuation: None, removal: removal.map(NodeRemoval::InProgress), ..self.node.clone() }
+    }
+
+    fn failed(&self, reason: String) -> Node {
+        let removal = self.drain.removal.as_ref().map(|_| NodeRemoval::Failed(reason.clone()));
+        Node { evacuation: Some(Evacuation::Failed(reason)), removal, ..self.node.clone() }
+    }
+
+    /// Moves one group of volumes at a time.
+    fn move_volumes(&self, tx: &mut Transaction) -> PhaseResult {
+        let batch = self.drain.id;
+        let moves = || self.tables.volume_operations.iter().filter(|operation| operation.batch == batch);
+        if moves().any(|operation| !operation.phase.has_ended()) {
+            return None;
+        }
+        if let Some(failed) = moves().find(|operation| operation.phase == Phase::Failed) {
+            return Some(Err(failed.message.clone()));
+        }
+        match evacuation::next_move(self.tables, self.node) {
+            Ok(Some(request)) => {
+                let id = OperationId::from_u128(derive_id(self.tables, format_args!("drain {batch}")));
+                tx.create(VolumeOperation { batch, ..VolumeOperation::new(id, request, self.now) });
+                None
+            }
+            Ok(None) => Some(Ok(())),
+            Err(error) => Some(Err(error.message)),
+        }
+    }
+
+    /// Replaces the tasks that can run on other nodes, in the order of their services' updates.
+    fn move_tasks(&self, tx: &mut Transaction, wakeup: &mut NextWakeup) -> PhaseResult {
+        // The time alone would also match the failure of an earlier drain, if the clock was set back.
+        let changed = self.tables.services.iter().filter(|service| service.meta.version > self.drain.start_index);
+        if let Some(reason) = rebalance::failed_move(changed, self.drain.since) {
+            return Some(Err(reason));
+        }
+        let services = || self.drain.replicas.iter().filter_map(|&(id, _)| self.tables.services.get(id));
+        if let Some(name) = services().find(|service| readiness::is_paused(service)).map(|service| &service.spec.name) {
+            return Some(Err(format!(
+                "the update of {name} is paused, so new tasks would get the version that has failed: run 'skep service \
+                 rollback {name}', or update the service"
+            )));
+        }
+
+        let moves = moves(self.tables, self.node);
+        let unfinished = services().find(|service| rebalance::is_moving(service)).map(|service| &service.spec.name);
+        let Some(name) = moves.first().map(|planned| &planned.task.service_name).or(unfinished) else {
+            return self.await_replacements(wakeup);
+        };
+        if self.is_overdue(wakeup) {
+            let timeout = self.describe_timeout();
+            return Some(Err(format!("the tasks of {name} have not moved within {timeout}: see 'skep why {name}'")));
+        }
+        rebalance::write_possible(self.tables, tx, moves);
+        None
+    }
+
+    /// Waits until the node's tasks have ended, and their replacements work. A node that is down reports nothing.
+    fn await_empty_node(&self, wakeup: &mut NextWakeup) -> PhaseResult {
+        let may_run = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned && !task.status.state.is_terminal();
+        let count = self.tables.tasks_of_node(self.node.id).filter(may_run).count();
+        if count == 0 || self.node.status.state == NodeState::Down {
+            return self.await_replacements(wakeup);
+        }
+        let name = self.node.display_name();
+        self.is_overdue(wakeup).then(|| Err(format!("{count} tasks still run on {name}: see 'skep node ps {name}'")))
+    }
+
+    fn await_replacements(&self, wakeup: &mut NextWakeup) -> PhaseResult {
+        let replicas = self.drain.replicas.iter().copied();
+        let is_overdue = self.is_overdue(wakeup);
+        match verdict::of_replicas(self.tables, replicas, self.drain.start_index, is_overdue, self.now, wakeup) {
+            Verdict::Starting | Verdict::Monitoring => None,
+            Verdict::Working => Some(Ok(())),
+            Verdict::Failed(fault) => {
+                Some(Err(format!("{} fails on the other nodes: {}", fault.service.spec.name, fault.detail)))
+            }
+            Verdict::TimedOut(fault) => Some(Err(format!(
+                "{} does not work on the other nodes after {}: {}",
+                fault.service.spec.name,
+                self.describe_timeout(),
+                fault.detail
+            ))),
+        }
+    }
+
+    fn is_overdue(&self, wakeup: &mut NextWakeup) -> bool {
+        wakeup.has_passed(self.drain.since, self.drain.options.timeout.duration(), self.now)
+    }
+
+    fn describe_timeout(&self) -> String {
+        describe_duration(self.drain.options.timeout.duration())
+    }
+}
+
+/// Returns the moves for the running tasks of a node. A task that does not run serves nobody, so it need not wait.
+pub(super) fn moves(tables: &Tables, node: &Node) -> Vec<Move> {
+    let mut moves = rebalance::moves_off(tables, node);
+    moves.retain(|planned| runs(&planned.task));
+    moves
+}
+
+fn runs(task: &Task) -> bool {
+    task.is_runnable() && task.status.state == TaskState::Running
+}
+
+/// Returns the running tasks of a node, except those of global services, which never move.
+fn running_replicas<'a>(tables: &'a Tables, node: &Node) -> impl Iterator<Item = (&'a Service, &'a Task)> {
+    let tasks = tables.tasks_of_node(node.id).filter(|task| runs(task) && matches!(task.slot, Slot::Replica(_)));
+    tasks.filter_map(|task| Some((&**tables.services.get(task.service_id)?, &**task)))
+}
+
+/// Returns why the replacement of a task gets no node in the forecast `after`, or `None` if it gets one.
+fn reason_to_wait<'a>(after: &'a Tables, task: &Task) -> Option<&'a str> {
+    let mut slot = after.tasks_of_service(task.service_id).filter(|other| other.slot == task.slot);
+    let waiting = slot.find(|other| other.is_runnable() && other.status.state < TaskState::Assigned)?;
+    Some(&waiting.status.error)
+}
+
+fn runs_to_completion(service: &Service) -> bool {
+    service.spec.mode.is_job() || service.one_off.is_some()
+}
+
+/// Returns the replicas that run on a node, and for which another node is suitable.
+fn replaceable(tables: &Tables, node: &Node, now: Timestamp) -> Vec<(ServiceId, Slot)> {
+    let after = forecast::after_drain(tables, node, now);
+    running_replicas(tables, node)
+        .filter(|(service, task)| !runs_to_completion(service) && reason_to_wait(&after, task).is_none())
+        .map(|(service, task)| (service.id, task.slot))
+        .collect()
+}
+
+/// Returns a sentence for each service that a drain will pause, or cannot move.
+#[must_use]
+pub fn effects(tables: &Tables, node: &Node, moves_volumes: bool, now: Timestamp) -> Vec<String> {
+    let after = forecast::after_drain(tables, node, now);
+    let moves = moves(tables, node);
+    let with_volumes = if moves_volumes { evacuation::moving_services(tables, node) } else { BTreeSet::new() };
+    let mut by_service: BTreeMap<&str, (&Service, Vec<&Task>)> = BTreeMap::new();
+    for (service, task) in running_replicas(tables, node) {
+        by_service.entry(&service.spec.name).or_insert_with(|| (service, Vec::new())).1.push(task);
+    }
+
+    let mut effects = Vec::new();
+    for (name, (service, tasks)) in by_service {
+        let all = || tables.tasks_of_service(service.id).filter(|task| runs(task));
+        let serves_elsewhere = all().any(|task| task.node_id != Some(node.id) && task.is_ready());
+        let own_move = moves.iter().find(|planned| planned.task.service_id == service.id);
+        let reasons = Vec::from_iter(tasks.iter().filter_map(|task| reason_to_wait(&after, task)));
+        effects.push(match reasons.first() {
+            _ if runs_to_completion(service) => format!("{name} is interrupted, if it still runs at the end"),
+            _ if with_volumes.contains(&service.id) && serves_elsewhere => continue,
+            _ if with_volumes.contains(&service.id) => format!("{name} pauses while its volumes move"),
+            Some(reason) if reasons.len() == all().count() => format!("{name} cannot move, and stops: {reason}"),
+            Some(reason) => {
+                let count = all().count();
+                format!(
+                    "{name} keeps {} of {count} tasks, because the others cannot move: {reason}",
+                    count - reasons.len()
+                )
+            }
+            None if serves_elsewhere || own_move.is_some_and(|planned| !planned.interrupts) => continue,
+            None => format!("{name} pauses, because its task stops before the new one starts"),
+        });
+    }
+    effects
+}
+
+#[cfg(test)]
+mod tests;
