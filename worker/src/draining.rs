@@ -167,6 +167,7 @@ mod tests {
                 private_hostname: None,
                 own_targets: BTreeMap::new(),
                 readiness,
+                is_replaced: false,
             });
             let objects = [(other.key(), other)].into();
             assert_eq!(Peers::new(&task, &objects, &BTreeSet::new()).has_other_task, expected);
