@@ -62,10 +62,13 @@ pub(super) fn begin(
     drain.options = options;
     drain.removal = removal.or(drain.removal);
 
-    // Without `force`, the drain also moves a volume that arrives in the meantime.
-    let leaves_volumes = options.force && !options.move_volumes;
-    let phase = if leaves_volumes { DrainPhase::MovingTasks } else { DrainPhase::MovingVolumes };
-    in_phase(tables, &Node { removal: None, ..node.clone() }, drain, phase, now)
+    let mut node = Node { removal: None, ..node.clone() };
+    // Docker's client has set the availability in advance. It would stop the tasks if this drain failed.
+    if !options.force && node.is_moving_tasks() && node.spec.availability == Availability::Drain {
+        node.spec.availability = Availability::Active;
+    }
+    let phase = if options.move_volumes { DrainPhase::MovingVolumes } else { DrainPhase::MovingTasks };
+    in_phase(tables, &node, drain, phase, now)
 }
 
 fn in_phase(tables: &Tables, node: &Node, mut drain: Drain, phase: DrainPhase, now: Timestamp) -> Node {
@@ -163,23 +166,20 @@ impl Step<'_> {
 
     /// Replaces the tasks that can run on other nodes, in the order of their services' updates.
     fn move_tasks(&self, tx: &mut Transaction, wakeup: &mut NextWakeup) -> PhaseResult {
-        // The time alone would also match the failure of an earlier drain, if the clock was set back.
-        let changed = self.tables.services.iter().filter(|service| service.meta.version > self.drain.start_index);
-        if let Some(reason) = rebalance::failed_move(changed, self.drain.since) {
-            return Some(Err(reason));
-        }
-        let services = || self.drain.replicas.iter().filter_map(|&(id, _)| self.tables.services.get(id));
-        if let Some(name) = services().find(|service| readiness::is_paused(service)).map(|service| &service.spec.name) {
-            return Some(Err(format!(
-                "the update of {name} is paused, so new tasks would get the version that has failed: run 'skep service \
-                 rollback {name}', or update the service"
-            )));
+        let services = self.tables.services.iter();
+        let blocked = BTreeMap::from_iter(services.filter_map(|service| Some((service.id, self.blocker(service)?))));
+        // A forced drain gives these services up, and still moves the others.
+        if let Some(reason) = blocked.values().next().filter(|_| !self.drain.options.force) {
+            return Some(Err(reason.clone()));
         }
 
-        let moves = moves(self.tables, self.node);
-        let unfinished = services().find(|service| rebalance::is_moving(service)).map(|service| &service.spec.name);
+        let mut moves = moves(self.tables, self.node);
+        moves.retain(|planned| !blocked.contains_key(&planned.task.service_id));
+        let replicas = || self.drain.replicas.iter().copied().filter(|(service, _)| !blocked.contains_key(service));
+        let mut services = replicas().filter_map(|(id, _)| self.tables.services.get(id));
+        let unfinished = services.find(|service| rebalance::is_moving(service)).map(|service| &service.spec.name);
         let Some(name) = moves.first().map(|planned| &planned.task.service_name).or(unfinished) else {
-            return self.await_replacements(wakeup);
+            return self.await_replacements(replicas(), wakeup);
         };
         if self.is_overdue(wakeup) {
             let timeout = self.describe_timeout();
@@ -189,19 +189,36 @@ impl Step<'_> {
         None
     }
 
+    /// Returns why the tasks of a service cannot be replaced by working ones.
+    fn blocker(&self, service: &Service) -> Option<String> {
+        if readiness::is_paused(service) && self.drain.replicas.iter().any(|&(id, _)| id == service.id) {
+            let name = &service.spec.name;
+            return Some(format!(
+                "the update of {name} is paused, so new tasks would get the version that has failed: run 'skep service \
+                 rollback {name}', or update the service"
+            ));
+        }
+        // The time alone would also match the failure of an earlier drain, if the clock was set back.
+        rebalance::failed_move(self.tables, service, self.drain.since)
+            .filter(|_| service.meta.version > self.drain.start_index)
+    }
+
     /// Waits until the node's tasks have ended, and their replacements work. A node that is down reports nothing.
     fn await_empty_node(&self, wakeup: &mut NextWakeup) -> PhaseResult {
         let may_run = |task: &&Arc<Task>| task.status.state >= TaskState::Assigned && !task.status.state.is_terminal();
         let count = self.tables.tasks_of_node(self.node.id).filter(may_run).count();
         if count == 0 || self.node.status.state == NodeState::Down {
-            return self.await_replacements(wakeup);
+            return self.await_replacements(self.drain.replicas.iter().copied(), wakeup);
         }
         let name = self.node.display_name();
         self.is_overdue(wakeup).then(|| Err(format!("{count} tasks still run on {name}: see 'skep node ps {name}'")))
     }
 
-    fn await_replacements(&self, wakeup: &mut NextWakeup) -> PhaseResult {
-        let replicas = self.drain.replicas.iter().copied();
+    fn await_replacements(
+        &self,
+        replicas: impl Iterator<Item = (ServiceId, Slot)>,
+        wakeup: &mut NextWakeup,
+    ) -> PhaseResult {
         let is_overdue = self.is_overdue(wakeup);
         match verdict::of_replicas(self.tables, replicas, self.drain.start_index, is_overdue, self.now, wakeup) {
             Verdict::Starting | Verdict::Monitoring => None,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use skep_model::ServiceSpec;
 use skep_model::service::{UpdateConfig, UpdateOrder, UpdateState};
+use skep_model::task::StartSign;
 use skep_model::units::Nanos;
 use skep_model::user::Principal;
 
@@ -61,16 +62,18 @@ fn drain_of_docker(world: &World) -> Command {
 }
 
 /// Runs the leader until the drain has ended. Workers only report if `has_workers`. Returns the lowest number of
-/// tasks that have served at any moment.
+/// tasks of `web` that have served at any moment.
 fn finish(world: &mut World, has_workers: bool) -> usize {
     let mut serving_min = usize::MAX;
     for _ in 0..2000 {
         world.write(plan(&world.tables, world.now).0.actions);
         let planned = world.planner.plan_and_verify(&world.tables, world.now, &mut || {
-            skep_model::TaskId::from_u128(u128::from(world.tables.index) << 64)
+            world.next_task += 1;
+            skep_model::TaskId::from_u128(world.next_task)
         });
         world.write(planned.transaction.actions);
-        serving_min = serving_min.min(world.tables.tasks.iter().filter(|task| runs(task)).count());
+        let serving = world.tables.tasks_of_service(world.service().id).filter(|task| runs(task));
+        serving_min = serving_min.min(serving.count());
         if node(world).drain().is_none() {
             return serving_min;
         }
@@ -118,6 +121,9 @@ fn node_keeps_its_tasks_if_their_replacements_fail() {
         assert!(failure(&world).contains("the tasks of web fail on the other nodes"), "{}", failure(&world));
         assert!(node(&world).accepts_tasks());
         assert!(!matches!(node(&world).removal, Some(NodeRemoval::InProgress(_))));
+
+        world.pass(Duration::from_secs(20));
+        assert_eq!(world.running(), "n1:3", "the stopped task returns");
     }
 }
 
@@ -128,6 +134,41 @@ fn forced_drain_stops_the_tasks_but_does_not_succeed_if_their_replacements_fail(
     execute(&mut world, drain(FORCED)).unwrap();
     finish(&mut world, true);
     assert!(node(&world).is_drained() && failure(&world).contains("on the other nodes"));
+}
+
+#[test]
+fn forced_drain_moves_the_other_services_although_one_fails() {
+    let mut world = cluster(web(12, UpdateOrder::StartFirst));
+    world.node(2, |node| node.spec.availability = Availability::Pause);
+    let mut spec = ServiceSpec { name: "mailer".into(), ..replicated(1) };
+    Arc::make_mut(&mut spec.task_template).container.image = "mailer".into();
+    execute(&mut world, Command::CreateService { application: None, spec }).unwrap();
+    world.pass(Duration::from_secs(60));
+    world.node(2, |node| node.spec.availability = Availability::Active);
+    world.outcome = |task| match task.service_name.as_str() {
+        "mailer" if task.node_id != Some(NODE) => TaskState::Failed,
+        _ => TaskState::Running,
+    };
+
+    execute(&mut world, drain(FORCED)).unwrap();
+    assert_eq!(finish(&mut world, true), 12);
+    assert!(failure(&world).contains("mailer"), "{}", failure(&world));
+}
+
+#[test]
+fn next_task_only_stops_when_the_last_replacement_listens() {
+    let mut world = World::new(2, web(2, UpdateOrder::StopFirst));
+    world.on_start = |task| {
+        task.status.start_sign = Some(StartSign::Process);
+        task.status.listening_ports.extend((task.node_id == Some(NODE)).then_some(80));
+    };
+    world.node(2, |node| node.spec.availability = Availability::Pause);
+    world.settle();
+    world.node(2, |node| node.spec.availability = Availability::Active);
+
+    execute(&mut world, drain(DrainOptions { timeout: Nanos::from_secs(30), ..DrainOptions::DEFAULT })).unwrap();
+    finish(&mut world, true);
+    assert_eq!(world.running(), "n1:1 n2:1");
 }
 
 #[test]
@@ -164,9 +205,11 @@ fn drain_of_docker_is_not_cancelled_into_an_immediate_stop() {
     let id = node(&world).drain().unwrap().id;
     assert!(execute(&mut world, Command::CancelOperation { id }).unwrap_err().contains("skep node activate n1"));
 
-    // The command of Skep takes the drain over, and stops nothing early either.
+    // The command of Skep takes the drain over, so that its failure stops nothing.
     execute(&mut world, drain(DrainOptions::DEFAULT)).unwrap();
-    assert_eq!(finish(&mut world, true), 2);
+    finish(&mut world, false);
+    world.settle();
+    assert!(node(&world).accepts_tasks() && failure(&world).contains("have not moved"));
 }
 
 #[test]

@@ -145,7 +145,10 @@ impl Step<'_> {
 
     fn empty_node(&self, tx: &mut Transaction) -> Progress {
         // The old tasks still work. A reboot would stop them without a replacement.
-        if let Some(reason) = rebalance::failed_move(self.tables.services.iter(), self.reboot.since) {
+        let mut services = self.tables.services.iter();
+        if let Some(reason) =
+            services.find_map(|service| rebalance::failed_move(self.tables, service, self.reboot.since))
+        {
             return Progress::Failed(reason);
         }
         let next = if self.reboot.options.command.is_empty() { RebootPhase::Confirming } else { RebootPhase::Running };

@@ -13,6 +13,7 @@ use skep_tables::Key;
 
 use super::colocation::{Colocation, RequiredNodes};
 use super::local_volumes::{LostVolume, VolumeAffinity};
+use super::service_plan::has_failed_move;
 use super::{ClusterSnapshot, NextWakeup, StoreOperation, TaskChange, addressing, dependencies, one_off};
 use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::managed_volumes::{Catalog, bind_mounts};
@@ -356,7 +357,10 @@ fn prepare_view(
             *failures.entry((node, task.service_id)).or_default() += 1;
         }
     }
-    failures.retain(|_, count| *count >= FAILING_COUNT);
+    // The tasks of a failed move have worked on their old node, so one failure elsewhere is enough.
+    failures.retain(|&(_, id), count| {
+        *count >= FAILING_COUNT || cluster.tables.services.get(id).is_some_and(|service| has_failed_move(service))
+    });
     failures.keys().for_each(|&(node, service)| view.set_failing(node, service, true));
     failures.into_keys().collect()
 }

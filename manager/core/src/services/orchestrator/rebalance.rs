@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_model::container::MountKind;
-use skep_model::service::{UpdateObstacle, UpdateOrder, UpdateState, UpdateStatus};
+use skep_model::service::{UpdateOrder, UpdateState};
 use skep_model::task::RestartCondition;
 use skep_model::{Availability, Node, NodeId, Service, ServiceId, ServiceMode, Task, TaskId, TaskState, Timestamp};
 use skep_scheduler::{ClusterView, Group, TaskRequirements, place};
 use skep_tables::{Key, Tables, Transaction};
 
 use super::placement::group_of;
-use super::service_plan::is_dirty;
+use super::service_plan::{has_failed_move, is_dirty};
 use super::updater;
 use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::{ControlError, Outcome};
@@ -100,16 +100,14 @@ pub(crate) fn write_possible(tables: &Tables, tx: &mut Transaction, mut moves: V
     write(tables, tx, moves);
 }
 
-/// Describes a move of one of `services` that has begun after `since`, and has stopped because its new tasks failed.
-pub(crate) fn failed_move<'a>(
-    mut services: impl Iterator<Item = &'a Arc<Service>>,
-    since: Timestamp,
-) -> Option<String> {
-    let has_failed =
-        |status: &UpdateStatus| status.obstacle == Some(UpdateObstacle::FailedMoves) && status.started_at >= since;
-    let service = services.find(|service| service.update_status.as_ref().is_some_and(has_failed))?;
+/// Describes the failure of a service's move, if that move has begun after `since`.
+pub(crate) fn failed_move(tables: &Tables, service: &Service, since: Timestamp) -> Option<String> {
+    service.update_status.as_ref().filter(|status| has_failed_move(service) && status.started_at >= since)?;
+    let failed = tables.tasks_of_service(service.id).filter(|task| task.status.state.is_terminal());
+    let last = failed.filter(|task| !task.status.error.is_empty()).max_by_key(|task| task.meta.version);
+    let error = last.map(|task| format!(" ({:.300})", task.status.error)).unwrap_or_default();
     let name = &service.spec.name;
-    Some(format!("the tasks of {name} fail on the other nodes: see 'skep logs {name}'"))
+    Some(format!("the tasks of {name} fail on the other nodes{error}: see 'skep logs {name}'"))
 }
 
 /// Returns whether a task can be replaced on another node without leaving data or another service behind.

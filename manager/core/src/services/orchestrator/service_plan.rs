@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use skep_model::constraint::Constraint;
 use skep_model::owner::Author;
+use skep_model::service::UpdateObstacle;
 use skep_model::task::{Slot, TaskStatus};
 use skep_model::{Node, NodeId, Service, ServiceMode, ServiceSpec, Task, TaskState};
 
@@ -453,6 +454,11 @@ pub(super) fn is_dirty(service: &Service, task: &Task) -> bool {
         return task.job_iteration != Some(job.iteration);
     }
     service.moving.contains(&task.id) || has_other_settings(service, task)
+}
+
+/// Returns whether the last update of a service was a move, and has stopped because its new tasks failed.
+pub(super) fn has_failed_move(service: &Service) -> bool {
+    service.update_status.as_ref().is_some_and(|status| status.obstacle == Some(UpdateObstacle::FailedMoves))
 }
 
 /// Returns whether a task lacks a setting of the service that only a new task can get.

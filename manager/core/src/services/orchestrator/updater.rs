@@ -24,7 +24,7 @@ use super::{ClusterSnapshot, NextWakeup, TaskChange, TaskIdGenerator, update_con
 use crate::access::confinement;
 use crate::managed_volumes::mounts::uses_local_volumes;
 use crate::outcome::ControlError;
-use crate::services::listening::closed_route_port;
+use crate::services::listening::{Novelty, PortNeed, START_TIME, closed_port, closed_route_port};
 use crate::services::references::check_rollback;
 use crate::services::restrictions::{self, AccessNote};
 
@@ -235,7 +235,8 @@ fn measure_progress(
                 Some(_) if !old.is_empty() => progress.in_flight += 1,
                 Some(since) => {
                     revived += usize::from(!was_stopped_by_update(&tasks));
-                    if let Some(settled) = cluster.now.end_of_wait(since, config.delay.duration()) {
+                    let delay = config.delay.duration().max(start_time_after_move(plan, newest, cluster.now));
+                    if let Some(settled) = cluster.now.end_of_wait(since, delay) {
                         progress.in_flight += 1;
                         wakeup.request(settled);
                     }
@@ -260,6 +261,15 @@ fn measure_progress(
     progress.dirty.append(&mut running_dirty);
     progress.failures = failed.len();
     progress
+}
+
+/// Returns how long a move waits for a running task that does not listen on the ports of the task before it.
+fn start_time_after_move(plan: &ServicePlan, task: &Task, now: Timestamp) -> Duration {
+    if plan.service.moving.is_empty() {
+        return Duration::ZERO;
+    }
+    let closed = closed_port(&plan.service.spec, None, task, Novelty::Data, now);
+    if closed.is_some_and(|closed| closed.need == PortNeed::Required) { START_TIME } else { Duration::ZERO }
 }
 
 /// Returns the number of slots whose only live task waits for a node, for a reason that would keep
