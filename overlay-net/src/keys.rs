@@ -84,6 +84,20 @@ impl KeyRing {
         }
     }
 
+    /// Begins a rotation, unless one is in progress.
+    pub(crate) fn begin_rotation(&mut self) -> io::Result<()> {
+        if self.phase == KeyRotationPhase::Idle { self.step() } else { Ok(()) }
+    }
+
+    /// Replaces all keys by a new one. The tunnels are down until the peers know it.
+    pub(crate) fn replace(&mut self) -> io::Result<()> {
+        let keys = vec![new_key()];
+        save(&self.file, &keys)?;
+        self.keys = keys;
+        self.phase = KeyRotationPhase::Idle;
+        Ok(())
+    }
+
     /// Performs the next step of the rotation: announces a new key, starts using it, or drops the
     /// old one. If the keys cannot be saved, this returns an error and nothing changes.
     pub(crate) fn step(&mut self) -> io::Result<()> {

@@ -167,25 +167,37 @@ impl Overlay {
         self.keys.lock().expect("no thread panics while holding the lock")
     }
 
+    /// Begins to rotate the node's key now, without losing packets. Does nothing if rotation is disabled.
+    pub fn rotate_key(&self) -> io::Result<()> {
+        if self.config.key_period.is_zero() { Ok(()) } else { self.change_keys(KeyRing::begin_rotation) }
+    }
+
+    /// Gives the node's key up at once, because another host has it too. Packets are lost until the peers know the new key.
+    pub fn replace_key(&self) -> io::Result<()> {
+        self.change_keys(KeyRing::replace)
+    }
+
+    fn change_keys(&self, change: impl FnOnce(&mut KeyRing) -> io::Result<()>) -> io::Result<()> {
+        let mut keys = self.keys();
+        change(&mut keys)?;
+        tracing::info!(keys = keys.keys().len(), "rotating WireGuard keys");
+        self.public_keys.send_replace(keys.public());
+        self.wakeup.notify_one();
+        Ok(())
+    }
+
     /// Rotates the node's key at the configured interval, forever.
     async fn rotate_keys(&self) {
+        let mut changes = self.public_keys();
         loop {
+            changes.mark_unchanged();
             let pause = self.keys().next_step_delay(self.config.key_period);
             let Some(pause) = pause else { return std::future::pending().await };
-            tokio::time::sleep(pause).await;
-            let rotated = {
-                let mut keys = self.keys();
-                keys.step().map(|()| keys.public())
-            };
-            match rotated {
-                Ok(public) => {
-                    tracing::info!(keys = public.len(), "rotating WireGuard keys");
-                    self.public_keys.send_replace(public);
-                    self.wakeup.notify_one();
-                }
-                Err(error) => {
-                    tracing::error!(path = %self.config.keys.display(), error = with_causes(&error), "cannot rotate the WireGuard keys");
-                }
+            // Any other change of the keys starts a new pause.
+            if tokio::time::timeout(pause, changes.changed()).await.is_err()
+                && let Err(error) = self.change_keys(KeyRing::step)
+            {
+                tracing::error!(path = %self.config.keys.display(), error = with_causes(&error), "cannot rotate the WireGuard keys");
             }
         }
     }

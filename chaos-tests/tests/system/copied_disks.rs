@@ -44,7 +44,12 @@ fn copy_of_a_worker_gets_nothing_until_an_admin_chooses_it() {
     let [manager, original, copy] = [1, 2, 3].map(|number| cluster.host(number));
     let id = identity(original).peer.node().to_string();
     copy.stop_daemon();
-    start_from(copy, &take_snapshot(original));
+    let snapshot = take_snapshot(original);
+    start_from(copy, &snapshot);
+    let copied_key = std::fs::read(snapshot.join("overlay.key")).unwrap();
+    let has_copied_key = |host: &Host| {
+        std::fs::read(host.data().join("swarm/overlay.key")).unwrap().chunks(32).any(|key| key == copied_key)
+    };
 
     let problem = await_output(manager, &["why"], "Two hosts claim to be node n2");
     for host in [original, copy] {
@@ -56,6 +61,7 @@ fn copy_of_a_worker_gets_nothing_until_an_admin_chooses_it() {
 
     // The original has replaced the shared key, so the copy cannot take over while the original is away.
     await_output(copy, &["info"], "has replaced");
+    assert!(has_copied_key(copy) && !has_copied_key(original), "the copy cannot use the node's tunnels");
     original.stop_daemon();
     await_output(manager, &["why"], "Node n2 is down");
     assert!(copy.running().is_empty() && !copy.log().contains("opened a session"), "{}", copy.log());
@@ -67,6 +73,7 @@ fn copy_of_a_worker_gets_nothing_until_an_admin_chooses_it() {
     await_output(manager, &status, &format!("ready {}", copy.addr()));
     wait_until("the chosen host runs the task", LIMIT, || (!copy.running().is_empty(), copy.log()));
     await_output(original, &["info"], "has replaced");
+    wait_until("the chosen host has new tunnels", LIMIT, || (!has_copied_key(copy), copy.log()));
     manager.ok(&["node", "promote", &id]);
     await_output(copy, &["node", "ls"], "Reachable");
     assert_eq!(identity(original).peer.role(), NodeRole::Worker);
@@ -149,4 +156,24 @@ fn manager_with_an_old_state_accepts_newer_keys() {
     });
     first.start_daemon();
     await_output(first, &["swarm", "inspect", "--format", "<{{.RootRotationInProgress}}>"], "<false>");
+}
+
+#[test]
+fn connected_worker_does_not_follow_a_copy_of_the_only_manager() {
+    require_root!();
+    let cluster = TestCluster::new(3);
+    cluster.hosts().for_each(Host::start_daemon);
+    cluster.form_swarm_of(2, 1);
+    let [original, worker, copy] = [1, 2, 3].map(|number| cluster.host(number));
+    copy.stop_daemon();
+    start_from(copy, &take_snapshot(original));
+    await_output(copy, &["node", "ls"], "Down");
+    assert!(copy.fails(&["swarm", "reconnect", worker.addr()]).contains("not back"));
+
+    original.stop_daemon();
+    original.start_daemon();
+    wait_until("the worker has a new session", LIMIT, || {
+        (worker.log().matches("opened a session").count() > 1, worker.log())
+    });
+    assert!(copy.ok(&["node", "ls"]).contains("Down"));
 }

@@ -596,6 +596,10 @@ impl ActiveNode {
             managers.reverse();
         }
         let identity = admission::renew(&self.channels, &managers, &root_pem, role, self.work.boot()).await?;
+
+        // A copy of this disk also has the key of the tunnels. Change it first, so that a crash cannot skip that.
+        let changed = if self.is_key_shared() { self.overlay.replace_key() } else { self.overlay.rotate_key() };
+        changed.map_err(|error| anyhow::anyhow!("cannot change the WireGuard key: {error}"))?;
         self.replace_identity(|_| identity).await?;
         Ok(())
     }
@@ -626,10 +630,20 @@ impl ActiveNode {
 
     /// Returns whether the certificate must be renewed, because the root CA has changed or another host has its key.
     fn must_renew(&self) -> bool {
-        self.requirements.borrow().as_ref().is_some_and(|required| {
-            required.issuer_public_key != self.tls_info.borrow().cert_issuer_public_key
-                || required.key_to_renew == Some(self.tls.peer().key.id)
-        })
+        let has_old_issuer = self
+            .requirements
+            .borrow()
+            .as_ref()
+            .is_some_and(|required| required.issuer_public_key != self.tls_info.borrow().cert_issuer_public_key);
+        has_old_issuer || self.is_key_shared()
+    }
+
+    /// Returns whether the leader knows of another host that may have this node's key.
+    fn is_key_shared(&self) -> bool {
+        self.requirements
+            .borrow()
+            .as_ref()
+            .is_some_and(|required| required.key_to_renew == Some(self.tls.peer().key.id))
     }
 
     /// Renews the certificate before it expires, and when the leader asks for that.
