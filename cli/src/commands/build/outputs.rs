@@ -1,9 +1,12 @@
 //! `skep build --output`: exports the result of a build to the client.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use anyhow::{Context as _, bail, ensure};
 use hyper::Method;
+use skep_image_spec::name::with_default_tag;
 
 use crate::client::{Client, escape};
 use crate::commands::values::pairs;
@@ -66,6 +69,8 @@ impl BuildOutput {
             }
             Self::FileArchive(path) => write_to(client.send(Method::GET, &files).await?, path.as_deref()).await,
             Self::ImageArchive(path) => {
+                // A name without a tag would select all images of its repository.
+                let tags = Vec::from_iter(tags.iter().map(|name| with_default_tag(name)));
                 let names = if tags.is_empty() { id.to_owned() } else { tags.join(",") };
                 let response = client.send(Method::GET, &format!("/images/get?names={}", escape(&names))).await?;
                 write_to(response, path.as_deref()).await
@@ -100,8 +105,41 @@ pub(super) fn check(outputs: &[BuildOutput], platforms: &str, tags: &[String]) -
 
 /// Adds the files of an archive to `dir`. They belong to the user, and lose their setuid and setgid bits. The crate
 /// `tar` refuses paths and links through which the archive could write outside of `dir`.
-fn unpack(archive: &mut dyn std::io::Read, dir: &Path) -> anyhow::Result<()> {
-    tar::Archive::new(archive).unpack(dir).with_context(|| format!("cannot write to {}", dir.display()))
+fn unpack(archive: &mut dyn io::Read, dir: &Path) -> anyhow::Result<()> {
+    let mut unpack_all = || {
+        fs::create_dir_all(dir)?;
+        let dir = dir.canonicalize()?;
+        let mut archive = tar::Archive::new(&mut *archive);
+        let mut directories = Vec::new();
+        for entry in archive.entries()? {
+            let mut entry = entry?;
+            make_room(&dir, &entry.path()?)?;
+            if entry.header().entry_type().is_dir() {
+                directories.push(entry);
+            } else {
+                entry.unpack_in(&dir)?;
+            }
+        }
+        // Directories come last, the deepest first, because their modes may forbid writing.
+        directories.into_iter().rev().try_for_each(|mut entry| entry.unpack_in(&dir).map(drop))
+    };
+    unpack_all().with_context(|| format!("cannot write to {}", dir.display()))
+}
+
+/// Deletes the file that an earlier export has left at `path` below `dir`, or makes such a directory writable.
+fn make_room(dir: &Path, path: &Path) -> io::Result<()> {
+    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
+    let Some(parent) = dir.join(parent).canonicalize().ok().filter(|parent| parent.starts_with(dir)) else {
+        return Ok(());
+    };
+    let path = parent.join(name);
+    match path.symlink_metadata() {
+        Ok(found) if found.is_dir() => {
+            fs::set_permissions(&path, fs::Permissions::from_mode(found.permissions().mode() | 0o700))
+        }
+        Ok(_) => fs::remove_file(&path),
+        Err(_) => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -124,6 +162,24 @@ mod tests {
             ("type=image,push=true", None),
         ] {
             assert_eq!(BuildOutput::parse(text).ok(), want, "{text}");
+        }
+    }
+
+    #[test]
+    fn second_export_replaces_hard_links() {
+        let dir = tempfile::tempdir().unwrap();
+        for content in ["old", "new"] {
+            let mut archive = tar::Builder::new(Vec::new());
+            let mut header = tar::Header::new_gnu();
+            header.set_mode(0o644);
+            header.set_size(3);
+            archive.append_data(&mut header, "bin/file", content.as_bytes()).unwrap();
+            header.set_entry_type(tar::EntryType::Link);
+            header.set_size(0);
+            archive.append_link(&mut header, "bin/link", "bin/file").unwrap();
+
+            unpack(&mut archive.into_inner().unwrap().as_slice(), dir.path()).unwrap();
+            assert_eq!(fs::read_to_string(dir.path().join("bin/link")).unwrap(), content);
         }
     }
 

@@ -29,7 +29,7 @@ pub(crate) struct ServiceUpdateArgs {
     #[command(flatten)]
     removals: RemovalArgs,
     /// Command to run, with its arguments
-    #[arg(long, value_name = "COMMAND")]
+    #[arg(long, value_name = "COMMAND", allow_hyphen_values = true)]
     args: Option<String>,
     /// Name or ID of the service
     pub(super) service: String,
