@@ -52,12 +52,14 @@ fn result_is_exported_as_files_or_as_an_image() {
     let context = context.path().to_str().unwrap();
     let out = host.dir().join("out");
     let image = host.dir().join("image.tar").display().to_string();
+    host.ok(&["tag", "busybox", "jar:other"]);
     host.ok(&["build", "-t", "jar", "-o", out.to_str().unwrap(), "-o", &format!("type=oci,dest={image}"), context]);
     assert_eq!(std::fs::read_dir(&out).unwrap().count(), 1, "the directory only has the files of the image");
     assert_eq!(std::fs::read_to_string(out.join("shelf/link")).unwrap(), "honey\n");
     assert_eq!(out.join("shelf/jar").metadata().unwrap().permissions().mode() & 0o7777, 0o755);
     host.ok(&["rmi", "jar"]);
-    assert!(host.ok(&["load", "-i", &image]).contains("jar:latest"));
+    let loaded = host.ok(&["load", "-i", &image]);
+    assert!(loaded.contains("jar:latest") && !loaded.contains("jar:other"), "{loaded}");
 
     // The progress must not end up in an archive on standard output.
     let ran = host.run(&["build", "-o", "-", context]);
