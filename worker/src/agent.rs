@@ -282,7 +282,7 @@ impl Agent {
                     let Some(message) = message.map_err(lost)? else { return Ok(SessionEndReason::Lost { welcomed: *welcomed }) };
                     last_message = tokio::time::Instant::now();
                     ping_sent_at = None;
-                    // The leader answers, so it has not moved. The new address may be that of a copy of its disk.
+                    // The leader still answers, so forget any announced address. A copy of its disk may have sent it.
                     self.config.moved_manager.mark_unchanged();
                     if let Some(manager_message::Kind::NetworkObjects(part)) = message.kind {
                         if let Some(update) = objects.receive(part).map_err(|e| Status::invalid_argument(e.to_string()))? {

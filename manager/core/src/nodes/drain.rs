@@ -63,7 +63,7 @@ pub(super) fn begin(
     drain.removal = removal.or(drain.removal);
 
     let mut node = Node { removal: None, ..node.clone() };
-    // Docker's client has set the availability in advance. It would stop the tasks if this drain failed.
+    // Docker's client sets `drain` in advance. If this drain failed, that availability would stop all tasks.
     if !options.force && node.is_moving_tasks() && node.spec.availability == Availability::Drain {
         node.spec.availability = Availability::Active;
     }
