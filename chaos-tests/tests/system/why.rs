@@ -136,7 +136,7 @@ fn mistakes_and_outages_get_true_causes_and_remedies_that_work() {
 
     worker.kill_daemon();
     follow("n2", "volume shop_data (of shop_db) has no backup");
-    assert!(!skep(manager, "node ls").contains("n2"));
+    assert_eq!(skep(manager, "node ls --format {{.Hostname}}").trim(), "n1");
 }
 
 /// A server for webhooks and e-mails that records what it receives.
